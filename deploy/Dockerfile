@@ -5,6 +5,8 @@ FROM rust:1.95-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+# Optimised as one unit, as by release/build.
+ENV CARGO_PROFILE_RELEASE_LTO=true CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 RUN cargo build --locked --release --package quotum --bin quotum
 # The name of Envoy's rate limit service, in whose place it can stand.
 RUN mkdir /names && ln -s /quotum /names/ratelimit

@@ -170,7 +170,12 @@ impl Telemetry {
 
     /// Notes what became of a request that an upstream got: a word from the table in docs/operating.md.
     pub fn answered(&self, deployment: &str, outcome: &'static str) {
-        self.answered.get_or_create(&Answered { deployment: deployment.to_owned(), outcome }).inc();
+        self.answers(deployment, outcome).inc();
+    }
+
+    /// Returns the counter of these, to be kept where they are many.
+    pub(crate) fn answers(&self, deployment: &str, outcome: &'static str) -> Counter {
+        self.answered.get_or_create(&Answered { deployment: deployment.to_owned(), outcome }).clone()
     }
 
     /// Returns the upstreams that fail now.

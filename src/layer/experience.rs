@@ -116,7 +116,8 @@ impl Experience {
     }
 
     fn look_at(&self, answers: &Answers) {
-        let mut outputs: Vec<u64> = answers.ring.iter().filter_map(|used| used.output).collect();
+        let mut outputs = Vec::with_capacity(answers.ring.len());
+        outputs.extend(answers.ring.iter().filter_map(|used| used.output));
         if outputs.len() >= MIN_ANSWERS {
             let place = outputs.len() * 9 / 10;
             let (_, long_output, _) = outputs.select_nth_unstable(place);

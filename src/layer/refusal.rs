@@ -3,7 +3,6 @@
 //! Knows what callers' SDKs read. Must not know why a limit refused beyond what the refusal says. The invariant it
 //! keeps: every refusal says who refused, what to do and, if trying again can help, when.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use crate::{CallerDenied, Claim, Denied, Quota, Standing, Unit};
@@ -256,17 +255,25 @@ pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Fa
         let of_unit = standings.iter().filter(|standing| standing.quota.unit() == *unit);
         let Some(standing) = of_unit.min_by_key(|standing| standing.remaining()) else { continue };
         if family == Family::Anthropic {
-            set(headers, theirs, standing, date::rfc3339(standing.window_end.unix_ms()));
+            set(headers, theirs, standing, |text| text.push_str(&date::rfc3339(standing.window_end.unix_ms())));
         }
-        set(headers, ours, standing, go_duration(standing.resets_in));
+        set(headers, ours, standing, |text| write_duration(text, standing.resets_in));
     }
 }
 
-fn set(headers: &mut HeaderMap, [limit, remaining, reset]: &[HeaderName; 3], standing: &Standing, resets: String) {
-    headers.insert(limit, HeaderValue::from(standing.limit));
-    headers.insert(remaining, HeaderValue::from(standing.remaining()));
-    if let Ok(resets) = HeaderValue::from_maybe_shared(Bytes::from(resets)) {
-        headers.insert(reset, resets);
+/// Sets the three headers of a unit. Their values share one allocation, because every answer has them.
+fn set(headers: &mut HeaderMap, names: &[HeaderName; 3], standing: &Standing, resets: impl FnOnce(&mut String)) {
+    let mut text = String::with_capacity(48);
+    let [limit, remaining] = [standing.limit, standing.remaining()].map(|number| {
+        write_number(&mut text, number, "");
+        text.len()
+    });
+    resets(&mut text);
+    let mut text = Bytes::from(text);
+    for (name, value) in names.iter().zip([text.split_to(limit), text.split_to(remaining - limit), text]) {
+        if let Ok(value) = HeaderValue::from_maybe_shared(value) {
+            headers.insert(name, value);
+        }
     }
 }
 
@@ -325,26 +332,35 @@ static HEADERS: [(Unit, [HeaderName; 3], [HeaderName; 3]); 4] = [
 
 /// Returns a duration as OpenAI's headers write it: `84ms`, `1.146s`, `6m0s`.
 fn go_duration(duration: Duration) -> String {
+    let mut text = String::new();
+    write_duration(&mut text, duration);
+    text
+}
+
+fn write_duration(text: &mut String, duration: Duration) {
     let seconds = duration.as_secs();
     let ms = duration.subsec_millis();
     if seconds == 0 {
-        return format!("{ms}ms");
+        return write_number(text, ms.into(), "ms");
     }
-    let hours = seconds / 3_600;
-    let minutes = seconds / 60 % 60;
-    let seconds = seconds % 60;
-    let mut text = match (hours, minutes) {
-        (0, 0) => format!("{seconds}"),
-        (0, minutes) => format!("{minutes}m{seconds}"),
-        (hours, minutes) => format!("{hours}h{minutes}m{seconds}"),
-    };
+    if seconds >= 3_600 {
+        write_number(text, seconds / 3_600, "h");
+    }
+    if seconds >= 60 {
+        write_number(text, seconds / 60 % 60, "m");
+    }
+    write_number(text, seconds % 60, "");
     if ms > 0 {
-        // Writing to a string does not fail.
-        let _ = write!(text, ".{ms:03}");
-        text.truncate(text.trim_end_matches('0').len());
+        text.push('.');
+        // The leading 1 keeps the zeros before the first digit.
+        text.push_str(itoa::Buffer::new().format(1_000 + ms)[1..].trim_end_matches('0'));
     }
     text.push('s');
-    text
+}
+
+fn write_number(text: &mut String, number: u64, unit: &str) {
+    text.push_str(itoa::Buffer::new().format(number));
+    text.push_str(unit);
 }
 
 #[cfg(test)]

@@ -10,15 +10,16 @@ use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
-use hyper::body::Incoming;
 
 use super::address::Address;
 use super::exchange::{clean, failed};
 use super::kept::Kept;
 use super::models::Models;
+use super::pool::Coming;
 use super::proxy::{Proxy, other, unknown_model};
+use super::reason::Failure;
 use super::served::Served;
-use super::upstream::{Failure, Target};
+use super::upstream::Target;
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::{Estimate as _, Family};
 
@@ -54,7 +55,7 @@ impl Proxy {
         };
         asked.sort_by_key(|served| (known.as_ref() != Some(&served.configured.id), served.upstream.family() != family));
         let is_alone = asked.len() == 1;
-        let mut told: Option<(u8, Result<Response<Incoming>, Failure>)> = None;
+        let mut told: Option<(u8, Result<Response<Coming>, Failure>)> = None;
         for served in asked {
             let sending = served.upstream.send(to, &head.headers, body.clone(), Default::default());
             // The account that is sure to have it may take the time it needs.
@@ -129,7 +130,7 @@ fn several_accounts(count: usize) -> Refusal {
     Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
 }
 
-fn pass(answer: Response<Incoming>) -> Response<Body> {
+fn pass(answer: Response<Coming>) -> Response<Body> {
     let (mut head, body) = answer.into_parts();
     clean(&mut head.headers, body.size_hint().exact());
     let mut response = Response::new(Body::new(body));

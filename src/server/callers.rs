@@ -140,8 +140,9 @@ impl Callers {
         if known.ignores_a_name(found, headers) {
             self.telemetry.ignored_name();
         }
-        let payers = found.map_or_else(Vec::new, |found| known.payers(found, headers, &call.model));
-        let asker = found.map_or_else(Asker::default, |(hash, key)| key.asker(hash, headers));
+        let Some((hash, key)) = found else { return Ok(Held::default()) };
+        let payers = known.payers((hash, key), headers, &call.model);
+        let asker = key.asker(hash, headers);
         let paid = parts::reserve(&payers, (call, prompts), &*self.telemetry).await?;
         Ok(Held { asker, payers, paid })
     }

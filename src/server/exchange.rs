@@ -4,29 +4,27 @@
 //! how a request was read or which deployment is next. The invariant it keeps: every attempt has a reservation of its
 //! own, and gives back what the upstream cannot have used.
 
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::ConnectInfo;
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header};
 use bytes::BytesMut;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 
 use super::models::Models;
-use super::proxy::{Proxy, unknown_model};
+use super::pool::Coming;
+use super::proxy::{Head, Proxy, unknown_model};
 use super::pursuit::{Fate, Pursuit};
+use super::reason::Failure;
 use super::retry_after;
 use super::routing::{Route, Routes};
 use super::search::Asked;
 use super::served::Served;
-use super::upstream::{Failure, Target, is_hop_by_hop, is_one_of, named_by_connection};
+use super::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::config::Failing;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Metered, Prompts};
@@ -38,7 +36,7 @@ type Answer = Response<Seen>;
 /// The body of an upstream's answer. Its beginning was read if the proxy had to look into it.
 struct Seen {
     begun: Option<Bytes>,
-    rest: Incoming,
+    rest: Coming,
 }
 
 impl HttpBody for Seen {
@@ -72,14 +70,14 @@ const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// Headers that clients remember for the host that sent them, which would be this proxy's and not the upstream's.
 /// Cookies are of no use either: callers' cookies are withheld from upstreams.
-const OF_THEIR_HOST: [HeaderName; 3] = [header::SET_COOKIE, header::STRICT_TRANSPORT_SECURITY, header::ALT_SVC];
+static OF_THEIR_HOST: [HeaderName; 3] = [header::SET_COOKIE, header::STRICT_TRANSPORT_SECURITY, header::ALT_SVC];
 
 impl Proxy {
     /// Answers a call that was understood, or says why no deployment takes it.
     pub(super) async fn exchange(
         &self,
         dialect: &Arc<dyn Dialect>,
-        head: &Parts,
+        head: &Head,
         call: &Call,
         to: Target<'_>,
         (models, routes): (&Models, &Routes<Served>),
@@ -90,10 +88,10 @@ impl Proxy {
         let tokenizers = asked.flat_map(Routes::all).map(|served| served.meter.tokenizer());
         let prompts = Prompts::count(dialect, call, tokenizers).await;
         // Before any deployment is asked: a caller's own limits refuse most often, and at once.
-        let held = self.callers.reserve(&head.headers, call, &prompts).await;
+        let held = self.callers.reserve(&head.parts.headers, call, &prompts).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
-        let asked = Asked { call, prompts: &prompts, headers: &head.headers, asker: &asker };
+        let asked = Asked { call, prompts: &prompts, headers: &head.parts.headers, asker: &asker };
         let mut pursuit = Pursuit::new(models, routes, asked, &self.limiter, &self.telemetry);
         let Some(mut granted) = pursuit.begin().await else {
             return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)));
@@ -114,7 +112,7 @@ impl Proxy {
             let written = charge.written();
             let mark = served.mark();
             let body = sent_call.body_for(served.model_for(call).as_deref());
-            let sent = served.upstream.send(to, &head.headers, body, written).await;
+            let sent = served.upstream.send(to, &head.parts.headers, body, written).await;
             // A caller pays for one answer, however many attempts there are.
             held.paid = charge.take_callers();
             let sent = match sent {
@@ -153,7 +151,9 @@ impl Proxy {
                 // What it may have used stays charged. The rest is given back, so that the next attempt can reserve it.
                 charge.settle_failed();
             }
-            let mut next = pursuit.go_on(fate, retries, pause).await;
+            // Boxed, because every request would carry the memory of what few need.
+            let mut next =
+                if fate == Fate::Answered { None } else { Box::pin(pursuit.go_on(fate, retries, pause)).await };
             if next.is_none() && matches!(sent, Err(Failure::Unprocessed)) && !was_unprocessed {
                 next = pursuit.again(route).await;
                 was_unprocessed = true;
@@ -179,7 +179,8 @@ impl Proxy {
                     failed(&failure).response(family)
                 }
             };
-            let standings = [served.handle.standings(), held.standings()].concat();
+            let mut standings = served.handle.standings();
+            standings.extend(held.standings());
             refusal::set_standings(response.headers_mut(), &standings, family);
             refusal::set_wait(response.headers_mut(), pursuit.waited());
             return Ok(response);
@@ -191,7 +192,7 @@ impl Proxy {
     fn note(
         &self,
         route: &Route<Served>,
-        head: &Parts,
+        head: &Head,
         sent: &Result<Answer, Failure>,
         fate: Fate,
         was_written: bool,
@@ -228,11 +229,8 @@ impl Proxy {
     }
 
     /// Returns a number for the caller: of its credential if callers have different ones, else of its address.
-    fn caller(&self, head: &Parts) -> u64 {
-        self.credentials.caller(&head.headers).unwrap_or_else(|| {
-            let from = head.extensions.get::<ConnectInfo<SocketAddr>>();
-            self.credentials.hash(&from.map(|ConnectInfo(address)| address.ip()))
-        })
+    fn caller(&self, head: &Head) -> u64 {
+        self.credentials.caller(&head.parts.headers).unwrap_or_else(|| self.credentials.hash(&head.from))
     }
 }
 
@@ -252,7 +250,7 @@ fn refuses(status: StatusCode) -> bool {
 }
 
 /// Reads a refusal, or the beginning of a long one. Returns it with its text.
-async fn read(answer: Response<Incoming>, within: Duration) -> (Result<Answer, Failure>, String) {
+async fn read(answer: Response<Coming>, within: Duration) -> (Result<Answer, Failure>, String) {
     let (head, mut rest) = answer.into_parts();
     let mut begun = BytesMut::new();
     let reading = async {

@@ -64,7 +64,8 @@ impl Health {
     }
 
     fn left(&self) -> Option<Duration> {
-        let left = Duration::from_millis(self.try_at_ms.load(Ordering::Relaxed)).checked_sub(self.since.elapsed())?;
+        let try_at_ms = Some(self.try_at_ms.load(Ordering::Relaxed)).filter(|at| *at > 0)?;
+        let left = Duration::from_millis(try_at_ms).checked_sub(self.since.elapsed())?;
         (!left.is_zero()).then_some(left)
     }
 

@@ -8,7 +8,6 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -17,7 +16,7 @@ use tokio::time::Instant;
 
 pub use super::stream::Stream;
 
-use super::connection::{self, Door, stopped};
+use super::connection::{self, Door, Endpoints, stopped};
 use super::stream::say_at_once;
 use crate::cluster::complaints::Complaints;
 use crate::config::Listen;
@@ -90,10 +89,11 @@ pub(super) fn name(listen: Listen) -> String {
 /// Serves until `stop` turns true, then lets the requests in flight end.
 pub(super) async fn serve(
     mut listener: impl Listener,
-    router: Router,
+    endpoints: impl Into<Endpoints>,
     door: Door,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
+    let endpoints = endpoints.into();
     let door = Arc::new(door);
     let mut connections = JoinSet::new();
     let mut complaints = Complaints::default();
@@ -118,7 +118,7 @@ pub(super) async fn serve(
                     refuse(io, door.tls.is_some());
                 }
                 Ok((io, from)) => {
-                    connection::serve(&mut connections, io, from, router.clone(), door.clone(), stop.clone());
+                    connection::serve(&mut connections, io, from, endpoints.clone(), door.clone(), stop.clone());
                 }
                 Err(error) if is_callers(&error) => {}
                 Err(error) => {

@@ -13,9 +13,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::body::{Body, Bytes};
 use axum::http::{Response, StatusCode};
 use hyper::body::{Frame, SizeHint};
+use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use super::upstream::Failure;
+use super::reason::Failure;
 use crate::telemetry::{FailingUpstream, Telemetry};
 
 /// After so many failures in a row a deployment counts as failing. One or two happen to every upstream now and then.
@@ -144,13 +145,20 @@ impl Trouble {
 #[derive(Debug)]
 pub(super) struct Outcomes {
     telemetry: Arc<Telemetry>,
-    /// The deployments that have failed at least once.
-    troubles: Mutex<BTreeMap<String, Trouble>>,
+    records: Mutex<BTreeMap<String, Record>>,
+}
+
+/// What is kept of a deployment that was asked.
+#[derive(Debug, Default)]
+struct Record {
+    /// The metric's counter, which takes longer to find by its labels.
+    successes: Option<Counter>,
+    trouble: Trouble,
 }
 
 impl Outcomes {
     pub(super) fn new(telemetry: Arc<Telemetry>) -> Arc<Self> {
-        Arc::new(Self { telemetry, troubles: Mutex::default() })
+        Arc::new(Self { telemetry, records: Mutex::default() })
     }
 
     /// Counts a request that failed. One that succeeds is counted when its [body](Self::watched) has ended.
@@ -178,17 +186,24 @@ impl Outcomes {
     }
 
     fn note(&self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
-        self.telemetry.answered(deployment, outcome.name());
-        let Some(is_bad) = outcome.is_bad() else { return };
-        let mut troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
-        if !is_bad && !troubles.contains_key(deployment) {
-            return;
+        if outcome != Outcome::Ok {
+            self.telemetry.answered(deployment, outcome.name());
         }
-        let trouble = troubles.entry(deployment.to_owned()).or_default();
-        let was_bad = trouble.in_a_row > 0;
+        let Some(is_bad) = outcome.is_bad() else { return };
+        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let Record { successes, trouble } = match records.get_mut(deployment) {
+            Some(record) => record,
+            None => records.entry(deployment.to_owned()).or_default(),
+        };
+        if !is_bad {
+            successes.get_or_insert_with(|| self.telemetry.answers(deployment, outcome.name())).inc();
+            if trouble.in_a_row == 0 {
+                return;
+            }
+        }
         let news = trouble.note(is_bad, outcome.in_a_row(), Instant::now());
         let in_a_row = trouble.in_a_row;
-        drop(troubles);
+        drop(records);
         if is_bad {
             self.telemetry.failing().insert(FailingUpstream {
                 deployment: deployment.to_owned(),
@@ -198,7 +213,7 @@ impl Outcomes {
                 in_a_row,
                 last_unix_ms: unix_ms(),
             });
-        } else if was_bad {
+        } else {
             self.telemetry.failing().remove(deployment);
         }
         match news {

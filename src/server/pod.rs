@@ -9,18 +9,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 
 use super::admin::Admin;
-use super::connection::Door;
+use super::client::Client;
+use super::connection::{Door, Endpoints};
 use super::credentials::Credentials;
 use super::listen::{self, Listener};
 use super::proxy::Proxy;
 use super::start_error::StartError;
 use super::tls::Tls;
-use super::upstream::Client;
 use crate::cluster::Cluster;
 use crate::config::{Bounds, Config, Deployment, Timeouts};
 use crate::telemetry::Telemetry;
@@ -89,7 +88,7 @@ impl Pod {
     pub(super) fn serve_secured(&self, listener: impl Listener, tls: Option<Arc<Tls>>) -> Serving {
         let mut serving = self.begin();
         let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone() };
-        serving.open(listener, self.proxy.clone().router(), door);
+        serving.open(listener, self.proxy.clone().endpoints(), door);
         serving
     }
 
@@ -120,8 +119,8 @@ pub struct Serving {
 
 impl Serving {
     /// Serves the connections to another listener, too.
-    pub(super) fn open(&mut self, listener: impl Listener, router: Router, door: Door) {
-        self.ports.spawn(listen::serve(listener, router, door, self.stop.subscribe()));
+    pub(super) fn open(&mut self, listener: impl Listener, endpoints: impl Into<Endpoints>, door: Door) {
+        self.ports.spawn(listen::serve(listener, endpoints.into(), door, self.stop.subscribe()));
     }
 
     /// Resolves if a port ends by itself, which is an error.

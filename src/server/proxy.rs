@@ -5,12 +5,13 @@
 //! upstream has charged nothing.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{RawPathParams, Request, State};
+use axum::extract::{ConnectInfo, RawPathParams, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use axum::routing::{MethodRouter, any, get, post};
@@ -19,6 +20,8 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 
 use super::address::{Address, BASES};
 use super::callers::Callers;
+use super::client::Client;
+use super::connection::Endpoints;
 use super::credentials::Credentials;
 use super::intake::Intake;
 use super::kept::{Holders, Kept, is_uncharged};
@@ -28,7 +31,7 @@ use super::routing::Place;
 use super::served::Served;
 use super::start_error::StartError;
 use super::token::Tokens;
-use super::upstream::{Client, Target, Upstream};
+use super::upstream::{Target, Upstream};
 use crate::config::{self, Bounds, Deployment};
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{self, Meter};
@@ -56,6 +59,12 @@ pub(crate) struct Proxy {
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) outcomes: Arc<Outcomes>,
     pub(super) holders: Holders,
+}
+
+/// The head of a request, and the address that it came from.
+pub(super) struct Head {
+    pub(super) parts: Parts,
+    pub(super) from: Option<IpAddr>,
 }
 
 impl Proxy {
@@ -122,22 +131,38 @@ impl Proxy {
         Arc::clone(&self.models.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns the proxy's endpoints. Each is served below every base that clients write.
+    /// Returns the proxy's endpoints. Requests in a dialect are nearly all, and pass the router by unless it has to add CORS:
+    /// it takes a twentieth of their processor time.
+    pub(super) fn endpoints(self: Arc<Self>) -> Endpoints {
+        let others = Endpoints::from(Arc::clone(&self).router());
+        if !self.cors_origins.is_empty() {
+            return others;
+        }
+        let dialects = dialects();
+        Endpoints::new(move |request, from| {
+            let Address { below, model } = Address::of(request.uri().path());
+            match dialects.iter().find(|(path, _)| *path == below) {
+                Some((_, dialect)) if request.method() == Method::POST && model.is_none() => {
+                    Box::pin(Arc::clone(&self).answer(Arc::clone(dialect), Some(from.ip()), request))
+                }
+                _ => others.answer(request, from),
+            }
+        })
+    }
+
+    /// Returns all routes. Each is served below every base that clients write.
     pub(crate) fn router(self: Arc<Self>) -> Router {
         let mut router = Router::new();
+        let dialects = dialects();
         for base in BASES {
-            // A new dialect needs a new line here.
-            let endpoints = [
-                ("/chat/completions", metered(OpenAiChat)),
-                ("/completions", metered(OpenAiCompletions)),
-                ("/embeddings", metered(OpenAiEmbeddings)),
-                ("/responses", metered(OpenAiResponses)),
-                ("/messages", metered(AnthropicMessages)),
+            let metered = dialects.iter().map(|(path, dialect)| (*path, metered(Arc::clone(dialect))));
+            let others = [
                 ("/models", get(models)),
                 ("/models/{*model}", get(model)),
+                // Served if the body names a model.
                 ("/{*path}", any(any_other)),
             ];
-            for (path, to) in endpoints {
+            for (path, to) in metered.chain(others) {
                 router = router.route(&format!("{base}{path}"), to);
             }
         }
@@ -149,11 +174,18 @@ impl Proxy {
     }
 
     /// Answers one request in one dialect: with an upstream's answer, or a refusal.
-    async fn answer(&self, dialect: Arc<dyn Dialect>, head: &Parts, mut body: Body) -> Response<Body> {
-        match self.serve(&dialect, head, &mut body).await {
+    async fn answer(
+        self: Arc<Self>,
+        dialect: Arc<dyn Dialect>,
+        from: Option<IpAddr>,
+        request: Request,
+    ) -> Response<Body> {
+        let (parts, mut body) = request.into_parts();
+        let head = Head { parts, from };
+        match self.serve(&dialect, &head, &mut body).await {
             Ok(response) => response,
             Err(refusal) => {
-                self.intake.discard(head, body).await;
+                self.intake.discard(&head.parts, body).await;
                 refusal.response(dialect.family())
             }
         }
@@ -172,9 +204,10 @@ impl Proxy {
     async fn serve(
         &self,
         dialect: &Arc<dyn Dialect>,
-        head: &Parts,
+        asked: &Head,
         body: &mut Body,
     ) -> Result<Response<Body>, Refusal> {
+        let head = &asked.parts;
         self.refuse_caller(&head.headers)?;
         if dialect.is_known() {
             refuse_type(&head.headers)?;
@@ -207,7 +240,7 @@ impl Proxy {
         if !routes.all().all(|served| served.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        self.exchange(dialect, head, &call, to, (&models, routes)).await
+        self.exchange(dialect, asked, &call, to, (&models, routes)).await
     }
 
     /// Refuses a caller without an accepted credential, or with too many headers.
@@ -323,12 +356,24 @@ fn unknown_url(method: &Method, path: &str) -> Refusal {
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("unknown_url"))
 }
 
-fn metered(dialect: impl Dialect) -> MethodRouter<Arc<Proxy>> {
-    let dialect: Arc<dyn Dialect> = Arc::new(dialect);
-    post(move |State(proxy): State<Arc<Proxy>>, request: Request| {
-        let (head, body) = request.into_parts();
-        async move { proxy.answer(dialect, &head, body).await }
-    })
+/// Returns the dialects that have a path of their own. A new one needs a new line here.
+fn dialects() -> [(&'static str, Arc<dyn Dialect>); 5] {
+    [
+        ("/chat/completions", Arc::new(OpenAiChat)),
+        ("/completions", Arc::new(OpenAiCompletions)),
+        ("/embeddings", Arc::new(OpenAiEmbeddings)),
+        ("/responses", Arc::new(OpenAiResponses)),
+        ("/messages", Arc::new(AnthropicMessages)),
+    ]
+}
+
+fn metered(dialect: Arc<dyn Dialect>) -> MethodRouter<Arc<Proxy>> {
+    post(move |State(proxy): State<Arc<Proxy>>, request: Request| proxy.answer(dialect, sender(&request), request))
+}
+
+/// Returns the address that a routed request came from.
+fn sender(request: &Request) -> Option<IpAddr> {
+    request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(address)| address.ip())
 }
 
 /// Returns the dialect of a path below the base that has none of its own.
@@ -357,8 +402,7 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     if !may_name_a_model || is_closed || leads_elsewhere(path) || !address.is_of_an_api(request.uri().path()) {
         return unknown(State(proxy), request).await;
     }
-    let (head, body) = request.into_parts();
-    proxy.answer(Arc::new(dialect), &head, body).await
+    proxy.answer(Arc::new(dialect), sender(&request), request).await
 }
 
 /// Returns whether a path would lead out of the upstream's base, to places that our key opens and that are no models.

@@ -9,10 +9,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 
 use super::models::Models;
+use super::reason::Failure;
 use super::routing::{Route, Routes};
 use super::search::{Asked, Granted, Search};
 use super::served::Served;
-use super::upstream::Failure;
 use crate::Limiter;
 use crate::layer::Family;
 use crate::layer::parts::refusal::Refusal;
@@ -100,6 +100,11 @@ impl<'a> Pursuit<'a> {
         if let Some(granted) = self.search.next().await {
             return Some(granted);
         }
+        // Boxed, because every request would carry the memory of what few need.
+        Box::pin(self.begin_elsewhere()).await
+    }
+
+    async fn begin_elsewhere(&mut self) -> Option<Granted<'a>> {
         if let Some(granted) = self.fall_back().await {
             return Some(granted);
         }
@@ -109,12 +114,9 @@ impl<'a> Pursuit<'a> {
         self.search.wait().await
     }
 
-    /// Reserves at the deployment that gets the request next; `None` if the caller gets the last answer. `retries` is
+    /// Reserves at the deployment that gets a failed request next; `None` if the caller gets the last answer. `retries` is
     /// how often the request may be sent again to this model, `asked` how long the upstream wants no requests.
     pub(super) async fn go_on(&mut self, fate: Fate, retries: u32, asked: Option<Duration>) -> Option<Granted<'a>> {
-        if fate == Fate::Answered {
-            return None;
-        }
         if fate.is_unexecuted()
             && let Some(granted) = self.search.next().await
         {

@@ -8,6 +8,19 @@ use std::io::{self, ErrorKind};
 
 use rustls::{CertificateError, Error as Tls};
 
+/// Why there is no answer. The texts are for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// No connection could be made.
+    Unreachable(String),
+    /// The upstream says that it did not look at the request.
+    Unprocessed,
+    /// The answer did not begin in time.
+    Slow,
+    /// The connection broke before the answer began.
+    Broken(String),
+}
+
 /// Returns the deepest cause of an error that is understood here.
 pub(super) fn of(error: &(dyn Error + 'static)) -> String {
     let mut reason = None;

@@ -14,9 +14,9 @@ use crate::Limiter;
 use tokio::signal::unix::Signal;
 
 use super::admin::Admin;
+use super::client::Client;
 use super::pod::{builder, client_for};
 use super::proxy::Proxy;
-use super::upstream::Client;
 use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of};
 use crate::pod::reread::Files;
 use crate::telemetry::Telemetry;

@@ -10,7 +10,8 @@ use std::time::Duration;
 use axum::http::{HeaderMap, Response, StatusCode};
 
 use super::callers::Asker;
-use super::upstream::{Failure, Upstream};
+use super::reason::Failure;
+use super::upstream::Upstream;
 use crate::config::{ClassFrom, Deployment};
 use crate::layer::Call;
 use crate::layer::parts::{Meter, Says};

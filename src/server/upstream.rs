@@ -5,132 +5,25 @@
 //! key bills, and of a failed request it is known whether any byte was written.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
-use std::fmt;
-use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::uri::{PathAndQuery, Scheme};
+use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, Version, header};
-use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::connect::{Connect, HttpConnector};
-use hyper_util::client::legacy::{Client as HyperClient, ResponseFuture};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use jiff::Timestamp;
-use tower::ServiceExt;
 
+use super::client::Client;
+use super::pool::{Coming, Outgoing};
+use super::reason::Failure;
 use super::token::Token;
-use super::{reason, signature, vertex};
-use crate::config::{CLAUDE_ON_VERTEX, Deployment, Timeouts};
+use super::{signature, vertex};
+use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
-
-/// How long an idle connection to an upstream is kept: less than the 60 s after which load balancers commonly close
-/// one.
-const KEEP_IDLE: Duration = Duration::from_secs(50);
-
-/// How many bytes of one answer, and of all answers on one connection, HTTP/2 may send before they are read. An answer
-/// that its caller does not read fills the first, and must leave room for others in the second.
-const STREAM_WINDOW: u32 = 128 << 10;
-const CONNECTION_WINDOW: u32 = 32 << 20;
 
 /// The most bytes of a path and its query: the type of an address holds no more.
 const MAX_TARGET: usize = u16::MAX as usize - 1;
-
-/// After how long without a packet TCP asks whether an upstream is still there, how often it asks again, and after how
-/// many questions without an answer it gives up. An answer may take ten minutes, and network gateways forget
-/// connections that are silent for four.
-const TCP_ALIVE_AFTER: Duration = Duration::from_secs(60);
-const TCP_ALIVE_EVERY: Duration = Duration::from_secs(15);
-const TCP_ALIVE_TRIES: u32 = 4;
-
-/// While an upstream owes an answer on HTTP/2, how often it is asked whether it is still there, and how long it may
-/// take to say so. Without this a connection that died silently would take all further requests with it.
-const ALIVE_EVERY: Duration = Duration::from_secs(20);
-const ALIVE_WITHIN: Duration = Duration::from_secs(20);
-
-/// An HTTP client. Cheap to clone.
-#[derive(Clone)]
-pub struct Client(Arc<dyn Fn(Request<Outgoing>) -> ResponseFuture + Send + Sync>);
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Client")
-    }
-}
-
-impl Client {
-    /// Returns a client over this connector, such as a simulated network.
-    pub fn over<C>(connector: C) -> Self
-    where
-        C: Connect + Clone + Send + Sync + 'static,
-    {
-        let client = over(connector);
-        Self(Arc::new(move |request| client.request(request)))
-    }
-
-    /// Returns a client over TCP. It uses TLS for `https`, and there HTTP/2 if the upstream offers it.
-    pub(crate) fn tcp(timeouts: Timeouts, tls: rustls::ClientConfig) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(timeouts.connect));
-        tcp.set_nodelay(true);
-        tcp.set_keepalive(Some(TCP_ALIVE_AFTER));
-        tcp.set_keepalive_interval(Some(TCP_ALIVE_EVERY));
-        tcp.set_keepalive_retries(Some(TCP_ALIVE_TRIES));
-        tcp.enforce_http(false);
-        let secure = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_all_versions();
-        // Two clients, because one for both schemes would need the memory of TLS for plain HTTP, too.
-        let plain = over(tcp.clone());
-        // The connector's own time limit ends with TCP, so an upstream that never answers TLS's greeting needs another
-        // one.
-        let secure = over(secure.wrap_connector(tcp).map_future(move |connecting| {
-            Box::pin(async move {
-                match tokio::time::timeout(timeouts.connect * 2, connecting).await {
-                    Ok(connected) => connected,
-                    Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
-                }
-            })
-        }));
-        Self(Arc::new(move |request| match request.uri().scheme() == Some(&Scheme::HTTPS) {
-            true => secure.request(request),
-            false => plain.request(request),
-        }))
-    }
-}
-
-fn over<C>(connector: C) -> HyperClient<C, Outgoing>
-where
-    C: Connect + Clone + Send + Sync + 'static,
-{
-    HyperClient::builder(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(KEEP_IDLE)
-        .http2_initial_stream_window_size(STREAM_WINDOW)
-        .http2_initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keep_alive_interval(ALIVE_EVERY)
-        .http2_keep_alive_timeout(ALIVE_WITHIN)
-        .build(connector)
-}
-
-/// Why there is no answer. The texts are for operators.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
-    /// No connection could be made.
-    Unreachable(String),
-    /// The upstream says that it did not look at the request.
-    Unprocessed,
-    /// The answer did not begin in time.
-    Slow,
-    /// The connection broke before the answer began.
-    Broken(String),
-}
 
 /// What is asked of an upstream.
 #[derive(Clone, Copy, Debug)]
@@ -210,34 +103,28 @@ impl Upstream {
         headers: &HeaderMap,
         body: Bytes,
         written: Arc<AtomicBool>,
-    ) -> Result<Response<Incoming>, Failure> {
+    ) -> Result<Response<Coming>, Failure> {
         let body = self.configured.access.completed(to.path, body);
         let (path, query, body) = match self.on_vertex(to.path, &body) {
             Some((path, body)) => (Cow::from(path), None, body),
             None => (Cow::from(to.path), to.query, body),
         };
         let unsigned = self.configured.access.aws.as_ref().map(|keys| (keys, body.clone()));
-        let mut request = Request::new(Outgoing(Box::new(Unsent { bytes: Some(body), written })));
+        let mut request = Request::new(Outgoing::new(body, written));
         *request.method_mut() = to.method.clone();
         *request.uri_mut() =
             self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the address is too long".into()))?;
         *request.headers_mut() = self.headers(headers, to);
         if let Some(token) = &self.token {
-            let bearer = token.bearer().await.map_err(Failure::Unreachable)?;
+            let bearer = Box::pin(token.bearer()).await.map_err(Failure::Unreachable)?;
             request.headers_mut().insert(header::AUTHORIZATION, bearer);
         }
         if let Some((keys, body)) = unsigned {
             let signed = signature::sign(&mut request, &body, keys, Timestamp::now());
             signed.ok_or_else(|| Failure::Unreachable("AWS's keys hold what no header can carry".into()))?;
         }
-        let answer = tokio::time::timeout(self.configured.timeouts.first_byte, (self.client.0)(request)).await;
-        match answer {
-            Err(_) => Err(Failure::Slow),
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) if error.is_connect() => Err(Failure::Unreachable(reason::of(&error))),
-            Ok(Err(error)) if reason::is_unprocessed(&error) => Err(Failure::Unprocessed),
-            Ok(Err(error)) => Err(Failure::Broken(reason::of(&error))),
-        }
+        let answer = tokio::time::timeout(self.configured.timeouts.first_byte, self.client.send(request));
+        answer.await.unwrap_or(Err(Failure::Slow))
     }
 
     /// Returns whether the base with this path and query is short enough.
@@ -269,7 +156,7 @@ impl Upstream {
 
     fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
         let base = self.base(path);
-        let mut joined = format!("{}{path}", base.path().trim_end_matches('/'));
+        let mut joined = [base.path().trim_end_matches('/'), path].concat();
         let query = query.map(without_version).filter(|query| !query.is_empty());
         for (i, query) in base.query().into_iter().chain(query.as_deref()).enumerate() {
             joined.push(if i == 0 { '?' } else { '&' });
@@ -281,10 +168,11 @@ impl Upstream {
     }
 
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
-        let mut headers = HeaderMap::with_capacity(from.len() + 2);
+        // With room for what is added here. hyper reads the answer's headers into the same map.
+        let mut headers = HeaderMap::with_capacity(from.len() + 4);
         let named = named_by_connection(from);
         for (name, value) in from {
-            if !is_hop_by_hop(name) && !WITHHELD.contains(name) && !is_one_of(&named, name) {
+            if !is_hop_by_hop(name) && !is_withheld(name) && !is_one_of(&named, name) {
                 headers.append(name, value.clone());
             }
         }
@@ -300,7 +188,7 @@ impl Upstream {
             headers.insert(name.clone(), value.clone());
         }
         // Answers must not be compressed, because their usage is read. Without this header they might be.
-        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        headers.insert(header::ACCEPT_ENCODING, const { HeaderValue::from_static("identity") });
         headers.append(
             header::VIA,
             HeaderValue::from_static(if to.version == Version::HTTP_2 { "2 quotum" } else { "1.1 quotum" }),
@@ -328,24 +216,19 @@ const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 /// Where Azure's API reads it, and where callers of Azure's SDKs write it.
 const API_KEY: HeaderName = HeaderName::from_static("api-key");
 
-/// Headers of callers that upstreams do not get: credentials, what chooses whom our key bills, and what would make the
-/// answer unreadable here.
-const WITHHELD: [HeaderName; 12] = [
-    header::AUTHORIZATION,
-    header::COOKIE,
-    X_API_KEY,
-    API_KEY,
-    // Azure's API Management and Google's APIs read a key here, too.
-    HeaderName::from_static("ocp-apim-subscription-key"),
-    HeaderName::from_static("x-goog-api-key"),
-    // A key may belong to several organizations or projects, each with limits and bills of its own.
-    HeaderName::from_static("openai-organization"),
-    HeaderName::from_static("openai-project"),
-    HeaderName::from_static("x-goog-user-project"),
-    header::ACCEPT_ENCODING,
-    header::HOST,
-    header::CONTENT_LENGTH,
-];
+/// Returns whether upstreams do not get this header of a caller: credentials, what chooses whom our key bills, and what
+/// would make the answer unreadable here.
+fn is_withheld(name: &HeaderName) -> bool {
+    match name.as_str() {
+        "authorization" | "cookie" | "x-api-key" | "api-key" => true,
+        // Azure's API Management and Google's APIs read a key here, too.
+        "ocp-apim-subscription-key" | "x-goog-api-key" => true,
+        // A key may belong to several organizations or projects, each with limits and bills of its own.
+        "openai-organization" | "openai-project" | "x-goog-user-project" => true,
+        "accept-encoding" | "host" | "content-length" => true,
+        _ => false,
+    }
+}
 
 /// Returns whether a header is about one connection only (RFC 9110, 7.6.1).
 pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
@@ -375,39 +258,10 @@ pub(super) fn is_one_of(named: &[&[u8]], name: &HeaderName) -> bool {
     named.iter().any(|named| named.eq_ignore_ascii_case(name.as_str().as_bytes()))
 }
 
-/// A request's body, which notes when it is first read.
-///
-/// Boxed, because hyper's client keeps room for 32 requests with every connection and moves each about a dozen times.
-#[derive(Debug)]
-pub(super) struct Outgoing(Box<Unsent>);
-
-#[derive(Debug)]
-struct Unsent {
-    bytes: Option<Bytes>,
-    written: Arc<AtomicBool>,
-}
-
-impl Body for Outgoing {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        // The client reads the body only when it is about to write it on a connection.
-        self.0.written.store(true, Ordering::Release);
-        Poll::Ready(self.0.bytes.take().map(|bytes| Ok(Frame::data(bytes))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.bytes.is_none()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.0.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use hyper_util::client::legacy::connect::HttpConnector;
+
     use super::*;
     use crate::config::{Flags, parse};
 

@@ -3,7 +3,7 @@
 //!
 //! `cargo build --release && cargo bench -p quotum-bench --bench proxy`, about four minutes;
 //! `-- --quick` takes seconds and judges nothing, `-- --memory` measures idle streams alone.
-//! Prints the Markdown tables that the README quotes, and exits with 1 if the proxy costs more
+//! Prints the Markdown tables that docs/performance.md quotes, and exits with 1 if the proxy costs more
 //! than it may. nginx is a column where it is installed.
 //!
 //! The contenders take turns, in an order that shifts from round to round; a figure is the
@@ -32,10 +32,11 @@ use quotum_bench::{Ask, Callers, Failure, Folder, Process, free_addrs, median, o
 use serde_json::json;
 use tokio::net::TcpListener;
 
-/// The most of the pass-through's p50 and p99 that the proxy's may be (issue 5).
-const MAX_RATIO: f64 = 1.5;
+/// The most of the pass-through's p50 and p99 that the proxy's may be, and the most of its CPU.
+const MAX_RATIO: f64 = 1.3;
+const MAX_CPU: f64 = 1.4;
 
-/// The most memory of an idle stream, in bytes (issue 5).
+/// The most memory of an idle stream, in bytes.
 const MAX_STREAM: u64 = 32 << 10;
 
 /// Requests per second of the open loop.
@@ -54,7 +55,7 @@ struct Extent {
     streams: u64,
 }
 
-const FULL: Extent = Extent { rounds: 5, turn: Duration::from_secs(2), streams: 1_000 };
+const FULL: Extent = Extent { rounds: 21, turn: Duration::from_millis(500), streams: 1_000 };
 const QUICK: Extent = Extent { rounds: 1, turn: Duration::from_millis(300), streams: 100 };
 
 /// How requests come.
@@ -170,7 +171,10 @@ async fn run(extent: &Extent) -> Result<bool, Failure> {
             is_fast &= report(&field, load, stream, &turns);
         }
     }
-    println!("\nquotum's p50 and p99 at most {MAX_RATIO} times the pass-through's: {}", verdict(is_fast));
+    println!(
+        "\nquotum's p50 and p99 at most {MAX_RATIO} times the pass-through's, its CPU {MAX_CPU} times: {}",
+        verdict(is_fast)
+    );
     Ok((met && is_fast) || extent.rounds == 1)
 }
 
@@ -184,7 +188,7 @@ async fn race(field: &Field, extent: &Extent, load: Load, stream: bool) -> Resul
     let callers: Vec<_> = field.contenders.iter().map(|(_, _, at)| Arc::new(Callers::new(*at))).collect();
     let ask = Arc::new(ask(stream, 0));
     for (caller, (_, process, _)) in callers.iter().zip(&field.contenders) {
-        turn(caller, process, &ask, Load::Saturation, extent.turn / 4).await?;
+        turn(caller, process, &ask, Load::Saturation, extent.turn).await?;
     }
     for round in 0..extent.rounds {
         for step in 0..callers.len() {
@@ -218,7 +222,7 @@ fn report(field: &Field, load: Load, stream: bool, turns: &[Vec<Turn>]) -> bool 
         );
     }
     let quotum = field.contenders.len() - 1;
-    figures[..2].iter().all(|figure| ratio(quotum, *figure) <= MAX_RATIO)
+    figures[..2].iter().all(|figure| ratio(quotum, *figure) <= MAX_RATIO) && ratio(quotum, figures[3]) <= MAX_CPU
 }
 
 /// Returns a chat request; the stub takes that long for the body of its answer.

@@ -462,8 +462,8 @@ pub(crate) fn exit_codes(command: &str) -> BTreeSet<u8> {
 pub(crate) fn routes(source: &str) -> Names {
     let text = file(source);
     let mut routes: Names = after(&text, ".route(\"").map(str::to_owned).collect();
-    // The proxy's stand in a table, and are served below every base.
-    routes.extend(after(&text, "                (\"/").map(|path| format!("/v1/{path}")));
+    // The proxy's stand in tables, and are served below every base.
+    routes.extend(after(&text, "    (\"/").map(|path| format!("/v1/{path}")));
     assert!(routes.len() >= 5, "{source}: {routes:?}");
     routes
 }

@@ -17,6 +17,7 @@ pub(super) struct Fields<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
 
 impl<'a> Fields<'a> {
     /// Returns the value of a field, unless it is absent or `null`.
+    #[inline]
     pub(super) fn get(&self, name: &str) -> Option<&'a RawValue> {
         let (_, value) = self.0.iter().find(|(field, _)| field == name)?;
         (value.get() != "null").then_some(*value)
@@ -85,6 +86,11 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
 
         deserializer.deserialize_map(Object)
     }
+}
+
+/// Reads JSON. Text that is UTF-8 as a whole is not checked again for each name and value.
+pub(super) fn from_bytes<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::Result<T> {
+    std::str::from_utf8(json).map_or_else(|_| serde_json::from_slice(json), serde_json::from_str)
 }
 
 /// The most fields of one object: far above every API's, and few enough to compare.

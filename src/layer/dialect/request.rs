@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use super::BadRequest;
-use super::fields::{Fields, not_fields};
+use super::fields::{Fields, from_bytes, not_fields};
 
 /// The largest cap that is accepted. Every model's is far lower.
 const MAX_CAP: u64 = i32::MAX as u64;
@@ -29,7 +29,7 @@ pub(super) struct Output {
 
 /// Reads the body of a request.
 pub(super) fn fields(body: &Bytes) -> Result<Fields<'_>, BadRequest> {
-    serde_json::from_slice(body).map_err(|error| not_json(&error))
+    from_bytes(body).map_err(|error| not_json(&error))
 }
 
 /// Says why a body is no JSON. The text is not repeated, because it may be a prompt.
@@ -90,7 +90,7 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
 /// Reads a whole number between two bounds.
 fn count(value: Option<&RawValue>, param: &'static str, (least, most): (u64, u64)) -> Result<Option<u64>, BadRequest> {
     let Some(value) = value else { return Ok(None) };
-    let number: Option<u64> = serde_json::from_str(value.get()).ok();
+    let number: Option<u64> = value.get().parse().ok();
     match number {
         Some(number) if (least..=most).contains(&number) => Ok(Some(number)),
         _ => Err(BadRequest::new(param, format!("'{param}' must be a whole number between {least} and {most}"))),

@@ -7,7 +7,7 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::fields::Fields;
+use super::fields::{Fields, from_bytes};
 
 /// The most tokens that an answer may report: 128 choices of a million, and over ten times the largest context there
 /// is. A larger number is a mistake, and would use up a window for everybody.
@@ -128,7 +128,7 @@ impl Report {
             #[serde(borrow)]
             usage: Option<&'a RawValue>,
         }
-        serde_json::from_slice::<Answer<'_>>(answer).map_or(Self::None, |answer| Self::of(answer.usage))
+        from_bytes::<Answer<'_>>(answer).map_or(Self::None, |answer| Self::of(answer.usage))
     }
 
     /// Returns the report with its tally changed.
@@ -162,7 +162,7 @@ impl From<Usage> for Report {
 struct Lie;
 
 fn number(fields: &Fields<'_>, name: &str) -> Result<Option<u64>, Lie> {
-    match fields.get(name).map(|value| serde_json::from_str::<u64>(value.get())) {
+    match fields.get(name).map(|value| value.get().parse::<u64>()) {
         None => Ok(None),
         Some(Ok(number)) if number <= MAX_TOKENS => Ok(Some(number)),
         Some(_) => Err(Lie),

@@ -6,9 +6,9 @@
 
 mod bodies;
 mod bytes;
+mod endpoints;
 mod gathered;
 mod pulse;
-mod turns;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::Request;
+use axum::http::Response;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -30,16 +30,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tower::ServiceExt;
 
 pub(super) use self::bodies::SlowSender;
+pub(super) use self::endpoints::Endpoints;
 
 use self::bodies::{Answering, Arriving};
 use self::bytes::Watched;
+use self::endpoints::Answer;
 use self::pulse::{InFlight, Pulse, Verdict};
-use self::turns::Turns;
 use super::stream::Stream;
 use super::tls::Tls;
+use super::turns::Turns;
 use crate::config::Bounds;
 use crate::telemetry::Telemetry;
 
@@ -72,21 +73,21 @@ pub(super) fn serve(
     connections: &mut JoinSet<()>,
     io: impl Stream,
     from: SocketAddr,
-    router: Router,
+    endpoints: Endpoints,
     door: Arc<Door>,
     stop: watch::Receiver<bool>,
 ) {
     // Two kinds of tasks instead of one that can be either: it would need the memory of both, in every idle connection.
     match door.tls.clone() {
-        None => connections.spawn(converse(io, from, router, door, stop)),
-        Some(tls) => connections.spawn(secured(io, from, router, tls, door, stop)),
+        None => connections.spawn(converse(io, from, endpoints, door, stop)),
+        Some(tls) => connections.spawn(secured(io, from, endpoints, tls, door, stop)),
     };
 }
 
 async fn secured(
     io: impl Stream,
     from: SocketAddr,
-    router: Router,
+    endpoints: Endpoints,
     tls: Arc<Tls>,
     door: Arc<Door>,
     mut stop: watch::Receiver<bool>,
@@ -98,7 +99,7 @@ async fn secured(
         accepted = handshake => accepted,
     };
     match accepted {
-        Ok(Ok(io)) => converse(io, from, router, door, stop).await,
+        Ok(Ok(io)) => converse(io, from, endpoints, door, stop).await,
         Ok(Err(error)) => tracing::debug!(%from, %error, "no TLS"),
         Err(_) => tracing::debug!(%from, "no TLS in time"),
     }
@@ -108,7 +109,7 @@ async fn secured(
 pub(super) async fn converse<I>(
     io: I,
     from: SocketAddr,
-    router: Router,
+    endpoints: Endpoints,
     door: Arc<Door>,
     mut stop: watch::Receiver<bool>,
 ) where
@@ -122,14 +123,8 @@ pub(super) async fn converse<I>(
     let pause = bounds.body_idle;
     let service = service_fn(move |request: Request<Incoming>| {
         let in_flight = InFlight::new(&asked);
-        let mut request = request.map(|body| Body::new(Arriving::new(body, whole, pause)));
-        request.extensions_mut().insert(ConnectInfo(from));
-        let answer = router.clone().oneshot(request);
-        // Boxed, because hyper keeps the memory of this future until the last byte of its answer is written.
-        Box::pin(async move {
-            let Ok(response) = answer.await;
-            Ok::<_, Infallible>(response.map(|body| Answering::new(body, in_flight)))
-        })
+        let answer = endpoints.answer(request.map(|body| Body::new(Arriving::new(body, whole, pause))), from);
+        counted(answer, in_flight)
     });
     let io = TokioIo::new(io);
     // Errors are ignored: they only say that the caller hung up or does not speak HTTP.
@@ -142,6 +137,18 @@ pub(super) async fn converse<I>(
     if attend(connection, &pulse, bounds, stop).await.is_err_and(|error| error.is_parse_too_large()) {
         door.telemetry.turned_away("headers");
     }
+}
+
+/// Returns an answer whose request is in flight until its last byte.
+#[expect(
+    clippy::manual_async_fn,
+    reason = "the compiler cannot prove an `async fn` to be `Send` inside hyper's connection"
+)]
+fn counted(
+    answer: Answer,
+    in_flight: InFlight,
+) -> impl Future<Output = Result<Response<Answering>, Infallible>> + Send {
+    async { Ok(answer.await.map(|body| Answering::new(body, in_flight))) }
 }
 
 /// Returns the connection once HTTP/2 can be told from HTTP/1; `None` if the pod ends first.
@@ -174,7 +181,8 @@ async fn attend<C: GracefulConnection>(
     bounds: &Bounds,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), C::Error> {
-    let mut turns = Turns::default();
+    // Each has its own turns, so that a request polls no timer.
+    let [mut turns, mut alarms] = [Turns::default(), Turns::default()];
     // When the connection was told to end.
     let mut ending: Option<Instant> = None;
     loop {
@@ -195,14 +203,23 @@ async fn attend<C: GracefulConnection>(
             (_, Some(_)) => UNASKED,
             (Verdict::Wait(again), None) => again,
         };
+        let may_stop = ending.is_none();
+        let mut alarm = pin!(async {
+            tokio::select! {
+                biased;
+                () = stopped(&mut stop), if may_stop => true,
+                () = tokio::time::sleep(again) => false,
+            }
+        });
+        // It may have been told to end.
+        turns.wake();
         tokio::select! {
             biased;
             ended = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => return ended,
-            () = stopped(&mut stop), if ending.is_none() => {
+            is_stopped = poll_fn(|cx| alarms.poll(alarm.as_mut(), cx)) => if is_stopped {
                 ending = Some(Instant::now());
                 connection.as_mut().graceful_shutdown();
             }
-            () = tokio::time::sleep(again) => {}
         }
     }
 }
@@ -228,7 +245,11 @@ fn head_lines(bounds: &Bounds) -> usize {
 fn http1(bounds: &Bounds) -> http1::Builder {
     let mut server = http1::Builder::new();
     // `Pulse` does this in the place of hyper's timer, which cannot tell an idle connection from a slow head.
-    server.header_read_timeout(None).max_headers(head_lines(bounds));
+    server.header_read_timeout(None);
+    if head_lines(bounds) != LINES_ON_STACK {
+        // Told its own default, hyper copies 6 kB for each request.
+        server.max_headers(head_lines(bounds));
+    }
     server.max_buf_size(head_bytes(bounds).max(LEAST_BUFFER));
     server
 }

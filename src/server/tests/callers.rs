@@ -30,8 +30,7 @@ impl Bench {
         let (ours, theirs) = tokio::io::duplex(pipe);
         let (stop, stopped) = watch::channel(false);
         let from = ([127, 0, 0, 1], 1).into();
-        let (router, door) = (self.router.clone(), self.door());
-        tokio::spawn(converse(theirs, from, router, Arc::new(door), stopped));
+        tokio::spawn(converse(theirs, from, self.proxy.clone().endpoints(), Arc::new(self.door()), stopped));
         (ours, stop)
     }
 

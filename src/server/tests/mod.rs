@@ -14,6 +14,7 @@ mod kept;
 mod keys;
 mod others;
 mod passage;
+mod pool;
 mod prompts;
 mod provisioned;
 mod refusals;
@@ -40,9 +41,9 @@ use tokio::net::TcpStream;
 use tower::ServiceExt;
 
 use super::admin::Admin;
+use super::client::Client;
 use super::credentials::Credentials;
 use super::proxy::Proxy;
-use super::upstream::Client;
 use crate::config::{Bounds, Deployment, Flags, Tokenizer, parse};
 use crate::stub::{Behaviour, Stub};
 use crate::telemetry::Telemetry;
