@@ -90,3 +90,13 @@ fn the_counter_counts() {
     let refused = measure(|| assert!(handle.try_acquire(Claim::tokens(u64::MAX)).is_err()));
     assert!(refused.count_total > 0);
 }
+
+#[test]
+fn a_hit_of_a_callers_kept_handle_allocates_nothing() {
+    let quotas = [Quota::tokens(1_000_000_000).per_minute(), Quota::requests(1_000_000).per_minute()];
+    let alice = limiter().callers("user", quotas).expect("they can be kept").caller(["alice"]);
+    let request = |_| alice.try_acquire(Claim::tokens(100)).expect("the quota is large enough").settle(60);
+    // The first request opens the accounts, and the second their tills.
+    (0..2).for_each(request);
+    assert_eq!(measure(|| (0..REQUESTS).for_each(request)).count_total, 0);
+}

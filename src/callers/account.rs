@@ -1,13 +1,13 @@
 //! One caller's limit in one window, as one replica has it.
 //!
 //! Knows what may be spent here and what was given and had. Must not know who waits. The invariant it
-//! keeps: balance + till = dealt + had - given - used, and a gift is debited before anybody can be told of it.
+//! keeps: balance + till = dealt + had - given - used - withheld, and a gift is debited before anybody can be told of it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::ledger::{Holders, ReplicaId, Say};
-use crate::quota::Timestamp;
+use crate::quota::{Timestamp, Window};
 use crate::wallet::Till;
 
 /// A replica that is given more than it asked for takes a part of the rest: this one divided by how
@@ -47,6 +47,12 @@ pub(super) struct Account {
     filled: u64,
     /// Reserved here and not refunded, but for what the till has served since it was filled.
     pub(super) used: u64,
+    /// How many requests the balance has served, up to 255.
+    requests: u8,
+    /// The largest limit that a request has named here; zero before the first.
+    pub(super) named: u64,
+    /// The limit for which this replica asked before the window began; zero if it did not.
+    pub(super) expected: u64,
     /// Others ask, too: what is refunded here goes home.
     pub(super) is_shared: bool,
     /// Several replicas asked in the window before.
@@ -111,6 +117,11 @@ impl Other {
         self.given.saturating_add(dealt).saturating_sub(self.had)
     }
 
+    /// Says whether it is taken to have a share, and no rights have passed between the two.
+    pub(super) const fn has_its_share(&self) -> bool {
+        self.holds && self.given == 0 && self.had == 0
+    }
+
     /// Notes that it is asked, unless it was asked lately; `again`: unless it was asked just now.
     pub(super) fn ask(&mut self, again: bool, now: Timestamp) -> bool {
         let pause = if again { REPEATED_AFTER } else { PATIENCE };
@@ -131,6 +142,9 @@ impl Account {
             till: None,
             filled: 0,
             used: 0,
+            requests: 0,
+            named: 0,
+            expected: 0,
             is_shared: false,
             was_shared,
             left: 0,
@@ -145,6 +159,16 @@ impl Account {
         if share > self.dealt {
             self.balance += (share - self.dealt) as i64;
             self.dealt = share;
+        }
+    }
+
+    /// Takes the limit that a request names. If it was lowered since this replica asked ahead, the difference is withheld.
+    #[inline]
+    pub(super) fn name_limit(&mut self, limit: u64) {
+        if limit > self.named {
+            let withheld = if self.named == 0 { 0 } else { self.expected.saturating_sub(self.named) };
+            self.balance += withheld as i64 - self.expected.saturating_sub(limit) as i64;
+            self.named = limit;
         }
     }
 
@@ -212,10 +236,10 @@ impl Account {
     }
 
     /// Puts what can be spent into the till, if there is one.
-    pub(super) fn fill_till(&mut self, start: Timestamp) {
+    pub(super) fn fill_till(&mut self, window: Window) {
         if let Some(till) = self.till.as_ref().filter(|_| self.filled == 0 && self.balance > 0) {
             self.filled = std::mem::take(&mut self.balance).unsigned_abs();
-            till.fill(start, self.filled, self.is_shared);
+            till.fill(window, self.filled, self.is_shared);
         }
     }
 
@@ -244,6 +268,7 @@ impl Account {
         if fits {
             self.balance -= amount as i64;
             self.used += amount;
+            self.requests = self.requests.saturating_add(1);
         }
         fits
     }
@@ -323,15 +348,18 @@ impl Account {
     }
 
     /// Refuses a replica that waits, if it is short by `least` or more; returns what it is told.
-    pub(super) fn refuse(&mut self, place: usize, least: u64) -> Option<Say> {
+    pub(super) fn refuse(&mut self, place: usize, least: u64, waits_here: bool) -> Option<Say> {
         let left = self.free();
+        let alone = !self.was_shared && !self.is_crowded() && !waits_here;
         let other = &mut self.others[place];
         let denied = std::mem::take(&mut other.need);
         if denied == 0 || denied.saturating_sub(left) < least {
             other.need = denied;
             return None;
         }
-        Some(Say::Give { left, denied, alone: false })
+        // It keeps what it is refunded.
+        other.holds |= alone;
+        Some(Say::Give { left, denied, alone })
     }
 
     /// Gives at most so much of what is free.
@@ -355,6 +383,14 @@ impl Account {
     /// Returns whether more than one replica asked in this window.
     pub(super) fn is_crowded(&self) -> bool {
         self.others.iter().filter(|other| other.asks).count() + usize::from(self.used > 0 || self.filled > 0) > 1
+    }
+
+    /// Says whether the caller comes to this replica alone, again and again, and has needed rights of others. One request says
+    /// too little: that is how a flood of invented values looks, and a caller whose requests are spread.
+    pub(super) fn is_regular(&self) -> bool {
+        let least = if self.expected > 0 || self.till.is_some() { 1 } else { 2 };
+        let is_alone = !self.is_shared && !self.was_shared && self.others.iter().all(|other| !other.asks);
+        self.requests >= least && is_alone && self.others.iter().any(|other| other.had > 0)
     }
 
     /// Returns the least that helps any of those who wait, and what all of them want, beyond what is

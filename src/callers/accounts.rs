@@ -4,22 +4,21 @@
 //! how a message travels. The invariant it keeps: an account is forgotten only when nothing opens its
 //! window any more, so no share is dealt and no gift counted twice.
 
+mod ahead;
 mod heir;
 mod outside;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::account::{Account, No};
 use super::book::{Book, Name};
+use super::queue::{Parked, Queue, Ticket};
 use super::shares::Shares;
 use crate::ledger::{Fleet, Holders, ReplicaId, Say, Shared, Totals};
-use crate::quota::{CallerId, EPSILON, Key, Quota, Timestamp, Window, WindowId};
+use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 use crate::wallet::Till;
-
-/// How long an answer is waited for before the question is repeated; twice as long each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long a refusal by the home holds for requests that need as much.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
@@ -33,46 +32,21 @@ pub(crate) struct Accounts {
     most: usize,
     /// The latest instant seen. A clock that steps back opens nothing again.
     now: Timestamp,
+    /// The window of that instant.
+    running: Window,
     accounts: Book,
     /// Those with requests that wait, or with debt.
     waiting: BTreeMap<Name, Queue>,
-    places: Places,
+    /// The start of the latest window that was asked for ahead.
+    asked_ahead: Timestamp,
     shares: Shares,
     outbox: Vec<(ReplicaId, Totals)>,
+    /// What may wait for the next datagram to its receiver.
+    unhurried: Vec<(ReplicaId, Totals)>,
     decided: Vec<(Ticket, Result<(), No>)>,
     tickets: u64,
     /// What was to be given back from outside, and was not charged as far as is known.
     unplaced: u64,
-}
-
-/// Who has a place in the latest window.
-#[derive(Debug, Default)]
-struct Places {
-    start: Timestamp,
-    taken: usize,
-    /// Callers of the window before that have not come yet: their places are kept.
-    kept: BTreeSet<CallerId>,
-}
-
-#[derive(Debug)]
-struct Queue {
-    parked: Vec<Parked>,
-    again: Timestamp,
-    pause: Duration,
-}
-
-#[derive(Debug)]
-struct Parked {
-    ticket: Ticket,
-    amount: u64,
-    until: Timestamp,
-}
-
-/// The name of a parked request, and the window in which it is decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket {
-    pub(crate) start: Timestamp,
-    number: u64,
 }
 
 /// What a reservation becomes when it is settled.
@@ -121,11 +95,13 @@ impl Accounts {
             key,
             most,
             now: Timestamp::ZERO,
+            running: key.quota.grid().window_at(Timestamp::ZERO),
             accounts: Book::default(),
             waiting: BTreeMap::new(),
-            places: Places::default(),
+            asked_ahead: Timestamp::ZERO,
             shares: Shares::of(part, Holders::of(key.quota.window())),
             outbox: Vec::new(),
+            unhurried: Vec::new(),
             decided: Vec::new(),
             tickets: 0,
             unplaced: 0,
@@ -135,9 +111,9 @@ impl Accounts {
     // Look.
 
     /// Returns what is known to be left of a caller's limit, if it has an account.
-    pub(crate) fn left(&self, caller: CallerId, now: Timestamp) -> Option<Left> {
+    pub(crate) fn left(&mut self, caller: CallerId, now: Timestamp) -> Option<Left> {
         let start = self.window_at(self.now.max(now)).start();
-        let account = self.accounts.get(Name { start, caller })?;
+        let account = self.accounts.get_mut(Name { start, caller })?;
         let owed = account.owed().saturating_add(account.owed_by_others(None));
         Some(Left { here: account.spendable(start), elsewhere: account.elsewhere(), owed })
     }
@@ -150,20 +126,40 @@ impl Accounts {
     }
 
     /// Reserves from what is here: the usual case. The till of a kept handle serves its next requests without this lock.
+    #[inline]
     pub(crate) fn take(
         &mut self,
-        (caller, amount): (CallerId, u64),
+        (caller, limit): (CallerId, u64),
+        amount: u64,
         till: Option<&Arc<Till>>,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        self.now = self.now.max(now);
-        let start = self.window_at(self.now).start();
+        self.pass(now);
+        let start = self.running.start();
         let name = Name { start, caller };
+        if till.is_none() && self.accounts.take(name, amount) {
+            return Some(start);
+        }
+        self.take_from_account(name, limit, amount, till)
+    }
+
+    #[inline(never)]
+    fn take_from_account(
+        &mut self,
+        name: Name,
+        limit: u64,
+        amount: u64,
+        till: Option<&Arc<Till>>,
+    ) -> Option<Timestamp> {
+        let start = name.start;
         let account = self.accounts.get_mut(name)?;
+        account.name_limit(limit);
         let fits = account.take(amount) || account.take_from_till(start, amount);
         if let Some(till) = till {
             account.adopt(start, till);
             self.fill_till(name);
+        } else {
+            self.accounts.lay_out(name);
         }
         fits.then_some(start)
     }
@@ -178,6 +174,7 @@ impl Accounts {
         }
         let Some(account) = self.accounts.get_mut(name) else { return Admission::Denied(No::TooMany) };
         account.empty_till(name.start);
+        account.name_limit(limit);
         if account.take(amount) {
             self.fill_till(name);
             return Admission::Admitted(name.start);
@@ -228,7 +225,13 @@ impl Accounts {
         if waits || account.owed() > 0 {
             self.serve(name, None, false, fleet);
         } else if account.is_shared {
+            // The home had enough for two more such requests, and has not asked back since.
+            let may_wait = account.left / 2 >= reserved && !account.is_collected;
+            let told = self.outbox.len();
             self.hand_back(name, reserved.saturating_sub(used), fleet);
+            if may_wait {
+                self.unhurried.extend(self.outbox.drain(told..));
+            }
         }
         self.fill_till(name);
     }
@@ -248,8 +251,7 @@ impl Accounts {
         let now = self.advance(now);
         let start = totals.window.start();
         let window = self.window_at(start);
-        let lead = self.key.quota.window().lead();
-        if window.start() != start || now < start.minus(lead) || now >= window.end().plus(EPSILON) {
+        if window.start() != start || now < window.opens() || now >= window.end().plus(EPSILON) {
             return;
         }
         let name = Name { start, caller: totals.caller };
@@ -306,8 +308,9 @@ impl Accounts {
             Say::HandOver => account.others[place].is_handed_over = true,
             Say::HandedOver { .. } | Say::Received { .. } => {}
             Say::Return { left } => {
-                account.is_collected = true;
                 let other = &mut account.others[place];
+                // A refund that comes by itself says nothing of the other share.
+                account.is_collected |= other.asked_at.is_some();
                 (other.asked_at, other.holds) = (None, left > 0 || unknown > 0);
             }
         }
@@ -363,6 +366,11 @@ impl Accounts {
         std::mem::take(&mut self.outbox)
     }
 
+    /// Returns what is to be sent within a tick.
+    pub(crate) fn take_unhurried(&mut self) -> Vec<(ReplicaId, Totals)> {
+        std::mem::take(&mut self.unhurried)
+    }
+
     /// Returns how much could not be given back since this was asked last.
     pub(crate) fn take_unplaced(&mut self) -> u64 {
         std::mem::take(&mut self.unplaced)
@@ -376,13 +384,27 @@ impl Accounts {
     // Behind the door.
 
     fn window_at(&self, at: Timestamp) -> Window {
-        self.key.quota.window().window_at(at)
+        let is_running = (self.running.start()..self.running.end()).contains(&at);
+        if is_running { self.running } else { self.key.quota.grid().window_at(at) }
+    }
+
+    fn start_before(&self, start: Timestamp) -> Timestamp {
+        self.window_at(start.minus(Duration::from_millis(1))).start()
+    }
+
+    /// Lets the time pass until `now`.
+    #[inline]
+    fn pass(&mut self, now: Timestamp) {
+        self.now = self.now.max(now);
+        if self.now >= self.running.end() {
+            self.running = self.window_at(self.now);
+        }
     }
 
     /// Goes on to `now`, and forgets accounts whose window nobody opens any more: clocks differ by at most epsilon
     /// from true time.
     fn advance(&mut self, now: Timestamp) -> Timestamp {
-        self.now = self.now.max(now);
+        self.pass(now);
         while let Some(start) = self.accounts.first() {
             if self.now < self.window_at(start).end().plus(EPSILON) {
                 break;
@@ -398,37 +420,21 @@ impl Accounts {
 
     /// Lets handles spend without the lock what nobody waits for. A window that is to come or over needs none of that.
     fn fill_till(&mut self, name: Name) {
-        let is_running = name.start == self.window_at(self.now).start();
+        let is_running = name.start == self.running.start();
         if !is_running || self.waiting.contains_key(&name) {
             return;
         }
         if let Some(account) = self.accounts.get_mut(name)
             && account.others.iter().all(|other| other.need == 0)
         {
-            account.fill_till(name.start);
+            account.fill_till(self.running);
         }
     }
 
     /// Opens an account, unless there is no room, and deals this replica's share.
     fn open(&mut self, name: Name, limit: u64, fleet: &Fleet) -> bool {
         if self.accounts.get(name).is_none() {
-            let before = self.window_at(Timestamp::from_unix_ms(name.start.unix_ms().saturating_sub(1))).start();
-            if name.start > self.places.start {
-                let kept = self.accounts.callers(before, |_| true).into_iter().collect();
-                self.places = Places { start: name.start, taken: 0, kept };
-            }
-            // A window that is over is still asked for by clocks that are behind.
-            let has_place = if name.start == self.places.start {
-                self.places.take(name.caller, self.most)
-            } else {
-                self.accounts.len() < self.most.saturating_mul(3)
-            };
-            if !has_place {
-                return false;
-            }
-            let before = self.accounts.get(Name { start: before, ..name });
-            let account = Account::new(before.is_some_and(Account::is_crowded));
-            self.accounts.insert(name, account);
+            self.accounts.open(name, self.start_before(name.start), self.most);
         }
         let Some(account) = self.accounts.get_mut(name) else { return false };
         account.limit = account.limit.max(limit);
@@ -493,9 +499,7 @@ impl Accounts {
 
     fn tell(&mut self, name: Name, place: usize, say: Say) {
         let Some(account) = self.accounts.get(name) else { return };
-        let quota = self.key.quota;
-        let own = Quota::new(quota.unit(), account.limit, quota.window().duration());
-        let key = Key { quota: own.unwrap_or(quota), ..self.key };
+        let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         let (given, had) = account.totals(place);
         let elsewhere = if let Say::Give { .. } = say { account.owed_by_others(Some(place)) } else { 0 };
         let owed = account.owed().saturating_add(elsewhere);
@@ -536,9 +540,11 @@ fn seek(
             }
         }
     }
+    // Shares first: what was given for requests is mostly spent, and to ask for it, too, takes a third more questions.
+    let shares_first = !again && account.others.iter().any(|other| other.has_its_share() && fleet.answers(other.id));
     let mut waits = false;
     for (place, other) in account.others.iter_mut().enumerate() {
-        if other.holds && fleet.answers(other.id) {
+        if other.holds && fleet.answers(other.id) && (other.has_its_share() || !shares_first) {
             waits = true;
             if other.ask(again, now) {
                 say.push((place, Say::Recall));
@@ -546,41 +552,4 @@ fn seek(
         }
     }
     waits
-}
-
-impl Queue {
-    fn new(now: Timestamp) -> Self {
-        Self { parked: Vec::new(), again: now.plus(FIRST_PAUSE), pause: FIRST_PAUSE }
-    }
-
-    /// Refuses the requests that lack `least` or more, here and elsewhere. Returns whether one was here.
-    fn refuse(
-        &mut self,
-        account: &mut Account,
-        (least, why): (u64, No),
-        decided: &mut Vec<(Ticket, Result<(), No>)>,
-        say: &mut Vec<(usize, Say)>,
-    ) -> bool {
-        let before = self.parked.len();
-        self.parked.retain(|parked| {
-            let is_refused = account.lacks(parked.amount) >= least;
-            if is_refused {
-                decided.push((parked.ticket, Err(why)));
-            }
-            !is_refused
-        });
-        for place in 0..account.others.len() {
-            say.extend(account.refuse(place, least).map(|refusal| (place, refusal)));
-        }
-        self.parked.len() < before
-    }
-}
-
-impl Places {
-    /// Gives a caller a place, if there is one: a flood of new ones never takes that of a caller who was here.
-    fn take(&mut self, caller: CallerId, most: usize) -> bool {
-        let has_place = self.kept.remove(&caller) || self.taken + self.kept.len() < most;
-        self.taken += usize::from(has_place);
-        has_place
-    }
 }

@@ -16,9 +16,11 @@
 mod account;
 mod accounts;
 mod book;
+mod queue;
 mod shares;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use self::account::No;
-pub(crate) use self::accounts::{Accounts, Admission, Charge, Left, Request, Ticket};
+pub(crate) use self::accounts::{Accounts, Admission, Charge, Left, Request};
+pub(crate) use self::queue::Ticket;

@@ -28,9 +28,10 @@ impl Meters {
         if meters.len() >= MAX_METERS && !meters.contains_key(&quotas) {
             meters.pop_first();
         }
-        let meter = meters
-            .entry(quotas)
-            .or_insert_with_key(|quotas| Arc::new(Meter::new(Metering::default(), Mode::Strict, quotas.clone())));
+        let meter = meters.entry(quotas).or_insert_with_key(|quotas| {
+            let slices = quotas.iter().filter_map(|quota| quota.for_callers()).collect();
+            Arc::new(Meter::new(Metering::default(), Mode::Strict, slices))
+        });
         Arc::clone(meter)
     }
 }

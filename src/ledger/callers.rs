@@ -8,7 +8,7 @@ use super::Ledger;
 use super::message::{Message, ReplicaId, Seat, Target};
 use super::roster::Fleet;
 use super::totals::Totals;
-use crate::quota::{MAX_LEAD, Timestamp, WindowLength};
+use crate::quota::{Grid, MAX_LEAD, Timestamp};
 
 /// Chitchat tells within a second or two. After so long nobody waits for it.
 const LEARNS_WITHIN: Duration = Duration::from_secs(10);
@@ -25,6 +25,8 @@ pub(crate) struct Work {
     pub(crate) is_due: bool,
     /// This replica leaves: its heir takes over what callers have here.
     pub(crate) hands_over: bool,
+    /// It stays, and may ask for rights of windows that are about to start.
+    pub(crate) asks_ahead: bool,
 }
 
 /// How often an heir says whose it is, for those who have joined since.
@@ -133,7 +135,7 @@ impl Ledger {
     }
 
     /// Counts the windows of a template among those that run when this replica joins.
-    pub(crate) fn count_window(&mut self, window: WindowLength) {
+    pub(crate) fn count_window(&mut self, window: Grid) {
         self.post.count_window(window);
     }
 
@@ -141,7 +143,8 @@ impl Ledger {
     pub(crate) fn take_work(&mut self, now: Timestamp) -> Work {
         let is_due = self.post.take_due(now);
         let hands_over = is_due && self.roster.is_leaving() && !self.post.has_handed_over();
-        Work { heard: self.post.take_heard(), is_due, hands_over }
+        let asks_ahead = self.post.take_tick() && self.attached && !self.roster.is_leaving();
+        Work { heard: self.post.take_heard(), is_due, hands_over, asks_ahead }
     }
 
     /// Notes whether all that callers had here was received by the heir. Until then it is told again.
@@ -150,10 +153,18 @@ impl Ledger {
         self.post.come_back((!all).then(|| now.plus(BETWEEN_ROUNDS)));
     }
 
+    /// Sends what is said of callers with the next such message to the same replica, or at the next tick: a datagram of its own
+    /// would be five times as many bytes.
+    pub(crate) fn send_totals_soon(&mut self, totals: Vec<(ReplicaId, Totals)>) {
+        totals.into_iter().for_each(|(to, totals)| self.post.delay(to, totals));
+    }
+
     /// Sends what is said of callers, and comes back by `due`. Returns whether that is sooner than before.
     pub(crate) fn send_totals(&mut self, totals: Vec<(ReplicaId, Totals)>, due: Option<Timestamp>) -> bool {
         for (to, totals) in totals {
-            self.sending.send(Target::Replica(to), Message::Totals(totals));
+            for totals in self.post.take_delayed(to).into_iter().chain([totals]) {
+                self.sending.send(Target::Replica(to), Message::Totals(totals));
+            }
         }
         self.post.come_back(due)
     }

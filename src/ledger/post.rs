@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::message::{ReplicaId, Seat};
 use super::roster::{Leaving, Seats};
 use super::totals::Totals;
-use crate::quota::{EPSILON, Timestamp, WindowLength};
+use crate::quota::{EPSILON, Grid, Timestamp, WindowLength};
 
 /// The first wire version that has a place for [`Totals`].
 const TOLD_FROM: u8 = 3;
@@ -20,6 +20,9 @@ const MAX_HEARD: usize = 1 << 16;
 /// The most replicas whose seats are kept: a fleet of 300 that is replaced 13 times in a day.
 const MAX_LEAVERS: usize = 4_096;
 
+/// A local day on which clocks are set back, by at most two hours.
+const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
+
 /// See the [file's docs](self).
 #[derive(Debug, Default)]
 pub(super) struct Post {
@@ -28,10 +31,14 @@ pub(super) struct Post {
     /// Whether this replica was told to speak as an earlier release.
     is_mute: bool,
     heard: Vec<(ReplicaId, Totals)>,
+    /// What goes with the next message to each replica, or with the next tick.
+    unhurried: BTreeMap<ReplicaId, Vec<Totals>>,
     /// When requests of callers are due.
     due: Option<Timestamp>,
+    /// Whether a tick has passed that the limiter was not told of.
+    has_ticked: bool,
     /// The windows of all templates.
-    windows: Vec<WindowLength>,
+    windows: Vec<Grid>,
     /// What was handed over to this replica.
     seats: Arc<Seats>,
     /// Who answers for replicas that have left, as the heirs say.
@@ -65,7 +72,7 @@ impl Post {
     }
 
     /// Counts the windows of a template from now on.
-    pub(super) fn count_window(&mut self, window: WindowLength) {
+    pub(super) fn count_window(&mut self, window: Grid) {
         if !self.windows.contains(&window) {
             self.windows.push(window);
         }
@@ -83,7 +90,11 @@ impl Post {
 
     /// Returns the longest window of any template.
     pub(super) fn longest(&self) -> Duration {
-        self.windows.iter().map(|window| window.duration()).max().unwrap_or_default()
+        let lengths = self.windows.iter().map(|grid| match grid {
+            Grid::Even(length) => length.duration(),
+            Grid::Days(_) => LONGEST_DAY,
+        });
+        lengths.max().unwrap_or_default()
     }
 
     /// Takes a seat that a leaving replica hands over. Returns whether it is new.
@@ -102,7 +113,10 @@ impl Post {
         let windows = &self.windows;
         let lasts = |seat: &Arc<Seat>| {
             let last = Timestamp::from_unix_ms(seat.end.unix_ms().saturating_sub(1));
-            windows.iter().chain([&WindowLength::MINUTE]).any(|window| now < window.window_at(last).end().plus(EPSILON))
+            windows
+                .iter()
+                .chain([&Grid::Even(WindowLength::MINUTE)])
+                .any(|window| now < window.window_at(last).end().plus(EPSILON))
         };
         if self.seats.values().any(|seats| !seats.values().any(lasts)) {
             Arc::make_mut(&mut self.seats).retain(|_, seats| seats.values().any(lasts));
@@ -182,6 +196,28 @@ impl Post {
     /// Says whether they are due now, once.
     pub(super) fn take_due(&mut self, now: Timestamp) -> bool {
         self.due.take_if(|due| now >= *due).is_some()
+    }
+
+    /// Keeps a message for the next one to the same replica.
+    pub(super) fn delay(&mut self, to: ReplicaId, totals: Totals) {
+        self.unhurried.entry(to).or_default().push(totals);
+    }
+
+    /// Returns the messages that were kept for a replica.
+    pub(super) fn take_delayed(&mut self, to: ReplicaId) -> Vec<Totals> {
+        self.unhurried.remove(&to).unwrap_or_default()
+    }
+
+    /// Notes that a tick has passed, and returns all messages that were kept.
+    pub(super) fn tick(&mut self) -> Vec<(ReplicaId, Totals)> {
+        self.has_ticked = self.has_templates();
+        let delayed = std::mem::take(&mut self.unhurried).into_iter();
+        delayed.flat_map(|(to, all)| all.into_iter().map(move |totals| (to, totals))).collect()
+    }
+
+    /// Says whether a tick has passed, once.
+    pub(super) fn take_tick(&mut self) -> bool {
+        std::mem::take(&mut self.has_ticked)
     }
 
     /// Comes back by `due`. Returns whether that is sooner than before.

@@ -109,6 +109,8 @@ impl Ledger {
                         self.hand_callers_over(now);
                     }
                     self.tell_heir(now);
+                    let delayed = self.post.tick();
+                    self.send_totals(delayed, None);
                     self.relay(now);
                     self.announce(now);
                     self.handle_timeout(now);

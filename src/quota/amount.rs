@@ -136,6 +136,25 @@ impl Quota {
         self.slices().most()
     }
 
+    /// Returns the fixed windows or days in which a caller's accounts keep this quota; `None` if they would be shorter than a
+    /// second or longer than a day.
+    ///
+    /// An account carries nothing into the next window. So a slice of a bucket has half of the burst, because two slices can be
+    /// spent at their border, and lasts as long as that takes to refill.
+    pub(crate) fn for_callers(self) -> Option<Self> {
+        let (amount, length) = match self.kind {
+            WindowKind::Day { .. } => return Some(self),
+            WindowKind::Fixed | WindowKind::Sliding { .. } => (self.slices().amount, self.slices().length()),
+            WindowKind::Bucket { burst } => {
+                let half = burst.get() / 2;
+                let ms = (u128::from(half) * u128::from(self.window.ms().get())).div_ceil(self.amount().into());
+                (half, Duration::from_millis(ms.try_into().ok()?))
+            }
+        };
+        let slice = Self::new(self.unit, amount, length).ok()?;
+        (WindowLength::SECOND..=WindowLength::DAY).contains(&slice.window).then_some(slice)
+    }
+
     /// Returns how many slices of [`Quota::grid`] one window can touch. It is more than one only in a sliding window.
     pub(super) const fn slices_of_a_window(self) -> u64 {
         match self.kind {

@@ -6,6 +6,7 @@
 use std::hint::black_box;
 use std::num::NonZeroU32;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use allocation_counter::measure;
@@ -18,7 +19,7 @@ const TIMES: Times = Times { rounds: 2_001, batch: Duration::from_micros(200) };
 /// Callers among whom one is found by its name.
 const KNOWN: u32 = 100_000;
 
-/// Callers whose memory is counted, and the most MB for them (issue 21).
+/// Callers whose memory is counted, and the most MB for them.
 const MANY: u32 = 1_000_000;
 const MAX_MB: f64 = 300.0;
 
@@ -27,18 +28,13 @@ const TOKENS: u64 = 4;
 fn main() -> ExitCode {
     println!("| one operation | fastest, ns | median, ns | ratio | to |");
     println!("|---|---:|---:|---:|---|");
-    let contenders = contenders();
-    let figures = race(&contenders, 1, TIMES);
-    for (contender, own) in contenders.iter().zip(&figures) {
-        let rival = contender.rival().and_then(|name| contenders.iter().position(|other| other.name() == name));
-        let ratio = rival.and_then(|rival| own.ratio_to(&figures[rival]));
-        let ratio = ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
-        let [min, median] = [own.min(), own.median()].map(|ns| ns.unwrap_or(f64::NAN));
-        println!("| {} | {min:.0} | {median:.0} | {ratio} | {} |", contender.name(), contender.rival().unwrap_or(""));
-    }
-    let mut kept = None;
-    let bytes = measure(|| kept = Some(spend(MANY))).bytes_current as f64;
-    drop(kept);
+    print_race(&kept());
+    // Each pair by itself, so that no other one takes its place in the cache.
+    print_race(&by_name("a caller by its name: 1,000 of 100,000 come", 1_000));
+    print_race(&by_name("a caller by its name: all 100,000 come in turn", KNOWN as usize));
+    let mut held = None;
+    let bytes = measure(|| held = Some(spend(MANY))).bytes_current as f64;
+    drop(held);
     let is_met = bytes / 1e6 <= MAX_MB;
     println!(
         "\n{MANY} callers that have used their limit: {:.0} MB, {:.0} bytes each",
@@ -48,22 +44,27 @@ fn main() -> ExitCode {
     if is_met { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn contenders() -> Vec<Contender<'static>> {
+fn print_race(contenders: &[Contender<'_>]) {
+    let figures = race(contenders, 1, TIMES);
+    for (contender, own) in contenders.iter().zip(&figures) {
+        let rival = contender.rival().and_then(|name| contenders.iter().position(|other| other.name() == name));
+        let ratio = rival.and_then(|rival| own.ratio_to(&figures[rival]));
+        let ratio = ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
+        let [min, median] = [own.min(), own.median()].map(|ns| ns.unwrap_or(f64::NAN));
+        println!("| {} | {min:.0} | {median:.0} | {ratio} | {} |", contender.name(), contender.rival().unwrap_or(""));
+    }
+}
+
+fn kept() -> Vec<Contender<'static>> {
     const DEPLOYMENT: &str = "a deployment's kept handle";
-    const KEYED: &str = "governor keyed `check_key_n`, among 100,000";
+    const REFUNDING: &str = "a deployment's kept handle, with a refund";
     let quota = Quota::tokens(Quota::MAX_AMOUNT).per_minute();
     let deployments = Limiter::builder().deployment("gpt-4o", [quota]).build().expect("the configuration is right");
     let handle = deployments.handle("gpt-4o").expect("it was configured");
     let (_limiter, callers) = users(KNOWN);
     let kept = caller(&callers, 1);
-    let keyed = RateLimiter::keyed(governor::Quota::per_second(NonZeroU32::MAX));
-    for number in 0..KNOWN {
-        drop(caller(&callers, number).try_acquire(Claim::tokens(TOKENS)).map(|permit| permit.settle(TOKENS)));
-        drop(keyed.check_key(&name(number)));
-    }
-    let names: Vec<String> = (0..KNOWN).map(name).collect();
-    let keys = names.clone();
-    let turns = |thread: usize, n: usize| (0..n).map(move |turn| (turn + thread) * 7_919 % KNOWN as usize);
+    let refunding = handle.clone();
+    let refunded = caller(&callers, 2);
     vec![
         Contender::new(DEPLOYMENT, None, move |_, n| {
             for _ in 0..n {
@@ -74,11 +75,38 @@ fn contenders() -> Vec<Contender<'static>> {
             }
         }),
         Contender::new("a caller's kept handle", Some(DEPLOYMENT), move |_, n| (0..n).for_each(|_| ask(&kept))),
-        Contender::new("a caller by its name, among 100,000", Some(KEYED), move |thread, n| {
-            turns(thread, n).for_each(|turn| ask(&callers.caller([black_box(&names[turn])])));
+        Contender::new(REFUNDING, None, move |_, n| {
+            for _ in 0..n {
+                refunding.try_acquire(black_box(Claim::tokens(TOKENS))).expect("there is enough").settle(black_box(1));
+            }
         }),
-        Contender::new(KEYED, None, move |thread, n| {
-            for turn in turns(thread, n) {
+        Contender::new("a caller's kept handle, with a refund", Some(REFUNDING), move |_, n| {
+            for _ in 0..n {
+                refunded.try_acquire(black_box(Claim::tokens(TOKENS))).expect("there is enough").settle(black_box(1));
+            }
+        }),
+    ]
+}
+
+/// Returns quotum and governor with all known callers, of whom so many come.
+fn by_name(title: &'static str, come: usize) -> Vec<Contender<'static>> {
+    const KEYED: &str = "governor keyed `check_key_n`";
+    let (_limiter, callers) = users(KNOWN);
+    let keyed = RateLimiter::keyed(governor::Quota::per_second(NonZeroU32::MAX));
+    for number in (0..KNOWN).chain(0..KNOWN) {
+        ask(&caller(&callers, number));
+        drop(keyed.check_key(&name(number)));
+    }
+    // In the order in which they come, because a request brings its caller's name along.
+    let names: Vec<String> = (0..KNOWN).take(come).map(|turn| name(turn * 7_919 % KNOWN)).collect();
+    let keys = names.clone();
+    let [ours, theirs] = [0, 0].map(AtomicUsize::new);
+    vec![
+        Contender::new(title, Some(KEYED), move |_, n| {
+            turns(&ours, n, come).for_each(|turn| ask(&callers.caller([black_box(&names[turn])])));
+        }),
+        Contender::new(KEYED, None, move |_, n| {
+            for turn in turns(&theirs, n, come) {
                 let tokens = NonZeroU32::new(TOKENS as u32).expect("it is not zero");
                 keyed.check_key_n(black_box(&keys[turn]), tokens).expect("it fits").expect("there is enough");
             }
@@ -86,6 +114,13 @@ fn contenders() -> Vec<Contender<'static>> {
     ]
 }
 
+/// Returns the next `n` callers. A batch goes on where the last one ended, so that all callers come and not only those in the cache.
+fn turns(next: &AtomicUsize, n: usize, come: usize) -> impl Iterator<Item = usize> {
+    let first = next.fetch_add(n, Ordering::Relaxed);
+    (first..first + n).map(move |turn| turn % come)
+}
+
+#[inline(always)]
 fn ask(caller: &Caller) {
     caller.try_acquire(black_box(Claim::tokens(TOKENS))).expect("there is enough").settle(black_box(TOKENS));
 }

@@ -17,22 +17,22 @@
 //! the first ten peers; rows that arrive by chitchat are not looked at, so with them it can
 //! only be less.
 
-use std::collections::{BTreeMap, HashMap};
-use std::future::poll_fn;
-use std::io;
-use std::net::{IpAddr, SocketAddr};
+mod network;
+
+use std::collections::HashMap;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant as Stopwatch};
 
-use quotum::cluster::frame::{Frames, KeyRing, MAX_DATAGRAM};
+use quotum::cluster::frame::MAX_DATAGRAM;
 use quotum::cluster::inbox::{Content, Inbox};
-use quotum::cluster::{Cluster, ClusterConfig, ClusterStats, Datagrams, Net, Seeds};
-use quotum::ledger::{LimitId, Message, ReplicaId, Row, Timestamp};
+use quotum::cluster::{Cluster, ClusterStats};
+use quotum::ledger::{LimitId, Message, ReplicaId, Row};
 use quotum::{Claim, Clock, Handle, Limiter, Permit, Quota};
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+use self::network::{START_MS, SimulatedNet, Virtual};
 
 /// Pods, active accounts, seconds measured; the last one is held against the target.
 const CELLS: [(usize, usize, u64); 13] = [
@@ -59,9 +59,6 @@ const MAX_TRAFFIC: f64 = 1.0;
 /// The default of production, in ms.
 const INTERVAL_MS: u64 = 100;
 
-/// Just after the start of a minute: all is over before its end.
-const START_MS: u64 = 1_800_000_000_000 + 1_000;
-
 /// Tokens of one reservation: a row's count tells how many it includes.
 const TOKENS: u64 = 10;
 
@@ -71,9 +68,6 @@ const PROBE: &str = "probe";
 
 /// How many pods are asked what they know; all are asked for the other figures.
 const KNOWERS: usize = 10;
-
-const KEY: [u8; 32] = [7; 32];
-const CLUSTER: &str = "bench";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -150,96 +144,6 @@ impl Found {
     }
 }
 
-/// Virtual time, as a limiter wants it.
-#[derive(Clone, Copy, Debug)]
-struct Virtual(Instant);
-
-impl Virtual {
-    fn now_ms(self) -> u64 {
-        START_MS + self.0.elapsed().as_millis() as u64
-    }
-}
-
-impl Clock for Virtual {
-    fn now(&self) -> Timestamp {
-        Timestamp::from_unix_ms(self.now_ms())
-    }
-}
-
-type Arrival = (Vec<u8>, SocketAddr);
-
-/// The network: what arrives when, in the order in which it was sent.
-#[derive(Debug)]
-struct Wires {
-    clock: Virtual,
-    under_way: BTreeMap<u64, Vec<(SocketAddr, Arrival)>>,
-    bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
-    random: u64,
-    largest: usize,
-}
-
-#[derive(Clone, Debug)]
-struct SimulatedNet(Arc<Mutex<Wires>>);
-
-#[derive(Debug)]
-struct SimulatedSocket {
-    own: SocketAddr,
-    wires: Arc<Mutex<Wires>>,
-    arrivals: Mutex<mpsc::UnboundedReceiver<Arrival>>,
-}
-
-impl Net for SimulatedNet {
-    type Socket = SimulatedSocket;
-
-    async fn bind(&self, own: SocketAddr) -> io::Result<SimulatedSocket> {
-        let (sender, arrivals) = mpsc::unbounded_channel();
-        self.0.lock().expect("nobody panics with it").bound.insert(own, sender);
-        Ok(SimulatedSocket { own, wires: Arc::clone(&self.0), arrivals: Mutex::new(arrivals) })
-    }
-
-    async fn lookup(&self, _: &str) -> io::Result<Vec<IpAddr>> {
-        Err(io::ErrorKind::NotFound.into())
-    }
-
-    async fn local_ip_towards(&self, _: SocketAddr) -> io::Result<IpAddr> {
-        Err(io::ErrorKind::NotFound.into())
-    }
-}
-
-impl Datagrams for SimulatedSocket {
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.own)
-    }
-
-    async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        let mut wires = self.wires.lock().expect("nobody panics with it");
-        wires.largest = wires.largest.max(datagram.len());
-        // splitmix64
-        wires.random = wires.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = (wires.random ^ (wires.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        let at = wires.clock.now_ms() + 1 + (bits >> 33) % 5;
-        wires.under_way.entry(at).or_default().push((to, (datagram.to_vec(), self.own)));
-        Ok(())
-    }
-
-    async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let arrival = poll_fn(|cx| self.arrivals.lock().expect("nobody panics with it").poll_recv(cx)).await;
-        copy(arrival, buffer)
-    }
-
-    fn try_recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        copy(self.arrivals.lock().expect("nobody panics with it").try_recv().ok(), buffer)
-    }
-}
-
-fn copy(arrival: Option<Arrival>, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-    let (datagram, from) = arrival.ok_or(io::ErrorKind::WouldBlock)?;
-    let length = datagram.len().min(buffer.len());
-    buffer[..length].copy_from_slice(&datagram[..length]);
-    Ok((length, from))
-}
-
 /// How long something was how old, by milliseconds.
 struct Ages {
     /// Differences of the counts of neighbouring ages.
@@ -285,25 +189,17 @@ struct Pod {
 }
 
 impl Pod {
-    async fn join(number: usize, addrs: &[SocketAddr], names: &[String], net: &SimulatedNet, clock: Virtual) -> Self {
+    async fn join(number: usize, pods: usize, names: &[String], net: &SimulatedNet, clock: Virtual) -> Self {
         let quota = Quota::tokens(1_000_000_000).per_minute();
         let builder = Limiter::builder().clock(clock).seed(number as u64 + 1);
         let builder = builder.deployment(PROBE, [Quota::tokens(10_000_000).per_minute()]);
         let builder = names.iter().fold(builder, |builder, name| builder.deployment(name, [quota]));
         let limiter = builder.build().expect("the configuration is right");
-        let config = ClusterConfig {
-            cluster: CLUSTER.into(),
-            node: format!("pod-{number}"),
-            listen: addrs[number],
-            keys: KeyRing::of(KEY),
-            ..ClusterConfig::new(Seeds::Static(addrs.to_vec()))
-        };
         let phase = clock.now_ms() % INTERVAL_MS;
-        let cluster = Cluster::join(&limiter, config, net.clone()).await.expect("the address is free");
-        let frames = Frames::new(KeyRing::of(KEY), CLUSTER, cluster.me());
+        let (cluster, inbox) = net.join(&limiter, number, pods).await;
         Self {
             accounts: names.iter().map(|name| limiter.handle(name).expect("configured")).collect(),
-            inbox: Inbox::new(frames),
+            inbox,
             limiter,
             cluster,
             phase,
@@ -336,9 +232,10 @@ struct Knows {
 
 struct Fleet {
     clock: Virtual,
-    wires: Arc<Mutex<Wires>>,
+    net: SimulatedNet,
+    /// The largest datagram.
+    largest: usize,
     pods: Vec<Pod>,
-    by_addr: HashMap<SocketAddr, usize>,
     by_id: HashMap<ReplicaId, usize>,
     by_limit: HashMap<u64, usize>,
     /// By knower, known pod and account.
@@ -376,7 +273,7 @@ async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Found {
         chitchat: sum(|sent| sent.chitchat),
         most: sent.iter().map(|sent| sent.bytes.max(sent.received)).max().unwrap_or(0) as f64 / seconds as f64,
         frames: sum(|sent| sent.frames),
-        largest: fleet.wires.lock().expect("nobody panics with it").largest,
+        largest: fleet.largest,
         cpu: spent.as_secs_f64() * per_pod,
         stale: fleet.stale,
         rights,
@@ -406,18 +303,9 @@ impl Sent {
 impl Fleet {
     async fn start(count: usize, accounts: usize) -> Self {
         let clock = Virtual(Instant::now());
-        let wires = Arc::new(Mutex::new(Wires {
-            clock,
-            under_way: BTreeMap::new(),
-            bound: HashMap::new(),
-            random: 1,
-            largest: 0,
-        }));
         let names: Vec<String> = (0..accounts).map(|number| format!("account-{number}")).collect();
-        let addrs: Vec<SocketAddr> = (0..count).map(|pod| SocketAddr::from(([10, 0, 0, pod as u8], 7946))).collect();
         let mut fleet = Self {
             clock,
-            by_addr: addrs.iter().enumerate().map(|(pod, addr)| (*addr, pod)).collect(),
             by_id: HashMap::new(),
             by_limit: names.iter().enumerate().map(|(place, name)| (LimitId::of(name).bits(), place)).collect(),
             known: vec![Knows::default(); count.min(KNOWERS) * count * accounts],
@@ -425,13 +313,14 @@ impl Fleet {
             measuring: false,
             own_cpu: Duration::ZERO,
             pods: Vec::new(),
-            wires: Arc::clone(&wires),
+            net: SimulatedNet::new(clock, 5),
+            largest: 0,
         };
         for number in 0..count {
             // Nobody started at the same instant, and all within one interval.
             let due = START_MS + number as u64 * INTERVAL_MS / count as u64;
             fleet.run(due.saturating_sub(clock.now_ms())).await;
-            let pod = Pod::join(number, &addrs, &names, &SimulatedNet(Arc::clone(&wires)), clock).await;
+            let pod = Pod::join(number, count, &names, &fleet.net, clock).await;
             fleet.by_id.insert(pod.cluster.me(), number);
             fleet.pods.push(pod);
         }
@@ -490,19 +379,11 @@ impl Fleet {
     }
 
     fn deliver(&mut self, now_ms: u64) {
-        let due: Vec<_> = {
-            let mut wires = self.wires.lock().expect("nobody panics with it");
-            let later = wires.under_way.split_off(&(now_ms + 1));
-            std::mem::replace(&mut wires.under_way, later).into_values().flatten().collect()
-        };
-        for (to, (mut datagram, from)) in due {
-            let bound = self.wires.lock().expect("nobody panics with it").bound.get(&to).cloned();
-            let Some(bound) = bound else { continue };
-            let Some(pod) = self.by_addr.get(&to).copied().filter(|pod| *pod < self.pods.len().min(KNOWERS)) else {
-                let _ = bound.send((datagram, from));
+        for (pod, mut datagram) in self.net.deliver() {
+            self.largest = self.largest.max(datagram.len());
+            if pod >= self.pods.len().min(KNOWERS) {
                 continue;
-            };
-            let _ = bound.send((datagram.clone(), from));
+            }
             let received = self.pods[pod].inbox.receive(&mut datagram, self.clock.now());
             let Ok(Content::Messages(messages)) = received.map(|received| received.content) else { continue };
             for message in messages {

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use quotum::Quota;
+use quotum::ledger::Zone;
 
-use super::{pods, swarm_faults};
+use super::{EPOCH_MS, SECOND, pods, swarm_faults};
 use crate::rng::Rng;
 use crate::scenario::{Plan, Requires, Scenario};
 
@@ -44,6 +45,12 @@ fn with_callers(mut plan: Plan, seed: u64) -> Plan {
     plan.callers = vec![Quota::tokens(rng.pick(&[1, 2, 7, 100, 20_000])).per(window)];
     if rng.chance(0.5) {
         plan.callers.push(Quota::requests(rng.between(1, 60)).per(window));
+    }
+    if rng.chance(0.1) {
+        // A day of a zone whose midnight falls into the run.
+        let midnight_s = EPOCH_MS / 1_000 + (plan.phase + rng.below(plan.end)) / SECOND;
+        let zone = Zone::offset(-((midnight_s % 86_400) as i32)).expect("it is less than a day");
+        plan.callers.push(Quota::requests(rng.between(1, 200)).per_day(zone));
     }
     plan
 }

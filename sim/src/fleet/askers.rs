@@ -20,6 +20,9 @@ use crate::rng::Rng;
 const OFTEN: usize = 3;
 const CALLERS: usize = 60;
 
+/// How many more there are that come to the replicas of one slot, or of a few.
+const REGULARS: usize = 4;
+
 /// The most requests of one caller that one replica has at a time.
 const MOST: usize = 40;
 
@@ -36,8 +39,8 @@ pub(super) struct Askers {
 #[derive(Debug)]
 pub(super) struct Reserved {
     rng: Rng,
-    /// By caller, unit and start of the window.
-    sums: BTreeMap<(usize, Unit, Timestamp), u64>,
+    /// By caller, quota and start of the window.
+    sums: BTreeMap<(usize, Quota, Timestamp), u64>,
 }
 
 impl Reserved {
@@ -51,8 +54,9 @@ impl Askers {
     pub(super) fn new(limiter: &Limiter, quotas: &[Quota]) -> Self {
         let template = (!quotas.is_empty()).then(|| limiter.callers("user", quotas.iter().copied()));
         let template = template.transpose().expect("a plan's limits can be those of callers");
-        let callers =
-            template.iter().flat_map(|template| (0..CALLERS).map(move |caller| template.caller([[caller as u8]])));
+        let callers = template
+            .iter()
+            .flat_map(|template| (0..CALLERS + REGULARS).map(move |caller| template.caller([[caller as u8]])));
         Self { callers: callers.collect(), asking: Vec::new(), held: Vec::new() }
     }
 }
@@ -68,6 +72,7 @@ impl World {
     pub(super) fn serve_callers(&mut self, replica: usize) {
         self.set_clock(replica);
         let serves = self.replicas[replica].serves();
+        let slot = self.replicas[replica].slot;
         let Some(process) = &mut self.replicas[replica].process else { return };
         let Askers { callers, asking, held } = &mut process.askers;
         if callers.is_empty() {
@@ -86,7 +91,7 @@ impl World {
             };
             for (quota, start) in permit.charged() {
                 let (unit, was) = (quota.unit(), claim.amount(quota.unit()));
-                *reserved.entry((caller, unit, start)).or_default() -= was - actual.amount(unit);
+                *reserved.entry((caller, quota, start)).or_default() -= was - actual.amount(unit);
             }
             permit.start();
             if actual != claim {
@@ -94,8 +99,9 @@ impl World {
             }
         }
         for _ in 0..if serves { rng.below(4) } else { 0 } {
-            let of = if rng.chance(0.7) { OFTEN } else { callers.len() };
-            let caller = rng.index(of);
+            let of = if rng.chance(0.7) { OFTEN } else { CALLERS };
+            // The windows of a caller that stays with one replica are asked for ahead.
+            let caller = if rng.chance(0.2) { CALLERS + slot % REGULARS } else { rng.index(of) };
             let limit = callers[caller].quotas().map(|quota| quota.amount()).max().unwrap_or(1);
             let part = rng.pick(&[1, 3, 10, 30]);
             let claim = Claim::tokens(rng.between(1, (limit / part).max(1)));
@@ -113,7 +119,7 @@ impl World {
             };
             let Ok(permit) = answer else { return false };
             for (quota, start) in permit.charged() {
-                let sum = reserved.entry((*caller, quota.unit(), start)).or_default();
+                let sum = reserved.entry((*caller, quota, start)).or_default();
                 *sum += permit.claim().amount(quota.unit());
                 if *sum > quota.amount() {
                     over = Some(format!("caller {caller}: {sum} reserved of {quota} in the window from {start:?}"));

@@ -3,8 +3,9 @@
 //! Knows which callers were listed and how many have come. Must not know who counts. The invariant it keeps: the list is made in the
 //! step in which this replica ceases to deal.
 
-use super::{Accounts, FIRST_PAUSE};
+use super::Accounts;
 use crate::callers::book::Name;
+use crate::callers::queue::FIRST_PAUSE;
 use crate::callers::shares::{Handed, Received};
 use crate::ledger::{Fleet, Leaving, ReplicaId, Say, Totals};
 use crate::quota::{EPSILON, Timestamp, WindowId};
@@ -26,8 +27,8 @@ impl Accounts {
             }
             self.list(leaving, fleet, now);
         }
-        let window = self.key.quota.window();
-        self.shares.handed.retain(|start, _| now < window.window_at(*start).end());
+        let grid = self.key.quota.grid();
+        self.shares.handed.retain(|start, _| now < grid.window_at(*start).end());
         let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.again).map(|(start, _)| *start);
         for start in due.collect::<Vec<_>>() {
             if *room == 0 {
@@ -41,9 +42,12 @@ impl Accounts {
     /// Lists the callers of the running window and of the next. From now on this replica deals nothing.
     fn list(&mut self, leaving: &Leaving, fleet: &Fleet, now: Timestamp) {
         let running = self.window_at(now);
-        // Of the next one it has a share only if that was dealt already; else the heir would not hear of it yet.
+        // Of the next one it has rights only if they were dealt or asked for already; else the heir would not hear of it yet.
         let is_dealt = leaving.seats.iter().any(|given| given.seat.end > running.end());
-        for start in [running.start()].into_iter().chain(is_dealt.then(|| running.end())) {
+        for start in [running.start()]
+            .into_iter()
+            .chain((is_dealt || self.accounts.len(running.end()) > 0).then(|| running.end()))
+        {
             let seats = self.shares.seats(start, leaving);
             let callers = self.accounts.callers(start, |_| true);
             for caller in &callers {
@@ -95,8 +99,8 @@ impl Accounts {
         let came = self.accounts.callers(start, |account| account.is_handed_over(from)).len() as u64;
         let received = Received { from, start, seats };
         if came == callers && !self.shares.received.contains(&received) {
-            let (window, now) = (self.key.quota.window(), self.now);
-            self.shares.received.retain(|old| now < window.window_at(old.start).end().plus(EPSILON));
+            let grid = self.key.quota.grid();
+            self.shares.received.retain(|old| self.now < grid.window_at(old.start).end().plus(EPSILON));
             self.shares.received.push(received);
         }
         self.say_of_all(start, from, Say::Received { callers: came });

@@ -1,7 +1,10 @@
 //! Replicas whose messages are lost, doubled and reordered, and an oracle beside them that counts.
 
+mod ahead;
+mod model;
 mod outside;
 mod schedules;
+mod spread;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -114,7 +117,8 @@ impl World {
         let (fleet, now) = (self.fleet(replica), self.now(replica));
         let accounts = &mut self.replicas[replica].accounts;
         let result = act(accounts, &fleet, now);
-        let (sent, decided) = (accounts.take_totals(), accounts.take_decided());
+        let sent = [accounts.take_unhurried(), accounts.take_totals()].concat();
+        let decided = accounts.take_decided();
         self.mail.extend(sent.into_iter().map(|(to, totals)| (replica, to, totals)));
         for (ticket, decision) in decided {
             let (caller, amount) = self.parked.remove(&(replica, ticket)).expect("it was parked");
@@ -154,14 +158,13 @@ impl World {
     /// Takes from the till of a kept handle, or from the account as it stands: every other request has a handle of its own.
     fn hit(&mut self, replica: usize, caller: CallerId, amount: u64) -> Option<Timestamp> {
         let now = self.now(replica);
-        let length = WindowLength::from_ms(WINDOW).expect("it is a window");
         let till = amount
             .is_multiple_of(2)
             .then(|| &*self.tills.entry((replica, caller)).or_insert_with(|| Arc::new(Till::new())));
-        if let Some(start) = till.and_then(|till| till.take_now(now, length, amount)) {
+        if let Some(start) = till.and_then(|till| till.take_now(now, amount)) {
             return Some(start);
         }
-        self.replicas[replica].accounts.take((caller, amount), till, now)
+        self.replicas[replica].accounts.take((caller, self.limit), amount, till, now)
     }
 
     /// Settles a reservation to a part of it, in the replica where it was made.
@@ -214,8 +217,17 @@ impl World {
             if self.replicas[replica].lives {
                 self.on(replica, |accounts, fleet, now| accounts.handle_timeout(fleet, now));
                 self.hand_over(replica, 3);
+                self.ask_ahead(replica);
             }
         }
+    }
+
+    fn ask_ahead(&mut self, replica: usize) {
+        self.on(replica, |accounts, fleet, now| {
+            let next = WindowLength::SECOND.window_at(now.plus(Duration::from_millis(WINDOW)));
+            let regulars = accounts.take_regulars(next, &mut 100, now);
+            accounts.ask_ahead(&regulars, next, fleet);
+        });
     }
 
     /// Begins to leave: from now on a replica takes no share of windows that nobody has been dealt of. What it has dealt by its
@@ -484,14 +496,14 @@ fn a_message_that_comes_again_gives_nothing_more() {
         said.push(message);
         world.deliver(0);
     }
-    let free = |world: &World| -> u64 {
-        let left = |replica: &Replica| replica.accounts.left(CallerId::from_bits(7), Timestamp::ZERO);
-        world.replicas.iter().filter_map(left).map(|left| left.here).sum()
+    let free = |world: &mut World| -> u64 {
+        let left = |replica: &mut Replica| replica.accounts.left(CallerId::from_bits(7), Timestamp::ZERO);
+        world.replicas.iter_mut().filter_map(left).map(|left| left.here).sum()
     };
-    assert_eq!(free(&world), 60);
+    assert_eq!(free(&mut world), 60);
     world.mail.extend(said);
     world.settle_down();
-    assert_eq!(free(&world), 60);
+    assert_eq!(free(&mut world), 60);
 }
 
 #[test]

@@ -93,7 +93,8 @@ fn who_is_refused_hears_whether_more_was_used_than_the_limit() {
         world.request(order[replica], 7, 1, WAIT);
         world.settle_down();
         assert_eq!(world.decided.pop(), Some(Err(No::Exhausted)));
-        world.replicas[order[replica]].accounts.left(caller, world.now(order[replica])).unwrap().owed
+        let now = world.now(order[replica]);
+        world.replicas[order[replica]].accounts.left(caller, now).unwrap().owed
     };
     charge(&mut world, 3, 100);
     assert_eq!(owed(&mut world, 1), 0, "exactly all of it");

@@ -210,7 +210,10 @@ mod tests {
         for (text, said) in [
             ("keys:\n  - sha256: sk-secret".to_owned(), "callers.yaml:2:13: keys[0].sha256: is no SHA-256"),
             (format!("callers:\n  - {{ each: usr, limits: {} }}", limit("60s")), "no key has the label `usr`"),
-            (format!("callers:\n  - {{ each: key, limits: {} }}", limit("25h")), "fixed window of a second to a day"),
+            (
+                format!("callers:\n  - {{ each: key, limits: {} }}", limit("25h")),
+                "its window must last a second to a day",
+            ),
             ("callers:\n  - each: key".to_owned(), "callers[0].limits: is missing"),
             (format!("keys:\n  - {{ sha256: {HASH}, usr: x }}"), "did you mean user?"),
         ] {

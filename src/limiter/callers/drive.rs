@@ -13,11 +13,15 @@ use crate::quota::{CallerId, Timestamp};
 /// How many callers are handed over at a time: 25 datagrams. An heir's socket has room for about 150.
 const ROOM: usize = 1_000;
 
+/// For how many callers a tick asks ahead: 50 datagrams.
+const AHEAD: usize = 2_000;
+
 /// After so long it is looked again who counts and who answers.
 const FRESH: Duration = Duration::from_millis(100);
 
 impl Inner {
     /// Returns the latest instant that the clock ever showed: a window that is over is not opened again.
+    #[inline]
     pub(super) fn now_for_callers(&self) -> Timestamp {
         let now = self.clock.now().unix_ms();
         let latest = &self.callers.latest;
@@ -50,7 +54,7 @@ impl Inner {
         act: impl FnOnce(&mut Part, &Fleet, Timestamp) -> R,
     ) -> R {
         let now = self.now_for_callers();
-        let fleet = self.fleet(table.window.window_at(now).start(), now);
+        let fleet = self.fleet(table.grid.window_at(now).start(), now);
         let mut part = table.part(caller);
         let result = act(&mut part, &fleet, now);
         let news = part.news();
@@ -62,9 +66,8 @@ impl Inner {
     /// Runs `act` on the accounts of all callers.
     pub(super) fn on_all(&self, mut act: impl FnMut(&mut Part, &Fleet, Timestamp)) {
         let now = self.now_for_callers();
-        let tables: Vec<_> =
-            self.callers.tables.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
-        let Some(start) = tables.iter().map(|table| table.window.window_at(now).start()).max() else { return };
+        let tables = self.callers.all();
+        let Some(start) = tables.iter().map(|table| table.grid.window_at(now).start()).max() else { return };
         let fleet = self.fleet(start, now);
         let mut news = News::default();
         for part in tables.iter().flat_map(|table| table.parts.iter()) {
@@ -79,10 +82,11 @@ impl Inner {
         if news.unplaced > 0 {
             self.callers.unplaced.fetch_add(news.unplaced, Ordering::Relaxed);
         }
-        if !news.totals.is_empty() || news.due.is_some() {
+        if !news.totals.is_empty() || !news.unhurried.is_empty() || news.due.is_some() {
             // The next request may come before the next tick.
             let is_urgent = news.totals.iter().any(|(_, totals)| matches!(totals.say, Say::Unplaced { .. }));
             let mut core = self.lock();
+            core.ledger.send_totals_soon(news.unhurried);
             let is_sooner = core.ledger.send_totals(news.totals, news.due);
             core.parked |= is_sooner || is_urgent;
             let wake = core.take_served();
@@ -103,13 +107,39 @@ impl Inner {
         self.lock().ledger.note_handed_over(all, now);
     }
 
+    /// Asks for the next window of callers that come to this replica alone, for as many as a tick has room.
+    fn ask_ahead(&self) {
+        let now = self.now_for_callers();
+        let mut room = AHEAD;
+        let mut news = News::default();
+        for table in self.callers.all() {
+            let next = table.grid.next(table.grid.window_at(now));
+            if now < next.opens() {
+                continue;
+            }
+            for part in &table.parts {
+                let regulars = lock(part).accounts.take_regulars(next, &mut room, now);
+                if !regulars.is_empty() {
+                    let fleet = self.fleet(next.start(), now);
+                    let mut part = lock(part);
+                    part.accounts.ask_ahead(&regulars, next, &fleet);
+                    news.add(part.news());
+                }
+            }
+        }
+        self.publish(news);
+    }
+
     /// Takes what peers said of callers, and does what is due.
-    pub(in crate::limiter) fn work_for_callers(&self, Work { heard, is_due, hands_over }: Work) {
+    pub(in crate::limiter) fn work_for_callers(&self, Work { heard, is_due, hands_over, asks_ahead }: Work) {
         if is_due {
             self.on_all(|part, fleet, now| part.accounts.handle_timeout(fleet, now));
         }
         if hands_over {
             self.hand_callers_over();
+        }
+        if asks_ahead {
+            self.ask_ahead();
         }
         if heard.is_empty() {
             return;

@@ -20,7 +20,7 @@ impl Caller {
     /// A caller is charged so, with [`Caller::give_back`], or by permits that are settled, and never by both.
     pub fn charge(&self, claim: Claim) {
         for limited in &self.0.of.limits {
-            let (caller, amount) = ((self.0.id, limited.quota.amount()), claim.amount(limited.quota.unit()));
+            let (caller, amount) = ((self.0.id, limited.amount), claim.amount(limited.quota.unit()));
             self.0.of.inner.on(&limited.table, self.0.id, |part, fleet, now| {
                 part.accounts.charge(caller, amount, fleet, now);
             });
@@ -31,7 +31,7 @@ impl Caller {
     /// there.
     pub fn give_back(&self, claim: Claim) {
         for limited in &self.0.of.limits {
-            let (caller, amount) = ((self.0.id, limited.quota.amount()), claim.amount(limited.quota.unit()));
+            let (caller, amount) = ((self.0.id, limited.amount), claim.amount(limited.quota.unit()));
             self.0.of.inner.on(&limited.table, self.0.id, |part, fleet, now| {
                 part.accounts.give_back(caller, amount, fleet, now);
             });

@@ -6,30 +6,35 @@
 use std::fmt;
 
 use super::registry::MAX_LIMITS;
-use super::template::Caller;
+use super::template::{Caller, Seat};
 use crate::callers::Charge;
 use crate::quota::{Claim, Quota, Timestamp, Unit};
+
+/// When the window began in which each limit was charged.
+pub(super) type Starts = [Timestamp; MAX_LIMITS];
+
+/// Stands among [`Starts`] for a limit that is not charged.
+pub(super) const UNCHARGED: Timestamp = Timestamp::NEVER;
 
 /// A reservation in all limits of a caller. Settle or refund it; dropped, it refunds itself if the
 /// request was never started, and stays charged if it was.
 #[must_use = "a permit that is dropped at once refunds itself"]
 pub struct CallerPermit {
-    caller: Caller,
+    /// `None` once it is settled.
+    caller: Option<Caller>,
     claim: Claim,
-    /// When the window began in which each limit was charged, as far as they are.
-    starts: [Timestamp; MAX_LIMITS],
-    held: usize,
+    starts: Starts,
     is_started: bool,
 }
 
 impl CallerPermit {
-    pub(super) fn of(caller: &Caller, claim: Claim) -> Self {
-        Self { caller: caller.clone(), claim, starts: [Timestamp::ZERO; MAX_LIMITS], held: 0, is_started: false }
+    #[inline(always)]
+    pub(super) fn of(caller: &Caller, claim: Claim, starts: Starts) -> Self {
+        Self { caller: Some(caller.clone()), claim, starts, is_started: false }
     }
 
-    pub(super) fn hold(&mut self, start: Timestamp) {
-        self.starts[self.held] = start;
-        self.held += 1;
+    pub(super) fn hold(&mut self, place: usize, start: Timestamp) {
+        self.starts[place] = start;
     }
 
     /// Says that the request may reach the upstream from now on: dropped after this, the whole
@@ -39,20 +44,26 @@ impl CallerPermit {
     }
 
     /// Replaces the estimate by what was used, in tokens; see [`Permit::settle`](crate::Permit::settle).
-    pub fn settle(self, total_tokens: u64) {
-        let actual = self.claim.with(Unit::Tokens, total_tokens);
-        self.settle_claim(actual);
+    #[inline(always)]
+    pub fn settle(mut self, total_tokens: u64) {
+        if let Some(caller) = self.caller.take()
+            && total_tokens != self.claim.amount(Unit::Tokens)
+        {
+            replace(&caller.0, self.starts, self.claim, self.claim.with(Unit::Tokens, total_tokens));
+        }
     }
 
     /// Replaces the estimate by what was used, in every unit. Two seconds after the end of its window
     /// nothing changes any more.
     pub fn settle_claim(mut self, actual: Claim) {
-        self.replace(actual);
+        if let Some(caller) = self.caller.take() {
+            replace(&caller.0, self.starts, self.claim, actual);
+        }
     }
 
     /// Gives everything back: the request never reached the upstream.
-    pub fn refund(mut self) {
-        self.replace(Claim::NOTHING);
+    pub fn refund(self) {
+        self.settle_claim(Claim::NOTHING);
     }
 
     /// Returns what was reserved.
@@ -62,22 +73,18 @@ impl CallerPermit {
 
     /// Returns in which window each limit was charged, by its start.
     pub fn charged(&self) -> impl Iterator<Item = (Quota, Timestamp)> + '_ {
-        self.caller.0.of.limits.iter().map(|limited| limited.quota).zip(self.starts).take(self.held)
-    }
-
-    fn replace(&mut self, actual: Claim) {
-        let held = std::mem::take(&mut self.held);
-        for (place, start) in self.starts[..held].iter().enumerate() {
-            let unit = self.caller.0.of.limits[place].quota.unit();
-            give_back(&self.caller, place, *start, (self.claim.amount(unit), actual.amount(unit)));
-        }
+        let limits = self.caller.iter().flat_map(|caller| &caller.0.of.limits);
+        limits.map(|limited| limited.quota).zip(self.starts)
     }
 }
 
 impl Drop for CallerPermit {
+    #[inline(always)]
     fn drop(&mut self) {
-        if !self.is_started {
-            self.replace(Claim::NOTHING);
+        if let Some(caller) = self.caller.take()
+            && !self.is_started
+        {
+            replace(&caller.0, self.starts, self.claim, Claim::NOTHING);
         }
     }
 }
@@ -88,9 +95,19 @@ impl fmt::Debug for CallerPermit {
     }
 }
 
+/// Replaces what was reserved by what was used. Out of line and by value: a permit whose address nobody takes stays in registers.
+#[inline(never)]
+fn replace(seat: &Seat, starts: Starts, reserved: Claim, actual: Claim) {
+    for (place, (limited, start)) in seat.of.limits.iter().zip(&starts).enumerate() {
+        let unit = limited.quota.unit();
+        if *start != UNCHARGED {
+            give_back(seat, place, *start, (reserved.amount(unit), actual.amount(unit)));
+        }
+    }
+}
+
 /// Replaces what was reserved in one limit by what was used.
-pub(super) fn give_back(caller: &Caller, place: usize, start: Timestamp, (reserved, used): (u64, u64)) {
-    let seat = &*caller.0;
+pub(super) fn give_back(seat: &Seat, place: usize, start: Timestamp, (reserved, used): (u64, u64)) {
     let is_done =
         reserved == used || (reserved > used && seat.till(place).is_some_and(|till| till.put(start, reserved - used)));
     if !is_done {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::registry::MAX_LIMITS;
-use crate::quota::{Denied, Quota};
+use crate::quota::{Denied, Quota, WindowKind};
 
 /// A refusal: nothing was charged. It names the template and its quota, and never the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,8 +22,8 @@ pub enum CallersError {
     /// It has none or too many.
     #[error("each {0} needs one to {MAX_LIMITS} quotas")]
     Quotas(String),
-    /// Only fixed windows of a second to a day can be kept for callers.
-    #[error("a limit of each {template} has a fixed window of a second to a day, and {quota} has not")]
+    /// Callers are counted in windows or slices of a second to a day.
+    #[error("a limit of each {template} cannot be {quota}: {} must last a second to a day", counted_in(*.quota))]
     Window {
         /// The template.
         template: String,
@@ -38,4 +38,12 @@ pub enum CallersError {
         /// One of them.
         quota: Quota,
     },
+}
+
+const fn counted_in(quota: Quota) -> &'static str {
+    match quota.kind() {
+        WindowKind::Fixed | WindowKind::Day { .. } => "its window",
+        WindowKind::Sliding { .. } => "each of its parts",
+        WindowKind::Bucket { .. } => "the refill of half its burst",
+    }
 }

@@ -4,21 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::task::Waker;
-use std::time::Duration;
 
 use crate::callers::{Accounts, No, Ticket};
 use crate::ledger::{Fleet, ReplicaId, Totals};
-use crate::quota::{CallerId, Key, LimitId, Quota, Timestamp, Unit, WindowKind, WindowLength};
+use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
 /// How many callers a template has room for unless it is told, in each window.
 pub const DEFAULT_CALLERS: usize = 100_000;
 
 /// The most quotas of one template: a permit has room for their windows.
 pub(super) const MAX_LIMITS: usize = 4;
-
-/// The windows that a caller's limit can have.
-const SHORTEST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(86_400);
 
 /// Accounts stand in so many parts with a lock each. Replicas hand them over part by part, so every release must have as many.
 const PARTS: usize = 64;
@@ -28,7 +23,7 @@ const MAX_TABLES: usize = 1_024;
 
 /// The accounts of one template's quota.
 pub(super) struct Table {
-    pub(super) window: WindowLength,
+    pub(super) grid: Grid,
     pub(super) parts: Box<[Mutex<Part>]>,
 }
 
@@ -47,6 +42,7 @@ pub(super) enum Waiter {
 pub(super) struct News {
     pub(super) wake: Vec<Waker>,
     pub(super) totals: Vec<(ReplicaId, Totals)>,
+    pub(super) unhurried: Vec<(ReplicaId, Totals)>,
     pub(super) due: Option<Timestamp>,
     pub(super) unplaced: u64,
 }
@@ -57,9 +53,10 @@ impl Table {
             let accounts = Accounts::new(key, room(DEFAULT_CALLERS), first_of(part));
             Mutex::new(Part { accounts, waiters: BTreeMap::new() })
         });
-        Self { window: key.quota.window(), parts: parts.collect() }
+        Self { grid: key.quota.grid(), parts: parts.collect() }
     }
 
+    #[inline]
     pub(super) fn part(&self, caller: CallerId) -> MutexGuard<'_, Part> {
         lock(&self.parts[(caller.bits() >> 64) as usize % PARTS])
     }
@@ -73,6 +70,7 @@ impl Part {
     pub(super) fn news(&mut self) -> News {
         let mut news = News {
             totals: self.accounts.take_totals(),
+            unhurried: self.accounts.take_unhurried(),
             due: self.accounts.poll_timeout(),
             wake: Vec::new(),
             unplaced: self.accounts.take_unplaced(),
@@ -91,6 +89,7 @@ impl News {
     pub(super) fn add(&mut self, other: Self) {
         self.wake.extend(other.wake);
         self.totals.extend(other.totals);
+        self.unhurried.extend(other.unhurried);
         self.due = self.due.into_iter().chain(other.due).min();
         self.unplaced += other.unplaced;
     }
@@ -112,10 +111,6 @@ fn room(callers: usize) -> usize {
     mean + 5 * mean.isqrt().max(1)
 }
 
-pub(super) fn is_kept(quota: &Quota) -> bool {
-    quota.kind() == WindowKind::Fixed && (SHORTEST..=LONGEST).contains(&quota.window().duration())
-}
-
 /// What the templates of one limiter share.
 #[derive(Default)]
 pub(in crate::limiter) struct Registry {
@@ -123,7 +118,7 @@ pub(in crate::limiter) struct Registry {
     pub(super) latest: AtomicU64,
     /// Whether a cluster drives it: only then can anything be waited for.
     pub(super) is_driven: AtomicBool,
-    pub(super) tables: RwLock<BTreeMap<(LimitId, Unit, WindowLength), Arc<Table>>>,
+    tables: RwLock<BTreeMap<(LimitId, Unit, Grid), Arc<Table>>>,
     pub(super) fleet: RwLock<Option<Seen>>,
     /// What was to be given back from outside since the start, and was charged nowhere.
     pub(super) unplaced: AtomicU64,
@@ -138,14 +133,19 @@ pub(super) struct Seen {
 }
 
 impl Registry {
+    /// Returns all tables.
+    pub(super) fn all(&self) -> Vec<Arc<Table>> {
+        self.tables.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
     /// Returns the table of a template's quota, a new one if there is none; peers can open only so many.
     pub(super) fn table(&self, key: Key, is_ours: bool) -> Option<Arc<Table>> {
-        let name = (key.limit, key.quota.unit(), key.quota.window());
+        let name = (key.limit, key.quota.unit(), key.quota.grid());
         if let Some(table) = self.tables.read().unwrap_or_else(PoisonError::into_inner).get(&name) {
             return Some(Arc::clone(table));
         }
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
-        let has_room = is_ours || (tables.len() < MAX_TABLES && is_kept(&key.quota));
+        let has_room = is_ours || (tables.len() < MAX_TABLES && key.quota.for_callers() == Some(key.quota));
         has_room.then(|| Arc::clone(tables.entry(name).or_insert_with(|| Arc::new(Table::new(key)))))
     }
 }

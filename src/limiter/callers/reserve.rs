@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::permit::{CallerPermit, give_back};
+use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
-use super::registry::Waiter;
+use super::registry::{MAX_LIMITS, Waiter};
 use super::template::{Caller, Limited};
 use crate::callers::{Admission, Left, No, Request, Ticket};
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
@@ -27,17 +27,50 @@ impl Caller {
     ///
     /// # Errors
     /// Why not, and when to try again; nothing is charged.
+    #[inline(always)]
     pub fn try_acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
+        let now = self.0.of.inner.now_for_callers();
+        let starts = match self.hit(claim, now) {
+            Ok(starts) => starts,
+            Err(begun) => self.reserve_rest(claim, begun, now)?,
+        };
+        Ok(CallerPermit::of(self, claim, starts))
+    }
+
+    /// The hot path: takes from each till of a kept handle. The error is what was taken before one was short.
+    #[inline(always)]
+    fn hit(&self, claim: Claim, now: Timestamp) -> Result<Starts, Starts> {
+        let mut starts = [UNCHARGED; MAX_LIMITS];
+        let Some(tills) = self.0.tills.get() else { return Err(starts) };
+        // A loop of a fixed length is unrolled, so that the starts stay in registers.
+        for (place, start) in starts.iter_mut().enumerate() {
+            let Some((unit, till)) = tills.get(place) else { break };
+            match till.take_now(now, claim.amount(*unit)) {
+                Some(taken) => *start = taken,
+                None => return Err(starts),
+            }
+        }
+        Ok(starts)
+    }
+
+    /// Reserves in the limits that are not charged yet, or gives back what is.
+    #[inline(never)]
+    fn reserve_rest(&self, claim: Claim, mut starts: Starts, now: Timestamp) -> Result<Starts, CallerDenied> {
         self.0.note_use();
-        let mut permit = CallerPermit::of(self, claim);
         for (place, limited) in self.0.of.limits.iter().enumerate() {
-            match self.reserve(place, claim, None) {
-                Admission::Admitted(start) => permit.hold(start),
-                Admission::Denied(no) => return Err(self.denied(limited, claim, no)),
+            if starts[place] != UNCHARGED {
+                continue;
+            }
+            match self.reserve(place, claim, None, now) {
+                Admission::Admitted(start) => starts[place] = start,
+                Admission::Denied(no) => {
+                    CallerPermit::of(self, claim, starts).refund();
+                    return Err(self.denied(limited, claim, no));
+                }
                 Admission::Parked(_) => unreachable!("a request that must not wait is never parked"),
             }
         }
-        Ok(permit)
+        Ok(starts)
     }
 
     /// Reserves in all the caller's limits, and waits up to 250 ms for the replica that holds its rights.
@@ -49,10 +82,10 @@ impl Caller {
     /// Dropped before it is ready, it holds nothing.
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
         self.0.note_use();
-        let mut permit = CallerPermit::of(self, claim);
+        let mut permit = CallerPermit::of(self, claim, [UNCHARGED; MAX_LIMITS]);
         for (place, limited) in self.0.of.limits.iter().enumerate() {
             let start = Reserving { caller: self, place, claim, parked: None }.await;
-            permit.hold(start.map_err(|no| self.denied(limited, claim, no))?);
+            permit.hold(place, start.map_err(|no| self.denied(limited, claim, no))?);
         }
         Ok(permit)
     }
@@ -71,8 +104,8 @@ impl Caller {
     fn standing(&self, limited: &Limited) -> Standing {
         let now = self.0.of.inner.now_for_callers();
         let quota = limited.quota;
-        let window = limited.table.window.window_at(now);
-        let limit = quota.amount();
+        let window = limited.table.grid.window_at(now);
+        let limit = limited.amount;
         // Nobody has asked for a caller that is new.
         let left = limited.table.part(self.0.id).accounts.left(self.0.id, now).unwrap_or(Left {
             here: limit,
@@ -98,27 +131,24 @@ impl Caller {
 
     /// Reserves in one of the limits; with a waker the request may wait.
     #[inline]
-    fn reserve(&self, place: usize, claim: Claim, waker: Option<&Waker>) -> Admission {
+    fn reserve(&self, place: usize, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
         let seat = &*self.0;
         let limited = &self.0.of.limits[place];
         let amount = claim.amount(limited.quota.unit());
-        let now = seat.of.inner.now_for_callers();
-        let length = limited.table.window;
-        if let Some(start) = seat.till(place).and_then(|till| till.take_now(now, length, amount)) {
+        if let Some(start) = seat.till(place).and_then(|till| till.take_now(now, amount)) {
             return Admission::Admitted(start);
         }
-        self.reserve_under_lock(place, amount, waker, now)
+        let taken = limited.table.part(seat.id).accounts.take((seat.id, limited.amount), amount, seat.till(place), now);
+        taken.map_or_else(|| self.admit(place, amount, waker), Admission::Admitted)
     }
 
+    /// Opens the account, or asks for what it lacks.
     #[inline(never)]
-    fn reserve_under_lock(&self, place: usize, amount: u64, waker: Option<&Waker>, now: Timestamp) -> Admission {
+    fn admit(&self, place: usize, amount: u64, waker: Option<&Waker>) -> Admission {
         let seat = &*self.0;
         let limited = &self.0.of.limits[place];
         let caller = seat.id;
-        let limit = limited.quota.amount();
-        if let Some(start) = limited.table.part(caller).accounts.take((caller, amount), seat.till(place), now) {
-            return Admission::Admitted(start);
-        }
+        let limit = limited.amount;
         if amount > limit {
             return Admission::Denied(No::Exhausted);
         }
@@ -171,7 +201,8 @@ impl Future for Reserving<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(ticket) = self.parked else {
-            return match self.caller.reserve(self.place, self.claim, Some(cx.waker())) {
+            let now = self.caller.0.of.inner.now_for_callers();
+            return match self.caller.reserve(self.place, self.claim, Some(cx.waker()), now) {
                 Admission::Admitted(start) => Poll::Ready(Ok(start)),
                 Admission::Denied(no) => Poll::Ready(Err(no)),
                 Admission::Parked(ticket) => {
@@ -206,7 +237,7 @@ impl Drop for Reserving<'_> {
         if let Some(Waiter::Decided(Ok(()))) = decided {
             // It was given something and never took it.
             let reserved = self.claim.amount(self.limited().quota.unit());
-            give_back(self.caller, self.place, ticket.start, (reserved, 0));
+            give_back(&self.caller.0, self.place, ticket.start, (reserved, 0));
         }
     }
 }

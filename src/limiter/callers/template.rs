@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::refusal::CallersError;
-use super::registry::{MAX_LIMITS, Table, is_kept};
+use super::registry::{MAX_LIMITS, Table};
 use crate::limiter::shared::{Inner, Limiter};
-use crate::quota::{CallerId, Key, LimitId, Quota, WindowLength};
+use crate::quota::{CallerId, Key, LimitId, Quota, Unit};
 use crate::wallet::Till;
 
 /// A template: a quota for each value of some labels, as "20,000 tokens a minute for each api key".
@@ -25,16 +25,22 @@ pub(super) struct Seat {
     pub(super) of: Arc<Template>,
     pub(super) id: CallerId,
     /// What serves each limit without a lock, once the handle is used a second time.
-    tills: OnceLock<Box<[Arc<Till>]>>,
+    pub(super) tills: OnceLock<Tills>,
     is_used: AtomicBool,
 }
 
+/// A till for each limit, with the unit that it counts.
+type Tills = Box<[(Unit, Arc<Till>)]>;
+
 impl Seat {
     /// Notes that the handle is used: one that is kept gets its tills.
+    #[inline]
     pub(super) fn note_use(&self) {
         if self.tills.get().is_none() {
             if self.is_used.load(Ordering::Relaxed) {
-                self.tills.get_or_init(|| self.of.limits.iter().map(|_| Arc::new(Till::new())).collect());
+                self.tills.get_or_init(|| {
+                    self.of.limits.iter().map(|limited| (limited.quota.unit(), Arc::new(Till::new()))).collect()
+                });
             }
             self.is_used.store(true, Ordering::Relaxed);
         }
@@ -43,7 +49,7 @@ impl Seat {
     /// Returns the till of one of the limits, if the handle has any.
     #[inline]
     pub(super) fn till(&self, place: usize) -> Option<&Arc<Till>> {
-        self.tills.get().map(|tills| &tills[place])
+        self.tills.get().map(|tills| &tills[place].1)
     }
 }
 
@@ -58,15 +64,19 @@ pub(super) struct Template {
 pub(super) struct Limited {
     pub(super) table: Arc<Table>,
     pub(super) quota: Quota,
+    /// What each window of the table lets through.
+    pub(super) amount: u64,
 }
 
 impl Limiter {
     /// Returns the template with this name: each of its callers has these quotas, over all replicas.
     ///
     /// Replicas know a template by its name, and each quota by its unit and window. Another amount
-    /// holds at once if it is higher, and else from the next window on; so a caller with limits of its
+    /// holds at once if it is higher, and else from the next window on (docs/algorithm.md section 14 has one exception); so a caller with limits of its
     /// own is one of the same template, asked for again with these. Call it before the limiter joins a
     /// cluster: else callers may be refused until the next window begins.
+    ///
+    /// Windows of every kind can be kept, but no long one vests, and a bucket lets half of its burst through at once.
     ///
     /// ```
     /// use quotum::{Claim, Limiter, Quota};
@@ -91,12 +101,12 @@ impl Limiter {
         Callers::check(name, &quotas)?;
         let limit = LimitId::of(name);
         let limits = quotas.iter().filter_map(|quota| {
-            let table = self.inner.callers.table(Key { limit, quota: *quota }, true)?;
-            Some(Limited { table, quota: *quota })
+            let slice = quota.for_callers()?;
+            let table = self.inner.callers.table(Key { limit, quota: slice }, true)?;
+            Some(Limited { table, quota: *quota, amount: slice.amount() })
         });
-        let limits = limits.collect();
-        let windows: Vec<WindowLength> = quotas.iter().map(|quota| quota.window()).collect();
-        self.with_ledger(|ledger, _| windows.into_iter().for_each(|window| ledger.count_window(window)));
+        let limits: Box<[Limited]> = limits.collect();
+        self.with_ledger(|ledger, _| limits.iter().for_each(|limited| ledger.count_window(limited.table.grid)));
         Ok(Callers(Arc::new(Template { inner: Arc::clone(&self.inner), name: name.into(), limits })))
     }
 }
@@ -108,23 +118,25 @@ impl Callers {
         if !(1..=MAX_LIMITS).contains(&quotas.len()) {
             return Err(CallersError::Quotas(template));
         }
-        if let Some(quota) = quotas.iter().find(|quota| !is_kept(quota)) {
-            return Err(CallersError::Window { template, quota: *quota });
+        let mut tables = BTreeSet::new();
+        for &quota in quotas {
+            let Some(slice) = quota.for_callers() else { return Err(CallersError::Window { template, quota }) };
+            if !tables.insert((slice.unit(), slice.grid())) {
+                return Err(CallersError::Repeated { template, quota });
+            }
         }
-        let mut kinds = BTreeSet::new();
-        match quotas.iter().find(|quota| !kinds.insert((quota.unit(), quota.window()))) {
-            Some(quota) => Err(CallersError::Repeated { template, quota: *quota }),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Returns the same template with another amount in its quotas.
+    /// Returns the same template with another amount, not zero, in its quotas of fixed windows.
     #[cfg(feature = "server")]
     pub(crate) fn of_amount(&self, amount: u64) -> Self {
         let Template { inner, name, limits } = &*self.0;
-        let limits = limits
-            .iter()
-            .map(|limited| Limited { table: Arc::clone(&limited.table), quota: limited.quota.with_amount(amount) });
+        let limits = limits.iter().map(|limited| Limited {
+            table: Arc::clone(&limited.table),
+            quota: limited.quota.with_amount(amount),
+            amount,
+        });
         let limits = limits.collect();
         Self(Arc::new(Template { inner: Arc::clone(inner), name: Arc::clone(name), limits }))
     }
@@ -139,8 +151,8 @@ impl Callers {
 
     /// Returns the handle of the caller with these values, in the order of the template's labels.
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Caller {
-        let of = Arc::clone(&self.0);
         let id = name_of(&self.0.name, values);
+        let of = Arc::clone(&self.0);
         Caller(Arc::new(Seat { of, id, tills: OnceLock::new(), is_used: AtomicBool::new(false) }))
     }
 }
@@ -174,29 +186,35 @@ struct Text {
     short: [u8; SHORT],
     length: usize,
     /// What has hashed the text, once it is longer.
-    long: Option<blake3::Hasher>,
+    long: Option<Box<blake3::Hasher>>,
 }
 
 impl Text {
+    #[inline]
     fn add(&mut self, part: &[u8]) {
-        for bytes in [&(part.len() as u64).to_le_bytes(), part] {
-            let end = self.length + bytes.len();
-            if let (None, Some(free)) = (&self.long, self.short.get_mut(self.length..end)) {
-                free.copy_from_slice(bytes);
-                self.length = end;
-            } else {
-                let long = self.long.get_or_insert_with(|| {
-                    let mut hasher = blake3::Hasher::new();
-                    hasher.update(&self.short[..self.length]);
-                    hasher
-                });
-                long.update(bytes);
-            }
+        let length = (part.len() as u64).to_le_bytes();
+        let end = self.length + length.len() + part.len();
+        if let (None, Some(free)) = (&self.long, self.short.get_mut(self.length..end)) {
+            free[..length.len()].copy_from_slice(&length);
+            free[length.len()..].copy_from_slice(part);
+            self.length = end;
+        } else {
+            self.long().update(&length).update(part);
         }
     }
 
+    #[cold]
+    fn long(&mut self) -> &mut blake3::Hasher {
+        self.long.get_or_insert_with(|| {
+            let mut hasher = Box::new(blake3::Hasher::new());
+            hasher.update(&self.short[..self.length]);
+            hasher
+        })
+    }
+
+    #[inline]
     fn hash(&self) -> blake3::Hash {
-        self.long.as_ref().map_or_else(|| blake3::hash(&self.short[..self.length]), blake3::Hasher::finalize)
+        self.long.as_ref().map_or_else(|| blake3::hash(&self.short[..self.length]), |long| long.finalize())
     }
 }
 

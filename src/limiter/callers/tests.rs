@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::quota::Zone;
 use crate::{Claim, Clock, Denied, Limiter, Quota, Timestamp, Unit};
 
 #[derive(Clone, Default)]
@@ -92,11 +93,12 @@ fn more_callers_than_there_is_room_for_are_refused_and_say_so() {
 fn a_limit_that_cannot_be_kept_is_named() {
     let (limiter, _) = limiter();
     let minute = Quota::tokens(100).per_minute();
-    let cases: [(&[Quota], &str); 4] = [
+    let cases: [(&[Quota], &str); 5] = [
         (&[], "needs one to 4 quotas"),
-        (&[Quota::tokens(100).per(Duration::from_secs(86_401))], "fixed window of a second to a day"),
+        (&[Quota::tokens(100).per(Duration::from_secs(86_401))], "its window must last a second to a day"),
         (&[minute, Quota::tokens(9).per_minute()], "two quotas like"),
-        (&[minute.sliding()], "fixed window of a second to a day"),
+        (&[Quota::tokens(100).per_second().sliding()], "each of its parts must last a second to a day"),
+        (&[Quota::tokens(6_000).per_minute().bucket(150)], "the refill of half its burst must last a second"),
     ];
     for (quotas, said) in cases {
         let error = limiter.callers("key", quotas.iter().copied()).unwrap_err().to_string();
@@ -113,10 +115,68 @@ fn a_flood_of_invented_callers_pushes_nobody_out() {
         caller.try_acquire(Claim::tokens(1)).map(|permit| permit.settle(1)).is_ok()
     };
     assert!((0..500).all(is_served));
+    // Each flood begins when the accounts of the minute before are forgotten.
     for minute in 1..4 {
-        clock.0.store(minute * 60_000, Ordering::Relaxed);
+        clock.0.store(minute * 70_000, Ordering::Relaxed);
         let invented = (1..20_001).filter(|number| is_served(minute * 1_000_000 + number)).count();
         assert!(invented < 2_500, "{invented}");
         assert!((0..500).all(is_served), "in minute {minute}");
     }
+}
+
+/// Returns when each request was admitted, if a caller takes all that it gets at these instants.
+fn greedy(quota: Quota, instants: impl Iterator<Item = u64>) -> Vec<u64> {
+    let (limiter, clock) = limiter();
+    let alice = limiter.callers("key", [quota]).unwrap().caller(["alice"]);
+    let mut admitted = Vec::new();
+    for ms in instants {
+        clock.0.store(ms, Ordering::Relaxed);
+        while let Ok(permit) = alice.try_acquire(Claim::tokens(1)) {
+            permit.settle(1);
+            admitted.push(ms);
+        }
+    }
+    admitted
+}
+
+proptest::proptest! {
+    #[test]
+    fn sliding_windows_and_buckets_hold_in_every_interval(
+        amount in 5..40_u64,
+        burst in 3..20_u64,
+        instants in proptest::collection::btree_set(0..200_000_u64, 1..40),
+    ) {
+        let minute = Quota::requests(amount).per_minute();
+        let sliding = greedy(minute.sliding(), instants.iter().copied());
+        assert!(sliding.windows(amount as usize + 1).all(|run| run[amount as usize] - run[0] > 60_000));
+        let bucket = greedy(minute.bucket(burst), instants.iter().copied());
+        for (first, from) in bucket.iter().enumerate() {
+            assert!(bucket[first..].iter().zip(1..).all(|(to, count)| count <= burst + amount * (to - from) / 60_000));
+        }
+    }
+}
+
+#[test]
+fn a_steady_caller_has_the_rate_of_its_bucket_and_four_fifths_of_its_sliding_window() {
+    let minute = Quota::requests(60).per_minute();
+    let admitted = [minute.bucket(20), minute.sliding()].map(|quota| greedy(quota, (0..600_000).step_by(1_000)).len());
+    assert_eq!(admitted, [600, 480]);
+}
+
+#[test]
+fn a_day_begins_at_the_midnight_of_its_zone() {
+    // The clock starts at 16:40 of UTC, which is 23:40 here.
+    let day = Quota::requests(2).per_day(Zone::offset(7 * 3_600).unwrap());
+    let minutes = greedy(day, (0..1_500).map(|minute| minute * 60_000)).into_iter().map(|ms| ms / 60_000);
+    assert_eq!(minutes.collect::<Vec<_>>(), [0, 0, 20, 20, 1_460, 1_460]);
+}
+
+#[test]
+fn a_request_above_a_slice_is_told_how_much_fits_at_once() {
+    let (limiter, _) = limiter();
+    let quota = Quota::tokens(1_000).per_minute().sliding();
+    let refused =
+        limiter.callers("key", [quota]).unwrap().caller(["alice"]).try_acquire(Claim::tokens(201)).unwrap_err();
+    let Denied::TooLarge { standing, .. } = refused.denied else { panic!("{refused}") };
+    assert_eq!((standing.quota, standing.limit), (quota, 200));
 }

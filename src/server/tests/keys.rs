@@ -46,6 +46,22 @@ async fn each_key_has_its_limit_and_strangers_have_none() {
 }
 
 #[tokio::test]
+async fn a_key_has_windows_of_every_kind() {
+    for limit in [
+        "amount: 10, window: 60s, kind: sliding",
+        "amount: 60, window: 60s, kind: bucket, burst: 4",
+        "amount: 2, kind: day, time_zone: Europe/Berlin",
+    ] {
+        let bench = bench(&format!("callers: [{{ each: key, limits: [{{ unit: requests, {limit} }}] }}]")).await;
+        for (status, left) in [(200, "1"), (200, "0"), (429, "0")] {
+            let answer = bench.chat(hello(), &[AS_ALICE]).await;
+            assert_eq!(answer.status, status, "{limit}");
+            assert_eq!(answer.headers["x-ratelimit-remaining-requests"], left, "{limit}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn who_asks_most_is_shown_to_this_machine_alone() {
     let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
     bench.chat(hello(), &[AS_ALICE]).await;

@@ -197,8 +197,8 @@ class Limiter:
     def callers(self, each: str, limits: _Limits | Quota | Iterable[Quota], *, at_most: int | None = None) -> Callers:
         """Give each caller of a kind these limits, over all replicas: `each` names the kind, as "user and model".
 
-        Windows are fixed, from a second to a day. There is room for `at_most` callers a window (100,000). Ask for it
-        before `join`. Raises ValueError for limits that cannot be kept.
+        Windows of every kind, from a second to a day. There is room for `at_most` callers a window (100,000). Ask
+        for it before `join`. Raises ValueError for limits that cannot be kept.
         """
     def standing(self, deployment: str) -> list[Standing]:
         """Where each quota of the deployment stands in the running window."""

@@ -1,0 +1,150 @@
+//! Whole pods on a simulated network, in virtual time and without loss.
+
+use std::collections::{BTreeMap, HashMap};
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+
+use quotum::cluster::frame::{Frames, KeyRing};
+use quotum::cluster::inbox::Inbox;
+use quotum::cluster::{Cluster, ClusterConfig, Datagrams, Net, Seeds};
+use quotum::{Clock, Limiter, Timestamp};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// A second after the start of a minute.
+pub(crate) const START_MS: u64 = 1_800_000_000_000 + 1_000;
+
+const KEY: [u8; 32] = [7; 32];
+const CLUSTER: &str = "bench";
+
+/// Virtual time, as a limiter wants it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Virtual(pub(crate) Instant);
+
+impl Virtual {
+    pub(crate) fn now_ms(self) -> u64 {
+        START_MS + self.0.elapsed().as_millis() as u64
+    }
+}
+
+impl Clock for Virtual {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(self.now_ms())
+    }
+}
+
+type Arrival = (Vec<u8>, SocketAddr);
+
+/// The network: what arrives when, in the order in which it was sent.
+#[derive(Debug)]
+struct Wires {
+    clock: Virtual,
+    under_way: BTreeMap<u64, Vec<(SocketAddr, Arrival)>>,
+    bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
+    random: u64,
+    slowest_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct SimulatedNet(Arc<Mutex<Wires>>);
+
+#[derive(Debug)]
+pub(crate) struct SimulatedSocket {
+    own: SocketAddr,
+    wires: Arc<Mutex<Wires>>,
+    arrivals: Mutex<mpsc::UnboundedReceiver<Arrival>>,
+}
+
+impl SimulatedNet {
+    /// Returns a network on which a datagram takes from 1 ms to so many.
+    pub(crate) fn new(clock: Virtual, slowest_ms: u64) -> Self {
+        Self(Arc::new(Mutex::new(Wires {
+            clock,
+            under_way: BTreeMap::new(),
+            bound: HashMap::new(),
+            random: 1,
+            slowest_ms,
+        })))
+    }
+
+    /// Starts one of so many pods. Returns it with an inbox that opens its datagrams a second time, for the bookkeeping.
+    pub(crate) async fn join(&self, limiter: &Limiter, number: usize, pods: usize) -> (Cluster, Inbox) {
+        let addrs: Vec<SocketAddr> = (0..pods).map(|pod| SocketAddr::from(([10, 0, 0, pod as u8], 7946))).collect();
+        let config = ClusterConfig {
+            cluster: CLUSTER.into(),
+            node: format!("pod-{number}"),
+            listen: addrs[number],
+            keys: KeyRing::of(KEY),
+            ..ClusterConfig::new(Seeds::Static(addrs))
+        };
+        let cluster = Cluster::join(limiter, config, self.clone()).await.expect("the address is free");
+        let inbox = Inbox::new(Frames::new(KeyRing::of(KEY), CLUSTER, cluster.me()));
+        (cluster, inbox)
+    }
+
+    /// Delivers the datagrams that are due. Returns a copy of each, with the number of the pod that got it.
+    pub(crate) fn deliver(&self) -> Vec<(usize, Vec<u8>)> {
+        let wires = &mut *self.0.lock().expect("nobody panics with it");
+        let later = wires.under_way.split_off(&(wires.clock.now_ms() + 1));
+        let due = std::mem::replace(&mut wires.under_way, later).into_values().flatten();
+        let delivered = due.filter_map(|(to, (datagram, from))| {
+            wires.bound.get(&to)?.send((datagram.clone(), from)).ok()?;
+            let IpAddr::V4(ip) = to.ip() else { return None };
+            Some((ip.octets()[3].into(), datagram))
+        });
+        delivered.collect()
+    }
+}
+
+impl Net for SimulatedNet {
+    type Socket = SimulatedSocket;
+
+    async fn bind(&self, own: SocketAddr) -> io::Result<SimulatedSocket> {
+        let (sender, arrivals) = mpsc::unbounded_channel();
+        self.0.lock().expect("nobody panics with it").bound.insert(own, sender);
+        Ok(SimulatedSocket { own, wires: Arc::clone(&self.0), arrivals: Mutex::new(arrivals) })
+    }
+
+    async fn lookup(&self, _: &str) -> io::Result<Vec<IpAddr>> {
+        Err(io::ErrorKind::NotFound.into())
+    }
+
+    async fn local_ip_towards(&self, _: SocketAddr) -> io::Result<IpAddr> {
+        Err(io::ErrorKind::NotFound.into())
+    }
+}
+
+impl Datagrams for SimulatedSocket {
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.own)
+    }
+
+    async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
+        let mut wires = self.wires.lock().expect("nobody panics with it");
+        // splitmix64
+        wires.random = wires.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = (wires.random ^ (wires.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        let at = wires.clock.now_ms() + 1 + (bits >> 33) % wires.slowest_ms;
+        wires.under_way.entry(at).or_default().push((to, (datagram.to_vec(), self.own)));
+        Ok(())
+    }
+
+    async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+        let arrival = poll_fn(|cx| self.arrivals.lock().expect("nobody panics with it").poll_recv(cx)).await;
+        copy(arrival, buffer)
+    }
+
+    fn try_recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+        copy(self.arrivals.lock().expect("nobody panics with it").try_recv().ok(), buffer)
+    }
+}
+
+fn copy(arrival: Option<Arrival>, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    let (datagram, from) = arrival.ok_or(io::ErrorKind::WouldBlock)?;
+    let length = datagram.len().min(buffer.len());
+    buffer[..length].copy_from_slice(&datagram[..length]);
+    Ok((length, from))
+}

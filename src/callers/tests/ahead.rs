@@ -1,0 +1,114 @@
+//! Rights that are asked for before their window starts.
+
+use super::*;
+
+/// When in a window the next one is asked for.
+const AHEAD: u64 = WINDOW - 150;
+
+/// Sends so many requests of 10 to a replica. Returns how many were admitted, and how many had to wait for their answer.
+fn spend(world: &mut World, replica: usize, requests: usize) -> (usize, usize) {
+    let before = world.held.len();
+    let waits = (0..requests).filter(|_| {
+        let admission = world.request(replica, 7, 10, WAIT);
+        world.settle_down();
+        matches!(admission, Admission::Parked(_))
+    });
+    let waits = waits.count();
+    (world.held.len() - before, waits)
+}
+
+/// Goes on to the next window; `meanwhile` is called when the questions ahead are on their way.
+fn turn(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
+    world.wait(AHEAD);
+    meanwhile(world);
+    world.settle_down();
+    world.wait(WINDOW - AHEAD);
+}
+
+/// Returns a fleet whose caller has spent most of 100 at the replica with this rank, and that replica.
+fn with_a_regular(rank: usize) -> (World, usize) {
+    let mut world = World::new(4, 100);
+    let replica = world.order(7)[rank];
+    assert_eq!(spend(&mut world, replica, 6).0, 6);
+    (world, replica)
+}
+
+#[test]
+fn a_caller_that_stays_with_one_pod_waits_in_its_first_window_alone() {
+    for rank in 0..3 {
+        let (mut world, replica) = with_a_regular(rank);
+        for requests in [10, 1, 10] {
+            turn(&mut world, |_| {});
+            assert_eq!(spend(&mut world, replica, requests), (requests, 0), "rank {rank}");
+        }
+    }
+}
+
+#[test]
+fn nothing_is_asked_for_a_caller_that_came_once_or_to_several_pods_or_no_more() {
+    let is_quiet = |world: &mut World| assert_eq!(world.mail, []);
+    let mut once = World::new(4, 100);
+    let order = once.order(7);
+    spend(&mut once, order[2], 1);
+    turn(&mut once, is_quiet);
+
+    let (mut several, _) = with_a_regular(2);
+    spend(&mut several, order[3], 2);
+    turn(&mut several, is_quiet);
+
+    let (mut gone, _) = with_a_regular(2);
+    turn(&mut gone, |world| assert_eq!(world.mail.len(), 1));
+    turn(&mut gone, is_quiet);
+}
+
+#[test]
+fn a_caller_that_moves_finds_what_was_asked_for_ahead() {
+    for leaves in [false, true] {
+        let (mut world, replica) = with_a_regular(2);
+        let other = world.order(7)[3];
+        turn(&mut world, |world| {
+            world.settle_down();
+            if leaves {
+                world.replace(replica);
+            }
+        });
+        assert_eq!(spend(&mut world, other, 11).0, 10);
+    }
+}
+
+#[test]
+fn whichever_message_is_lost_ahead_the_limit_is_whole() {
+    for delivered in 0..4 {
+        let (mut world, replica) = with_a_regular(2);
+        turn(&mut world, |world| {
+            (0..delivered).for_each(|_| world.deliver(0));
+            assert!(world.mail.pop().is_some());
+        });
+        assert_eq!(spend(&mut world, replica, 11).0, 10, "after {delivered}");
+    }
+}
+
+#[test]
+fn a_lowered_limit_holds_from_the_next_window_on_although_more_was_asked_for() {
+    let (mut world, replica) = with_a_regular(2);
+    let other = world.order(7)[3];
+    world.limit = 30;
+    turn(&mut world, |_| {});
+    assert_eq!(spend(&mut world, replica, 10).0, 3);
+    world.limit = 50;
+    assert_eq!(spend(&mut world, replica, 10).0, 2, "a higher one holds at once");
+    turn(&mut world, |_| {});
+    assert_eq!(spend(&mut world, other, 10).0, 5);
+}
+
+#[test]
+fn a_caller_that_has_reached_its_limit_at_one_pod_is_still_asked_for() {
+    let (mut world, replica) = with_a_regular(2);
+    assert_eq!(spend(&mut world, replica, 5).0, 4);
+    turn(&mut world, |_| {});
+    assert_eq!(spend(&mut world, replica, 11), (10, 1));
+    // What it keeps of a refund is found by another pod.
+    world.settle(world.held.len() - 1, 0);
+    let other = world.order(7)[3];
+    assert_eq!(spend(&mut world, other, 2).0, 1);
+}

@@ -1,0 +1,155 @@
+//! Every state of one caller's limit on three replicas, within bounds: the real accounts, and every order of steps.
+//!
+//! A message stays on its way for ever, and may be delivered at any step. So it can be lost, late, or come many times.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+use super::*;
+
+const CALLER: u128 = 7;
+
+/// Odd, so that the two shares differ.
+const LIMIT: u64 = 3;
+
+/// How many steps follow a beginning.
+const DEPTH: usize = if cfg!(debug_assertions) { 5 } else { 7 };
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// Amounts are odd, so that no till is used: it holds no rights of its own.
+    Request {
+        replica: usize,
+        amount: u64,
+    },
+    Deliver(usize),
+    Refund,
+    /// Questions are repeated, and a replica that leaves hands over.
+    Wait,
+    /// The home leaves, and the last in the order is its heir.
+    Leave,
+    /// A planted bug: a replica forgets its accounts inside their window.
+    Forget(usize),
+}
+
+/// Where the search begins.
+type Beginning = fn() -> World;
+
+fn new_caller() -> World {
+    World::new(3, LIMIT)
+}
+
+fn long_window() -> World {
+    World::held_by(3, LIMIT, Holders::All)
+}
+
+/// A window has just begun, and the question that was asked ahead for it is still on its way.
+fn asked_ahead() -> World {
+    let mut world = new_caller();
+    for _ in 0..2 {
+        world.request(world.order(CALLER)[2], CALLER, 1, WAIT);
+        world.settle_down();
+    }
+    world.held.clear();
+    world.wait(WINDOW - 100);
+    world.wait(100);
+    assert_eq!(world.mail.len(), 1);
+    world
+}
+
+/// The home leaves after it has given rights away.
+fn handing_over() -> World {
+    let mut world = new_caller();
+    world.request(world.order(CALLER)[2], CALLER, 1, WAIT);
+    world.deliver(0);
+    take(&mut world, Step::Leave);
+    world
+}
+
+fn take(world: &mut World, step: Step) {
+    match step {
+        Step::Request { replica, amount } => drop(world.request(replica, CALLER, amount, WAIT)),
+        Step::Deliver(place) => {
+            world.mail.push(world.mail[place]);
+            world.deliver(world.mail.len() - 1);
+        }
+        Step::Refund => world.settle(0, 0),
+        Step::Wait => world.wait(10),
+        Step::Leave => {
+            let order = world.order(CALLER);
+            world.leave(order[0], order[2]);
+            world.hand_over(order[0], usize::MAX);
+        }
+        Step::Forget(replica) => world.replicas[replica].accounts = new_caller().replicas.swap_remove(replica).accounts,
+    }
+}
+
+fn steps(world: &World) -> Vec<Step> {
+    let requests = (0..3).flat_map(|replica| [1, LIMIT].map(|amount| Step::Request { replica, amount }));
+    let new = (0..world.mail.len()).filter(|place| !world.mail[..*place].contains(&world.mail[*place]));
+    let mut steps: Vec<Step> = requests.filter(|_| world.parked.len() < 2).chain(new.map(Step::Deliver)).collect();
+    steps.extend((!world.held.is_empty()).then_some(Step::Refund));
+    steps.extend((!world.parked.is_empty()).then_some(Step::Wait));
+    steps.extend(world.replicas.iter().all(|replica| replica.leaving.is_none()).then_some(Step::Leave));
+    steps
+}
+
+/// Returns what is reserved in the running window, and what all replicas could still reserve there without a message.
+fn rights(world: &mut World) -> u64 {
+    let caller = CallerId::from_bits(CALLER);
+    let now = world.now(0);
+    let start = WindowLength::SECOND.window_at(now).start();
+    let left = world.replicas.iter_mut().filter_map(|replica| replica.accounts.left(caller, now));
+    left.map(|left| left.here).sum::<u64>() + world.used.get(&(start, caller)).map_or(0, |used| used.unsigned_abs())
+}
+
+fn fingerprint(world: &World) -> u64 {
+    let mail: BTreeSet<String> = world.mail.iter().map(|message| format!("{message:?}")).collect();
+    let accounts: Vec<&Accounts> = world.replicas.iter().map(|replica| &replica.accounts).collect();
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((mail, world.at, format!("{accounts:?} {:?}", world.held)))
+}
+
+/// Returns how many states there are, or the first steps after which there are more rights than the limit.
+fn search(beginning: Beginning, planted: &[Step]) -> Result<usize, Vec<Step>> {
+    let mut seen = BTreeSet::new();
+    let mut paths = vec![Vec::new()];
+    for depth in 0..=DEPTH {
+        for path in std::mem::take(&mut paths) {
+            let mut world = beginning();
+            path.iter().for_each(|step| take(&mut world, *step));
+            if rights(&mut world) > LIMIT {
+                return Err(path);
+            }
+            if seen.insert(fingerprint(&world)) && depth < DEPTH {
+                paths.extend(steps(&world).iter().chain(planted).map(|step| [&path[..], &[*step]].concat()));
+            }
+        }
+    }
+    Ok(seen.len())
+}
+
+#[test]
+fn no_order_of_steps_makes_more_rights_than_the_limit() {
+    let beginnings: [Beginning; 4] = [new_caller, long_window, asked_ahead, handing_over];
+    for beginning in beginnings {
+        let states = search(beginning, &[]).unwrap();
+        println!("{states} states in {DEPTH} steps");
+        assert!(states > 500);
+    }
+}
+
+#[test]
+fn an_account_that_is_forgotten_early_is_found() {
+    assert!(search(new_caller, &[0, 1, 2].map(Step::Forget)).is_err());
+}
+
+#[test]
+fn replicas_that_differ_in_the_number_of_holders_are_found() {
+    let differing = || {
+        let mut world = new_caller();
+        let last = world.order(CALLER)[2];
+        world.replicas[last].accounts.hold_by(Holders::All);
+        world
+    };
+    assert!(search(differing, &[]).is_err());
+}
