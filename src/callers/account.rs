@@ -385,6 +385,11 @@ impl Account {
         self.others.iter().filter(|other| other.asks).count() + usize::from(self.used > 0 || self.filled > 0) > 1
     }
 
+    /// Says whether further requests change nothing but the balance, so that a till may serve them.
+    pub(super) const fn has_come_again(&self) -> bool {
+        self.requests >= 2 && self.used > 0
+    }
+
     /// Says whether the caller comes to this replica alone, again and again, and has needed rights of others. One request says
     /// too little: that is how a flood of invented values looks, and a caller whose requests are spread.
     pub(super) fn is_regular(&self) -> bool {

@@ -111,11 +111,12 @@ impl Accounts {
     // Look.
 
     /// Returns what is known to be left of a caller's limit, if it has an account.
-    pub(crate) fn left(&mut self, caller: CallerId, now: Timestamp) -> Option<Left> {
+    pub(crate) fn left(&self, caller: CallerId, now: Timestamp) -> Option<Left> {
         let start = self.window_at(self.now.max(now)).start();
-        let account = self.accounts.get_mut(Name { start, caller })?;
+        let name = Name { start, caller };
+        let account = self.accounts.get(name)?;
         let owed = account.owed().saturating_add(account.owed_by_others(None));
-        Some(Left { here: account.spendable(start), elsewhere: account.elsewhere(), owed })
+        Some(Left { here: self.accounts.spendable(name), elsewhere: account.elsewhere(), owed })
     }
 
     // Act.
@@ -157,10 +158,8 @@ impl Accounts {
         let fits = account.take(amount) || account.take_from_till(start, amount);
         if let Some(till) = till {
             account.adopt(start, till);
-            self.fill_till(name);
-        } else {
-            self.accounts.lay_out(name);
         }
+        self.fill_till(name);
         fits.then_some(start)
     }
 
@@ -418,16 +417,10 @@ impl Accounts {
         self.now
     }
 
-    /// Lets handles spend without the lock what nobody waits for. A window that is to come or over needs none of that.
+    /// Lets a till serve what nobody waits for. A window that is to come or over needs none of that.
     fn fill_till(&mut self, name: Name) {
-        let is_running = name.start == self.running.start();
-        if !is_running || self.waiting.contains_key(&name) {
-            return;
-        }
-        if let Some(account) = self.accounts.get_mut(name)
-            && account.others.iter().all(|other| other.need == 0)
-        {
-            account.fill_till(self.running);
+        if name.start == self.running.start() && !self.waiting.contains_key(&name) {
+            self.accounts.fill_till(name.caller, self.running);
         }
     }
 

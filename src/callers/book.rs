@@ -1,15 +1,13 @@
 //! Where accounts stand: by their window, and in it by their caller.
 //!
-//! Knows that few windows are open at once, and who has a place in each. Must not know what an account holds. The invariant it keeps:
+//! Knows that few windows are open at once, who has a place in each, and of an account its balance alone. The invariant it keeps:
 //! what is asked of all callers of a window comes in the order of their ids, so that one seed gives one order of messages.
 
-#![expect(clippy::disallowed_types, reason = "its order is not seen outside: callers are sorted")]
-
-use std::collections::{BTreeMap, HashMap};
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::collections::BTreeMap;
 
 use super::account::Account;
-use crate::quota::{CallerId, Timestamp};
+use super::by_caller::ByCaller;
+use crate::quota::{CallerId, Timestamp, Window};
 
 /// An account's name: by window, so that those to be forgotten stand first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,29 +26,35 @@ pub(super) struct Book {
 /// The accounts of one window.
 #[derive(Debug, Default)]
 struct Page {
-    accounts: HashMap<CallerId, Slot, Keyed>,
+    accounts: ByCaller<Entry>,
     /// How many of them had none in the window before.
-    newcomers: usize,
+    new_callers: usize,
 }
 
 /// An account's place in the table.
 #[derive(Debug)]
-struct Slot {
+struct Entry {
     /// Memory of its own: a table of accounts would take up to twice as much when it has just grown.
     account: Box<Account>,
-    /// What is left of the account's balance since that was laid out here, or -1. Among 100,000 callers it spares a request the
-    /// account's memory, which is in no cache.
-    laid_out: i64,
+    /// The till of requests that have no kept handle: what is left of the account's balance, or [`CLOSED`]. It spares them the
+    /// account's memory, which among 100,000 callers is in no cache.
+    till: i64,
 }
 
-impl Slot {
-    /// Returns the account, charged with what was taken here.
+const CLOSED: i64 = -1;
+
+impl Entry {
+    /// Returns what the till has served, and the account's balance still has.
+    fn taken(&self) -> u64 {
+        u64::try_from(self.till).map_or(0, |left| self.account.free() - left)
+    }
+
+    /// Closes the till, and returns the account, charged with what that has served.
     fn whole(&mut self) -> &mut Account {
-        if let Ok(left) = u64::try_from(std::mem::replace(&mut self.laid_out, -1))
-            && left < self.account.free()
-        {
-            self.account.take(self.account.free() - left);
+        if let taken @ 1.. = self.taken() {
+            self.account.take(taken);
         }
+        self.till = CLOSED;
         &mut self.account
     }
 }
@@ -65,37 +69,49 @@ struct Former {
 }
 
 impl Book {
+    fn entry(&self, name: Name) -> Option<&Entry> {
+        self.pages.get(&name.start)?.accounts.get(name.caller)
+    }
+
     #[inline]
-    fn slot(&mut self, name: Name) -> Option<&mut Slot> {
-        self.pages.get_mut(&name.start)?.accounts.get_mut(&name.caller)
+    fn entry_mut(&mut self, name: Name) -> Option<&mut Entry> {
+        self.pages.get_mut(&name.start)?.accounts.get_mut(name.caller)
     }
 
     /// Returns an account for all but its balance, which may still have what [`Book::take`] has spent.
     pub(super) fn get(&self, name: Name) -> Option<&Account> {
-        self.pages.get(&name.start)?.accounts.get(&name.caller).map(|slot| &*slot.account)
+        self.entry(name).map(|entry| &*entry.account)
     }
 
     #[inline]
     pub(super) fn get_mut(&mut self, name: Name) -> Option<&mut Account> {
-        self.slot(name).map(Slot::whole)
+        self.entry_mut(name).map(Entry::whole)
     }
 
-    /// Lets [`Book::take`] spend an account's balance, until the account is asked for by [`Book::get_mut`].
-    pub(super) fn lay_out(&mut self, name: Name) {
-        if let Some(slot) = self.slot(name)
-            && slot.whole().free() > 0
-        {
-            slot.laid_out = slot.account.free() as i64;
+    /// Returns what a caller can spend here.
+    pub(super) fn spendable(&self, name: Name) -> u64 {
+        self.entry(name).map_or(0, |entry| entry.account.spendable(name.start) - entry.taken())
+    }
+
+    /// Fills the till of a kept handle, or else the one of [`Book::take`], unless other replicas wait for the balance.
+    pub(super) fn fill_till(&mut self, caller: CallerId, window: Window) {
+        let Some(entry) = self.entry_mut(Name { start: window.start(), caller }) else { return };
+        let account = entry.whole();
+        if account.others.iter().all(|other| other.need == 0) {
+            account.fill_till(window);
+            if account.has_come_again() && account.free() > 0 {
+                entry.till = account.free() as i64;
+            }
         }
     }
 
-    /// Reserves from what is laid out, if it fits.
+    /// Reserves for a request without a kept handle, if its till has enough.
     #[inline]
     pub(super) fn take(&mut self, name: Name, amount: u64) -> bool {
-        let Some(slot) = self.slot(name) else { return false };
-        let fits = u64::try_from(slot.laid_out).is_ok_and(|left| left >= amount);
+        let Some(entry) = self.entry_mut(name) else { return false };
+        let fits = u64::try_from(entry.till).is_ok_and(|left| left >= amount);
         if fits {
-            slot.laid_out -= amount as i64;
+            entry.till -= amount as i64;
         }
         fits
     }
@@ -111,14 +127,16 @@ impl Book {
         };
         let page = self.pages.entry(name.start).or_default();
         let has_room = match was_crowded {
-            // Clocks differ, so the window before may have filled up after newcomers came to this one.
+            // Clocks differ, so the window before may have filled up after new callers came to this one.
             Some(_) => page.accounts.len() < most.saturating_mul(2),
-            None => kept + page.newcomers < most,
+            None => kept + page.new_callers < most,
         };
         if has_room {
-            page.newcomers += usize::from(was_crowded.is_none());
-            page.accounts
-                .insert(name.caller, Slot { account: Box::new(Account::new(was_crowded == Some(true))), laid_out: -1 });
+            page.new_callers += usize::from(was_crowded.is_none());
+            page.accounts.insert(
+                name.caller,
+                Entry { account: Box::new(Account::new(was_crowded == Some(true))), till: CLOSED },
+            );
         }
     }
 
@@ -141,9 +159,9 @@ impl Book {
 
     /// Returns the callers of a window that have an account of which this is true.
     pub(super) fn callers(&self, start: Timestamp, is_meant: impl Fn(&Account) -> bool) -> Vec<CallerId> {
-        let all = self.pages.get(&start).into_iter().flat_map(|page| &page.accounts);
+        let all = self.pages.get(&start).into_iter().flat_map(|page| page.accounts.iter());
         let mut callers: Vec<CallerId> =
-            all.filter(|(_, slot)| is_meant(&slot.account)).map(|(caller, _)| *caller).collect();
+            all.filter(|(_, entry)| is_meant(&entry.account)).map(|(caller, _)| *caller).collect();
         callers.sort_unstable();
         callers
     }
@@ -151,41 +169,6 @@ impl Book {
     /// Returns all accounts, each with the start of its window.
     pub(super) fn all_mut(&mut self) -> impl Iterator<Item = (Timestamp, &mut Account)> {
         let pages = self.pages.iter_mut();
-        pages.flat_map(|(start, page)| page.accounts.values_mut().map(|slot| (*start, slot.whole())))
-    }
-}
-
-/// Finds a caller's place by one multiplication, because its id is a hash already. The key is secret, so that nobody can search
-/// for values that share a place.
-#[derive(Clone, Copy)]
-struct Keyed(u128);
-
-impl Default for Keyed {
-    fn default() -> Self {
-        let secret = RandomState::new();
-        Self((u128::from(secret.hash_one(0)) << 64) | u128::from(secret.hash_one(1)))
-    }
-}
-
-impl BuildHasher for Keyed {
-    type Hasher = Self;
-
-    fn build_hasher(&self) -> Self {
-        *self
-    }
-}
-
-impl Hasher for Keyed {
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u128((*byte).into()));
-    }
-
-    fn write_u128(&mut self, bits: u128) {
-        let keyed = self.0 ^ bits;
-        self.0 = (keyed >> 64) * u128::from(keyed as u64);
-    }
-
-    fn finish(&self) -> u64 {
-        (self.0 >> 64) as u64 ^ self.0 as u64
+        pages.flat_map(|(start, page)| page.accounts.values_mut().map(|entry| (*start, entry.whole())))
     }
 }

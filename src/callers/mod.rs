@@ -16,6 +16,7 @@
 mod account;
 mod accounts;
 mod book;
+mod by_caller;
 mod queue;
 mod shares;
 #[cfg(test)]

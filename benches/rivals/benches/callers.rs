@@ -1,6 +1,6 @@
 //! What limits for any caller cost: a decision beside that of a deployment and governor's keyed check, and memory.
 //!
-//! `cargo bench -p quotum-bench --features rivals --bench callers`, about 15 s. Prints the Markdown tables that docs/performance.md quotes,
+//! `cargo bench -p quotum-bench --features rivals --bench callers`, about 30 s. Prints the Markdown tables that docs/performance.md quotes,
 //! and exits with 1 if a million callers take more memory than they may. Times are CPU time, clock included.
 
 use std::hint::black_box;
@@ -14,7 +14,10 @@ use governor::RateLimiter;
 use quotum::{Caller, Callers, Claim, Limiter, Quota};
 use quotum_bench::{Contender, Times, race};
 
-const TIMES: Times = Times { rounds: 2_001, batch: Duration::from_micros(200) };
+const SHORT: Times = Times { rounds: 2_001, batch: Duration::from_micros(200) };
+
+/// Turns in which every caller comes several times, so that a contender has the caches to itself.
+const LONG: Times = Times { rounds: 21, batch: Duration::from_millis(150) };
 
 /// Callers among whom one is found by its name.
 const KNOWN: u32 = 100_000;
@@ -28,10 +31,10 @@ const TOKENS: u64 = 4;
 fn main() -> ExitCode {
     println!("| one operation | fastest, ns | median, ns | ratio | to |");
     println!("|---|---:|---:|---:|---|");
-    print_race(&kept());
-    // Each pair by itself, so that no other one takes its place in the cache.
-    print_race(&by_name("a caller by its name: 1,000 of 100,000 come", 1_000));
-    print_race(&by_name("a caller by its name: all 100,000 come in turn", KNOWN as usize));
+    print_race(&kept(), SHORT);
+    print_race(&by_name("a caller by its name: 1,000 of 100,000 come", 1_000), LONG);
+    print_race(&by_name("a caller by its name: all 100,000 come in turn", KNOWN as usize), LONG);
+    print_race(&by_name("the same, while the two push one another out of the cache", KNOWN as usize), SHORT);
     let mut held = None;
     let bytes = measure(|| held = Some(spend(MANY))).bytes_current as f64;
     drop(held);
@@ -44,8 +47,8 @@ fn main() -> ExitCode {
     if is_met { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn print_race(contenders: &[Contender<'_>]) {
-    let figures = race(contenders, 1, TIMES);
+fn print_race(contenders: &[Contender<'_>], times: Times) {
+    let figures = race(contenders, 1, times);
     for (contender, own) in contenders.iter().zip(&figures) {
         let rival = contender.rival().and_then(|name| contenders.iter().position(|other| other.name() == name));
         let ratio = rival.and_then(|rival| own.ratio_to(&figures[rival]));
@@ -97,27 +100,24 @@ fn by_name(title: &'static str, come: usize) -> Vec<Contender<'static>> {
         ask(&caller(&callers, number));
         drop(keyed.check_key(&name(number)));
     }
-    // In the order in which they come, because a request brings its caller's name along.
-    let names: Vec<String> = (0..KNOWN).take(come).map(|turn| name(turn * 7_919 % KNOWN)).collect();
-    let keys = names.clone();
     let [ours, theirs] = [0, 0].map(AtomicUsize::new);
     vec![
         Contender::new(title, Some(KEYED), move |_, n| {
-            turns(&ours, n, come).for_each(|turn| ask(&callers.caller([black_box(&names[turn])])));
+            turns(&ours, n, come).for_each(|number| ask(&caller(&callers, number)));
         }),
         Contender::new(KEYED, None, move |_, n| {
-            for turn in turns(&theirs, n, come) {
+            for number in turns(&theirs, n, come) {
                 let tokens = NonZeroU32::new(TOKENS as u32).expect("it is not zero");
-                keyed.check_key_n(black_box(&keys[turn]), tokens).expect("it fits").expect("there is enough");
+                keyed.check_key_n(black_box(&name(number)), tokens).expect("it fits").expect("there is enough");
             }
         }),
     ]
 }
 
 /// Returns the next `n` callers. A batch goes on where the last one ended, so that all callers come and not only those in the cache.
-fn turns(next: &AtomicUsize, n: usize, come: usize) -> impl Iterator<Item = usize> {
+fn turns(next: &AtomicUsize, n: usize, come: usize) -> impl Iterator<Item = u32> {
     let first = next.fetch_add(n, Ordering::Relaxed);
-    (first..first + n).map(move |turn| turn % come)
+    (first..first + n).map(move |turn| (turn % come) as u32 * 7_919 % KNOWN)
 }
 
 #[inline(always)]
@@ -132,12 +132,13 @@ fn users(most: u32) -> (Limiter, Callers) {
     (limiter, callers)
 }
 
-fn name(number: u32) -> String {
-    format!("user-{number}")
+/// Returns a name of 16 bytes. It is made and not looked up, because a request brings its caller's name along.
+fn name(number: u32) -> [u8; 16] {
+    (u128::from_be_bytes(*b"the-user-no-0000") + u128::from(number)).to_be_bytes()
 }
 
 fn caller(callers: &Callers, number: u32) -> Caller {
-    callers.caller([name(number)])
+    callers.caller([black_box(&name(number)[..])])
 }
 
 /// Returns a limiter with so many callers that have reserved something in the running window.

@@ -3,6 +3,8 @@
 //! Knows how a template is asked for and a caller's request reserves. Must not know who callers are. The invariant it
 //! keeps: as with deployments, nothing is spent in a process that the limiter does not belong to.
 
+use std::sync::Arc;
+
 use pyo3::prelude::*;
 use quotum::{CallerDenied, CallerPermit, Claim};
 
@@ -27,7 +29,7 @@ pub(crate) struct Callers {
 pub(crate) struct Caller {
     limiter: Py<Limiter>,
     each: String,
-    caller: quotum::Caller,
+    caller: Arc<quotum::Caller>,
 }
 
 #[pymethods]
@@ -36,7 +38,7 @@ impl Callers {
     #[pyo3(signature = (*values))]
     fn caller(&self, py: Python<'_>, values: Vec<String>) -> Caller {
         let (limiter, each) = (self.limiter.clone_ref(py), self.each.clone());
-        Caller { limiter, each, caller: self.callers.caller(values) }
+        Caller { limiter, each, caller: Arc::new(self.callers.caller(values)) }
     }
 
     fn __repr__(&self) -> String {
@@ -108,14 +110,14 @@ impl Caller {
     fn asked(&self, claim: Claim) -> PyResult<Asked> {
         // Refused in another process than that of the limiter.
         self.limiter.get().limiter()?;
-        Ok(Asked { each: self.each.clone(), caller: self.caller.clone(), claim })
+        Ok(Asked { each: self.each.clone(), caller: Arc::clone(&self.caller), claim })
     }
 }
 
 /// A request for a reservation.
 struct Asked {
     each: String,
-    caller: quotum::Caller,
+    caller: Arc<quotum::Caller>,
     claim: Claim,
 }
 

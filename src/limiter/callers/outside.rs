@@ -19,9 +19,9 @@ impl Caller {
     ///
     /// A caller is charged so, with [`Caller::give_back`], or by permits that are settled, and never by both.
     pub fn charge(&self, claim: Claim) {
-        for limited in &self.0.of.limits {
-            let (caller, amount) = ((self.0.id, limited.amount), claim.amount(limited.quota.unit()));
-            self.0.of.inner.on(&limited.table, self.0.id, |part, fleet, now| {
+        for limited in &self.of.limits {
+            let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
+            self.of.inner.on(&limited.table, self.id, |part, fleet, now| {
                 part.accounts.charge(caller, amount, fleet, now);
             });
         }
@@ -30,9 +30,9 @@ impl Caller {
     /// Gives back what was charged and not used, in the running window, wherever it was charged. Never more than was charged
     /// there.
     pub fn give_back(&self, claim: Claim) {
-        for limited in &self.0.of.limits {
-            let (caller, amount) = ((self.0.id, limited.amount), claim.amount(limited.quota.unit()));
-            self.0.of.inner.on(&limited.table, self.0.id, |part, fleet, now| {
+        for limited in &self.of.limits {
+            let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
+            self.of.inner.on(&limited.table, self.id, |part, fleet, now| {
                 part.accounts.give_back(caller, amount, fleet, now);
             });
         }

@@ -4,11 +4,12 @@
 //! keeps: what was charged is settled once.
 
 use std::fmt;
+use std::sync::Arc;
 
 use super::registry::MAX_LIMITS;
-use super::template::{Caller, Seat};
+use super::template::{Limited, Template};
 use crate::callers::Charge;
-use crate::quota::{Claim, Quota, Timestamp, Unit};
+use crate::quota::{CallerId, Claim, Quota, Timestamp, Unit};
 
 /// When the window began in which each limit was charged.
 pub(super) type Starts = [Timestamp; MAX_LIMITS];
@@ -21,7 +22,8 @@ pub(super) const UNCHARGED: Timestamp = Timestamp::NEVER;
 #[must_use = "a permit that is dropped at once refunds itself"]
 pub struct CallerPermit {
     /// `None` once it is settled.
-    caller: Option<Caller>,
+    of: Option<Arc<Template>>,
+    caller: CallerId,
     claim: Claim,
     starts: Starts,
     is_started: bool,
@@ -29,8 +31,8 @@ pub struct CallerPermit {
 
 impl CallerPermit {
     #[inline(always)]
-    pub(super) fn of(caller: &Caller, claim: Claim, starts: Starts) -> Self {
-        Self { caller: Some(caller.clone()), claim, starts, is_started: false }
+    pub(super) fn new(of: &Arc<Template>, caller: CallerId, claim: Claim, starts: Starts) -> Self {
+        Self { of: Some(Arc::clone(of)), caller, claim, starts, is_started: false }
     }
 
     pub(super) fn hold(&mut self, place: usize, start: Timestamp) {
@@ -46,18 +48,18 @@ impl CallerPermit {
     /// Replaces the estimate by what was used, in tokens; see [`Permit::settle`](crate::Permit::settle).
     #[inline(always)]
     pub fn settle(mut self, total_tokens: u64) {
-        if let Some(caller) = self.caller.take()
+        if let Some(of) = self.of.take()
             && total_tokens != self.claim.amount(Unit::Tokens)
         {
-            replace(&caller.0, self.starts, self.claim, self.claim.with(Unit::Tokens, total_tokens));
+            replace(&of, self.caller, self.starts, self.claim, self.claim.with(Unit::Tokens, total_tokens));
         }
     }
 
     /// Replaces the estimate by what was used, in every unit. Two seconds after the end of its window
     /// nothing changes any more.
     pub fn settle_claim(mut self, actual: Claim) {
-        if let Some(caller) = self.caller.take() {
-            replace(&caller.0, self.starts, self.claim, actual);
+        if let Some(of) = self.of.take() {
+            replace(&of, self.caller, self.starts, self.claim, actual);
         }
     }
 
@@ -73,7 +75,7 @@ impl CallerPermit {
 
     /// Returns in which window each limit was charged, by its start.
     pub fn charged(&self) -> impl Iterator<Item = (Quota, Timestamp)> + '_ {
-        let limits = self.caller.iter().flat_map(|caller| &caller.0.of.limits);
+        let limits = self.of.iter().flat_map(|of| &of.limits);
         limits.map(|limited| limited.quota).zip(self.starts)
     }
 }
@@ -81,10 +83,10 @@ impl CallerPermit {
 impl Drop for CallerPermit {
     #[inline(always)]
     fn drop(&mut self) {
-        if let Some(caller) = self.caller.take()
+        if let Some(of) = self.of.take()
             && !self.is_started
         {
-            replace(&caller.0, self.starts, self.claim, Claim::NOTHING);
+            replace(&of, self.caller, self.starts, self.claim, Claim::NOTHING);
         }
     }
 }
@@ -97,22 +99,22 @@ impl fmt::Debug for CallerPermit {
 
 /// Replaces what was reserved by what was used. Out of line and by value: a permit whose address nobody takes stays in registers.
 #[inline(never)]
-fn replace(seat: &Seat, starts: Starts, reserved: Claim, actual: Claim) {
-    for (place, (limited, start)) in seat.of.limits.iter().zip(&starts).enumerate() {
+fn replace(of: &Template, caller: CallerId, starts: Starts, reserved: Claim, actual: Claim) {
+    for (place, (limited, start)) in of.limits.iter().zip(&starts).enumerate() {
         let unit = limited.quota.unit();
         if *start != UNCHARGED {
-            give_back(seat, place, *start, (reserved.amount(unit), actual.amount(unit)));
+            give_back(of, caller, place, *start, (reserved.amount(unit), actual.amount(unit)));
         }
     }
 }
 
 /// Replaces what was reserved in one limit by what was used.
-pub(super) fn give_back(seat: &Seat, place: usize, start: Timestamp, (reserved, used): (u64, u64)) {
+pub(super) fn give_back(of: &Template, caller: CallerId, place: usize, start: Timestamp, (reserved, used): (u64, u64)) {
+    let Limited { table, till, .. } = &of.limits[place];
     let is_done =
-        reserved == used || (reserved > used && seat.till(place).is_some_and(|till| till.put(start, reserved - used)));
+        reserved == used || (reserved > used && till.as_ref().is_some_and(|till| till.put(start, reserved - used)));
     if !is_done {
-        let table = &seat.of.limits[place].table;
-        let charge = Charge { caller: seat.id, start, reserved, used };
-        seat.of.inner.on(table, seat.id, |part, fleet, now| part.accounts.settle(charge, fleet, now));
+        let charge = Charge { caller, start, reserved, used };
+        of.inner.on(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
 use super::registry::{MAX_LIMITS, Waiter};
-use super::template::{Caller, Limited};
+use super::template::{Caller, Limited, Template};
 use crate::callers::{Admission, Left, No, Request, Ticket};
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
 
@@ -29,23 +29,23 @@ impl Caller {
     /// Why not, and when to try again; nothing is charged.
     #[inline(always)]
     pub fn try_acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
-        let now = self.0.of.inner.now_for_callers();
-        let starts = match self.hit(claim, now) {
+        let now = self.of.inner.now_for_callers();
+        let of = self.for_request();
+        let starts = match Self::hit(of, claim, now) {
             Ok(starts) => starts,
-            Err(begun) => self.reserve_rest(claim, begun, now)?,
+            Err(begun) => self.reserve_rest(of, claim, begun, now)?,
         };
-        Ok(CallerPermit::of(self, claim, starts))
+        Ok(CallerPermit::new(of, self.id, claim, starts))
     }
 
     /// The hot path: takes from each till of a kept handle. The error is what was taken before one was short.
     #[inline(always)]
-    fn hit(&self, claim: Claim, now: Timestamp) -> Result<Starts, Starts> {
+    fn hit(of: &Template, claim: Claim, now: Timestamp) -> Result<Starts, Starts> {
         let mut starts = [UNCHARGED; MAX_LIMITS];
-        let Some(tills) = self.0.tills.get() else { return Err(starts) };
         // A loop of a fixed length is unrolled, so that the starts stay in registers.
         for (place, start) in starts.iter_mut().enumerate() {
-            let Some((unit, till)) = tills.get(place) else { break };
-            match till.take_now(now, claim.amount(*unit)) {
+            let Some(limited) = of.limits.get(place) else { break };
+            match limited.take_from_till(claim, now) {
                 Some(taken) => *start = taken,
                 None => return Err(starts),
             }
@@ -55,16 +55,21 @@ impl Caller {
 
     /// Reserves in the limits that are not charged yet, or gives back what is.
     #[inline(never)]
-    fn reserve_rest(&self, claim: Claim, mut starts: Starts, now: Timestamp) -> Result<Starts, CallerDenied> {
-        self.0.note_use();
-        for (place, limited) in self.0.of.limits.iter().enumerate() {
+    fn reserve_rest(
+        &self,
+        of: &Arc<Template>,
+        claim: Claim,
+        mut starts: Starts,
+        now: Timestamp,
+    ) -> Result<Starts, CallerDenied> {
+        for (place, limited) in of.limits.iter().enumerate() {
             if starts[place] != UNCHARGED {
                 continue;
             }
-            match self.reserve(place, claim, None, now) {
+            match self.reserve(limited, claim, None, now) {
                 Admission::Admitted(start) => starts[place] = start,
                 Admission::Denied(no) => {
-                    CallerPermit::of(self, claim, starts).refund();
+                    CallerPermit::new(of, self.id, claim, starts).refund();
                     return Err(self.denied(limited, claim, no));
                 }
                 Admission::Parked(_) => unreachable!("a request that must not wait is never parked"),
@@ -81,10 +86,10 @@ impl Caller {
     /// # Cancel safety
     /// Dropped before it is ready, it holds nothing.
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
-        self.0.note_use();
-        let mut permit = CallerPermit::of(self, claim, [UNCHARGED; MAX_LIMITS]);
-        for (place, limited) in self.0.of.limits.iter().enumerate() {
-            let start = Reserving { caller: self, place, claim, parked: None }.await;
+        let of = self.for_request();
+        let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
+        for (place, limited) in self.of.limits.iter().enumerate() {
+            let start = Reserving { caller: self, of, place, claim, parked: None }.await;
             permit.hold(place, start.map_err(|no| self.denied(limited, claim, no))?);
         }
         Ok(permit)
@@ -92,22 +97,22 @@ impl Caller {
 
     /// Returns the caller's limits.
     pub fn quotas(&self) -> impl Iterator<Item = Quota> + '_ {
-        self.0.of.limits.iter().map(|limited| limited.quota)
+        self.of.limits.iter().map(|limited| limited.quota)
     }
 
     /// Returns where the caller's limits stand, as far as this replica knows: what others have reserved since they
     /// last told it is still in `margin_reachable`.
     pub fn standings(&self) -> Vec<Standing> {
-        self.0.of.limits.iter().map(|limited| self.standing(limited)).collect()
+        self.of.limits.iter().map(|limited| self.standing(limited)).collect()
     }
 
     fn standing(&self, limited: &Limited) -> Standing {
-        let now = self.0.of.inner.now_for_callers();
+        let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
         let window = limited.table.grid.window_at(now);
         let limit = limited.amount;
         // Nobody has asked for a caller that is new.
-        let left = limited.table.part(self.0.id).accounts.left(self.0.id, now).unwrap_or(Left {
+        let left = limited.table.part(self.id).accounts.left(self.id, now).unwrap_or(Left {
             here: limit,
             elsewhere: 0,
             owed: 0,
@@ -131,30 +136,27 @@ impl Caller {
 
     /// Reserves in one of the limits; with a waker the request may wait.
     #[inline]
-    fn reserve(&self, place: usize, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
-        let seat = &*self.0;
-        let limited = &self.0.of.limits[place];
+    fn reserve(&self, limited: &Limited, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
         let amount = claim.amount(limited.quota.unit());
-        if let Some(start) = seat.till(place).and_then(|till| till.take_now(now, amount)) {
+        if let Some(start) = limited.take_from_till(claim, now) {
             return Admission::Admitted(start);
         }
-        let taken = limited.table.part(seat.id).accounts.take((seat.id, limited.amount), amount, seat.till(place), now);
-        taken.map_or_else(|| self.admit(place, amount, waker), Admission::Admitted)
+        let taken =
+            limited.table.part(self.id).accounts.take((self.id, limited.amount), amount, limited.till.as_ref(), now);
+        taken.map_or_else(|| self.admit(limited, amount, waker), Admission::Admitted)
     }
 
     /// Opens the account, or asks for what it lacks.
     #[inline(never)]
-    fn admit(&self, place: usize, amount: u64, waker: Option<&Waker>) -> Admission {
-        let seat = &*self.0;
-        let limited = &self.0.of.limits[place];
-        let caller = seat.id;
+    fn admit(&self, limited: &Limited, amount: u64, waker: Option<&Waker>) -> Admission {
+        let caller = self.id;
         let limit = limited.amount;
         if amount > limit {
             return Admission::Denied(No::Exhausted);
         }
-        seat.of.inner.on(&limited.table, caller, |part, fleet, now| {
+        self.of.inner.on(&limited.table, caller, |part, fleet, now| {
             // Under this lock, as the last one to drive it refuses everybody under it.
-            let is_driven = seat.of.inner.callers.is_driven.load(Ordering::Relaxed);
+            let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
             let wait = if waker.is_some() && is_driven { WAIT } else { Duration::ZERO };
             let admission = part.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
             if let (Admission::Parked(ticket), Some(waker)) = (admission, waker) {
@@ -178,21 +180,30 @@ impl Caller {
             }
             No::TooMany => Denied::Unreachable { standing, retry_after, why: Obstacle::TooManyCallers },
         };
-        CallerDenied { template: Arc::clone(&self.0.of.name), denied }
+        CallerDenied { template: Arc::clone(&self.of.name), denied }
+    }
+}
+
+impl Limited {
+    /// Takes a claim from the till, if there is one that has enough, and returns the start of its window.
+    #[inline(always)]
+    fn take_from_till(&self, claim: Claim, now: Timestamp) -> Option<Timestamp> {
+        self.till.as_ref()?.take_now(now, claim.amount(self.quota.unit()))
     }
 }
 
 /// One of a caller's limits, being waited for. Ready with the start of the window that was charged.
 struct Reserving<'a> {
     caller: &'a Caller,
+    of: &'a Template,
     place: usize,
     claim: Claim,
     parked: Option<Ticket>,
 }
 
-impl Reserving<'_> {
-    fn limited(&self) -> &Limited {
-        &self.caller.0.of.limits[self.place]
+impl<'a> Reserving<'a> {
+    fn limited(&self) -> &'a Limited {
+        &self.of.limits[self.place]
     }
 }
 
@@ -201,8 +212,8 @@ impl Future for Reserving<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(ticket) = self.parked else {
-            let now = self.caller.0.of.inner.now_for_callers();
-            return match self.caller.reserve(self.place, self.claim, Some(cx.waker()), now) {
+            let now = self.caller.of.inner.now_for_callers();
+            return match self.caller.reserve(self.limited(), self.claim, Some(cx.waker()), now) {
                 Admission::Admitted(start) => Poll::Ready(Ok(start)),
                 Admission::Denied(no) => Poll::Ready(Err(no)),
                 Admission::Parked(ticket) => {
@@ -211,8 +222,7 @@ impl Future for Reserving<'_> {
                 }
             };
         };
-        let caller = self.caller;
-        let mut part = caller.0.of.limits[self.place].table.part(caller.0.id);
+        let mut part = self.limited().table.part(self.caller.id);
         match part.waiters.remove(&ticket) {
             Some(Waiter::Decided(decision)) => {
                 drop(part);
@@ -230,14 +240,14 @@ impl Future for Reserving<'_> {
 impl Drop for Reserving<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.parked else { return };
-        let mut part = self.limited().table.part(self.caller.0.id);
-        part.accounts.cancel(self.caller.0.id, ticket);
+        let mut part = self.limited().table.part(self.caller.id);
+        part.accounts.cancel(self.caller.id, ticket);
         let decided = part.waiters.remove(&ticket);
         drop(part);
         if let Some(Waiter::Decided(Ok(()))) = decided {
             // It was given something and never took it.
             let reserved = self.claim.amount(self.limited().quota.unit());
-            give_back(&self.caller.0, self.place, ticket.start, (reserved, 0));
+            give_back(self.of, self.caller.id, self.place, ticket.start, (reserved, 0));
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use super::refusal::CallersError;
 use super::registry::{MAX_LIMITS, Table};
 use crate::limiter::shared::{Inner, Limiter};
-use crate::quota::{CallerId, Key, LimitId, Quota, Unit};
+use crate::quota::{CallerId, Key, LimitId, Quota};
 use crate::wallet::Till;
 
 /// A template: a quota for each value of some labels, as "20,000 tokens a minute for each api key".
@@ -17,39 +17,35 @@ use crate::wallet::Till;
 pub struct Callers(Arc<Template>);
 
 /// Reserves for one caller. Cheap to clone; keep it where the caller's requests come often.
-#[derive(Clone)]
-pub struct Caller(pub(super) Arc<Seat>);
-
-/// What a caller's handle and its permits share.
-pub(super) struct Seat {
-    pub(super) of: Arc<Template>,
+pub struct Caller {
     pub(super) id: CallerId,
-    /// What serves each limit without a lock, once the handle is used a second time.
-    pub(super) tills: OnceLock<Tills>,
+    pub(super) of: Arc<Template>,
+    /// The template with a till for each limit, once the handle is cloned or used a second time.
+    kept: OnceLock<Arc<Template>>,
     is_used: AtomicBool,
 }
 
-/// A till for each limit, with the unit that it counts.
-type Tills = Box<[(Unit, Arc<Till>)]>;
-
-impl Seat {
-    /// Notes that the handle is used: one that is kept gets its tills.
+impl Caller {
+    /// Returns the template by which a request reserves: with tills, unless it is the handle's first.
     #[inline]
-    pub(super) fn note_use(&self) {
-        if self.tills.get().is_none() {
-            if self.is_used.load(Ordering::Relaxed) {
-                self.tills.get_or_init(|| {
-                    self.of.limits.iter().map(|limited| (limited.quota.unit(), Arc::new(Till::new()))).collect()
-                });
-            }
-            self.is_used.store(true, Ordering::Relaxed);
+    pub(super) fn for_request(&self) -> &Arc<Template> {
+        if self.is_used.load(Ordering::Relaxed) {
+            return self.keep();
         }
+        self.is_used.store(true, Ordering::Relaxed);
+        &self.of
     }
 
-    /// Returns the till of one of the limits, if the handle has any.
     #[inline]
-    pub(super) fn till(&self, place: usize) -> Option<&Arc<Till>> {
-        self.tills.get().map(|tills| &tills[place].1)
+    fn keep(&self) -> &Arc<Template> {
+        self.kept.get_or_init(|| self.of.with(|limited| Limited { till: Some(Arc::new(Till::new())), ..limited }))
+    }
+}
+
+impl Clone for Caller {
+    fn clone(&self) -> Self {
+        let kept = self.keep();
+        Self { id: self.id, of: Arc::clone(kept), kept: Arc::clone(kept).into(), is_used: AtomicBool::new(true) }
     }
 }
 
@@ -60,21 +56,31 @@ pub(super) struct Template {
     pub(super) limits: Box<[Limited]>,
 }
 
+impl Template {
+    fn with(&self, change: impl Fn(Limited) -> Limited) -> Arc<Self> {
+        let limits = self.limits.iter().cloned().map(change).collect();
+        Arc::new(Self { inner: Arc::clone(&self.inner), name: Arc::clone(&self.name), limits })
+    }
+}
+
 /// One quota of a template, and where its accounts are.
+#[derive(Clone)]
 pub(super) struct Limited {
     pub(super) table: Arc<Table>,
     pub(super) quota: Quota,
     /// What each window of the table lets through.
     pub(super) amount: u64,
+    /// What serves one caller's kept handle without a lock.
+    pub(super) till: Option<Arc<Till>>,
 }
 
 impl Limiter {
     /// Returns the template with this name: each of its callers has these quotas, over all replicas.
     ///
     /// Replicas know a template by its name, and each quota by its unit and window. Another amount
-    /// holds at once if it is higher, and else from the next window on (docs/algorithm.md section 14 has one exception); so a caller with limits of its
-    /// own is one of the same template, asked for again with these. Call it before the limiter joins a
-    /// cluster: else callers may be refused until the next window begins.
+    /// holds at once if it is higher, and else from the next window on (docs/algorithm.md section 14 has one
+    /// exception); so a caller with limits of its own is one of the same template, asked for again with these. Call it
+    /// before the limiter joins a cluster: else callers may be refused until the next window begins.
     ///
     /// Windows of every kind can be kept, but no long one vests, and a bucket lets half of its burst through at once.
     ///
@@ -103,7 +109,7 @@ impl Limiter {
         let limits = quotas.iter().filter_map(|quota| {
             let slice = quota.for_callers()?;
             let table = self.inner.callers.table(Key { limit, quota: slice }, true)?;
-            Some(Limited { table, quota: *quota, amount: slice.amount() })
+            Some(Limited { table, quota: *quota, amount: slice.amount(), till: None })
         });
         let limits: Box<[Limited]> = limits.collect();
         self.with_ledger(|ledger, _| limits.iter().for_each(|limited| ledger.count_window(limited.table.grid)));
@@ -131,14 +137,7 @@ impl Callers {
     /// Returns the same template with another amount, not zero, in its quotas of fixed windows.
     #[cfg(feature = "server")]
     pub(crate) fn of_amount(&self, amount: u64) -> Self {
-        let Template { inner, name, limits } = &*self.0;
-        let limits = limits.iter().map(|limited| Limited {
-            table: Arc::clone(&limited.table),
-            quota: limited.quota.with_amount(amount),
-            amount,
-        });
-        let limits = limits.collect();
-        Self(Arc::new(Template { inner: Arc::clone(inner), name: Arc::clone(name), limits }))
+        Self(self.0.with(|limited| Limited { quota: limited.quota.with_amount(amount), amount, ..limited }))
     }
 
     /// Has room for so many callers in each window, instead of [`DEFAULT_CALLERS`](crate::DEFAULT_CALLERS): 200 bytes for
@@ -149,11 +148,12 @@ impl Callers {
         self
     }
 
-    /// Returns the handle of the caller with these values, in the order of the template's labels.
+    /// Returns the handle of the caller with these values, in the order of the template's labels. Short values
+    /// need no allocation.
+    #[inline]
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Caller {
         let id = name_of(&self.0.name, values);
-        let of = Arc::clone(&self.0);
-        Caller(Arc::new(Seat { of, id, tills: OnceLock::new(), is_used: AtomicBool::new(false) }))
+        Caller { id, of: Arc::clone(&self.0), kept: OnceLock::new(), is_used: AtomicBool::new(false) }
     }
 }
 
@@ -165,7 +165,7 @@ impl fmt::Debug for Callers {
 
 impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Caller").field("of", &self.0.of.name).finish_non_exhaustive()
+        f.debug_struct("Caller").field("of", &self.of.name).finish_non_exhaustive()
     }
 }
 
