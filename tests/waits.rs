@@ -22,13 +22,17 @@ use std::time::Duration;
 
 use fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even};
 use fleet::{ManualClock, WakeCount, poll};
-use quotum::layer::Metering;
 use quotum::layer::parts::{Charge, Meter, Prompts};
+use quotum::layer::{Metering, Tokenizer};
 use quotum::{Acquire, Denied, Handle, Limiter, Permit, Policy, Quota};
 
 const WINDOW_MS: u64 = 60_000;
 
+/// The proxy's default.
+const WAIT: Duration = Duration::from_secs(5);
+
 type Asks = fn(&mut Chance) -> Asked;
+type Takes = fn(&Asked) -> f64;
 
 /// How many times the limit is offered, and for how many seconds requests may wait.
 const OFFERED: [(f64, u64); 6] = [(0.8, 5), (1.2, 5), (3.0, 0), (3.0, 3), (3.0, 5), (3.0, 10)];
@@ -55,11 +59,13 @@ struct Pod<'a> {
     clock: &'a ManualClock,
     limiter: &'a Limiter,
     handle: &'a Handle,
-    meter: &'a Arc<Meter>,
+    meter: Arc<Meter>,
     waiting: Vec<(u64, Asked, Acquire<'a>)>,
     /// Requests in flight, by when their answers end.
     ends: BinaryHeap<Reverse<(u64, u64)>>,
     open: BTreeMap<u64, (Charge, Asked)>,
+    /// How many milliseconds an answer takes.
+    takes: Takes,
     outcome: Outcome,
 }
 
@@ -103,7 +109,9 @@ impl<'a> Pod<'a> {
 
     fn ask(&mut self, now: u64, asked: Asked) -> Result<(), Denied> {
         let call = asked.call();
-        let mut acquire = self.handle.acquire(self.meter.claim(&call, &Prompts::new(&call))).at_last();
+        let counted = asked.prompt as u64 + 8;
+        let mut acquire =
+            self.handle.acquire(self.meter.claim(&call, &Prompts::found([call.prompt, counted, counted]))).at_last();
         match poll(&mut acquire, &Arc::new(WakeCount::default())) {
             Poll::Pending => self.waiting.push((now, asked, acquire)),
             Poll::Ready(permit) => self.begin(now, asked, permit?),
@@ -112,22 +120,22 @@ impl<'a> Pod<'a> {
     }
 
     fn begin(&mut self, now: u64, asked: Asked, permit: Permit<'a>) {
-        let mut charge = Charge::new(permit.into_owned(), Arc::clone(self.meter), Arc::new(()), &asked.call());
+        let mut charge = Charge::new(permit.into_owned(), Arc::clone(&self.meter), Arc::new(()), &asked.call());
         charge.start();
         self.outcome.used += asked.usage().total;
         let number = self.open.last_key_value().map_or(0, |(last, _)| last + 1);
         self.open.insert(number, (charge, asked));
-        self.ends.push(Reverse((now + duration_ms(&asked) as u64, number)));
+        self.ends.push(Reverse((now + (self.takes)(&asked) as u64, number)));
     }
 }
 
-/// Plays `act` on a pod with this limit a minute, and returns what became of its requests.
-fn with_pod(limit: u64, wait: Duration, act: impl FnOnce(&mut Pod<'_>)) -> Outcome {
+/// Plays `act` on a pod with this limit, and returns what became of its requests.
+fn with_pod(quota: Quota, wait: Duration, act: impl FnOnce(&mut Pod<'_>)) -> Outcome {
     let clock = ManualClock::default();
     clock.set(WINDOW_MS);
     let policy = Policy { wait, ..Policy::default() };
     let limiter = Limiter::builder().clock(clock.clone());
-    let limiter = limiter.deployment_with("d", [Quota::tokens(limit).per_minute()], policy).build().unwrap();
+    let limiter = limiter.deployment_with("d", [quota], policy).build().unwrap();
     limiter.with_ledger(|ledger, _| ledger.drive());
     let handle = limiter.handle("d").unwrap();
     let meter = Arc::new(Meter::of(&handle, Metering::default()));
@@ -135,10 +143,11 @@ fn with_pod(limit: u64, wait: Duration, act: impl FnOnce(&mut Pod<'_>)) -> Outco
         clock: &clock,
         limiter: &limiter,
         handle: &handle,
-        meter: &meter,
+        meter,
         waiting: Vec::new(),
         ends: BinaryHeap::new(),
         open: BTreeMap::new(),
+        takes: duration_ms,
         outcome: Outcome::default(),
     };
     act(&mut pod);
@@ -150,7 +159,7 @@ fn run(limit: u64, asks: Asks, load: f64, wait: Duration, windows: u64) -> Outco
     let mut chance = Chance(1);
     let mean = (0..10_000).map(|_| asks(&mut chance).usage().total).sum::<u64>() as f64 / 10_000.0;
     let between = mean / (load * limit as f64) * WINDOW_MS as f64;
-    with_pod(limit, wait, |pod| {
+    with_pod(Quota::tokens(limit).per_minute(), wait, |pod| {
         let mut now = WINDOW_MS as f64;
         while now < ((windows + 1) * WINDOW_MS) as f64 {
             now -= between * chance.share().max(f64::MIN_POSITIVE).ln();
@@ -187,35 +196,53 @@ fn at_most_three_in_ten_waits_are_in_vain() {
     }
 }
 
+/// Offers a new pod four times its limit within half a second, and returns what became of it.
+fn burst(limit: u64, (tokenizer, cap): (Tokenizer, Option<u64>), takes: Takes) -> Outcome {
+    let (begins, requests) = (WINDOW_MS + 20_000, limit / 50);
+    with_pod(Quota::tokens(limit).per_minute(), WAIT, |pod| {
+        pod.takes = takes;
+        pod.meter = Arc::new(Meter::of(pod.handle, Metering { tokenizer, ..Metering::default() }));
+        let mut chance = Chance(2);
+        for at in (0..requests).map(|number| begins + number * 500 / requests) {
+            pod.pass(at);
+            let _ = pod.ask(at, Asked { cap, ..even(&mut chance) });
+        }
+        pod.pass(begins + 20_000);
+    })
+}
+
 #[test]
-fn a_burst_fills_a_limit_with_those_who_wait() {
-    let uncapped: Asks = |chance| Asked { cap: None, ..counted(chance) };
-    let chats: Asks = |chance| Asked { cap: None, ..chat(chance, 100.0) };
-    // How much is used of a limit depends on how much more is reserved than answers take.
-    let workloads: [(&str, u64, Asks, f64); 5] = [
-        ("even answers, counted prompts", 10_000, counted, 0.7),
-        ("the same without a cap", 100_000, uncapped, 0.5),
-        ("the same without a cap", 1_000_000, uncapped, 0.5),
-        ("chats without a cap", 100_000, chats, 0.45),
-        ("chats without a cap", 1_000_000, chats, 0.45),
-    ];
-    for (name, limit, asks, least) in workloads {
-        let begins = WINDOW_MS + 20_000;
-        let outcome = with_pod(limit, Duration::from_secs(5), |pod| {
-            let mut chance = Chance(2);
-            for number in 0..limit / 50 {
-                pod.pass(begins + number * 500 / (limit / 50));
-                let asked = asks(&mut chance);
-                let _ = pod.ask(begins + number * 500 / (limit / 50), asked);
-            }
-            pod.pass(begins + 20_000);
+fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
+    // Slower answers make room once within a wait, and not twice.
+    let speeds: [(&str, Takes, f64); 2] = [("2 s", |_| 2_000.0, 0.7), ("2 to 6 s", duration_ms, 0.53)];
+    let kinds = [Some(300), None].map(|cap| [Tokenizer::O200k, Tokenizer::Bytes].map(|tokenizer| (tokenizer, cap)));
+    for (speed, takes, least) in speeds {
+        for (kind, limit) in
+            kinds.as_flattened().iter().flat_map(|kind| [4_000, 10_000, 100_000].map(|limit| (kind, limit)))
+        {
+            let outcome = burst(limit, *kind, takes);
+            let used = outcome.used as f64 / limit as f64;
+            let (waits, in_vain) = (outcome.waits(), outcome.in_vain);
+            println!(
+                "answers in {speed}, {kind:?}, limit {limit}: a burst uses {used:.2}; {waits} waited, {in_vain} in vain"
+            );
+            // Under the smallest limit answers are twice as long as the first guess.
+            assert!(used >= least && (used <= 1.0 || limit == 4_000));
+        }
+    }
+}
+
+#[test]
+fn nobody_waits_for_what_answers_do_not_give_back() {
+    let whole = Asked { bytes: 100.0, cap: Some(100), prompt: 100.0, output: 100.0 };
+    // No answer gives a request back. That these give no tokens back shows when a wait's length has passed.
+    for (quota, later) in [(Quota::requests(50), 0), (Quota::tokens(10_000), 5_001)] {
+        with_pod(quota.per_minute(), WAIT, |pod| {
+            let begins = WINDOW_MS + 20_000;
+            pod.pass(begins);
+            (0..50).for_each(|_| pod.ask(begins, whole).unwrap());
+            pod.pass(begins + later);
+            assert!(pod.waiting.is_empty() && pod.ask(begins + later, whole).is_err(), "{quota:?}");
         });
-        let used = outcome.used as f64 / limit as f64;
-        println!(
-            "{name:30} {limit:>9}: a burst uses {used:.2}; {} waited, {} in vain",
-            outcome.waits(),
-            outcome.in_vain
-        );
-        assert!(used >= least, "{name}: {used}");
     }
 }

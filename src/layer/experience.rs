@@ -51,8 +51,8 @@ pub(super) struct Expected {
 #[derive(Debug)]
 pub(super) struct Experience {
     answers: Mutex<Answers>,
-    guess: Expected,
-    /// The 90th percentile of the outputs, or the guess before there are enough.
+    pub(super) guess: Expected,
+    /// The 90th percentile of the outputs, or zero before there are enough.
     long_output: AtomicU64,
     output: AtomicU64,
     /// The density, as the bits of an `f64`.
@@ -67,11 +67,11 @@ struct Answers {
 
 impl Experience {
     /// Returns an experience that is only this guess.
-    pub(super) fn new(long_output: u64, guess: Expected) -> Self {
+    pub(super) fn new(guess: Expected) -> Self {
         Self {
             answers: Mutex::default(),
             guess,
-            long_output: long_output.into(),
+            long_output: AtomicU64::new(0),
             output: guess.output.into(),
             density: guess.density.to_bits().into(),
         }
@@ -90,9 +90,9 @@ impl Experience {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the 90th percentile of the outputs.
-    pub(super) fn long_output(&self) -> u64 {
-        self.long_output.load(Ordering::Relaxed)
+    /// Returns the 90th percentile of the outputs, once there are enough.
+    pub(super) fn long_output(&self) -> Option<u64> {
+        Some(self.long_output.load(Ordering::Relaxed)).filter(|output| *output > 0)
     }
 
     /// Returns what is expected of the next answer.
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     fn experience() -> Experience {
-        Experience::new(4_096, Expected { output: 100, density: 0.3 })
+        Experience::new(Expected { output: 100, density: 0.3 })
     }
 
     fn learn(experience: &Experience, count: usize, output: u64) {
@@ -162,9 +162,9 @@ mod tests {
         learn(&experience, 1, 400);
         assert!((300..400).contains(&experience.expected().output), "{:?}", experience.expected());
         learn(&experience, 18, 10);
-        assert!(experience.expected().output > 300 && experience.long_output() == 4_096);
+        assert!(experience.expected().output > 300 && experience.long_output().is_none());
         learn(&experience, 1, 10);
-        assert_eq!(experience.long_output(), 10);
+        assert_eq!(experience.long_output(), Some(10));
         learn(&experience, 1_000, 10);
         assert_eq!(experience.expected(), Expected { output: 10, density: 0.25 });
     }
@@ -183,9 +183,9 @@ mod tests {
         let experience = experience();
         learn(&experience, 1_000, 900);
         learn(&experience, 896, 5);
-        assert_eq!(experience.long_output(), 900);
+        assert_eq!(experience.long_output(), Some(900));
         learn(&experience, 112, 5);
-        assert_eq!((experience.long_output(), experience.expected().output), (5, 5));
+        assert_eq!((experience.long_output(), experience.expected().output), (Some(5), 5));
     }
 
     #[test]
@@ -197,6 +197,6 @@ mod tests {
         }
         assert!((experience.expected().density - 0.25).abs() < 0.001);
         // Nothing is known of outputs.
-        assert_eq!((experience.expected().output, experience.long_output()), (100, 4_096));
+        assert_eq!((experience.expected().output, experience.long_output()), (100, None));
     }
 }

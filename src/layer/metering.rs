@@ -107,8 +107,7 @@ impl Meter {
         let outputs = quotas.iter().filter(|quota| matches!(quota.unit(), Unit::Tokens | Unit::OutputTokens));
         let first = outputs.map(|quota| mode.largest(quota.largest_claim()) / AT_FIRST).min().unwrap_or(u64::MAX);
         let first = first.min(FIRST_OUTPUT).min(metering.default_max_tokens).max(1);
-        let long_output = if metering.reserve == Reserve::Auto { first } else { metering.default_max_tokens };
-        let experience = Experience::new(long_output, Expected { output: first, density: TOKENS_PER_BYTE });
+        let experience = Experience::new(Expected { output: first, density: TOKENS_PER_BYTE });
         Self { metering, counting: Counting::default(), mode, quotas, experience }
     }
 
@@ -172,7 +171,7 @@ impl Meter {
             (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
             (Reserve::Bound | Reserve::Auto, Some(most)) => most,
             (Reserve::Learned, _) | (Reserve::Auto, None) => {
-                let estimate = self.experience.long_output().saturating_mul(call.choices);
+                let estimate = self.long_output(call, prompt);
                 self.fitting(prompt, most.map_or(estimate, |most| most.min(estimate)))
             }
         };
@@ -184,6 +183,21 @@ impl Meter {
         // Output limits count generated tokens and not caps, so the expected output is reserved.
         let output = expected.amount(Unit::OutputTokens);
         if self.is_small(&claim) { claim.with(Unit::OutputTokens, output) } else { expected }
+    }
+
+    /// Returns what is reserved for a request's outputs where no cap is.
+    fn long_output(&self, call: &Call, prompt: u64) -> u64 {
+        match (self.experience.long_output(), self.metering.reserve) {
+            (Some(learned), _) => learned.saturating_mul(call.choices),
+            (None, Reserve::Auto) => {
+                let guess = self.experience.guess.output.saturating_mul(call.choices);
+                // What a prompt will not use of its bytes stands for up to half of the guess, so that a burst of short chats is
+                // served alike with and without a tokenizer.
+                let spare = if prompt == call.prompt { prompt - self.expected_prompt(call, prompt) } else { 0 };
+                guess - (spare / self.counting.output).min(guess / 2)
+            }
+            (None, _) => self.metering.default_max_tokens.saturating_mul(call.choices),
+        }
     }
 
     /// Returns whether a reservation is at most a twentieth of every limit.
@@ -283,6 +297,19 @@ mod tests {
             let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(limit).per_minute()]);
             assert!(30 * claim(&meter, &call(limit / 200, None, 1)).amount(Unit::Tokens) <= limit, "{limit}");
         }
+    }
+
+    #[test]
+    fn what_a_prompt_spares_of_its_bytes_stands_for_a_part_of_the_first_guess() {
+        let quotas = [Quota::tokens(1_000_000).per_minute()];
+        let meter = metered(Mode::Strict, Reserve::Auto, quotas);
+        let tokens = |bytes: u64| claim(&meter, &call(bytes, None, 1)).amount(Unit::Tokens);
+        assert_eq!([200, 2_000].map(tokens), [60 + 500, 2_000 + 250]);
+        learn(&meter, 20, 400);
+        assert_eq!(tokens(200), 200 + 400);
+        let counting =
+            Meter::new(Metering { tokenizer: Tokenizer::O200k, ..Metering::default() }, Mode::Strict, quotas.into());
+        assert_eq!(counting.claim(&call(200, None, 1), &Prompts::found([200, 90, 90])).amount(Unit::Tokens), 90 + 500);
     }
 
     #[test]

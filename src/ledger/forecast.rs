@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Ledger;
 use super::waiting::Ask;
-use crate::quota::{KeyNo, LimitNo, Timestamp};
+use crate::quota::{KeyNo, LimitNo, Timestamp, Unit};
 
 /// What is longer is a wait for answers that end, and not for rights of peers alone: a peer on another continent can be
 /// asked twice in that time.
@@ -17,8 +17,12 @@ const FETCH: Duration = Duration::from_millis(250);
 /// For so long the rights of peers that are near are waited for, in a longer wait.
 const FETCH_NEAR: Duration = Duration::from_millis(20);
 
-/// The part of what is reserved, in percent, that is expected back while no window before is known.
-const FIRST_GUESS: u128 = 50;
+/// The part of what is reserved that is expected back while no window before is known.
+const FIRST_GUESS: (u128, u128) = (1, 2);
+
+/// The same for a burst that comes before the first answer ends: two thirds, and two thirds of that from the requests that these
+/// make room for (docs/decisions/0037).
+const OF_A_BURST: (u128, u128) = (10, 9);
 
 impl Ledger {
     /// Says whether a request will most likely fit before its wait is over.
@@ -77,9 +81,16 @@ impl Ledger {
             refunded += u128::from(usage.refunded);
             length += account.window.length();
         }
-        let part = if reserved == 0 { (FIRST_GUESS, 100) } else { (refunded, reserved) };
-        let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));
         let begun = state.used_from.max(running.start());
+        let part = match (reserved, usage.refunded) {
+            (1.., _) => (refunded, reserved),
+            // No answer gives a request back.
+            _ if state.key.quota.unit() == Unit::Requests => return 0,
+            (0, 1..) => FIRST_GUESS,
+            (0, 0) if now.since(begun) <= wait => OF_A_BURST,
+            (0, 0) => return 0,
+        };
+        let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));
         let rates = [(u128::from(usage.refunded), now.since(begun)), (refunded, length)];
         let known = rates.into_iter().filter(|(amount, _)| *amount > 0);
         let soon = known.map(|(amount, within)| amount * wait.as_millis() / within.as_millis().max(1)).min();

@@ -15,6 +15,7 @@ use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{Client as HyperClient, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use thread_local::ThreadLocal;
 use tower::{Service, ServiceExt};
 
 use super::pool::{Coming, KEEP_IDLE, Outgoing, Pool, Socket};
@@ -86,16 +87,19 @@ impl Client {
                 }
             })
         });
-        let secure = HyperClient::builder(TokioExecutor::new())
+        let mut builder = HyperClient::builder(TokioExecutor::new());
+        builder
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(KEEP_IDLE)
             .http2_initial_stream_window_size(STREAM_WINDOW)
             .http2_initial_connection_window_size(CONNECTION_WINDOW)
             .http2_keep_alive_interval(ALIVE_EVERY)
-            .http2_keep_alive_timeout(ALIVE_WITHIN)
-            .build(secure);
-        Self { secure: Some(Arc::new(move |request| secure.request(request))), ..Self::over(tcp) }
+            .http2_keep_alive_timeout(ALIVE_WITHIN);
+        // Each thread has its own connections, so that an answer wakes no other thread.
+        let clients = ThreadLocal::new();
+        let send = move |request| clients.get_or(|| builder.build(secure.clone())).request(request);
+        Self { secure: Some(Arc::new(send)), ..Self::over(tcp) }
     }
 
     /// Sends a request and returns the head of its answer.

@@ -13,6 +13,7 @@ mod connection;
 mod credentials;
 mod descriptors;
 mod exchange;
+mod gathered;
 mod health;
 mod intake;
 mod kept;
@@ -40,6 +41,7 @@ mod token;
 mod turns;
 mod upstream;
 mod vertex;
+mod workers;
 
 pub use client::Client;
 pub use pod::{LEAVE_WITHIN, Pod, builder};
@@ -93,6 +95,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     // A pod that answers Envoy alone has no proxy.
     let has_proxy = config.rls.is_none() || !config.deployments.is_empty();
     let proxy_port = if has_proxy { Some(bind(config.proxy.listen, "proxy").await?) } else { None };
+    let workers = if has_proxy { workers::Workers::start()? } else { workers::Workers::default() };
     let rls_ports = match &config.rls {
         Some(rls) => {
             Some([bind(rls.grpc, "rate limit service").await?, bind(rls.http, "rate limit service's JSON").await?])
@@ -138,16 +141,16 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     tokio::spawn(crate::pod::admin::keep_history(admin.clone()));
 
     let (stop_admin, admin_stopped) = watch::channel(false);
-    let admin_door = connection::Door { tls: None, bounds: Bounds::default(), telemetry: pod.telemetry.clone() };
+    let admin_door = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
     let admin_task = tokio::spawn(listen::serve(admin_port, admin.clone().router(), admin_door, admin_stopped));
     let mut serving = match proxy_port {
-        Some(port) => pod.serve_secured(port, tls),
+        Some(port) => pod.serve_with(port, tls, workers),
         None => pod.begin(),
     };
     if let (Some([grpc, http]), Some(rls)) = (rls_ports, rls) {
         let (shown, service) = (admin.clone(), rls.clone());
         let is_healthy = Arc::new(move || crate::pod::admin::unready(&*shown).is_none() && service.has_rules());
-        let plain = connection::Door { tls: None, bounds: Bounds::default(), telemetry: pod.telemetry.clone() };
+        let plain = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
         let secured = connection::Door { tls: rls_tls, ..plain.clone() };
         serving.open(grpc, envoy::grpc(rls.clone(), is_healthy.clone()), secured);
         serving.open(http, envoy::http(rls.clone(), is_healthy), plain);

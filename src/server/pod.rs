@@ -20,6 +20,7 @@ use super::listen::{self, Listener};
 use super::proxy::Proxy;
 use super::start_error::StartError;
 use super::tls::Tls;
+use super::workers::Workers;
 use crate::cluster::Cluster;
 use crate::config::{Bounds, Config, Deployment, Timeouts};
 use crate::telemetry::Telemetry;
@@ -81,13 +82,13 @@ impl Pod {
 
     /// Serves the connections to that listener from now on.
     pub fn serve(&self, listener: impl Listener) -> Serving {
-        self.serve_secured(listener, None)
+        self.serve_with(listener, None, Workers::default())
     }
 
-    /// As [`Pod::serve`], with TLS if there is a certificate.
-    pub(super) fn serve_secured(&self, listener: impl Listener, tls: Option<Arc<Tls>>) -> Serving {
+    /// As [`Pod::serve`], on these workers, and with TLS if there is a certificate.
+    pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, workers: Workers) -> Serving {
         let mut serving = self.begin();
-        let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone() };
+        let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone(), workers };
         serving.open(listener, self.proxy.clone().endpoints(), door);
         serving
     }

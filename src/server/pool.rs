@@ -4,6 +4,7 @@
 //! keeps: a connection is used again only after its answer has ended, and a request goes to another connection only if
 //! none of its bytes was written (docs/decisions/0044).
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -20,8 +21,10 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{Connection, SendRequest, handshake};
 use hyper::rt::{Read, Write};
+use thread_local::ThreadLocal;
 use tokio::time::Instant;
 
+use super::gathered::Gathered;
 use super::reason::{self, Failure};
 use super::turns::Turns;
 
@@ -43,8 +46,8 @@ pub(super) type Connecting = Pin<Box<dyn Future<Output = Result<Box<dyn Socket>,
 /// See the [file's docs](self).
 pub(super) struct Pool {
     connect: Box<dyn Fn(Uri) -> Connecting + Send + Sync>,
-    /// By name and port. Only the configuration names them.
-    hosts: Mutex<BTreeMap<String, Arc<Host>>>,
+    /// By name and port. Only the configuration names them. Each thread has its own, because a socket wakes the thread that opened it.
+    hosts: ThreadLocal<RefCell<BTreeMap<String, Arc<Host>>>>,
 }
 
 struct Host {
@@ -65,13 +68,13 @@ struct Idle {
 struct Line {
     sender: SendRequest<Outgoing>,
     /// `None` once it is closed.
-    connection: Option<Connection<Box<dyn Socket>, Outgoing>>,
+    connection: Option<Connection<Gathered<Box<dyn Socket>>, Outgoing>>,
     turns: Turns,
 }
 
 impl Pool {
     pub(super) fn new(connect: impl Fn(Uri) -> Connecting + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), hosts: Mutex::default() }
+        Self { connect: Box::new(connect), hosts: ThreadLocal::new() }
     }
 
     /// Sends a request and returns the head of its answer. Dropping the future closes the connection.
@@ -103,7 +106,7 @@ impl Pool {
 
     fn host(&self, address: &Uri) -> Option<Arc<Host>> {
         let authority = address.authority()?;
-        let mut hosts = lock(&self.hosts);
+        let mut hosts = self.hosts.get_or_default().borrow_mut();
         if let Some(host) = hosts.get(authority.as_str()) {
             return Some(Arc::clone(host));
         }
@@ -116,7 +119,7 @@ impl Pool {
 
     async fn open(&self, host: &Host) -> Result<Box<Line>, BoxError> {
         let socket = (self.connect)(host.address.clone()).await?;
-        let (sender, connection) = handshake(socket).await?;
+        let (sender, connection) = handshake(Gathered::new(socket)).await?;
         Ok(Box::new(Line { sender, connection: Some(connection), turns: Turns::default() }))
     }
 }

@@ -13,6 +13,17 @@ use tokio::net::TcpStream;
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// Returns the first byte that comes without taking it from the stream; `None` at the end.
     fn first(&mut self) -> impl Future<Output = io::Result<Option<u8>>> + Send;
+
+    /// Returns the connection as one of the runtime that was entered.
+    ///
+    /// # Errors
+    /// If that runtime cannot watch it.
+    fn moved_here(self) -> io::Result<Self>
+    where
+        Self: Sized,
+    {
+        Ok(self)
+    }
 }
 
 impl Stream for TcpStream {
@@ -20,6 +31,10 @@ impl Stream for TcpStream {
         let mut first = [0];
         let came = self.peek(&mut first).await?;
         Ok((came > 0).then_some(first[0]))
+    }
+
+    fn moved_here(self) -> io::Result<Self> {
+        Self::from_std(self.into_std()?)
     }
 }
 

@@ -15,7 +15,6 @@ use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-use super::gathered::Gathered;
 use super::pulse::InFlight;
 
 /// A caller did not send its request's body in time.
@@ -97,13 +96,13 @@ impl http_body::Body for Arriving {
 
 /// An answer's body. As long as it exists, its request counts as in flight.
 pub(super) struct Answering {
-    body: Gathered,
+    body: Body,
     _in_flight: InFlight,
 }
 
 impl Answering {
     pub(super) fn new(body: Body, in_flight: InFlight) -> Self {
-        Self { body: Gathered::new(body), _in_flight: in_flight }
+        Self { body, _in_flight: in_flight }
     }
 }
 

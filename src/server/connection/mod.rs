@@ -7,7 +7,6 @@
 mod bodies;
 mod bytes;
 mod endpoints;
-mod gathered;
 mod pulse;
 
 use std::convert::Infallible;
@@ -38,9 +37,11 @@ use self::bodies::{Answering, Arriving};
 use self::bytes::Watched;
 use self::endpoints::Answer;
 use self::pulse::{InFlight, Pulse, Verdict};
+use super::gathered::Gathered;
 use super::stream::Stream;
 use super::tls::Tls;
 use super::turns::Turns;
+use super::workers::{Worker, Workers};
 use crate::config::Bounds;
 use crate::telemetry::Telemetry;
 
@@ -66,6 +67,14 @@ pub(super) struct Door {
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) bounds: Bounds,
     pub(super) telemetry: Arc<Telemetry>,
+    pub(super) workers: Workers,
+}
+
+impl Door {
+    /// Returns a door without workers.
+    pub(super) fn new(tls: Option<Arc<Tls>>, bounds: Bounds, telemetry: Arc<Telemetry>) -> Self {
+        Self { tls, bounds, telemetry, workers: Workers::default() }
+    }
 }
 
 /// Serves one connection to its end, in a task of its own.
@@ -77,11 +86,23 @@ pub(super) fn serve(
     door: Arc<Door>,
     stop: watch::Receiver<bool>,
 ) {
+    let worker = door.workers.least_busy();
+    // The socket and the task are the worker's from here on.
+    let _there = worker.as_ref().map(|worker| worker.runtime.enter());
+    let io = match if worker.is_some() { io.moved_here() } else { Ok(io) } {
+        Ok(io) => io,
+        Err(error) => return tracing::debug!(%from, %error, "no worker could take the connection"),
+    };
     // Two kinds of tasks instead of one that can be either: it would need the memory of both, in every idle connection.
     match door.tls.clone() {
-        None => connections.spawn(converse(io, from, endpoints, door, stop)),
-        Some(tls) => connections.spawn(secured(io, from, endpoints, tls, door, stop)),
+        None => connections.spawn(holding(worker.clone(), move || converse(io, from, endpoints, door, stop))),
+        Some(tls) => connections.spawn(holding(worker.clone(), move || secured(io, from, endpoints, tls, door, stop))),
     };
+}
+
+/// Runs a connection, which counts as the worker's meanwhile. Its future is made here: moved in, it would be stored twice.
+async fn holding<F: Future<Output = ()>>(_worker: Option<Arc<Worker>>, connection: impl FnOnce() -> F) {
+    connection().await;
 }
 
 async fn secured(
@@ -126,7 +147,7 @@ pub(super) async fn converse<I>(
         let answer = endpoints.answer(request.map(|body| Body::new(Arriving::new(body, whole, pause))), from);
         counted(answer, in_flight)
     });
-    let io = TokioIo::new(io);
+    let io = Gathered::new(TokioIo::new(io));
     // Errors are ignored: they only say that the caller hung up or does not speak HTTP.
     if pulse.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));

@@ -36,7 +36,7 @@ impl Bench {
 
     /// Returns what callers meet.
     fn door(&self) -> Door {
-        Door { tls: None, bounds: self.bounds, telemetry: self.telemetry.clone() }
+        Door::new(None, self.bounds, self.telemetry.clone())
     }
 
     /// Sends this over a connection of its own and returns what comes until it is closed.

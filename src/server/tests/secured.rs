@@ -105,7 +105,7 @@ impl Port {
         let at = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
         let telemetry = Arc::new(Telemetry::new());
-        let door = Door { tls: Some(tls), bounds: config.proxy.bounds, telemetry };
+        let door = Door::new(Some(tls), config.proxy.bounds, telemetry);
         let serving = tokio::spawn(listen::serve(listener, router, door, stopped));
         Self { at, certificate, files, stop, serving, folder }
     }
@@ -436,7 +436,7 @@ async fn the_rate_limit_service_and_its_control_plane_show_certificates_to_one_a
     let at = listener.local_addr().unwrap();
     let tls = Some(Arc::new(Tls::asking(secured.tls.certified, secured.authorities).unwrap()));
     let (_stop, stopped) = watch::channel(false);
-    let door = Door { tls, bounds: crate::config::Bounds::default(), telemetry: Arc::new(Telemetry::new()) };
+    let door = Door::new(tls, crate::config::Bounds::default(), Arc::new(Telemetry::new()));
     let router = Router::new().fallback(|| async { "answered" });
     tokio::spawn(listen::serve(listener, router, door, stopped));
     let ask = async |mut config: rustls::ClientConfig| {
