@@ -219,7 +219,7 @@ impl Account {
     /// Returns what was used of rights that were dealt here, now or in earlier slices of a bucket. Rights from
     /// peers are used first, because they cannot be carried on: only the donor knows how long they live.
     pub(crate) fn own_use(&self, ring: &Wallets) -> i64 {
-        let got: u64 = self.gifts.to(Actor::ME).filter(|_| self.mode.has_rights()).map(|gift| gift.total).sum();
+        let got = if self.mode.has_rights() { self.received() } else { 0 };
         let used = self.usage(ring).used() as i64;
         (used + self.given() as i64 - got as i64 - self.written_off).max(0)
     }
@@ -348,6 +348,11 @@ impl Account {
     /// Returns what this replica ever gave to others.
     pub(crate) fn given(&self) -> u64 {
         self.gifts.of(Actor::ME).iter().map(|gift| gift.total).sum()
+    }
+
+    /// Returns what this replica was given.
+    pub(crate) fn received(&self) -> u64 {
+        self.gifts.to(Actor::ME).map(|gift| gift.total).sum()
     }
 
     pub(crate) fn given_to(&self, to: Actor) -> u64 {

@@ -230,7 +230,8 @@ impl Ledger {
             let key = self.limits[limit].keys[position];
             for window in self.limits.keys[key].windows(now, ask.edge) {
                 let Some(account) = self.open(key, window, now) else { continue };
-                if window.start() <= now && !std::mem::replace(&mut account.touched, true) {
+                account.touched |= window.start() <= now;
+                if window.start() <= now && self.limits.keys[key].used_from < window.start() {
                     self.limits.keys[key].used_from = now;
                 }
             }

@@ -20,7 +20,7 @@ const FETCH_NEAR: Duration = Duration::from_millis(20);
 /// The part of what is reserved that is expected back while no window before is known.
 const FIRST_GUESS: (u128, u128) = (1, 2);
 
-/// The same for a burst that comes before the first answer ends: two thirds, and two thirds of that from the requests that these
+/// The same of what is in flight in a burst, whose answers have no rate yet: two thirds, and two thirds of that from the requests that these
 /// make room for (docs/decisions/0037).
 const OF_A_BURST: (u128, u128) = (10, 9);
 
@@ -66,9 +66,12 @@ impl Ledger {
         balance.saturating_add(state.part_of_free(ask.class, new, now))
     }
 
-    /// Returns what answers to requests of the running window will give back within so much time.
+    /// Returns what answers to requests of the running window will give back within so much time. None gives a request back.
     fn expected_back(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
+        if state.key.quota.unit() == Unit::Requests {
+            return 0;
+        }
         let running = state.window_at(now);
         let Some(account) = state.open.get(&running.number()) else { return 0 };
         let usage = account.usage(&state.ring);
@@ -82,13 +85,16 @@ impl Ledger {
             length += account.window.length();
         }
         let begun = state.used_from.max(running.start());
+        if reserved == 0 && now.since(begun) <= wait {
+            // Peers that were asked a moment sooner have fetched this replica's share, and its requests fetch what comes back there.
+            let held = usage.reserved.saturating_add(account.given().saturating_sub(account.received()));
+            let ended = u128::from(usage.refunded) * FIRST_GUESS.1 / FIRST_GUESS.0;
+            return (u128::from(held).saturating_sub(ended) * OF_A_BURST.0 / OF_A_BURST.1) as u64;
+        }
         let part = match (reserved, usage.refunded) {
-            (1.., _) => (refunded, reserved),
-            // No answer gives a request back.
-            _ if state.key.quota.unit() == Unit::Requests => return 0,
-            (0, 1..) => FIRST_GUESS,
-            (0, 0) if now.since(begun) <= wait => OF_A_BURST,
             (0, 0) => return 0,
+            (0, _) => FIRST_GUESS,
+            _ => (refunded, reserved),
         };
         let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));
         let rates = [(u128::from(usage.refunded), now.since(begun)), (refunded, length)];

@@ -73,7 +73,7 @@ impl Ledger {
                         // To rank a replica takes as long as two looks at what it has.
                         looked += KEY + written + 2 * peers.len() * self.roll(key, now);
                         if !self.limits.keys[key].open.is_empty() {
-                            self.limits.keys[key].measure(tick.elapsed_ms);
+                            self.limits.keys[key].measure(tick.elapsed_ms, now);
                             self.follow_sums(key, now);
                             self.limits.notice_allowances(key);
                             self.spread_all(key, now);

@@ -103,11 +103,11 @@ impl Client {
     }
 
     /// Sends a request and returns the head of its answer.
-    pub(super) async fn send(&self, request: Request<Outgoing>) -> Result<Response<Coming>, Failure> {
+    pub(super) async fn send(&self, request: Box<Request<Outgoing>>) -> Result<Response<Coming>, Failure> {
         let Some(secure) = self.secure.as_ref().filter(|_| request.uri().scheme() == Some(&Scheme::HTTPS)) else {
             return self.plain.send(request).await;
         };
-        match secure(request).await {
+        match secure(*request).await {
             Ok(answer) => Ok(answer.map(Coming::from)),
             Err(error) if error.is_connect() => Err(Failure::Unreachable(reason::of(&error))),
             Err(error) if reason::is_unprocessed(&error) => Err(Failure::Unprocessed),

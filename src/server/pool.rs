@@ -78,7 +78,7 @@ impl Pool {
     }
 
     /// Sends a request and returns the head of its answer. Dropping the future closes the connection.
-    pub(super) async fn send(&self, mut request: Request<Outgoing>) -> Result<Response<Coming>, Failure> {
+    pub(super) async fn send(&self, mut request: Box<Request<Outgoing>>) -> Result<Response<Coming>, Failure> {
         let host = self.host(request.uri()).ok_or_else(|| Failure::Unreachable("the address names no host".into()))?;
         request.headers_mut().entry(header::HOST).or_insert_with(|| host.name.clone());
         let path = std::mem::take(request.uri_mut()).into_parts().path_and_query;
@@ -91,13 +91,13 @@ impl Pool {
                 // Boxed, because every request would carry the memory of what few need.
                 None => Box::pin(self.open(&host)).await.map_err(|error| Failure::Unreachable(reason::of(&*error)))?,
             };
-            let mut answer = pin!(line.sender.try_send_request(request));
+            let mut answer = pin!(line.sender.try_send_request(*request));
             let answer = poll_fn(|cx| line.drive_for(cx, |cx| answer.as_mut().poll(cx))).await;
             match answer {
                 Ok(answer) => return Ok(answer.map(|body| Coming { body, from: Some((host, line)) })),
                 Err(mut error) => match error.take_message() {
                     // The upstream had closed it while it was idle.
-                    Some(unsent) if was_idle => request = unsent,
+                    Some(unsent) if was_idle => *request = unsent,
                     _ => return Err(Failure::Broken(reason::of(&error.into_error()))),
                 },
             }

@@ -75,7 +75,7 @@ pub(super) struct Pursuit<'a> {
     search: Search<'a>,
     /// The search for the model that the caller named, once fallbacks are asked. If none of them takes the request, its
     /// refusal is the answer.
-    first: Option<(&'a Routes<Served>, Search<'a>)>,
+    first: Option<(&'a Routes<Served>, Box<Search<'a>>)>,
     /// How often the request was sent again to this model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
@@ -108,8 +108,8 @@ impl<'a> Pursuit<'a> {
         if let Some(granted) = self.fall_back().await {
             return Some(granted);
         }
-        if let Some(first) = self.first.take() {
-            (self.routes, self.search) = first;
+        if let Some((routes, search)) = self.first.take() {
+            (self.routes, self.search) = (routes, *search);
         }
         self.search.wait().await
     }
@@ -153,7 +153,7 @@ impl<'a> Pursuit<'a> {
             let Some(routes) = self.models.get(self.fallbacks.next()?) else { continue };
             let search = Search::new(routes, self.asked, self.limiter, self.telemetry);
             let before = std::mem::replace(&mut self.search, search);
-            self.first.get_or_insert((self.routes, before));
+            self.first.get_or_insert((self.routes, Box::new(before)));
             (self.routes, self.retried) = (routes, 0);
             if let Some(granted) = self.search.next().await {
                 return Some(granted);

@@ -110,7 +110,8 @@ impl Upstream {
             None => (Cow::from(to.path), to.query, body),
         };
         let unsigned = self.configured.access.aws.as_ref().map(|keys| (keys, body.clone()));
-        let mut request = Request::new(Outgoing::new(body, written));
+        // Boxed, because each of the futures that it passes has room for it twice.
+        let mut request = Box::new(Request::new(Outgoing::new(body, written)));
         *request.method_mut() = to.method.clone();
         *request.uri_mut() =
             self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the address is too long".into()))?;

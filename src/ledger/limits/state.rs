@@ -66,7 +66,7 @@ pub(crate) struct KeyState {
     pub(crate) demand_rest: u16,
     /// The mean request in units, smoothed over 16 requests that took the slow path.
     pub(crate) typical: u64,
-    /// When the first request came in the latest window that had one.
+    /// When the first request came, here or elsewhere, in the latest window that had one.
     pub(crate) used_from: Timestamp,
     /// What was not dealt of a window, because the upstream lets less through.
     pub(crate) held_back: Option<Box<HeldBack>>,
@@ -195,14 +195,17 @@ impl KeyState {
         if self.carry.is_some() { used.min(self.slices.most()) } else { used }
     }
 
-    /// Measures the demand: what was offered since the last tick, smoothed over a second.
-    pub(crate) fn measure(&mut self, elapsed_ms: u64) {
+    /// Measures the demand: what was offered since the last tick, smoothed over a second. Notes when it began.
+    pub(crate) fn measure(&mut self, elapsed_ms: u64, now: Timestamp) {
         let mut offered = self.ring.take_refused();
         for account in self.open.values_mut() {
             let reserved = account.usage(&self.ring).reserved;
             offered = offered.saturating_add(reserved.saturating_sub(account.reserved_at_tick));
             account.reserved_at_tick = reserved;
             account.touched |= reserved > 0;
+            if account.touched && self.used_from < account.window.start() && account.window.start() <= now {
+                self.used_from = now;
+            }
         }
         // In thousandths of a unit. What is no whole unit stays for the next tick, because rounding down ten
         // times a second would turn ten units a second into one.

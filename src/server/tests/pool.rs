@@ -33,7 +33,7 @@ impl Ends {
     fn send(&self, address: &str) -> JoinHandle<Result<Response<Coming>, Failure>> {
         let request = Request::post(address).body(Outgoing::new("{}".into(), Arc::default())).unwrap();
         let client = self.client.clone();
-        tokio::spawn(async move { client.send(request).await })
+        tokio::spawn(async move { client.send(Box::new(request)).await })
     }
 
     /// Sends a request that must open a connection, and answers it there.
