@@ -21,10 +21,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even};
-use fleet::{ManualClock, WakeCount, poll};
+use fleet::{Fleet, ManualClock, WakeCount, address, poll};
 use quotum::layer::parts::{Charge, Meter, Prompts};
 use quotum::layer::{Metering, Tokenizer};
-use quotum::{Acquire, Denied, Handle, Limiter, Permit, Policy, Quota};
+use quotum::ledger::{Directory, RosterSettings};
+use quotum::{Acquire, Claim, Denied, Handle, Limiter, Permit, Policy, Quota};
 
 const WINDOW_MS: u64 = 60_000;
 
@@ -245,4 +246,28 @@ fn nobody_waits_for_what_answers_do_not_give_back() {
             assert!(pod.waiting.is_empty() && pod.ask(begins + later, whole).is_err(), "{quota:?}");
         });
     }
+}
+
+#[test]
+fn a_burst_waits_at_a_pod_whose_share_another_has_fetched() {
+    let mut fleet = Fleet::new(Quota::tokens(9_000).per_minute(), WINDOW_MS);
+    fleet.policy.wait = WAIT;
+    for slot in 0..2 {
+        fleet.start(slot, Directory::Static, RosterSettings::default());
+        fleet.list(slot, &[address(0), address(1)]);
+    }
+    fleet.run_until(2 * WINDOW_MS + 20_000);
+    let [first, second] = [0, 1].map(|pod| fleet.pods[pod].handle.clone());
+    let wakes = Arc::new(WakeCount::default());
+    let mut all = first.acquire(Claim::tokens(9_000)).at_last();
+    assert!(poll(&mut all, &wakes).is_pending());
+    fleet.run(10);
+    let Poll::Ready(Ok(all)) = poll(&mut all, &wakes) else { panic!("the other share was there") };
+
+    let mut later = second.acquire(Claim::tokens(3_000)).at_last();
+    assert!(poll(&mut later, &wakes).is_pending());
+    fleet.run(10);
+    all.settle(3_000);
+    fleet.run(10);
+    assert!(matches!(poll(&mut later, &wakes), Poll::Ready(Ok(_))));
 }

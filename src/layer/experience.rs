@@ -22,7 +22,7 @@ const RELEARN_EVERY: u64 = 16;
 
 /// As long as fewer than `ANSWERS` answers are known, the first guess counts as so many answers, because the first
 /// answers to end are the short ones.
-const GUESSED: usize = 4;
+const GUESSED: f64 = 4.0;
 
 /// The prompt's bound in each of these guessed answers. Real prompts of some size outweigh it.
 const GUESSED_PROMPT: f64 = 1_000.0;
@@ -63,6 +63,53 @@ pub(super) struct Experience {
 struct Answers {
     ring: Vec<Used>,
     seen: u64,
+    outputs: Cubed,
+    prompts: Cubed,
+}
+
+impl Answers {
+    fn push(&mut self, used: Used) {
+        match self.ring.get_mut((self.seen % ANSWERS as u64) as usize) {
+            Some(place) => {
+                let oldest = std::mem::replace(place, used);
+                self.count(-1, oldest);
+            }
+            None => self.ring.push(used),
+        }
+        self.count(1, used);
+        self.seen += 1;
+    }
+
+    fn count(&mut self, times: i128, used: Used) {
+        self.outputs.add(times, used.output.unwrap_or(0), 1);
+        self.prompts.add(times, used.prompt, used.bound);
+    }
+}
+
+/// The sums of uses and of their measures, where every use counts with its cube. They are exact, so that one can be taken out again.
+#[derive(Clone, Debug, Default)]
+struct Cubed {
+    used: i128,
+    measured: i128,
+}
+
+impl Cubed {
+    /// A thousand fourth powers of this fit into a sum. No answer uses as much.
+    const LARGEST: u64 = 1 << 29;
+
+    fn add(&mut self, times: i128, amount: u64, measure: u64) {
+        let [amount, measure] = [amount, measure].map(|number| i128::from(number.min(Self::LARGEST)));
+        let weight = times * amount.pow(3);
+        self.used += weight * amount;
+        self.measured += weight * measure;
+    }
+
+    /// Returns how much was used for each unit of the measure, with so many guessed uses among them.
+    fn with(&self, times: f64, amount: f64, measure: f64) -> f64 {
+        let weight = times * amount.powi(3);
+        let measured = self.measured as f64 + weight * measure;
+        if measured > 0.0 { (self.used as f64 + weight * amount) / measured } else { 0.0 }
+    }
 }
 
 impl Experience {
@@ -104,12 +151,7 @@ impl Experience {
     /// Remembers an answer.
     pub(super) fn learn(&self, used: Used) {
         let mut answers = self.lock();
-        let place = usize::try_from(answers.seen % ANSWERS as u64).unwrap_or(0);
-        match answers.ring.get_mut(place) {
-            Some(oldest) => *oldest = used,
-            None => answers.ring.push(used),
-        }
-        answers.seen += 1;
+        answers.push(used);
         if answers.seen <= MIN_ANSWERS as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
             self.look_at(&answers);
         }
@@ -123,24 +165,13 @@ impl Experience {
             let (_, long_output, _) = outputs.select_nth_unstable(place);
             self.long_output.store((*long_output).max(1), Ordering::Relaxed);
         }
-        let guessed = if answers.ring.len() == ANSWERS { 0 } else { GUESSED };
-        let guess = std::iter::repeat_n((self.guess.output as f64, 1.0), guessed);
-        let output = of_the_large(guess.chain(outputs.iter().map(|output| (*output as f64, 1.0))));
-        self.output.store((output.ceil() as u64).max(1), Ordering::Relaxed);
-        let guess = (self.guess.density * GUESSED_PROMPT, GUESSED_PROMPT);
-        let guess = std::iter::repeat_n(guess, guessed);
-        let prompts = answers.ring.iter().map(|used| (used.prompt as f64, used.bound as f64));
-        self.density.store(of_the_large(guess.chain(prompts)).to_bits(), Ordering::Relaxed);
+        let guessed = if answers.ring.len() == ANSWERS { 0.0 } else { GUESSED };
+        let output = answers.outputs.with(guessed, self.guess.output as f64, 1.0);
+        // Less a rounding error, so that answers which are all alike give their length.
+        self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
+        let density = answers.prompts.with(guessed, self.guess.density * GUESSED_PROMPT, GUESSED_PROMPT);
+        self.density.store(density.to_bits(), Ordering::Relaxed);
     }
-}
-
-/// Returns how much was used for each unit of a measure, where every use counts with its cube.
-fn of_the_large(uses: impl Iterator<Item = (f64, f64)>) -> f64 {
-    let (used, measured) = uses.fold((0.0, 0.0), |(used, measured), (amount, measure)| {
-        let weight = amount.powi(3);
-        (used + weight * amount, measured + weight * measure)
-    });
-    if measured > 0.0 { used / measured } else { 0.0 }
 }
 
 #[cfg(test)]
@@ -186,6 +217,15 @@ mod tests {
         assert_eq!(experience.long_output(), Some(900));
         learn(&experience, 112, 5);
         assert_eq!((experience.long_output(), experience.expected().output), (Some(5), 5));
+    }
+
+    #[test]
+    fn the_largest_numbers_leave_no_trace() {
+        let experience = experience();
+        (0..1_008).for_each(|_| experience.learn(Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
+        assert_eq!(experience.expected(), Expected { output: Cubed::LARGEST, density: 1.0 });
+        learn(&experience, 1_008, 7);
+        assert_eq!(experience.expected(), Expected { output: 7, density: 0.25 });
     }
 
     #[test]

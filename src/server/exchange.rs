@@ -171,9 +171,10 @@ impl Proxy {
             }
             charge.pay_for_callers(std::mem::take(&mut held.paid));
             let mut response = match sent {
-                Ok(answer) => {
-                    self.outcomes.watched(&served.configured.id, pass(answer, charge, dialect.clone(), call, served))
-                }
+                Ok(answer) => match pass(answer, charge, dialect.clone(), call, served) {
+                    Ok(answer) => self.outcomes.watched(&served.configured, answer),
+                    Err(refusal) => refusal.response(family),
+                },
                 Err(failure) => {
                     charge.settle_unanswered();
                     failed(&failure).response(family)
@@ -281,7 +282,13 @@ fn settle_unexecuted(charge: &mut Charge, sent: &Result<Answer, Failure>) {
 }
 
 /// Returns the upstream's answer for the caller. Its body holds the reservation, and settles it.
-fn pass(answer: Answer, mut charge: Charge, dialect: Arc<dyn Dialect>, call: &Call, served: &Served) -> Response<Body> {
+fn pass(
+    answer: Answer,
+    mut charge: Charge,
+    dialect: Arc<dyn Dialect>,
+    call: &Call,
+    served: &Served,
+) -> Result<Response<Metered<Seen>>, Refusal> {
     let (mut head, body) = answer.into_parts();
     let status = head.status;
     if status.is_redirection() {
@@ -289,13 +296,13 @@ fn pass(answer: Answer, mut charge: Charge, dialect: Arc<dyn Dialect>, call: &Ca
         charge.settle_failed();
         let message = "The upstream answered with a redirect, which is neither followed nor passed on: its address in \
                        this proxy's configuration is not where its API is.";
-        return Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_redirect").response(dialect.family());
+        return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_redirect"));
     }
     if status.is_informational() {
         // The proxy never asks for another protocol.
         charge.settle_failed();
         let message = "The upstream answered with a change of protocol that nobody asked for.";
-        return Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_cut").response(dialect.family());
+        return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_cut"));
     }
     clean(&mut head.headers, body.size_hint().exact());
     let headers = &mut head.headers;
@@ -305,14 +312,15 @@ fn pass(answer: Answer, mut charge: Charge, dialect: Arc<dyn Dialect>, call: &Ca
     }
     head.version = Version::default();
     head.extensions.clear();
-    Response::from_parts(head, Body::new(Metered::new(body, charge, dialect, form, served.upstream.idle())))
+    Ok(Response::from_parts(head, Metered::new(body, charge, dialect, form, served.upstream.idle())))
 }
 
 /// Removes the headers of an answer that are not for callers, and a length that is not that of its body.
 pub(super) fn clean(headers: &mut HeaderMap, length: Option<u64>) {
     let named = named_by_connection(headers);
     let gone = headers.keys().filter(|name| {
-        is_hop_by_hop(name) || refusal::is_rate_limit(name) || OF_THEIR_HOST.contains(name) || is_one_of(&named, name)
+        let text = name.as_str();
+        is_hop_by_hop(text) || refusal::is_rate_limit(name) || OF_THEIR_HOST.contains(name) || is_one_of(&named, text)
     });
     let gone: Vec<HeaderName> = gone.cloned().collect();
     for name in gone {

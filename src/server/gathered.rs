@@ -5,14 +5,14 @@
 //! know what is written. The invariant it keeps: a write waits for no bytes that have not come (docs/decisions/0045).
 
 use std::cell::RefCell;
-use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use hyper::rt::{Read, ReadBufCursor, Write};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::turns::Turns;
+use super::turns::{give_way, gives_way};
 
 /// So many bytes are written at once: one more write hardly adds to what they cost.
 const ENOUGH: usize = 16 << 10;
@@ -25,35 +25,32 @@ thread_local! {
 /// See the [file's docs](self).
 pub(super) struct Gathered<I> {
     io: I,
-    /// hyper tries a write several times in one turn of its task.
-    turns: Turns,
-    stage: Stage,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Flushed,
-    Waits,
-    /// Until all that has gathered is written.
-    Writes,
+    /// Not in a runtime of several threads, where a task that gives way wakes another thread.
+    gathers: bool,
+    /// How many bytes were to be written when the task last gave way.
+    waiting: usize,
 }
 
 impl<I> Gathered<I> {
     pub(super) fn new(io: I) -> Self {
-        Self { io, turns: Turns::default(), stage: Stage::Flushed }
+        Self { io, gathers: Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread, waiting: 0 }
     }
 
-    /// Resolves when so many bytes are to be written.
+    /// Resolves when so many bytes are to be written: once a turn of the others has brought no more.
     fn poll_due(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
-        if self.stage == Stage::Writes || bytes >= ENOUGH {
-            self.stage = Stage::Writes;
+        if !self.gathers || bytes >= ENOUGH {
             return Poll::Ready(());
         }
-        let after_others = poll_fn(|cx| match std::mem::replace(&mut self.stage, Stage::Waits) {
-            Stage::Flushed => pin!(tokio::task::yield_now()).poll(cx),
-            Stage::Waits | Stage::Writes => Poll::Ready(()),
-        });
-        self.turns.poll(pin!(after_others), cx).map(|()| self.stage = Stage::Writes)
+        if bytes > self.waiting {
+            self.waiting = bytes;
+            give_way();
+        }
+        // hyper tries a write several times in one turn.
+        if gives_way() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(())
     }
 }
 
@@ -91,9 +88,7 @@ impl<I: Write + Unpin> Write for Gathered<I> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.stage == Stage::Writes {
-            self.stage = Stage::Flushed;
-        }
+        self.waiting = 0;
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
@@ -113,7 +108,14 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::ReceiverStream;
 
+    use super::super::turns::Turns;
     use super::*;
+
+    /// Runs a future as a connection's task does.
+    async fn in_turns<F: Future>(future: F) -> F::Output {
+        let (mut future, mut turns) = (std::pin::pin!(future), Turns::default());
+        std::future::poll_fn(|cx| turns.poll(future.as_mut(), cx)).await
+    }
 
     /// A socket that passes each write on as one text.
     struct Writes(mpsc::UnboundedSender<String>);
@@ -146,7 +148,7 @@ mod tests {
             let (silent, _open) = tokio::io::duplex(1);
             let asked = b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n".chain(silent);
             let io = Gathered::new(TokioIo::new(tokio::io::join(asked, Writes(writes))));
-            hyper::server::conn::http1::Builder::new().serve_connection(io, service).await
+            in_turns(hyper::server::conn::http1::Builder::new().serve_connection(io, service)).await
         });
         (pieces, written)
     }
@@ -196,7 +198,7 @@ mod tests {
         for steps in [steps.clone(), steps] {
             tokio::spawn(async move {
                 steps.send("work".to_owned()).unwrap();
-                TokioIo::new(Gathered::new(TokioIo::new(Writes(steps)))).write_all(b"write").await
+                in_turns(TokioIo::new(Gathered::new(TokioIo::new(Writes(steps)))).write_all(b"write")).await
             });
         }
         for step in ["work", "work", "write", "write"] {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use axum::BoxError;
 use axum::body::{Body, Bytes};
 use axum::http::{Response, StatusCode};
 use hyper::body::{Frame, SizeHint};
@@ -17,6 +18,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use super::reason::Failure;
+use crate::config::Deployment;
 use crate::telemetry::{FailingUpstream, Telemetry};
 
 /// After so many failures in a row a deployment counts as failing. One or two happen to every upstream now and then.
@@ -176,12 +178,15 @@ impl Outcomes {
     }
 
     /// Returns the answer. If it is a success, it is counted when its body has ended.
-    pub(super) fn watched(self: &Arc<Self>, deployment: &str, answer: Response<Body>) -> Response<Body> {
+    pub(super) fn watched<B>(self: &Arc<Self>, deployment: &Arc<Deployment>, answer: Response<B>) -> Response<Body>
+    where
+        B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin + Send + 'static,
+    {
         if !answer.status().is_success() {
-            return answer;
+            return answer.map(Body::new);
         }
         let outcomes = self.clone();
-        let deployment = deployment.to_owned();
+        let deployment = Arc::clone(deployment);
         answer.map(|body| Body::new(Watched { body, deployment, outcomes, outcome: Outcome::Ok }))
     }
 
@@ -250,18 +255,18 @@ fn unix_ms() -> u64 {
 }
 
 /// The body of a success, which counts it when it is dropped.
-struct Watched {
-    body: Body,
-    deployment: String,
+struct Watched<B> {
+    body: B,
+    deployment: Arc<Deployment>,
     outcomes: Arc<Outcomes>,
     outcome: Outcome,
 }
 
-impl http_body::Body for Watched {
+impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Watched<B> {
     type Data = Bytes;
-    type Error = axum::Error;
+    type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if matches!(frame, Some(Err(_))) {
             self.outcome = Outcome::Cut;
@@ -278,9 +283,9 @@ impl http_body::Body for Watched {
     }
 }
 
-impl Drop for Watched {
+impl<B> Drop for Watched<B> {
     fn drop(&mut self) {
-        self.outcomes.note(&self.deployment, self.outcome, None, None);
+        self.outcomes.note(&self.deployment.id, self.outcome, None, None);
     }
 }
 

@@ -4,12 +4,44 @@
 //! 10 us of processor time, and a request wakes its own task when its body has been read. Must not know what is polled.
 //! The invariants it keeps: no waking is lost, and other tasks have their turn after [`MOST`] polls in a row.
 
+use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 /// How often a future is polled in a row if it wakes itself.
 const MOST: usize = 8;
+
+thread_local! {
+    /// Whether the task that runs gives way; `None` outside of [`Turns::poll`].
+    static GIVES_WAY: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Has the task that runs go on behind all others that are ready, instead of at once. Does nothing outside of [`Turns::poll`].
+pub(super) fn give_way() {
+    GIVES_WAY.set(GIVES_WAY.get().and(Some(true)));
+}
+
+/// Says whether the task that runs was told to [give way](give_way), and has not done so yet.
+pub(super) fn gives_way() -> bool {
+    GIVES_WAY.get() == Some(true)
+}
+
+/// Lasts as long as the outermost [`Turns::poll`] of a task, also if that panics.
+struct Outermost;
+
+impl Outermost {
+    fn begin() -> Self {
+        GIVES_WAY.set(Some(false));
+        Self
+    }
+}
+
+impl Drop for Outermost {
+    fn drop(&mut self) {
+        GIVES_WAY.set(None);
+    }
+}
 
 /// Polls a future only if it was woken, and again at once if that happened while it ran. Once it is ready, another one can
 /// take its place.
@@ -73,6 +105,7 @@ impl Turns {
     }
 
     pub(super) fn poll<F: Future>(&mut self, mut future: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let _outermost = GIVES_WAY.get().is_none().then(Outermost::begin);
         for _ in 0..MOST {
             if !self.turn.begins(cx.waker()) {
                 return Poll::Pending;
@@ -80,6 +113,9 @@ impl Turns {
             if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&self.waker)) {
                 self.wake();
                 return Poll::Ready(output);
+            }
+            if gives_way() {
+                break;
             }
         }
         cx.waker().wake_by_ref();
@@ -127,6 +163,21 @@ mod tests {
             [0, 1, MOST - 1, MOST, 1_000].map(polled),
             [(true, 0), (true, 0), (true, 0), (false, 1), (false, 1)]
         );
+    }
+
+    #[test]
+    fn a_future_that_gives_way_ends_the_turn_of_its_whole_task() {
+        let (task, mut inner, mut polls) = (Arc::new(Task::default()), Turns::default(), 0);
+        let mut future = pin!(poll_fn(|cx| {
+            polls += 1;
+            give_way();
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        }));
+        let outer = pin!(poll_fn(|cx| inner.poll(future.as_mut(), cx)));
+        assert!(Turns::default().poll(outer, &mut Context::from_waker(&task.clone().into())).is_pending());
+        give_way();
+        assert_eq!((polls, task.0.load(Ordering::Relaxed), gives_way()), (1, 1, false));
     }
 
     #[test]

@@ -173,7 +173,8 @@ impl Upstream {
         let mut headers = HeaderMap::with_capacity(from.len() + 4);
         let named = named_by_connection(from);
         for (name, value) in from {
-            if !is_hop_by_hop(name) && !is_withheld(name) && !is_one_of(&named, name) {
+            let text = name.as_str();
+            if !is_hop_by_hop(text) && !is_withheld(text) && !is_one_of(&named, text) {
                 headers.append(name, value.clone());
             }
         }
@@ -192,7 +193,10 @@ impl Upstream {
         headers.insert(header::ACCEPT_ENCODING, const { HeaderValue::from_static("identity") });
         headers.append(
             header::VIA,
-            HeaderValue::from_static(if to.version == Version::HTTP_2 { "2 quotum" } else { "1.1 quotum" }),
+            match to.version {
+                Version::HTTP_2 => const { HeaderValue::from_static("2 quotum") },
+                _ => const { HeaderValue::from_static("1.1 quotum") },
+            },
         );
         headers
     }
@@ -219,8 +223,8 @@ const API_KEY: HeaderName = HeaderName::from_static("api-key");
 
 /// Returns whether upstreams do not get this header of a caller: credentials, what chooses whom our key bills, and what
 /// would make the answer unreadable here.
-fn is_withheld(name: &HeaderName) -> bool {
-    match name.as_str() {
+fn is_withheld(name: &str) -> bool {
+    match name {
         "authorization" | "cookie" | "x-api-key" | "api-key" => true,
         // Azure's API Management and Google's APIs read a key here, too.
         "ocp-apim-subscription-key" | "x-goog-api-key" => true,
@@ -232,9 +236,9 @@ fn is_withheld(name: &HeaderName) -> bool {
 }
 
 /// Returns whether a header is about one connection only (RFC 9110, 7.6.1).
-pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
+pub(super) fn is_hop_by_hop(name: &str) -> bool {
     matches!(
-        name.as_str(),
+        name,
         "connection"
             | "keep-alive"
             | "proxy-connection"
@@ -255,8 +259,8 @@ pub(super) fn named_by_connection(headers: &HeaderMap) -> Vec<&[u8]> {
 }
 
 /// Returns whether a header is among these names.
-pub(super) fn is_one_of(named: &[&[u8]], name: &HeaderName) -> bool {
-    named.iter().any(|named| named.eq_ignore_ascii_case(name.as_str().as_bytes()))
+pub(super) fn is_one_of(named: &[&[u8]], name: &str) -> bool {
+    named.iter().any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! is believed.
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use super::fields::{Fields, from_bytes};
@@ -113,8 +114,11 @@ impl Report {
     /// Reads a usage object.
     pub(super) fn of(usage: Option<&RawValue>) -> Self {
         let Some(usage) = usage.filter(|usage| usage.get() != "null") else { return Self::None };
-        let Ok(fields) = serde_json::from_str::<Fields<'_>>(usage.get()) else { return Self::Lie };
-        match tally(&fields) {
+        serde_json::from_str(usage.get()).map_or(Self::Lie, |fields| Self::of_fields(&fields))
+    }
+
+    fn of_fields(usage: &Fields<'_>) -> Self {
+        match tally(usage) {
             Ok(tally) if tally == Tally::default() => Self::None,
             Ok(tally) => Self::Told(tally),
             Err(Lie) => Self::Lie,
@@ -124,11 +128,15 @@ impl Report {
     /// Reads the usage object in the `usage` field of an object.
     pub(super) fn in_answer(answer: &[u8]) -> Self {
         #[derive(Deserialize)]
-        struct Answer<'a> {
-            #[serde(borrow)]
-            usage: Option<&'a RawValue>,
+        struct Answer<U> {
+            usage: Option<U>,
         }
-        from_bytes::<Answer<'_>>(answer).map_or(Self::None, |answer| Self::of(answer.usage))
+        match from_bytes::<Answer<Fields<'_>>>(answer) {
+            Ok(answer) => answer.usage.as_ref().map_or(Self::None, Self::of_fields),
+            // Only its usage cannot be read.
+            Err(_) if from_bytes::<Answer<IgnoredAny>>(answer).is_ok() => Self::Lie,
+            Err(_) => Self::None,
+        }
     }
 
     /// Returns the report with its tally changed.
@@ -161,6 +169,7 @@ impl From<Usage> for Report {
 
 struct Lie;
 
+#[inline]
 fn number(fields: &Fields<'_>, name: &str) -> Result<Option<u64>, Lie> {
     match fields.get(name).map(|value| value.get().parse::<u64>()) {
         None => Ok(None),
