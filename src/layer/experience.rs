@@ -27,6 +27,9 @@ const GUESSED: f64 = 4.0;
 /// The prompt's bound in each of these guessed answers. Real prompts of some size outweigh it.
 const GUESSED_PROMPT: f64 = 1_000.0;
 
+/// Stands for a percentile that is found when it is asked for, because requests with a cap need none.
+const OUTDATED: u64 = u64::MAX;
+
 /// The usage of one answer, as far as it is learned from.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Used {
@@ -52,7 +55,7 @@ pub(super) struct Expected {
 pub(super) struct Experience {
     answers: Mutex<Answers>,
     pub(super) guess: Expected,
-    /// The 90th percentile of the outputs, or zero before there are enough.
+    /// The 90th percentile of the outputs, zero before there are enough, or [`OUTDATED`].
     long_output: AtomicU64,
     output: AtomicU64,
     /// The density, as the bits of an `f64`.
@@ -78,6 +81,12 @@ impl Answers {
         }
         self.count(1, used);
         self.seen += 1;
+    }
+
+    fn long_output(&self) -> Option<u64> {
+        let mut outputs: Vec<u64> = self.ring.iter().filter_map(|used| used.output).collect();
+        let place = (outputs.len() >= MIN_ANSWERS).then(|| outputs.len() * 9 / 10)?;
+        Some((*outputs.select_nth_unstable(place).1).max(1))
     }
 
     fn count(&mut self, times: i128, used: Used) {
@@ -139,7 +148,13 @@ impl Experience {
 
     /// Returns the 90th percentile of the outputs, once there are enough.
     pub(super) fn long_output(&self) -> Option<u64> {
-        Some(self.long_output.load(Ordering::Relaxed)).filter(|output| *output > 0)
+        let mut output = self.long_output.load(Ordering::Relaxed);
+        if output == OUTDATED {
+            let answers = self.lock();
+            output = answers.long_output().unwrap_or(0);
+            self.long_output.store(output, Ordering::Relaxed);
+        }
+        (output > 0).then_some(output)
     }
 
     /// Returns what is expected of the next answer.
@@ -158,13 +173,7 @@ impl Experience {
     }
 
     fn look_at(&self, answers: &Answers) {
-        let mut outputs = Vec::with_capacity(answers.ring.len());
-        outputs.extend(answers.ring.iter().filter_map(|used| used.output));
-        if outputs.len() >= MIN_ANSWERS {
-            let place = outputs.len() * 9 / 10;
-            let (_, long_output, _) = outputs.select_nth_unstable(place);
-            self.long_output.store((*long_output).max(1), Ordering::Relaxed);
-        }
+        self.long_output.store(OUTDATED, Ordering::Relaxed);
         let guessed = if answers.ring.len() == ANSWERS { 0.0 } else { GUESSED };
         let output = answers.outputs.with(guessed, self.guess.output as f64, 1.0);
         // Less a rounding error, so that answers which are all alike give their length.

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::turns::{give_way, gives_way};
+use super::turns::{give_way, poll_given_way};
 
 /// So many bytes are written at once: one more write hardly adds to what they cost.
 const ENOUGH: usize = 16 << 10;
@@ -45,12 +45,7 @@ impl<I> Gathered<I> {
             self.waiting = bytes;
             give_way();
         }
-        // hyper tries a write several times in one turn.
-        if gives_way() {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        Poll::Ready(())
+        poll_given_way(cx)
     }
 }
 

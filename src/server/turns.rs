@@ -23,8 +23,23 @@ pub(super) fn give_way() {
 }
 
 /// Says whether the task that runs was told to [give way](give_way), and has not done so yet.
-pub(super) fn gives_way() -> bool {
+fn gives_way() -> bool {
     GIVES_WAY.get() == Some(true)
+}
+
+/// Resolves unless the task has yet to give way.
+pub(super) fn poll_given_way(cx: &mut Context<'_>) -> Poll<()> {
+    if !gives_way() {
+        return Poll::Ready(());
+    }
+    cx.waker().wake_by_ref();
+    Poll::Pending
+}
+
+/// Gives way. Under load the next step then runs for many requests in a row, while its code is in the processor's caches.
+pub(super) async fn after_others() {
+    give_way();
+    std::future::poll_fn(poll_given_way).await;
 }
 
 /// Lasts as long as the outermost [`Turns::poll`] of a task, also if that panics.

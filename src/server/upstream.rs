@@ -5,6 +5,7 @@
 //! key bills, and of a failed request it is known whether any byte was written.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use axum::body::Bytes;
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, Version, header};
 use jiff::Timestamp;
+use thread_local::ThreadLocal;
 
 use super::client::Client;
 use super::pool::{Coming, Outgoing};
@@ -47,6 +49,8 @@ pub(crate) struct Upstream {
     api_key: Option<[HeaderValue; 2]>,
     /// Sent in the place of a key.
     token: Option<Token>,
+    /// The path that each thread last asked for without a query, and its address: most requests have the same.
+    latest: ThreadLocal<RefCell<Option<(String, Uri)>>>,
 }
 
 impl Upstream {
@@ -59,7 +63,7 @@ impl Upstream {
             values.iter_mut().for_each(|value| value.set_sensitive(true));
             Some(values)
         });
-        Self { client, configured, api_key, token }
+        Self { client, configured, api_key, token, latest: ThreadLocal::new() }
     }
 
     pub(super) fn token(&self) -> Option<&Token> {
@@ -156,6 +160,17 @@ impl Upstream {
     }
 
     fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
+        if query.is_some() {
+            return self.joined(path, query);
+        }
+        let mut latest = self.latest.get_or_default().borrow_mut();
+        if latest.as_ref().is_none_or(|(known, _)| known != path) {
+            *latest = Some((path.to_owned(), self.joined(path, None)?));
+        }
+        latest.as_ref().map(|(_, uri)| uri.clone())
+    }
+
+    fn joined(&self, path: &str, query: Option<&str>) -> Option<Uri> {
         let base = self.base(path);
         let mut joined = [base.path().trim_end_matches('/'), path].concat();
         let query = query.map(without_version).filter(|query| !query.is_empty());

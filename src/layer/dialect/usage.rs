@@ -169,7 +169,8 @@ impl From<Usage> for Report {
 
 struct Lie;
 
-#[inline]
+/// Inlined, so that each of some twenty names is compared as a constant.
+#[inline(always)]
 fn number(fields: &Fields<'_>, name: &str) -> Result<Option<u64>, Lie> {
     match fields.get(name).map(|value| value.get().parse::<u64>()) {
         None => Ok(None),
