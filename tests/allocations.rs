@@ -100,3 +100,12 @@ fn a_hit_of_a_callers_kept_handle_allocates_nothing() {
     (0..2).for_each(request);
     assert_eq!(measure(|| (0..REQUESTS).for_each(request)).count_total, 0);
 }
+
+#[test]
+fn a_caller_that_is_named_anew_allocates_nothing_and_is_charged_exactly() {
+    let users = limiter().callers("user", [Quota::tokens(1_000_000_000).per_minute()]).expect("they can be kept");
+    let request = |used| users.caller(["alice"]).try_acquire(Claim::tokens(100)).expect("there is enough").settle(used);
+    request(100);
+    assert_eq!(measure(|| (0..1_000).flat_map(|_| [60, 130, 100, 100]).for_each(request)).count_total, 0);
+    assert_eq!(users.caller(["alice"]).standings()[0].used, 100 + 390_000);
+}

@@ -264,7 +264,7 @@ fn a_burst_waits_at_a_pod_whose_share_another_has_fetched() {
     fleet.run(10);
     let Poll::Ready(Ok(all)) = poll(&mut all, &wakes) else { panic!("the other share was there") };
 
-    let mut later = second.acquire(Claim::tokens(3_000)).at_last();
+    let mut later = second.acquire(Claim::tokens(2_000)).at_last();
     assert!(poll(&mut later, &wakes).is_pending());
     fleet.run(10);
     all.settle(3_000);

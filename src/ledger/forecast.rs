@@ -20,9 +20,8 @@ const FETCH_NEAR: Duration = Duration::from_millis(20);
 /// The part of what is reserved that is expected back while no window before is known.
 const FIRST_GUESS: (u128, u128) = (1, 2);
 
-/// The same of what is in flight in a burst, whose answers have no rate yet: two thirds, and two thirds of that from the requests that these
-/// make room for (docs/decisions/0037).
-const OF_A_BURST: (u128, u128) = (10, 9);
+/// The same of what is in flight in a burst, whose answers have no rate yet (docs/decisions/0037).
+const OF_A_BURST: (u128, u128) = (2, 3);
 
 impl Ledger {
     /// Says whether a request will most likely fit before its wait is over.
@@ -32,7 +31,7 @@ impl Ledger {
             && self.limits.in_force(limit, now).all(|key| {
                 let unit = self.limits.keys[key].key.quota.unit();
                 let ahead = self.waiting.amount(limit, ask.class, unit);
-                self.supply(key, ask, now) >= ahead.saturating_add(ask.claim.amount(unit))
+                self.supply(key, ask, ahead, now) >= ahead.saturating_add(ask.claim.amount(unit))
             })
     }
 
@@ -46,14 +45,14 @@ impl Ledger {
         Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(FETCH_NEAR, FETCH)
     }
 
-    /// Returns what a request can spend of a quota here while it waits, as far as can be foreseen.
-    fn supply(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> u64 {
+    /// Returns what a request can spend of a quota here while it waits, as far as can be foreseen. `ahead`: what waits before it.
+    fn supply(&self, key: KeyNo, ask: &Ask, ahead: u64, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let balance = state.open_to(ask.class, window.number(), now);
         let end = now.plus(ask.wait);
         if end <= window.end() {
-            let back = self.expected_back(key, ask.wait, now);
+            let back = self.expected_back(key, ask.wait, ahead, now);
             return balance.saturating_add(state.part_of_free(ask.class, back, now));
         }
         let next = state.window_after(now);
@@ -67,7 +66,7 @@ impl Ledger {
     }
 
     /// Returns what answers to requests of the running window will give back within so much time. None gives a request back.
-    fn expected_back(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+    fn expected_back(&self, key: KeyNo, wait: Duration, ahead: u64, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         if state.key.quota.unit() == Unit::Requests {
             return 0;
@@ -89,7 +88,10 @@ impl Ledger {
             // Peers that were asked a moment sooner have fetched this replica's share, and its requests fetch what comes back there.
             let held = usage.reserved.saturating_add(account.given().saturating_sub(account.received()));
             let ended = u128::from(usage.refunded) * FIRST_GUESS.1 / FIRST_GUESS.0;
-            return (u128::from(held).saturating_sub(ended) * OF_A_BURST.0 / OF_A_BURST.1) as u64;
+            let back = |amount: u128| amount * OF_A_BURST.0 / OF_A_BURST.1;
+            let first = back(u128::from(held).saturating_sub(ended));
+            // The requests that this makes room for give back, too.
+            return (first + back(first.min(ahead.into()))) as u64;
         }
         let part = match (reserved, usage.refunded) {
             (0, 0) => return 0,

@@ -93,7 +93,7 @@ pub(super) async fn serve(
     door: Door,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let endpoints = door.workers.spared(endpoints.into());
+    let endpoints = door.threads.spared(endpoints.into());
     let door = Arc::new(door);
     let mut connections = JoinSet::new();
     let mut complaints = Complaints::default();

@@ -36,12 +36,12 @@ mod start_error;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod tls;
 mod token;
 mod turns;
 mod upstream;
 mod vertex;
-mod workers;
 
 pub use client::Client;
 pub use pod::{LEAVE_WITHIN, Pod, builder};
@@ -95,7 +95,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     // A pod that answers Envoy alone has no proxy.
     let has_proxy = config.rls.is_none() || !config.deployments.is_empty();
     let proxy_port = if has_proxy { Some(bind(config.proxy.listen, "proxy").await?) } else { None };
-    let workers = if has_proxy { workers::Workers::start()? } else { workers::Workers::default() };
+    let threads = if has_proxy { threads::Threads::start()? } else { threads::Threads::default() };
     let rls_ports = match &config.rls {
         Some(rls) => {
             Some([bind(rls.grpc, "rate limit service").await?, bind(rls.http, "rate limit service's JSON").await?])
@@ -144,7 +144,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let admin_door = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
     let admin_task = tokio::spawn(listen::serve(admin_port, admin.clone().router(), admin_door, admin_stopped));
     let mut serving = match proxy_port {
-        Some(port) => pod.serve_with(port, tls, workers),
+        Some(port) => pod.serve_with(port, tls, threads),
         None => pod.begin(),
     };
     if let (Some([grpc, http]), Some(rls)) = (rls_ports, rls) {

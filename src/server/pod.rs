@@ -19,8 +19,8 @@ use super::credentials::Credentials;
 use super::listen::{self, Listener};
 use super::proxy::Proxy;
 use super::start_error::StartError;
+use super::threads::Threads;
 use super::tls::Tls;
-use super::workers::Workers;
 use crate::cluster::Cluster;
 use crate::config::{Bounds, Config, Deployment, Timeouts};
 use crate::telemetry::Telemetry;
@@ -82,13 +82,13 @@ impl Pod {
 
     /// Serves the connections to that listener from now on.
     pub fn serve(&self, listener: impl Listener) -> Serving {
-        self.serve_with(listener, None, Workers::default())
+        self.serve_with(listener, None, Threads::default())
     }
 
-    /// As [`Pod::serve`], on these workers, and with TLS if there is a certificate.
-    pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, workers: Workers) -> Serving {
+    /// As [`Pod::serve`], on these threads, and with TLS if there is a certificate.
+    pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, threads: Threads) -> Serving {
         let mut serving = self.begin();
-        let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone(), workers };
+        let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone(), threads };
         serving.open(listener, self.proxy.clone().endpoints(), door);
         serving
     }

@@ -39,9 +39,9 @@ use self::endpoints::Answer;
 use self::pulse::{InFlight, Pulse, Verdict};
 use super::gathered::Gathered;
 use super::stream::Stream;
+use super::threads::{Thread, Threads};
 use super::tls::Tls;
 use super::turns::Turns;
-use super::workers::{Worker, Workers};
 use crate::config::Bounds;
 use crate::telemetry::Telemetry;
 
@@ -67,13 +67,13 @@ pub(super) struct Door {
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) bounds: Bounds,
     pub(super) telemetry: Arc<Telemetry>,
-    pub(super) workers: Workers,
+    pub(super) threads: Threads,
 }
 
 impl Door {
-    /// Returns a door without workers.
+    /// Returns a door without threads.
     pub(super) fn new(tls: Option<Arc<Tls>>, bounds: Bounds, telemetry: Arc<Telemetry>) -> Self {
-        Self { tls, bounds, telemetry, workers: Workers::default() }
+        Self { tls, bounds, telemetry, threads: Threads::default() }
     }
 }
 
@@ -86,22 +86,22 @@ pub(super) fn serve(
     door: Arc<Door>,
     stop: watch::Receiver<bool>,
 ) {
-    let worker = door.workers.least_busy();
-    // The socket and the task are the worker's from here on.
-    let _there = worker.as_ref().map(|worker| worker.runtime.enter());
-    let io = match if worker.is_some() { io.moved_here() } else { Ok(io) } {
+    let thread = door.threads.least_busy();
+    // The socket and the task are the thread's from here on.
+    let _there = thread.as_ref().map(|thread| thread.runtime.enter());
+    let io = match if thread.is_some() { io.moved_here() } else { Ok(io) } {
         Ok(io) => io,
-        Err(error) => return tracing::debug!(%from, %error, "no worker could take the connection"),
+        Err(error) => return tracing::debug!(%from, %error, "no thread could take the connection"),
     };
     // Two kinds of tasks instead of one that can be either: it would need the memory of both, in every idle connection.
     match door.tls.clone() {
-        None => connections.spawn(holding(worker.clone(), move || converse(io, from, endpoints, door, stop))),
-        Some(tls) => connections.spawn(holding(worker.clone(), move || secured(io, from, endpoints, tls, door, stop))),
+        None => connections.spawn(holding(thread.clone(), move || converse(io, from, endpoints, door, stop))),
+        Some(tls) => connections.spawn(holding(thread.clone(), move || secured(io, from, endpoints, tls, door, stop))),
     };
 }
 
-/// Runs a connection, which counts as the worker's meanwhile. Its future is made here: moved in, it would be stored twice.
-async fn holding<F: Future<Output = ()>>(_worker: Option<Arc<Worker>>, connection: impl FnOnce() -> F) {
+/// Runs a connection, which counts as the thread's meanwhile. Its future is made here: moved in, it would be stored twice.
+async fn holding<F: Future<Output = ()>>(_thread: Option<Arc<Thread>>, connection: impl FnOnce() -> F) {
     connection().await;
 }
 

@@ -1,7 +1,7 @@
 //! The threads that serve the proxy's callers, each with a runtime of its own.
 //!
 //! Knows that a request which stays on one thread wakes no other, and that its thread's other connections wait while it runs. Must not
-//! know what is asked. The invariant it keeps: a worker runs for as long as it has a connection (docs/decisions/0045).
+//! know what is asked. The invariant it keeps: a thread runs for as long as it has a connection (docs/decisions/0045).
 
 use std::io;
 use std::sync::Arc;
@@ -15,34 +15,34 @@ use tokio::task::JoinSet;
 
 use super::connection::Endpoints;
 
-/// The most workers. Each keeps connections of its own to every upstream, and a pod without a limit on its CPU sees all cores
+/// The most threads. Each keeps connections of its own to every upstream, and a pod without a limit on its CPU sees all cores
 /// of its node.
 const MOST: usize = 16;
 
-/// The largest body that a worker reads itself: that takes less than a millisecond for ordinary text.
+/// The largest body that a thread reads itself: that takes less than a millisecond for ordinary text.
 const LARGE: u64 = 256 << 10;
 
-/// The workers of a port. Without any, the runtime that accepts a connection serves it.
+/// The threads of a port. Without any, the runtime that accepts a connection serves it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Workers(Arc<[Arc<Worker>]>);
+pub(super) struct Threads(Arc<[Arc<Thread>]>);
 
 /// One thread. Each of its connections holds it, and it ends when it is dropped.
 #[derive(Debug)]
-pub(super) struct Worker {
+pub(super) struct Thread {
     pub(super) runtime: Handle,
     _runs: oneshot::Sender<()>,
 }
 
-impl Workers {
+impl Threads {
     /// Starts one for each thread of the runtime that calls this.
     pub(super) fn start() -> io::Result<Self> {
         let count = Handle::current().metrics().num_workers().min(MOST);
-        (0..count).map(|_| Worker::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
+        (0..count).map(|_| Thread::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
     }
 
     /// Returns the one that has the fewest connections.
-    pub(super) fn least_busy(&self) -> Option<Arc<Worker>> {
-        self.0.iter().min_by_key(|worker| Arc::strong_count(worker)).cloned()
+    pub(super) fn least_busy(&self) -> Option<Arc<Thread>> {
+        self.0.iter().min_by_key(|thread| Arc::strong_count(thread)).cloned()
     }
 
     /// Returns endpoints that leave each request whose body may be large to the runtime that calls this, so that it holds up no
@@ -67,19 +67,19 @@ impl Workers {
     }
 }
 
-impl Worker {
+impl Thread {
     fn start() -> io::Result<Self> {
         let (runs, ended) = oneshot::channel();
         let (give, given) = oneshot::channel::<tokio::runtime::Runtime>();
         // The thread comes first: if it failed later, the runtime would be dropped in a task, which panics.
         std::thread::Builder::new()
-            .name("quotum-worker".into())
+            .name("quotum-proxy".into())
             .spawn(|| given.blocking_recv().and_then(|runtime| runtime.block_on(ended)))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let worker = Self { runtime: runtime.handle().clone(), _runs: runs };
+        let thread = Self { runtime: runtime.handle().clone(), _runs: runs };
         // The thread waits for it.
         let _ = give.send(runtime);
-        Ok(worker)
+        Ok(thread)
     }
 }
 
@@ -102,40 +102,40 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-    async fn a_connection_goes_to_the_worker_that_has_fewest() {
-        let workers = Workers::start().unwrap();
-        let mut taken: Vec<_> = (0..6).map(|_| workers.least_busy().unwrap()).collect();
-        assert!(taken.iter().all(|worker| taken.iter().filter(|other| Arc::ptr_eq(worker, other)).count() == 2));
+    async fn a_connection_goes_to_the_thread_that_has_fewest() {
+        let threads = Threads::start().unwrap();
+        let mut taken: Vec<_> = (0..6).map(|_| threads.least_busy().unwrap()).collect();
+        assert!(taken.iter().all(|thread| taken.iter().filter(|other| Arc::ptr_eq(thread, other)).count() == 2));
         let freed = Arc::as_ptr(&taken.remove(4));
-        assert_eq!(Arc::as_ptr(&workers.least_busy().unwrap()), freed);
+        assert_eq!(Arc::as_ptr(&threads.least_busy().unwrap()), freed);
     }
 
     #[tokio::test]
-    async fn a_worker_ends_with_its_last_connection() {
-        let worker = Workers::start().unwrap().least_busy().unwrap();
-        assert_eq!(worker.runtime.spawn(async { 1 }).await.unwrap(), 1);
-        let endless = worker.runtime.spawn(pending::<()>());
-        drop(worker);
+    async fn a_thread_ends_with_its_last_connection() {
+        let thread = Threads::start().unwrap().least_busy().unwrap();
+        assert_eq!(thread.runtime.spawn(async { 1 }).await.unwrap(), 1);
+        let endless = thread.runtime.spawn(pending::<()>());
+        drop(thread);
         assert!(endless.await.unwrap_err().is_cancelled());
     }
 
     #[tokio::test]
-    async fn a_body_that_may_be_large_is_read_by_no_worker() {
-        let workers = Workers::start().unwrap();
-        let endpoints = workers.spared(Endpoints::new(|_, _| {
+    async fn a_body_that_may_be_large_is_read_in_the_shared_runtime() {
+        let threads = Threads::start().unwrap();
+        let endpoints = threads.spared(Endpoints::new(|_, _| {
             Box::pin(async { std::thread::current().name().unwrap_or_default().to_owned().into_response() })
         }));
         let unknown = Body::from_stream(tokio_stream::once(io::Result::Ok(Bytes::new())));
-        for (body, is_workers) in [(body_of(LARGE), true), (body_of(LARGE + 1), false), (unknown, false)] {
-            let answer = workers.least_busy().unwrap().runtime.spawn(ask(&endpoints, body)).await.unwrap();
-            assert_eq!(to_bytes(answer.into_body(), 1_000).await.unwrap() == "quotum-worker", is_workers);
+        for (body, is_own) in [(body_of(LARGE), true), (body_of(LARGE + 1), false), (unknown, false)] {
+            let answer = threads.least_busy().unwrap().runtime.spawn(ask(&endpoints, body)).await.unwrap();
+            assert_eq!(to_bytes(answer.into_body(), 1_000).await.unwrap() == "quotum-proxy", is_own);
         }
     }
 
     #[tokio::test]
     async fn a_large_request_ends_when_its_caller_hangs_up() {
         let (runs, mut running) = mpsc::unbounded_channel();
-        let endpoints = Workers::start().unwrap().spared(Endpoints::new(move |_, _| {
+        let endpoints = Threads::start().unwrap().spared(Endpoints::new(move |_, _| {
             let runs = runs.clone();
             Box::pin(async move {
                 runs.send(()).unwrap();
