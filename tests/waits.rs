@@ -261,6 +261,7 @@ fn a_burst_waits_at_a_pod_whose_share_another_has_fetched() {
     let wakes = Arc::new(WakeCount::default());
     let mut all = first.acquire(Claim::tokens(9_000)).at_last();
     assert!(poll(&mut all, &wakes).is_pending());
+    fleet.settle();
     fleet.run(10);
     let Poll::Ready(Ok(all)) = poll(&mut all, &wakes) else { panic!("the other share was there") };
 
