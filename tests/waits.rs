@@ -198,7 +198,7 @@ fn at_most_three_in_ten_waits_are_in_vain() {
 }
 
 /// Offers a new pod four times its limit within half a second, and returns what became of it.
-fn burst(limit: u64, (tokenizer, cap): (Tokenizer, Option<u64>), takes: Takes) -> Outcome {
+fn burst(limit: u64, tokenizer: Tokenizer, asks: impl Fn(&mut Chance) -> Asked, takes: Takes) -> Outcome {
     let (begins, requests) = (WINDOW_MS + 20_000, limit / 50);
     with_pod(Quota::tokens(limit).per_minute(), WAIT, |pod| {
         pod.takes = takes;
@@ -206,10 +206,34 @@ fn burst(limit: u64, (tokenizer, cap): (Tokenizer, Option<u64>), takes: Takes) -
         let mut chance = Chance(2);
         for at in (0..requests).map(|number| begins + number * 500 / requests) {
             pod.pass(at);
-            let _ = pod.ask(at, Asked { cap, ..even(&mut chance) });
+            let _ = pod.ask(at, asks(&mut chance));
         }
         pod.pass(begins + 20_000);
     })
+}
+
+#[test]
+fn a_burst_fills_a_limit_with_those_who_wait() {
+    let uncapped: Asks = |chance| Asked { cap: None, ..counted(chance) };
+    let chats: Asks = |chance| Asked { cap: None, ..chat(chance, 100.0) };
+    // How much is used of a limit depends on how much more is reserved than answers take.
+    let workloads: [(&str, u64, Asks, f64); 5] = [
+        ("even answers, counted prompts", 10_000, counted, 0.7),
+        ("the same without a cap", 100_000, uncapped, 0.5),
+        ("the same without a cap", 1_000_000, uncapped, 0.5),
+        ("chats without a cap", 100_000, chats, 0.45),
+        ("chats without a cap", 1_000_000, chats, 0.45),
+    ];
+    for (name, limit, asks, least) in workloads {
+        let outcome = burst(limit, Tokenizer::Bytes, asks, duration_ms);
+        let used = outcome.used as f64 / limit as f64;
+        println!(
+            "{name:30} {limit:>9}: a burst uses {used:.2}; {} waited, {} in vain",
+            outcome.waits(),
+            outcome.in_vain
+        );
+        assert!(used >= least, "{name}: {used}");
+    }
 }
 
 #[test]
@@ -221,14 +245,14 @@ fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
         for (kind, limit) in
             kinds.as_flattened().iter().flat_map(|kind| [4_000, 10_000, 100_000].map(|limit| (kind, limit)))
         {
-            let outcome = burst(limit, *kind, takes);
+            let outcome = burst(limit, kind.0, |chance| Asked { cap: kind.1, ..even(chance) }, takes);
             let used = outcome.used as f64 / limit as f64;
             let (waits, in_vain) = (outcome.waits(), outcome.in_vain);
             println!(
                 "answers in {speed}, {kind:?}, limit {limit}: a burst uses {used:.2}; {waits} waited, {in_vain} in vain"
             );
             // Under the smallest limit answers are twice as long as the first guess.
-            assert!(used >= least && (used <= 1.0 || limit == 4_000));
+            assert!(used >= least && used <= if limit == 4_000 { 1.45 } else { 1.0 });
         }
     }
 }

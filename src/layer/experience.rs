@@ -27,9 +27,6 @@ const GUESSED: f64 = 4.0;
 /// The prompt's bound in each of these guessed answers. Real prompts of some size outweigh it.
 const GUESSED_PROMPT: f64 = 1_000.0;
 
-/// Stands for a percentile that is found when it is asked for, because requests with a cap need none.
-const OUTDATED: u64 = u64::MAX;
-
 /// The usage of one answer, as far as it is learned from.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Used {
@@ -55,7 +52,7 @@ pub(super) struct Expected {
 pub(super) struct Experience {
     answers: Mutex<Answers>,
     pub(super) guess: Expected,
-    /// The 90th percentile of the outputs, zero before there are enough, or [`OUTDATED`].
+    /// The 90th percentile of the outputs, or zero before there are enough.
     long_output: AtomicU64,
     output: AtomicU64,
     /// The density, as the bits of an `f64`.
@@ -84,7 +81,8 @@ impl Answers {
     }
 
     fn long_output(&self) -> Option<u64> {
-        let mut outputs: Vec<u64> = self.ring.iter().filter_map(|used| used.output).collect();
+        let mut outputs = Vec::with_capacity(self.ring.len());
+        outputs.extend(self.ring.iter().filter_map(|used| used.output));
         let place = (outputs.len() >= MIN_ANSWERS).then(|| outputs.len() * 9 / 10)?;
         Some((*outputs.select_nth_unstable(place).1).max(1))
     }
@@ -148,12 +146,7 @@ impl Experience {
 
     /// Returns the 90th percentile of the outputs, once there are enough.
     pub(super) fn long_output(&self) -> Option<u64> {
-        let mut output = self.long_output.load(Ordering::Relaxed);
-        if output == OUTDATED {
-            let answers = self.lock();
-            output = answers.long_output().unwrap_or(0);
-            self.long_output.store(output, Ordering::Relaxed);
-        }
+        let output = self.long_output.load(Ordering::Relaxed);
         (output > 0).then_some(output)
     }
 
@@ -173,7 +166,9 @@ impl Experience {
     }
 
     fn look_at(&self, answers: &Answers) {
-        self.long_output.store(OUTDATED, Ordering::Relaxed);
+        if let Some(long_output) = answers.long_output() {
+            self.long_output.store(long_output, Ordering::Relaxed);
+        }
         let guessed = if answers.ring.len() == ANSWERS { 0.0 } else { GUESSED };
         let output = answers.outputs.with(guessed, self.guess.output as f64, 1.0);
         // Less a rounding error, so that answers which are all alike give their length.
