@@ -42,6 +42,24 @@ pub(super) async fn after_others() {
     std::future::poll_fn(poll_given_way).await;
 }
 
+/// Holds back news at which hyper ends a connection and drops what it has not written: for as many polls as a write takes.
+#[derive(Default)]
+pub(super) struct AfterWrites(u8);
+
+impl AfterWrites {
+    /// A write gives way once or twice, and hyper asks up to three times in a turn.
+    const POLLS: u8 = 16;
+
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.0 == Self::POLLS {
+            return Poll::Ready(());
+        }
+        self.0 += 1;
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
+
 /// Lasts as long as the outermost [`Turns::poll`] of a task, also if that panics.
 struct Outermost;
 

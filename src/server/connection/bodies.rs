@@ -16,6 +16,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
 use super::pulse::InFlight;
+use crate::server::turns::AfterWrites;
 
 /// A caller did not send its request's body in time.
 #[derive(Clone, Copy, Debug)]
@@ -97,12 +98,14 @@ impl http_body::Body for Arriving {
 /// An answer's body. As long as it exists, its request counts as in flight.
 pub(super) struct Answering {
     body: Body,
+    /// Its error, which comes behind the pieces before it.
+    broken: Option<(AfterWrites, axum::Error)>,
     _in_flight: InFlight,
 }
 
 impl Answering {
     pub(super) fn new(body: Body, in_flight: InFlight) -> Self {
-        Self { body, _in_flight: in_flight }
+        Self { body, broken: None, _in_flight: in_flight }
     }
 }
 
@@ -111,11 +114,20 @@ impl http_body::Body for Answering {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+        let this = &mut *self;
+        let (after, _) = match &mut this.broken {
+            Some(broken) => broken,
+            None => match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
+                Some(Err(error)) => this.broken.insert((AfterWrites::default(), error)),
+                frame => return Poll::Ready(frame),
+            },
+        };
+        ready!(after.poll(cx));
+        Poll::Ready(this.broken.take().map(|(_, error)| Err(error)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.broken.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::pulse::{HTTP2, Pulse};
+use crate::server::turns::AfterWrites;
 
 /// The answer to a request whose head did not end in time. It has OpenAI's form, which most callers read, because the
 /// path that would tell the caller's API is not known yet.
@@ -25,6 +26,8 @@ pub(super) struct Watched<I> {
     io: I,
     pulse: Arc<Pulse>,
     ahead: Ahead,
+    /// Once the caller has closed its side. It may still read, as `nc` does.
+    closed: Option<AfterWrites>,
 }
 
 /// The first bytes of a connection: they were read to tell HTTP/2 from HTTP/1, and are still to be passed on.
@@ -36,7 +39,7 @@ struct Ahead {
 
 impl<I> Watched<I> {
     pub(super) fn new(io: I, pulse: Arc<Pulse>) -> Self {
-        Self { io, pulse, ahead: Ahead::default() }
+        Self { io, pulse, ahead: Ahead::default(), closed: None }
     }
 
     /// Returns the bytes that were read ahead.
@@ -82,12 +85,18 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<I> {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let before = buf.filled().len();
+        if let Some(closed) = &mut this.closed {
+            return closed.poll(cx).map(Ok);
+        }
         let passed = this.ahead.pass(buf);
         match Pin::new(&mut this.io).poll_read(cx, buf) {
             Poll::Pending if passed => {}
             read => ready!(read)?,
         }
         let came = &buf.filled()[before..];
+        if came.is_empty() && buf.remaining() > 0 {
+            return this.closed.get_or_insert_default().poll(cx).map(Ok);
+        }
         if !came.is_empty() && this.pulse.is_idle() {
             this.pulse.heard(came);
         }

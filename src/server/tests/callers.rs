@@ -77,6 +77,28 @@ fn seconds(from: Instant) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_caller_that_closes_its_side_gets_an_answer_that_is_ready() {
+    let bench = Bench::new().await;
+    let (mut io, _stop) = bench.connect(PIPE);
+    io.write_all(MODELS.as_bytes()).await.unwrap();
+    io.shutdown().await.unwrap();
+    let came = rest(&mut io).await;
+    assert!(came.starts_with("HTTP/1.1 200") && came.ends_with('}'), "{came}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_breaks_off_behind_the_pieces_that_came_before() {
+    let bench = Bench::new().await;
+    let broken = async || Body::from_stream(tokio_stream::iter([Ok("piece"), Err("broken")]));
+    let ((mut io, theirs), (_stop, stopped)) = (tokio::io::duplex(PIPE), watch::channel(false));
+    let endpoints = axum::Router::new().fallback(broken).into();
+    tokio::spawn(converse(theirs, ([127, 0, 0, 1], 1).into(), endpoints, Arc::new(bench.door()), stopped));
+    io.write_all(MODELS.as_bytes()).await.unwrap();
+    let came = rest(&mut io).await;
+    assert!(came.ends_with("\r\npiece\r\n"), "{came}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn who_never_says_a_word_is_let_go() {
     let bench = Bench::new().await;
     let (mut io, _stop) = bench.connect(PIPE);
