@@ -51,6 +51,8 @@ pub(crate) struct Term {
 #[derive(Clone, Copy, Debug, Default)]
 struct Stake {
     term: Term,
+    /// Whether its weight counts. That stays so if all it used is refunded, because the parts of the others must not grow again.
+    has_turned_up: bool,
     /// Its part of the limit, and what of that is lent to the others. Both in millionths.
     part: u64,
     lent: u64,
@@ -178,11 +180,14 @@ impl Stakes {
 
     /// Lends what the classes did not use in their time, and lowers the parts of all if an unknown class has turned up.
     pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
-        let in_use = (0..self.classes.len()).step_by(2).filter(|place| {
-            let of_class = [*place, *place + 1].into_iter();
-            of_class.map(|place| self.classes[place].term.asked + self.asked(number(place), used)).sum::<u64>() > 0
-        });
-        let weights: u64 = in_use.map(|place| u64::from(self.classes[place].term.weight)).sum();
+        let mut weights = 0;
+        for place in (0..self.classes.len()).step_by(2) {
+            let asks = |place: usize| self.classes[place].term.asked > 0 || self.asked(number(place), used) > 0;
+            if self.classes[place].has_turned_up || asks(place) || asks(place + 1) {
+                self.classes[place].has_turned_up = true;
+                weights += u64::from(self.classes[place].term.weight);
+            }
+        }
         let length_ms = self.instalment.length().as_millis().max(1);
         let passed = (now.since(self.instalment.start()).as_millis() * u128::from(WHOLE) / length_ms) as u64;
         for place in 0..self.classes.len() {
@@ -413,6 +418,14 @@ mod tests {
         assert_eq!(stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(10)), 333);
         assert_eq!(stakes.open_to(ClassNo::at(1), 833, &light(&[167, 0]), at(10)), 500);
         assert_eq!(stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(11)), 833, "it is not short any more");
+    }
+
+    #[test]
+    fn parts_stay_lowered_when_an_unknown_class_is_refunded_all_that_it_used() {
+        let mut stakes = stakes(&[(1, 900), (1, 0)]);
+        stakes.age(&light(&[0, 1]), at(0));
+        stakes.age(&light(&[0, 0]), at(0));
+        assert_eq!(kept(&stakes, &[0, 0]), [500, 0]);
     }
 
     #[test]
