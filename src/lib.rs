@@ -84,7 +84,7 @@ pub mod telemetry;
 mod wallet;
 
 pub use ledger::{
-    Claim, Denied, ForgetError, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError,
+    Claim, Denied, ForgetError, Margin, Mode, Obstacle, Outlook, Portion, PortionError, Quota, QuotaAmount, QuotaError,
     Standing, Status, Timestamp, Unit,
 };
 pub use limiter::{

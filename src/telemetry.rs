@@ -93,7 +93,9 @@ impl Default for Telemetry {
         let [over, under] =
             ["over", "under"].map(|way| estimate_errors.get_or_create(&labels(&[("way", way)])).clone());
         Self {
-            waits: Histogram::new([0.001, 0.002, 0.005, 0.010, 0.015, 0.020, 0.050, 0.100, 0.500, 1.0, 5.0]),
+            waits: Histogram::new([
+                0.001, 0.002, 0.005, 0.010, 0.015, 0.020, 0.050, 0.100, 0.500, 1.0, 5.0, 10.0, 30.0, 60.0,
+            ]),
             estimate_errors,
             over,
             under,

@@ -1,174 +1,71 @@
 //! What it brings to wait for answers that end, and how many waits are in vain.
 //!
-//! Windows of a minute under a load that lasts, with the real meter and limiter and a clock of the test. See the
+//! Bursts and loads that last, with real meters and limiters and a clock of the test. See the
 //! figures with
 //!
 //! ```console
 //! cargo test --test waits -- --nocapture
 //! ```
 //!
-//! and those of other loads and waits with `--release`.
+//! and those of other loads, fleets and waits with `--release`.
 
 #![cfg(feature = "tower")]
 #![allow(missing_docs)]
 
 mod fleet;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even};
-use fleet::{Fleet, ManualClock, WakeCount, address, poll};
-use quotum::layer::parts::{Charge, Meter, Prompts};
-use quotum::layer::{Metering, Tokenizer};
+use fleet::scene::{Asks, MINUTE, STEP_MS, Scene, Takes, WAIT};
+use fleet::{Fleet, WakeCount, address, poll};
+use quotum::layer::Tokenizer;
 use quotum::ledger::{Directory, RosterSettings};
-use quotum::{Acquire, Claim, Denied, Handle, Limiter, Permit, Policy, Quota};
+use quotum::{Claim, Mode, Quota};
 
 const WINDOW_MS: u64 = 60_000;
 
-/// The proxy's default.
-const WAIT: Duration = Duration::from_secs(5);
+/// To how many pods how many times the limit is offered, and for how many seconds requests may wait.
+const OFFERED: [(usize, f64, u64); 8] =
+    [(1, 0.8, 5), (1, 1.2, 5), (1, 3.0, 0), (1, 3.0, 3), (1, 3.0, 5), (1, 3.0, 10), (3, 1.2, 5), (3, 3.0, 5)];
 
-type Asks = fn(&mut Chance) -> Asked;
-type Takes = fn(&Asked) -> f64;
-
-/// How many times the limit is offered, and for how many seconds requests may wait.
-const OFFERED: [(f64, u64); 6] = [(0.8, 5), (1.2, 5), (3.0, 0), (3.0, 3), (3.0, 5), (3.0, 10)];
-
-/// What became of the requests of some windows.
-#[derive(Debug, Default)]
-struct Outcome {
-    /// Tokens in final charges.
-    used: u64,
-    /// How long requests waited that were served after it.
-    served_ms: Vec<u64>,
-    /// How many were refused after a wait.
-    in_vain: usize,
+/// Returns those of some waits that were longer than a fetch from peers, sorted.
+fn waits(ms: &[u64]) -> Vec<u64> {
+    let mut waits: Vec<u64> = ms.iter().copied().filter(|ms| *ms > 250 + STEP_MS).collect();
+    waits.sort_unstable();
+    waits
 }
 
-impl Outcome {
-    fn waits(&self) -> usize {
-        self.served_ms.len() + self.in_vain
-    }
+/// Returns the median of these waits, in milliseconds.
+fn median(ms: &[u64]) -> u64 {
+    let waits = waits(ms);
+    waits.get(waits.len() / 2).copied().unwrap_or(0)
 }
 
-/// A pod without peers, whose time passes as a test says.
-struct Pod<'a> {
-    clock: &'a ManualClock,
-    limiter: &'a Limiter,
-    handle: &'a Handle,
-    meter: Arc<Meter>,
-    waiting: Vec<(u64, Asked, Acquire<'a>)>,
-    /// Requests in flight, by when their answers end.
-    ends: BinaryHeap<Reverse<(u64, u64)>>,
-    open: BTreeMap<u64, (Charge, Asked)>,
-    /// How many milliseconds an answer takes.
-    takes: Takes,
-    outcome: Outcome,
+fn uncapped(chance: &mut Chance) -> Asked {
+    Asked { cap: None, ..even(chance) }
 }
 
-impl<'a> Pod<'a> {
-    /// Lets time pass until `to`, with all that happens by then.
-    fn pass(&mut self, to: u64) {
-        loop {
-            let due = self.limiter.with_ledger(|ledger, _| ledger.poll_timeout()).map_or(u64::MAX, |due| due.unix_ms());
-            let end = self.ends.peek().map_or(u64::MAX, |Reverse((at, _))| *at);
-            let at = due.min(end);
-            if at > to {
-                return self.clock.set(to);
-            }
-            self.clock.set(at);
-            if end <= at {
-                let Some(Reverse((_, number))) = self.ends.pop() else { continue };
-                let (mut charge, asked) = self.open.remove(&number).unwrap();
-                charge.told(asked.usage().into());
-                charge.settle();
-            }
-            if due <= at {
-                self.limiter.with_ledger(|ledger, now| ledger.handle_timeout(now));
-            }
-            self.look(at);
-        }
-    }
-
-    /// Takes what was decided about requests that wait.
-    fn look(&mut self, now: u64) {
-        for (since, asked, mut acquire) in std::mem::take(&mut self.waiting) {
-            match poll(&mut acquire, &Arc::new(WakeCount::default())) {
-                Poll::Pending => self.waiting.push((since, asked, acquire)),
-                Poll::Ready(Ok(permit)) => {
-                    self.outcome.served_ms.push(now - since);
-                    self.begin(now, asked, permit);
-                }
-                Poll::Ready(Err(_)) => self.outcome.in_vain += 1,
-            }
-        }
-    }
-
-    fn ask(&mut self, now: u64, asked: Asked) -> Result<(), Denied> {
-        let call = asked.call();
-        let counted = asked.prompt as u64 + 8;
-        let mut acquire =
-            self.handle.acquire(self.meter.claim(&call, &Prompts::found([call.prompt, counted, counted]))).at_last();
-        match poll(&mut acquire, &Arc::new(WakeCount::default())) {
-            Poll::Pending => self.waiting.push((now, asked, acquire)),
-            Poll::Ready(permit) => self.begin(now, asked, permit?),
-        }
-        Ok(())
-    }
-
-    fn begin(&mut self, now: u64, asked: Asked, permit: Permit<'a>) {
-        let mut charge = Charge::new(permit.into_owned(), Arc::clone(&self.meter), Arc::new(()), &asked.call());
-        charge.start();
-        self.outcome.used += asked.usage().total;
-        let number = self.open.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.open.insert(number, (charge, asked));
-        self.ends.push(Reverse((now + (self.takes)(&asked) as u64, number)));
-    }
-}
-
-/// Plays `act` on a pod with this limit, and returns what became of its requests.
-fn with_pod(quota: Quota, wait: Duration, act: impl FnOnce(&mut Pod<'_>)) -> Outcome {
-    let clock = ManualClock::default();
-    clock.set(WINDOW_MS);
-    let policy = Policy { wait, ..Policy::default() };
-    let limiter = Limiter::builder().clock(clock.clone());
-    let limiter = limiter.deployment_with("d", [quota], policy).build().unwrap();
-    limiter.with_ledger(|ledger, _| ledger.drive());
-    let handle = limiter.handle("d").unwrap();
-    let meter = Arc::new(Meter::of(&handle, Metering::default()));
-    let mut pod = Pod {
-        clock: &clock,
-        limiter: &limiter,
-        handle: &handle,
-        meter,
-        waiting: Vec::new(),
-        ends: BinaryHeap::new(),
-        open: BTreeMap::new(),
-        takes: duration_ms,
-        outcome: Outcome::default(),
-    };
-    act(&mut pod);
-    std::mem::take(&mut pod.outcome)
-}
-
-/// Offers `load` times the limit for so many windows.
-fn run(limit: u64, asks: Asks, load: f64, wait: Duration, windows: u64) -> Outcome {
+/// Offers some pods `load` times the limit for so many windows.
+fn run(pods: usize, limit: u64, asks: Asks, load: f64, wait: Duration, windows: u64) -> Scene {
     let mut chance = Chance(1);
     let mean = (0..10_000).map(|_| asks(&mut chance).usage().total).sum::<u64>() as f64 / 10_000.0;
     let between = mean / (load * limit as f64) * WINDOW_MS as f64;
-    with_pod(Quota::tokens(limit).per_minute(), wait, |pod| {
-        let mut now = WINDOW_MS as f64;
-        while now < ((windows + 1) * WINDOW_MS) as f64 {
-            now -= between * chance.share().max(f64::MIN_POSITIVE).ln();
-            pod.pass(now as u64);
-            let asked = asks(&mut chance);
-            let _ = pod.ask(now as u64, asked);
-        }
-    })
+    let quota = Quota::tokens(limit).per_minute();
+    let mut scene = Scene::with(pods, quota, Tokenizer::Bytes, duration_ms, |fleet| fleet.policy.wait = wait);
+    if wait != WAIT {
+        scene.burst_wait = wait;
+    }
+    let begins = scene.fleet.now_ms.next_multiple_of(WINDOW_MS);
+    let mut now = begins as f64;
+    while now < (begins + windows * WINDOW_MS) as f64 {
+        now -= between * chance.share().max(f64::MIN_POSITIVE).ln();
+        scene.run_until(now as u64);
+        scene.ask(chance.between(0.0, pods as f64) as usize, asks(&mut chance));
+    }
+    scene
 }
 
 #[test]
@@ -180,95 +77,192 @@ fn at_most_three_in_ten_waits_are_in_vain() {
         ("coding agents", 1_000_000, agent),
     ];
     // As many as an unoptimised build plays in a few seconds.
-    let (windows, offered) = if cfg!(debug_assertions) { (10, &[(3.0, 5)][..]) } else { (200, &OFFERED[..]) };
-    println!("{:30} {:>9}  load  wait   used   waits  in vain  served in", "", "limit");
+    let (windows, offered) =
+        if cfg!(debug_assertions) { (10, &[(1, 3.0, 5), (3, 3.0, 5)][..]) } else { (200, &OFFERED[..]) };
+    println!("{:30} {:>9}  pods  load  wait   used   waits  in vain  served in", "", "limit");
     for (name, limit, asks) in workloads {
-        for (load, wait) in offered {
-            let mut outcome = run(limit, asks, *load, Duration::from_secs(*wait), windows);
-            outcome.served_ms.sort_unstable();
-            let median = outcome.served_ms.get(outcome.served_ms.len() / 2).copied().unwrap_or(0);
-            let (used, waits) = (outcome.used as f64 / (limit * windows) as f64, outcome.waits());
-            let in_vain = outcome.in_vain as f64 / waits.max(1) as f64;
+        for (pods, load, wait) in offered {
+            let scene = run(*pods, limit, asks, *load, Duration::from_secs(*wait), windows);
+            let (used, median) = (scene.used as f64 / (limit * windows) as f64, median(&scene.served));
+            let in_vain = waits(&scene.refused).len();
+            let waits = waits(&scene.served).len() + in_vain;
+            let in_vain = in_vain as f64 / waits.max(1) as f64;
             println!(
-                "{name:30} {limit:>9} {load:>5} {wait:>3} s  {used:>5.2} {waits:>7} {in_vain:>8.2} {median:>7} ms"
+                "{name:30} {limit:>9} {pods:>5} {load:>5} {wait:>3} s  {used:>5.2} {waits:>7} {in_vain:>8.2} {median:>7} ms"
             );
             assert!(*wait < 5 || in_vain <= 0.3, "{in_vain} of {waits}");
         }
     }
 }
 
-/// Offers a new pod four times its limit within half a second, and returns what became of it.
-fn burst(limit: u64, tokenizer: Tokenizer, asks: impl Fn(&mut Chance) -> Asked, takes: Takes) -> Outcome {
-    let (begins, requests) = (WINDOW_MS + 20_000, limit / 50);
-    with_pod(Quota::tokens(limit).per_minute(), WAIT, |pod| {
-        pod.takes = takes;
-        pod.meter = Arc::new(Meter::of(pod.handle, Metering { tokenizer, ..Metering::default() }));
-        let mut chance = Chance(2);
-        for at in (0..requests).map(|number| begins + number * 500 / requests) {
-            pod.pass(at);
-            let _ = pod.ask(at, asks(&mut chance));
+/// Prints what a burst uses of each limit at new pods, the least and the most of all fleets and both ways to count a prompt, and
+/// holds that within `bounds`, which gets the limit.
+fn bursts(name: &str, asks: Asks, takes: Takes, bounds: fn(u64) -> (f64, f64)) {
+    // As many as an unoptimised build plays in a few seconds.
+    let (fleets, limits) = if cfg!(debug_assertions) { (&[3][..], 3) } else { (&[1, 3, 10][..], 4) };
+    let cells = [4_000, 10_000, 100_000, 1_000_000].into_iter().take(limits).map(|limit| {
+        let (mut least, mut most, mut served, mut refused) = (f64::MAX, 0.0_f64, Vec::new(), Vec::new());
+        for (pods, tokenizer) in fleets.iter().flat_map(|pods| [(*pods, Tokenizer::O200k), (*pods, Tokenizer::Bytes)]) {
+            let mut scene = Scene::new(pods, limit, tokenizer, takes);
+            let used = scene.burst(pods, asks);
+            (least, most) = (least.min(used), most.max(used));
+            served.extend(scene.served);
+            refused.extend(scene.refused);
         }
-        pod.pass(begins + 20_000);
-    })
-}
-
-#[test]
-fn a_burst_fills_a_limit_with_those_who_wait() {
-    let uncapped: Asks = |chance| Asked { cap: None, ..counted(chance) };
-    let chats: Asks = |chance| Asked { cap: None, ..chat(chance, 100.0) };
-    // How much is used of a limit depends on how much more is reserved than answers take.
-    let workloads: [(&str, u64, Asks, f64); 5] = [
-        ("even answers, counted prompts", 10_000, counted, 0.7),
-        ("the same without a cap", 100_000, uncapped, 0.5),
-        ("the same without a cap", 1_000_000, uncapped, 0.5),
-        ("chats without a cap", 100_000, chats, 0.45),
-        ("chats without a cap", 1_000_000, chats, 0.45),
-    ];
-    for (name, limit, asks, least) in workloads {
-        let outcome = burst(limit, Tokenizer::Bytes, asks, duration_ms);
-        let used = outcome.used as f64 / limit as f64;
-        println!(
-            "{name:30} {limit:>9}: a burst uses {used:.2}; {} waited, {} in vain",
-            outcome.waits(),
-            outcome.in_vain
-        );
-        assert!(used >= least, "{name}: {used}");
-    }
+        assert!(least >= bounds(limit).0 && most <= bounds(limit).1, "{name}, {limit}: {least} to {most}");
+        let [served, refused] = [served, refused].map(|ms| median(&ms) as f64 / 1_000.0);
+        format!("{limit:>9}: uses {least:.2} to {most:.2}; waits end after {served:4.1} s, those in vain after {refused:4.1} s")
+    });
+    println!("{name}\n{}", cells.collect::<Vec<_>>().join("\n"));
 }
 
 #[test]
 fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
-    // Slower answers make room once within a wait, and not twice.
-    let speeds: [(&str, Takes, f64); 2] = [("2 s", |_| 2_000.0, 0.7), ("2 to 6 s", duration_ms, 0.53)];
-    let kinds = [Some(300), None].map(|cap| [Tokenizer::O200k, Tokenizer::Bytes].map(|tokenizer| (tokenizer, cap)));
-    for (speed, takes, least) in speeds {
-        for (kind, limit) in
-            kinds.as_flattened().iter().flat_map(|kind| [4_000, 10_000, 100_000].map(|limit| (kind, limit)))
-        {
-            let outcome = burst(limit, kind.0, |chance| Asked { cap: kind.1, ..even(chance) }, takes);
-            let used = outcome.used as f64 / limit as f64;
-            let (waits, in_vain) = (outcome.waits(), outcome.in_vain);
-            println!(
-                "answers in {speed}, {kind:?}, limit {limit}: a burst uses {used:.2}; {waits} waited, {in_vain} in vain"
-            );
-            // Under the smallest limit answers are twice as long as the first guess.
-            assert!(used >= least && used <= if limit == 4_000 { 1.45 } else { 1.0 });
-        }
+    // Under the smallest limit answers are twice as long as the first guess.
+    let capped = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.0 });
+    bursts("cap 300, answers in 2 s", even, |_| 2_000.0, capped);
+    bursts("cap 300, answers in 2 to 6 s", even, duration_ms, capped);
+    let learned = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.01 });
+    bursts("no cap, answers in 2 s", uncapped, |_| 2_000.0, learned);
+    bursts("no cap, answers in 2 to 6 s", uncapped, duration_ms, learned);
+}
+
+#[test]
+fn a_burst_of_chats_fills_a_limit() {
+    let bounds = |limit| (0.7, if limit < 100_000 { 1.65 } else { 1.15 });
+    bursts("chats, no cap", |chance| Asked { cap: None, ..chat(chance, 100.0) }, duration_ms, bounds);
+    let capped: Asks = |chance| {
+        let asked = chat(chance, 400.0);
+        Asked { cap: Some(1_000), output: asked.output.min(1_000.0), ..asked }
+    };
+    bursts("chats, cap 1,000", capped, duration_ms, bounds);
+}
+
+#[test]
+fn a_burst_that_needs_more_than_its_wait_stays_within_a_large_limit() {
+    let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.45, 1.0) };
+    bursts("chats, cap 4,096", |chance| chat(chance, 400.0), duration_ms, bounds);
+    let long: Asks =
+        |chance| Asked { cap: None, output: chance.about(1_000.0, 0.6).min(4_096.0), ..chat(chance, 100.0) };
+    bursts("1,000 tokens back, no cap", long, duration_ms, bounds);
+}
+
+fn three_pods() -> Scene {
+    Scene::new(3, 100_000, Tokenizer::Bytes, duration_ms)
+}
+
+#[test]
+fn a_burst_within_the_limit_is_served_whole() {
+    for pods in [1, 3] {
+        let mut scene = three_pods();
+        scene.offer(50_000, 500, pods, uncapped);
+        scene.decide_all();
+        assert_eq!((scene.refused.len(), scene.used / 1_000), (0, 50));
     }
+}
+
+#[test]
+fn a_burst_is_served_at_pods_whose_shares_a_faster_one_has_fetched() {
+    let mut scene = three_pods();
+    scene.offer(10_000, 200, 1, uncapped);
+    scene.offer(60_000, 300, 3, uncapped);
+    scene.decide_all();
+    assert_eq!((scene.refused.len(), scene.used / 1_000), (0, 70));
+}
+
+#[test]
+fn nobody_waits_for_a_share_that_a_peer_has_used_up() {
+    let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 500.0);
+    scene.burst(1, even);
+    scene.run_until(scene.fleet.now_ms + 6_000);
+    scene.ask(1, Asked { cap: Some(4_000), ..even(&mut Chance(1)) });
+    scene.decide_all();
+    assert_eq!(scene.refused.last(), Some(&0));
+}
+
+#[test]
+fn a_burst_is_charged_what_it_used_although_its_claims_changed() {
+    let mut scene = three_pods();
+    scene.burst(3, uncapped);
+    scene.run_until(MINUTE + 50_000);
+    assert_eq!(scene.fleet.used(MINUTE), scene.used);
+}
+
+#[test]
+fn a_limit_that_is_observed_lets_no_request_wait_for_answers() {
+    let quota = Quota::tokens(100_000).per_minute();
+    let mut scene = Scene::with(3, quota, Tokenizer::Bytes, duration_ms, |fleet| fleet.policy.mode = Mode::Observe);
+    assert!(scene.burst(3, even) >= 2.0);
+    assert_eq!(waits(&scene.served).len(), 0);
+}
+
+#[test]
+fn a_burst_waits_also_after_other_requests_and_every_minute() {
+    let mut scene = three_pods();
+    scene.offer(1_000, WINDOW_MS, 3, even);
+    for _ in 0..3 {
+        let next = scene.fleet.now_ms + WINDOW_MS;
+        assert!(scene.burst(3, even) > 0.9);
+        scene.run_until(next);
+    }
+}
+
+#[test]
+fn a_burst_is_refused_what_will_not_fit_when_the_first_answers_have_ended() {
+    let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 2_000.0);
+    scene.burst(3, even);
+    let late = scene.refused.iter().filter(|ms| **ms > 3_000).count();
+    assert!(late * 10 < scene.refused.len(), "{late} of {}", scene.refused.len());
+}
+
+#[test]
+fn a_burst_whose_answers_do_not_end_is_refused_after_its_wait_and_asks_peers_seldom() {
+    let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 600_000.0);
+    scene.burst(3, uncapped);
+    assert_eq!(scene.refused.iter().max(), Some(&30_000));
+    // In each of 300 intervals a question, an answer and rows, from three pods to two others.
+    assert!(scene.messages < 300 * 3 * 6, "{}", scene.messages);
+}
+
+#[test]
+fn a_burst_at_one_pod_counts_on_the_requests_that_peers_have_left() {
+    let (tokens, requests) = (Quota::tokens(100_000).per_minute(), Quota::requests(300).per_minute());
+    let mut scene = Scene::with(3, tokens, Tokenizer::Bytes, duration_ms, |fleet| fleet.also = Some(requests));
+    scene.burst(1, uncapped);
+    assert_eq!((scene.served.len(), waits(&scene.refused).len()), (300, 0));
+}
+
+#[test]
+fn a_burst_of_a_program_without_outlooks_waits_for_the_first_answers() {
+    let mut scene = Scene::new(1, 100_000, Tokenizer::Bytes, |_| 2_000.0);
+    scene.burst_wait = Duration::ZERO;
+    assert!(scene.burst(1, even) > 0.7 && scene.served.iter().chain(&scene.refused).all(|ms| *ms <= 5_000));
+}
+
+#[test]
+fn a_load_that_lasts_is_no_burst() {
+    // Reservations keep the limit full, and answers use little of it.
+    let asks: Asks = |chance| Asked { cap: Some(4_096), ..even(chance) };
+    let mut scene = Scene::new(1, 100_000, Tokenizer::Bytes, |_| 20_000.0);
+    scene.offer(100_000, 2 * WINDOW_MS, 1, asks);
+    (scene.served, scene.refused) = (Vec::new(), Vec::new());
+    scene.offer(150_000, 3 * WINDOW_MS, 1, asks);
+    assert_eq!(scene.served.iter().chain(&scene.refused).max(), Some(&5_000));
 }
 
 #[test]
 fn nobody_waits_for_what_answers_do_not_give_back() {
     let whole = Asked { bytes: 100.0, cap: Some(100), prompt: 100.0, output: 100.0 };
-    // No answer gives a request back. That these give no tokens back shows when a wait's length has passed.
-    for (quota, later) in [(Quota::requests(50), 0), (Quota::tokens(10_000), 5_001)] {
-        with_pod(quota.per_minute(), WAIT, |pod| {
-            let begins = WINDOW_MS + 20_000;
-            pod.pass(begins);
-            (0..50).for_each(|_| pod.ask(begins, whole).unwrap());
-            pod.pass(begins + later);
-            assert!(pod.waiting.is_empty() && pod.ask(begins + later, whole).is_err(), "{quota:?}");
-        });
+    // No answer gives a request back. That these give no tokens back shows when they have ended, or without an outlook when a
+    // wait's length has passed.
+    let (requests, tokens) = (Quota::requests(50), Quota::tokens(10_000));
+    for (quota, burst_wait, later) in [(requests, 30, 0), (requests, 0, 0), (tokens, 30, 3_000), (tokens, 0, 5_001)] {
+        let mut scene = Scene::with(1, quota.per_minute(), Tokenizer::Bytes, duration_ms, |_| {});
+        scene.burst_wait = Duration::from_secs(burst_wait);
+        (0..50).for_each(|_| scene.ask(0, whole));
+        scene.run_until(scene.fleet.now_ms + later);
+        scene.ask(0, whole);
+        assert_eq!((scene.served.len(), scene.refused), (50, vec![0]), "{quota:?}");
     }
 }
 

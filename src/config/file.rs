@@ -147,6 +147,7 @@ pub(super) struct Deployment {
     pub(super) class_from: Text,
     pub(super) mode: Option<Spanned<Tree>>,
     pub(super) wait: Text,
+    pub(super) burst_wait: Text,
     pub(super) edge: Text,
     pub(super) reserve: Text,
     pub(super) tokenizer: Text,

@@ -189,6 +189,12 @@ impl Default for Bounds {
     }
 }
 
+/// A deployment's `wait`, unless it names one.
+pub(crate) const WAIT: Duration = Duration::from_secs(5);
+
+/// Its `burst_wait`, unless it names that or `wait`: half of the minute after which load balancers commonly give up.
+pub(crate) const BURST_WAIT: Duration = Duration::from_secs(30);
+
 /// One upstream model endpoint with its own limits.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Deployment {
@@ -208,6 +214,8 @@ pub struct Deployment {
     pub classes: Classes,
     pub mode: Mode,
     pub wait: Duration,
+    /// The longest wait in a burst.
+    pub burst_wait: Duration,
     pub edge: Duration,
     pub reserve: Reserve,
     pub tokenizer: Tokenizer,

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::counting::Counting;
 use super::dialect::{Call, Report, Tally, Usage};
 use super::experience::Used;
+use super::flight::Load;
 use super::metering::{Meter, NOTHING, TOKENS_PER_BYTE, Unreported};
 use super::observer::Observer;
 use super::payers::Paid;
@@ -52,6 +53,9 @@ impl Charge {
         // Without a reservation there is nothing to settle or to report.
         charge.is_settled = permit.claim() == NOTHING;
         charge.permit = Some(permit);
+        if !charge.is_settled {
+            charge.meter.flight.begin(charge.load());
+        }
         charge
     }
 
@@ -95,7 +99,15 @@ impl Charge {
 
     /// Returns whether it is settled only now.
     fn ends(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_settled, true)
+        let ends = !std::mem::replace(&mut self.is_settled, true);
+        if ends && self.permit.is_some() {
+            self.meter.flight.end(self.load());
+        }
+        ends
+    }
+
+    fn load(&self) -> Load {
+        Load { reserved: self.reserved, bound: self.bound, choices: self.choices }
     }
 
     fn settle_to(&mut self, actual: Claim) {

@@ -27,6 +27,9 @@ const GUESSED: f64 = 4.0;
 /// The prompt's bound in each of these guessed answers. Real prompts of some size outweigh it.
 const GUESSED_PROMPT: f64 = 1_000.0;
 
+/// What a mean is before any answer is known. It is low, because a request that waits can still be refused when more is known.
+const FIRST_MEAN: Expected = Expected { output: 16, density: 0.2 };
+
 /// The usage of one answer, as far as it is learned from.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Used {
@@ -51,7 +54,7 @@ pub(super) struct Expected {
 #[derive(Debug)]
 pub(super) struct Experience {
     answers: Mutex<Answers>,
-    pub(super) guess: Expected,
+    guess: Expected,
     /// The 90th percentile of the outputs, or zero before there are enough.
     long_output: AtomicU64,
     output: AtomicU64,
@@ -65,6 +68,8 @@ struct Answers {
     seen: u64,
     outputs: Cubed,
     prompts: Cubed,
+    /// The plain sums of outputs, of prompts and of their bounds.
+    sums: [i128; 3],
 }
 
 impl Answers {
@@ -90,6 +95,9 @@ impl Answers {
     fn count(&mut self, times: i128, used: Used) {
         self.outputs.add(times, used.output.unwrap_or(0), 1);
         self.prompts.add(times, used.prompt, used.bound);
+        for (sum, amount) in self.sums.iter_mut().zip([used.output.unwrap_or(0), used.prompt, used.bound]) {
+            *sum += times * i128::from(amount);
+        }
     }
 }
 
@@ -154,6 +162,27 @@ impl Experience {
     pub(super) fn expected(&self) -> Expected {
         let density = f64::from_bits(self.density.load(Ordering::Relaxed));
         Expected { output: self.output.load(Ordering::Relaxed), density }
+    }
+
+    /// Returns what answers use in the mean. Nothing is reserved by it.
+    pub(super) fn mean(&self) -> Expected {
+        let answers = self.lock();
+        let ([outputs, prompts, bounds], count) = (answers.sums.map(|sum| sum as f64), answers.ring.len() as f64);
+        let output = (outputs + GUESSED * FIRST_MEAN.output as f64) / (count + GUESSED);
+        let density = (prompts + GUESSED_PROMPT * FIRST_MEAN.density) / (bounds + GUESSED_PROMPT);
+        Expected { output: output as u64, density }
+    }
+
+    /// Returns a long output for a request that waits behind so many answers in flight, from the first answer on.
+    ///
+    /// The first answers to end are the short ones. So it is ten times as much while only one in ten is known, of those that
+    /// have begun and those that a percentile needs.
+    pub(super) fn long_output_behind(&self, in_flight: u64) -> Option<u64> {
+        let answers = self.lock();
+        let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|used| used.output).max();
+        let output = self.long_output().or_else(longest)?.max(1);
+        let all = answers.seen.saturating_add(in_flight).max(MIN_ANSWERS as u64);
+        output.saturating_mul(all).checked_div(answers.seen)
     }
 
     /// Remembers an answer.

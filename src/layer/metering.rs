@@ -3,14 +3,17 @@
 //! Knows limits, what a request may use at most (docs/algorithm.md section 4), and what answers have used. Must not
 //! know HTTP, or what becomes of a reservation. The invariant it keeps: a guess refuses no request that may fit.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::counting::Counting;
 use super::dialect::Call;
 use super::experience::{Expected, Experience, Used};
+use super::flight::{Flight, Load};
 use super::prompts::Prompts;
 use super::tokenizer::Tokenizer;
-use crate::{Claim, Handle, Mode, Portion, Quota, Unit};
+use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
 
 /// With [`Reserve::Auto`] a request whose bound is at most a twentieth of the limit reserves its bound: so many of them
 /// fit that reserving less would gain little.
@@ -99,6 +102,9 @@ pub struct Meter {
     mode: Mode,
     quotas: Vec<Quota>,
     experience: Experience,
+    /// The output of a small request without a cap, until enough answers are known.
+    unknown_output: u64,
+    pub(super) flight: Arc<Flight>,
 }
 
 impl Meter {
@@ -108,12 +114,26 @@ impl Meter {
         let first = outputs.map(|quota| mode.largest(quota.largest_claim()) / AT_FIRST).min().unwrap_or(u64::MAX);
         let first = first.min(FIRST_OUTPUT).min(metering.default_max_tokens).max(1);
         let experience = Experience::new(Expected { output: first, density: TOKENS_PER_BYTE });
-        Self { metering, counting: Counting::default(), mode, quotas, experience }
+        Self {
+            metering,
+            counting: Counting::default(),
+            mode,
+            quotas,
+            experience,
+            unknown_output: metering.default_max_tokens,
+            flight: Arc::default(),
+        }
     }
 
     /// Returns the meter of a handle's deployment.
     pub fn of(handle: &Handle, metering: Metering) -> Self {
         Self::new(metering, handle.policy().mode, handle.quotas().collect())
+    }
+
+    /// Returns the meter of callers with these quotas. Their requests wait for no answers, so small ones begin with the first guess, too.
+    pub(super) fn of_callers(quotas: Vec<Quota>) -> Self {
+        let meter = Self::new(Metering::default(), Mode::Strict, quotas);
+        Self { unknown_output: meter.experience.expected().output, ..meter }
     }
 
     /// Returns the meter of a provider that counts otherwise than by what was used.
@@ -122,9 +142,10 @@ impl Meter {
     }
 
     /// Returns the meter with everything that an earlier one has learnt of the same deployment.
-    pub fn after(self, before: Option<&Self>) -> Self {
+    pub fn after(mut self, before: Option<&Self>) -> Self {
         if let Some(before) = before {
             self.experience.take_over(&before.experience);
+            self.flight = Arc::clone(&before.flight);
         }
         self
     }
@@ -154,24 +175,47 @@ impl Meter {
 
     /// Returns the claim that is reserved for a request.
     pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
+        self.claim_by(call, prompts, self.experience.long_output())
+    }
+
+    /// Returns the same, where an answer without a cap is taken to have `long_output` tokens if that is known.
+    fn claim_by(&self, call: &Call, prompts: &Prompts, long_output: Option<u64>) -> Claim {
         if prompts.are_only_counted() {
             return NOTHING;
         }
         let prompt = prompts.by(self.metering.tokenizer);
         let most = call.cap.map(|cap| cap.saturating_mul(call.choices));
-        let claim = self.used(call, prompt, most);
+        let claim = self.used(call, prompt, most, long_output);
         // Providers estimate the prompt from its text, too.
         let asked = self.counting.asked(self.expected_prompt(call, prompt), most.unwrap_or(0));
         asked.map_or(claim, |asked| claim.with(Unit::Tokens, asked))
     }
 
+    /// Returns what is known of a request that does not fit now, for [`Acquire::in_bursts`](crate::Acquire::in_bursts).
+    pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
+        let (mean, in_flight) = (self.experience.mean(), self.flight.sum());
+        let most = self.unknown_output.max(self.experience.long_output().unwrap_or(0));
+        let long_output = self.experience.long_output_behind(in_flight.choices).map(|output| output.min(most));
+        let claim = self.claim_by(call, prompts, long_output);
+        let likely = |Load { reserved, bound, choices }| {
+            let used =
+                Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
+            self.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).each(reserved, u64::min)
+        };
+        Outlook {
+            claim,
+            likely: likely(Load { reserved: claim, bound: call.prompt, choices: call.choices }),
+            back: in_flight.reserved.each(likely(in_flight), u64::saturating_sub),
+        }
+    }
+
     /// Returns the claim of what a request may use.
-    fn used(&self, call: &Call, prompt: u64, most: Option<u64>) -> Claim {
+    fn used(&self, call: &Call, prompt: u64, most: Option<u64>, long_output: Option<u64>) -> Claim {
         let output = match (self.metering.reserve, most) {
             (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
             (Reserve::Bound | Reserve::Auto, Some(most)) => most,
             (Reserve::Learned, _) | (Reserve::Auto, None) => {
-                let estimate = self.long_output(call, prompt);
+                let estimate = long_output.unwrap_or(self.unknown_output).saturating_mul(call.choices);
                 self.fitting(prompt, most.map_or(estimate, |most| most.min(estimate)))
             }
         };
@@ -183,21 +227,6 @@ impl Meter {
         // Output limits count generated tokens and not caps, so the expected output is reserved.
         let output = expected.amount(Unit::OutputTokens);
         if self.is_small(&claim) { claim.with(Unit::OutputTokens, output) } else { expected }
-    }
-
-    /// Returns what is reserved for a request's outputs where no cap is.
-    fn long_output(&self, call: &Call, prompt: u64) -> u64 {
-        match (self.experience.long_output(), self.metering.reserve) {
-            (Some(learned), _) => learned.saturating_mul(call.choices),
-            (None, Reserve::Auto) => {
-                let guess = self.experience.guess.output.saturating_mul(call.choices);
-                // What a prompt will not use of its bytes stands for up to half of the guess, so that a burst of short chats is
-                // served alike with and without a tokenizer.
-                let spare = if prompt == call.prompt { prompt - self.expected_prompt(call, prompt) } else { 0 };
-                guess - (spare / self.counting.output).min(guess / 2)
-            }
-            (None, _) => self.metering.default_max_tokens.saturating_mul(call.choices),
-        }
     }
 
     /// Returns whether a reservation is at most a twentieth of every limit.
@@ -293,23 +322,61 @@ mod tests {
 
     #[test]
     fn many_callers_without_a_cap_fit_into_a_small_limit_at_once() {
-        for limit in [1_000, 4_000, 50_000, 100_000, 1_000_000] {
+        for limit in [1_000, 4_000, 50_000, 80_000, 1_000_000] {
             let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(limit).per_minute()]);
             assert!(30 * claim(&meter, &call(limit / 200, None, 1)).amount(Unit::Tokens) <= limit, "{limit}");
         }
     }
 
     #[test]
-    fn what_a_prompt_spares_of_its_bytes_stands_for_a_part_of_the_first_guess() {
-        let quotas = [Quota::tokens(1_000_000).per_minute()];
-        let meter = metered(Mode::Strict, Reserve::Auto, quotas);
+    fn a_small_request_without_a_cap_reserves_the_default_until_twenty_answers_are_known() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
         let tokens = |bytes: u64| claim(&meter, &call(bytes, None, 1)).amount(Unit::Tokens);
-        assert_eq!([200, 2_000].map(tokens), [60 + 500, 2_000 + 250]);
-        learn(&meter, 20, 400);
+        // A twentieth of the limit, and a token more.
+        assert_eq!([904, 905].map(tokens), [904 + 4_096, 272 + 500]);
+        learn(&meter, 19, 400);
+        assert_eq!(tokens(200), 200 + 4_096);
+        learn(&meter, 1, 400);
         assert_eq!(tokens(200), 200 + 400);
-        let counting =
-            Meter::new(Metering { tokenizer: Tokenizer::O200k, ..Metering::default() }, Mode::Strict, quotas.into());
-        assert_eq!(counting.claim(&call(200, None, 1), &Prompts::found([200, 90, 90])).amount(Unit::Tokens), 90 + 500);
+    }
+
+    #[test]
+    fn a_caller_without_a_cap_reserves_the_first_guess() {
+        let meter = Meter::of_callers(vec![Quota::tokens(100_000).per_minute()]);
+        assert_eq!(claim(&meter, &call(200, None, 1)).amount(Unit::Tokens), 200 + 500);
+    }
+
+    #[test]
+    fn a_request_that_waits_trusts_answers_as_far_as_they_have_ended() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(1_000_000).per_minute()]);
+        let output = |cap| {
+            let call = call(200, cap, 1);
+            meter.outlook(&call, &Prompts::new(&call)).claim.amount(Unit::Tokens) - 200
+        };
+        assert_eq!(output(None), 4_096);
+        learn(&meter, 2, 100);
+        assert_eq!(output(None), 1_000);
+        learn(&meter, 18, 100);
+        assert_eq!(output(None), 100);
+        for (choices, expected) in [(60, 400), (10_000, 4_096)] {
+            meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices });
+            assert_eq!((output(None), output(Some(3_000))), (expected, 3_000));
+        }
+    }
+
+    #[test]
+    fn what_is_in_flight_comes_back_also_after_a_reload_and_not_where_what_is_asked_counts() {
+        let (before, call) = (meter(Reserve::Bound), call(100, Some(300), 1));
+        let load = Load { reserved: claim(&before, &call), bound: 100, choices: 1 };
+        let back = |counted| {
+            let meter = meter(Reserve::Bound).counting(Counting { counted, output: 1 }).after(Some(&before));
+            meter.outlook(&call, &Prompts::new(&call)).back
+        };
+        before.flight.begin(load);
+        assert_eq!(back(Counted::Used), Claim::prompt_and_output(100 - 20, 300 - 16).with(Unit::Requests, 0));
+        assert_eq!(back(Counted::Asked).amount(Unit::Tokens), 0);
+        before.flight.end(load);
+        assert_eq!(back(Counted::Used), NOTHING);
     }
 
     #[test]

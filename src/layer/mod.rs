@@ -33,6 +33,7 @@ mod counting;
 mod date;
 mod dialect;
 mod experience;
+mod flight;
 mod metering;
 mod observer;
 mod payers;

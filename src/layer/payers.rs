@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::dialect::Call;
 use super::experience::Used;
-use super::metering::{Meter, Metering};
+use super::metering::Meter;
 use super::observer::Observer;
 use super::prompts::Prompts;
-use crate::{Caller, CallerDenied, CallerPermit, Claim, Mode, Quota};
+use crate::{Caller, CallerDenied, CallerPermit, Claim, Quota};
 
 /// For so many different sets of quotas there is a meter. One more takes the place of another, which learns anew.
 const MAX_METERS: usize = 1_024;
@@ -30,7 +30,7 @@ impl Meters {
         }
         let meter = meters.entry(quotas).or_insert_with_key(|quotas| {
             let slices = quotas.iter().filter_map(|quota| quota.for_callers()).collect();
-            Arc::new(Meter::new(Metering::default(), Mode::Strict, slices))
+            Arc::new(Meter::of_callers(slices))
         });
         Arc::clone(meter)
     }

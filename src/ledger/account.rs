@@ -37,6 +37,8 @@ pub(crate) struct Merged {
     pub(crate) refused: u64,
     /// Whether it said anything new.
     pub(crate) news: bool,
+    /// Whether its replica has reserved or refunded more.
+    pub(crate) is_busy: bool,
 }
 
 /// One window of one quota on one replica.
@@ -372,6 +374,7 @@ impl Account {
         let before = *peer;
         peer.merge(said);
         news |= *peer != before;
+        let is_busy = (peer.reserved, peer.refunded) != (before.reserved, before.refunded);
         // What the sum cannot hold is cut off, far above any quota, because a peer that lies may claim any number.
         self.used_by_peers = self.used_by_peers.saturating_add(grown(peer.reserved, before.reserved));
         self.used_by_peers = self.used_by_peers.saturating_sub(grown(peer.refunded, before.refunded));
@@ -388,7 +391,7 @@ impl Account {
         }
         if let Some(ceiling) = self.ceiling {
             // In `sum` there are no rights to receive.
-            return Merged { credit: self.follow(ceiling, ring), refused: 0, news };
+            return Merged { credit: self.follow(ceiling, ring), refused: 0, news, is_busy };
         }
         let given = credit;
         if credit > 0 {
@@ -396,7 +399,7 @@ impl Account {
             self.rights += credit as i64;
             ring.credit(self.window.number(), credit);
         }
-        Merged { credit, refused: given - credit, news }
+        Merged { credit, refused: given - credit, news, is_busy }
     }
 
     /// Returns how many more rights can be received. All replicas together never have more than the largest amount

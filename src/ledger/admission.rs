@@ -163,12 +163,20 @@ impl Ledger {
         }
         self.note_size(limit, &ask.claim);
         let leaving = self.roster.is_leaving();
-        if !leaving && self.waiting.is_empty_of(limit, ask.class) && self.take_all(limit, &ask, now) {
+        // A claim of nothing takes nothing from the queue.
+        let is_next = ask.claim == Claim::NOTHING || self.waiting.is_empty_of(limit, ask.class);
+        if !leaving && is_next && self.take_all(limit, &ask, now) {
             return self.admitted(limit, ask.class, now);
         }
+        // A limit that is only observed holds up no request for seconds.
+        let may_hold = !leaving && self.limits[limit].mode != Mode::Observe;
+        if may_hold && self.joins_burst(limit, &ask, now) {
+            return self.park(limit, ask, now);
+        }
+        let (back, ask) = (ask.burst.map(|burst| burst.outlook.back), Ask { burst: None, ..ask });
         let short = self.short_of(limit, &ask, now);
         if !leaving && self.waiting.has_room(limit) && !ask.wait.is_zero() {
-            if self.is_worth_waiting(limit, &ask, now) {
+            if may_hold && self.is_worth_waiting(limit, &ask, back, now) {
                 return self.park(limit, ask, now);
             }
             if let Some(rest) = short.and_then(|short| short.rest(ask.edge, now))
@@ -191,7 +199,7 @@ impl Ledger {
     fn park(&mut self, limit: LimitNo, ask: Ask, now: Timestamp) -> Admission {
         self.note_asked(limit, &ask, false, now);
         let ticket = self.waiting.park(limit, ask, self.time.clock);
-        if self.waiting.is_first_of(limit, ticket) {
+        if self.waiting.is_first_of(limit, ask.class, ticket) {
             // First into the queue, then the mark, then another attempt. What was put back before the mark
             // is seen by the attempt, and what is put back after it brings its caller here.
             self.mark_parked(limit);
@@ -205,7 +213,7 @@ impl Ledger {
     }
 
     /// Refuses the parked request at this place of the queue.
-    fn refuse_at(&mut self, limit: LimitNo, place: usize, now: Timestamp) {
+    pub(super) fn refuse_at(&mut self, limit: LimitNo, place: usize, now: Timestamp) {
         let Some(parked) = self.waiting.remove(limit, place) else { return };
         let short = self.short_of(limit, &parked.ask, now);
         let denied = self.refusal(limit, short, &parked.ask, now);
@@ -304,6 +312,9 @@ impl Ledger {
         }
         if matches!(denied, Denied::TooLarge { .. }) {
             return; // It can never fit, so no peer should hold anything back for it.
+        }
+        if ask.for_answers {
+            self.limits[limit].refusing.note(now);
         }
         for key in &self.limits[limit].keys {
             let state = &self.limits.keys[*key];

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Ledger;
 use super::actors::Actor;
 use super::message::{Message, ReplicaId, RequestKind, RightsRequest, Target};
-use super::waiting::Ask;
+use super::waiting::{Ask, FETCH};
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
 /// The most peers that are asked at once for rights to one quota.
@@ -17,6 +17,9 @@ const MAX_DONORS: usize = 16;
 
 /// For how long a wallet should last. If it holds less, rights are fetched before a request needs them.
 const PREFETCH_HORIZON_S: u64 = 1;
+
+/// Requests that wait for answers ask peers at least so often, which is as often as peers say what they have.
+const LONGEST_PAUSE_MS: u64 = 100;
 
 /// To how many peers a leaving replica hands its rights over at each tick.
 const HEIRS: usize = 4;
@@ -63,10 +66,14 @@ impl Ledger {
         }
         let keys = &self.limits[limit].keys;
         let rtt = keys.iter().map(|key| self.slowest_asked(*key, now)).max().unwrap_or_default();
-        // What is kept for other classes comes free in its time: who waits for that asks ever more seldom.
-        let has_classes = keys.iter().any(|key| self.limits.keys[*key].ring.has_classes());
-        let waited = self.waiting.longest_ms(limit, self.time.clock).filter(|_| has_classes).unwrap_or(0);
-        self.waiting.ask_again_at(limit, now.plus(rtt.max(Duration::from_millis((waited / 8).max(2)))));
+        // What is kept for other classes, and what answers give back, comes in its time: peers are asked ever more seldom for it.
+        let waited = self.waiting.longest_ms(limit, self.time.clock).unwrap_or(0);
+        let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
+            true => waited / 8,
+            false if Duration::from_millis(waited) > FETCH => (waited / 8).min(LONGEST_PAUSE_MS),
+            false => 0,
+        };
+        self.waiting.ask_again_at(limit, now.plus(rtt.max(Duration::from_millis(pause_ms.max(2)))));
     }
 
     fn ask_for_class(&mut self, key: KeyNo, window: Window, class: ClassNo, now: Timestamp) {
@@ -187,6 +194,10 @@ impl Ledger {
         let given = account.give(actor, amount, &state.ring);
         if let Some(stakes) = state.stakes_mut(window.number()) {
             stakes.give(actor, class, given);
+        }
+        if given > 0 {
+            let limit = state.limit;
+            self.limits[limit].peers_busy = now;
         }
         self.answer(key, window, actor, from);
     }
@@ -430,7 +441,8 @@ impl Ledger {
             if state.ring.has_classes() { owned.min(state.open_to(class, window.number(), now)) } else { owned };
         if let Some(own) = self.waiting.waited_ms(state.limit, class, self.time.clock) {
             let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(self.roster.me()));
-            if request.kind != RequestKind::Parked || !older {
+            // In a burst each replica has promised its rights to its own queue.
+            if request.kind != RequestKind::Parked || !older || self.waiting.awaits_own_answers(state.limit, class) {
                 return 0;
             }
         }

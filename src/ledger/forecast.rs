@@ -7,12 +7,8 @@
 use std::time::Duration;
 
 use super::Ledger;
-use super::waiting::Ask;
-use crate::quota::{KeyNo, LimitNo, Timestamp, Unit};
-
-/// What is longer is a wait for answers that end, and not for rights of peers alone: a peer on another continent can be
-/// asked twice in that time.
-const FETCH: Duration = Duration::from_millis(250);
+use super::waiting::{Ask, FETCH};
+use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit};
 
 /// For so long the rights of peers that are near are waited for, in a longer wait.
 const FETCH_NEAR: Duration = Duration::from_millis(20);
@@ -24,14 +20,16 @@ const FIRST_GUESS: (u128, u128) = (1, 2);
 const OF_A_BURST: (u128, u128) = (2, 3);
 
 impl Ledger {
-    /// Says whether a request will most likely fit before its wait is over.
-    pub(super) fn is_worth_waiting(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
+    /// Says whether a request will most likely fit before its wait is over. `back`: what the requests in flight here will give
+    /// back, if the caller knows that.
+    pub(super) fn is_worth_waiting(&self, limit: LimitNo, ask: &Ask, back: Option<Claim>, now: Timestamp) -> bool {
         ask.for_answers
             && ask.wait > FETCH
             && self.limits.in_force(limit, now).all(|key| {
                 let unit = self.limits.keys[key].key.quota.unit();
                 let ahead = self.waiting.amount(limit, ask.class, unit);
-                self.supply(key, ask, ahead, now) >= ahead.saturating_add(ask.claim.amount(unit))
+                self.supply(key, ask, ahead, back.map(|back| back.amount(unit)), now)
+                    >= ahead.saturating_add(ask.claim.amount(unit))
             })
     }
 
@@ -46,14 +44,22 @@ impl Ledger {
     }
 
     /// Returns what a request can spend of a quota here while it waits, as far as can be foreseen. `ahead`: what waits before it.
-    fn supply(&self, key: KeyNo, ask: &Ask, ahead: u64, now: Timestamp) -> u64 {
+    fn supply(&self, key: KeyNo, ask: &Ask, ahead: u64, known: Option<u64>, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let balance = state.open_to(ask.class, window.number(), now);
-        let end = now.plus(ask.wait);
-        if end <= window.end() {
-            let back = self.expected_back(key, ask.wait, ahead, now);
-            return balance.saturating_add(state.part_of_free(ask.class, back, now));
+        let coming = match now.plus(ask.wait) <= window.end() {
+            true => self.expected_back(key, ask.wait, ahead, known, now),
+            false => self.dealt_within(key, ask.wait, now),
+        };
+        balance.saturating_add(state.part_of_free(ask.class, coming, now))
+    }
+
+    /// Returns this replica's shares of the windows that begin within so much time.
+    pub(super) fn dealt_within(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        let (state, end) = (&self.limits.keys[key], now.plus(wait));
+        if end <= state.window_at(now).end() {
+            return 0;
         }
         let next = state.window_after(now);
         let length = state.slices.length();
@@ -61,12 +67,20 @@ impl Ledger {
         let replicas = self.replicas_in(None, next).max(1);
         let amount = self.let_through(key, state.key.quota, state.slices.amount, next.start(), now);
         let new = u128::from(amount / replicas) * starts;
-        let new = new.min(u128::from(state.slices.most())) as u64;
-        balance.saturating_add(state.part_of_free(ask.class, new, now))
+        new.min(u128::from(state.slices.most())) as u64
+    }
+
+    /// Returns what peers have fetched of this replica's share, because they were asked a moment sooner. Its requests fetch what
+    /// comes back of that, unless nothing has happened there for a `wait`.
+    pub(super) fn lent(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let account = state.open.get(&state.window_at(now).number());
+        let account = account.filter(|_| now.since(self.limits[state.limit].peers_busy) <= wait);
+        account.map_or(0, |account| account.given().saturating_sub(account.received()))
     }
 
     /// Returns what answers to requests of the running window will give back within so much time. None gives a request back.
-    fn expected_back(&self, key: KeyNo, wait: Duration, ahead: u64, now: Timestamp) -> u64 {
+    fn expected_back(&self, key: KeyNo, wait: Duration, ahead: u64, known: Option<u64>, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         if state.key.quota.unit() == Unit::Requests {
             return 0;
@@ -85,11 +99,11 @@ impl Ledger {
         }
         let begun = state.used_from.max(running.start());
         if reserved == 0 && now.since(begun) <= wait {
-            // Peers that were asked a moment sooner have fetched this replica's share, and its requests fetch what comes back there.
-            let held = usage.reserved.saturating_add(account.given().saturating_sub(account.received()));
+            let lent = self.lent(key, wait, now);
             let ended = u128::from(usage.refunded) * FIRST_GUESS.1 / FIRST_GUESS.0;
             let back = |amount: u128| amount * OF_A_BURST.0 / OF_A_BURST.1;
-            let first = back(u128::from(held).saturating_sub(ended));
+            let first = back(u128::from(usage.reserved.saturating_add(lent)).saturating_sub(ended));
+            let first = known.map_or(first, |known| first.min(u128::from(known) + back(lent.into())));
             // The requests that this makes room for give back, too.
             return (first + back(first.min(ahead.into()))) as u64;
         }
@@ -100,8 +114,8 @@ impl Ledger {
         };
         let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));
         let rates = [(u128::from(usage.refunded), now.since(begun)), (refunded, length)];
-        let known = rates.into_iter().filter(|(amount, _)| *amount > 0);
-        let soon = known.map(|(amount, within)| amount * wait.as_millis() / within.as_millis().max(1)).min();
-        out.min(soon.unwrap_or(out)) as u64
+        let rates = rates.into_iter().filter(|(amount, _)| *amount > 0);
+        let soon = rates.map(|(amount, within)| amount * wait.as_millis() / within.as_millis().max(1)).min();
+        (out.min(soon.unwrap_or(out)) as u64).min(known.unwrap_or(u64::MAX))
     }
 }

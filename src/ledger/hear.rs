@@ -41,7 +41,7 @@ impl Ledger {
         }
         let state = &mut self.limits.keys[key];
         let account = state.open.get_mut(&window.number()).expect("opened above");
-        let Merged { credit, refused, news } = account.merge(actor, row, &given, &state.ring);
+        let Merged { credit, refused, news, is_busy } = account.merge(actor, row, &given, &state.ring);
         if from == row.replica
             && let Some(question) = account.questions.get_mut(&actor)
         {
@@ -55,6 +55,9 @@ impl Ledger {
         }
         let limit = state.limit;
         let is_same = account.key == row.key;
+        if is_busy {
+            self.limits[limit].peers_busy = now;
+        }
         if is_same {
             self.note_match(limit, row);
         } else {
@@ -63,8 +66,8 @@ impl Ledger {
         if credit > 0 {
             self.serve(limit, now);
         }
-        // Of classes a peer may keep what it has for others: who asked it in vain asks again a little later.
-        let asks_on = credit > 0 || !self.limits.keys[key].ring.has_classes();
+        // A peer may keep what it has for other classes, or for its own queue: it is asked again a little later.
+        let asks_on = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
         if from == row.replica && asks_on && self.waiting.contains(limit) {
             self.ask_for_parked(limit, now);
         }

@@ -32,6 +32,7 @@ mod account;
 mod actors;
 mod admission;
 mod agreement;
+mod bursts;
 mod callers;
 mod carry;
 mod changes;
@@ -49,6 +50,7 @@ mod limits;
 mod message;
 mod next_process;
 mod note;
+mod outlook;
 mod peers;
 mod post;
 mod random;
@@ -84,6 +86,8 @@ pub use self::message::{
 };
 use self::note::Notes;
 pub use self::note::{Ignored, Note};
+pub(crate) use self::outlook::InBurst;
+pub use self::outlook::Outlook;
 #[cfg(test)]
 pub(crate) use self::roster::Seats;
 pub use self::roster::{
@@ -114,7 +118,7 @@ use self::random::SplitMix64;
 use self::sending::Sending;
 use self::time::Time;
 use self::waiting::Waiting;
-pub(crate) use self::waiting::{Admission, Ask, Ticket};
+pub(crate) use self::waiting::{Admission, Ask, FETCH, Ticket};
 use crate::quota::LimitNo;
 use crate::wallet::Counter;
 
@@ -250,6 +254,9 @@ impl Ledger {
         for limit in self.waiting.limits() {
             self.serve(limit, now);
             self.expire(limit, now);
+            if self.waiting.is_review_due(limit, now) {
+                self.review(limit, now);
+            }
             if self.waiting.asks_again(limit, now) {
                 self.ask_for_parked(limit, now);
             }

@@ -7,11 +7,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::outlook::{InBurst, Outlook};
 use crate::quota::{Claim, ClassNo, Denied, LimitNo, Timestamp, Unit};
 use crate::wallet::{Counter, Edge};
 
+/// What is longer is a wait for answers that end, and not for rights of peers alone: a peer on another continent can be
+/// asked twice in that time.
+pub(crate) const FETCH: Duration = Duration::from_millis(250);
+
 /// The most requests parked for one limit.
 const MAX_PARKED: usize = 1_000;
+
+/// The same in a burst: so many requests of 200 tokens use a limit of 1,000,000.
+const MAX_IN_BURST: usize = 5_000;
+
+/// How often the requests of a burst are looked at again.
+const REVIEW: Duration = Duration::from_millis(250);
 
 /// The name of one parked request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -32,6 +43,20 @@ pub(crate) struct Ask {
     /// Whether the caller asks another limit next, or counts refusals itself. A refusal here is demand then, and not yet a
     /// refused request.
     pub(crate) tentative: bool,
+    /// How it waits in a burst. A parked request has this only if it does.
+    pub(crate) burst: Option<InBurst>,
+}
+
+impl Ask {
+    /// Returns what the request will most likely use.
+    pub(super) fn likely(&self) -> Claim {
+        self.burst.as_ref().map_or(self.claim, |burst| burst.outlook.likely)
+    }
+
+    /// Returns what requests in flight will most likely give back, as far as its caller knows.
+    pub(super) fn back(&self) -> Claim {
+        self.burst.as_ref().map_or(Claim::NOTHING, |burst| burst.outlook.back)
+    }
 }
 
 /// A decision.
@@ -39,7 +64,8 @@ pub(crate) struct Ask {
 pub(crate) enum Admission {
     /// Reserved at this instant with these counters. Both say which windows were charged.
     Admitted(Timestamp, Arc<[Counter]>),
-    /// The request waits. [`Ledger::poll_served`](super::Ledger::poll_served) tells what becomes of it.
+    /// The request waits. [`Ledger::poll_served`](super::Ledger::poll_served) tells what becomes of it. If that tells this
+    /// again, the request's outlook is asked for.
     Parked(Ticket),
     /// Refused, and nothing is charged.
     Denied(Denied),
@@ -53,6 +79,8 @@ pub(super) struct Parked {
     /// The wait ends when the clock leaves `since..deadline`, so a clock that steps back cannot prolong it.
     since: Timestamp,
     deadline: Timestamp,
+    /// Whether the last review found no room for it.
+    is_doubted: bool,
 }
 
 /// The parked requests of one limit.
@@ -61,6 +89,8 @@ struct Queue {
     parked: VecDeque<Parked>,
     /// When peers are asked for rights again.
     ask_again: Timestamp,
+    /// When the requests of a burst are looked at again.
+    review: Timestamp,
 }
 
 /// All parked requests.
@@ -92,7 +122,7 @@ impl Waiting {
 
     /// Returns how many requests wait for a limit.
     pub(super) fn len(&self, limit: LimitNo) -> usize {
-        self.parked(limit).count()
+        self.parked(limit).len()
     }
 
     /// Returns how many requests of a class wait for a limit.
@@ -111,9 +141,8 @@ impl Waiting {
     }
 
     /// Says whether a request is the first of its class in a limit's queue.
-    pub(super) fn is_first_of(&self, limit: LimitNo, ticket: Ticket) -> bool {
-        let class = self.parked(limit).find(|parked| parked.ticket == ticket).map(|parked| parked.ask.class);
-        class.and_then(|class| self.of(limit, class).next()).is_some_and(|first| first.ticket == ticket)
+    pub(super) fn is_first_of(&self, limit: LimitNo, class: ClassNo, ticket: Ticket) -> bool {
+        self.of(limit, class).next().is_some_and(|first| first.ticket == ticket)
     }
 
     /// Returns the first request of each class that waits for a limit, and its place.
@@ -132,15 +161,59 @@ impl Waiting {
         self.is_driven && self.len(limit) < MAX_PARKED
     }
 
+    /// Says the same of a request in a burst.
+    pub(super) fn has_room_in_burst(&self, limit: LimitNo) -> bool {
+        self.is_driven && self.len(limit) < MAX_IN_BURST
+    }
+
     /// Adds a request to the end of a limit's queue.
     pub(super) fn park(&mut self, limit: LimitNo, ask: Ask, clock: Timestamp) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
-        let deadline = clock.plus(ask.wait.max(Duration::from_millis(1)));
+        let deadline = clock.plus(ask.burst.map_or(ask.wait, |burst| burst.wait).max(Duration::from_millis(1)));
         let queue = self.queues.entry(limit);
-        let queue = queue.or_insert_with(|| Queue { parked: VecDeque::new(), ask_again: Timestamp::NEVER });
-        queue.parked.push_back(Parked { ticket, ask, since: clock, deadline });
+        let queue = queue.or_insert_with(|| Queue {
+            parked: VecDeque::new(),
+            ask_again: Timestamp::NEVER,
+            review: Timestamp::NEVER,
+        });
+        if ask.burst.is_some() {
+            queue.review = queue.review.min(clock.plus(REVIEW));
+        }
+        queue.parked.push_back(Parked { ticket, ask, since: clock, deadline, is_doubted: false });
         ticket
+    }
+
+    /// Gives a request its new outlook and returns what it asks, if it waits in a burst.
+    pub(super) fn revise(&mut self, limit: LimitNo, ticket: Ticket, outlook: Outlook) -> Option<Ask> {
+        let parked = &mut self.queues.get_mut(&limit)?.parked;
+        let place = parked.binary_search_by_key(&ticket, |parked| parked.ticket).ok()?;
+        let ask = &mut parked[place].ask;
+        ask.burst.as_mut()?.outlook = outlook;
+        ask.claim = outlook.claim;
+        Some(*ask)
+    }
+
+    /// Says whether it is time to look at the requests of a burst again.
+    pub(super) fn is_review_due(&self, limit: LimitNo, now: Timestamp) -> bool {
+        self.queues.get(&limit).is_some_and(|queue| now >= queue.review)
+    }
+
+    /// Notes which requests will fit, and returns the places of those that did not twice in a row. Once is not enough, because an
+    /// outlook misses the requests that were admitted a moment before it.
+    pub(super) fn reviewed(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
+        let mut given_up = Vec::new();
+        let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
+        queue.review = Timestamp::NEVER;
+        for (place, (parked, fits)) in queue.parked.iter_mut().zip(fits).enumerate() {
+            if std::mem::replace(&mut parked.is_doubted, !fits) && !fits {
+                given_up.push(place);
+            } else if parked.ask.burst.is_some() {
+                queue.review = now.plus(REVIEW);
+                self.decided.push_back((parked.ticket, Admission::Parked(parked.ticket)));
+            }
+        }
+        given_up
     }
 
     /// Takes the request at this place out of a limit's queue.
@@ -165,10 +238,11 @@ impl Waiting {
         self.parked(limit).position(|parked| !(parked.since..parked.deadline).contains(&clock))
     }
 
-    /// Returns when something is due for a limit's queue: a request's time is up, or peers are asked again.
+    /// Returns when something is due for a limit's queue: a request's time is up, peers are asked again, or a review.
     pub(super) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
         let deadline = self.parked(limit).map(|parked| parked.deadline).min()?;
-        Some(deadline.min(self.queues[&limit].ask_again))
+        let queue = &self.queues[&limit];
+        Some(deadline.min(queue.ask_again).min(queue.review))
     }
 
     /// Says whether it is time to ask peers for rights again.
@@ -188,6 +262,11 @@ impl Waiting {
         self.of(limit, class).fold(0, |sum: u64, parked| sum.saturating_add(parked.ask.claim.amount(unit)))
     }
 
+    /// Returns what the requests of a class will most likely use, together.
+    pub(super) fn likely(&self, limit: LimitNo, class: ClassNo) -> Claim {
+        self.of(limit, class).fold(Claim::NOTHING, |sum, parked| sum.each(parked.ask.likely(), u64::saturating_add))
+    }
+
     /// Returns the widest edge of a limit's requests.
     pub(super) fn edge(&self, limit: LimitNo) -> Edge {
         self.parked(limit).map(|parked| parked.ask.edge).fold(Edge::default(), Edge::or)
@@ -202,6 +281,11 @@ impl Waiting {
     /// Returns for how many milliseconds a limit's first request has waited, of whatever class.
     pub(super) fn longest_ms(&self, limit: LimitNo, clock: Timestamp) -> Option<u64> {
         self.parked(limit).next().map(|first| clock.since(first.since).as_millis() as u64)
+    }
+
+    /// Says whether the first request of a class waits in a burst, for answers that are in flight here.
+    pub(super) fn awaits_own_answers(&self, limit: LimitNo, class: ClassNo) -> bool {
+        self.of(limit, class).next().is_some_and(|first| first.ask.back() != Claim::NOTHING)
     }
 
     /// Notes what was decided about a request that waited.
@@ -224,7 +308,8 @@ impl Waiting {
         self.parked(limit).filter(move |parked| parked.ask.class == class)
     }
 
-    fn parked(&self, limit: LimitNo) -> impl ExactSizeIterator<Item = &Parked> {
+    /// Returns the requests that wait for a limit, in their order.
+    pub(super) fn parked(&self, limit: LimitNo) -> impl ExactSizeIterator<Item = &Parked> {
         self.queues.get(&limit).map(|queue| queue.parked.iter()).unwrap_or_default()
     }
 }

@@ -7,10 +7,11 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use super::permit::Permit;
 use super::shared::{Handle, Waiter};
-use crate::ledger::{Admission, Claim, Denied, Ticket, Timestamp};
+use crate::ledger::{Admission, Claim, Denied, FETCH, InBurst, Outlook, Ticket, Timestamp};
 
 /// The future of [`Handle::acquire`].
 ///
@@ -23,7 +24,10 @@ pub struct Acquire<'a> {
     next: Next,
     state: Waiting,
     asked_at: Timestamp,
+    in_bursts: Option<(Duration, &'a Foresee<'a>)>,
 }
+
+type Foresee<'a> = dyn Fn() -> Outlook + Sync + 'a;
 
 /// What the caller does if it is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +48,7 @@ enum Waiting {
 
 impl<'a> Acquire<'a> {
     pub(super) fn new(handle: &'a Handle, claim: Claim) -> Self {
-        Self { handle, claim, next: Next::Refuse, state: Waiting::NotAsked, asked_at: Timestamp::ZERO }
+        Self { handle, claim, next: Next::Refuse, state: Waiting::NotAsked, asked_at: Timestamp::ZERO, in_bursts: None }
     }
 
     /// Asks for a caller that asks another deployment next: a refusal is not counted
@@ -60,6 +64,29 @@ impl<'a> Acquire<'a> {
     pub fn at_last(mut self) -> Self {
         self.next = Next::Count;
         self
+    }
+
+    /// Asks as [`at_last`](Self::at_last) does, and waits up to `wait` in a burst: while the limit is full of reservations, and
+    /// will most likely have room once answers have ended. A `wait` of at most 250 ms changes nothing.
+    ///
+    /// `outlook` is called only if the request does not fit at once, and four times a second while it waits. The permit
+    /// has the claim that it named last.
+    pub fn in_bursts(mut self, wait: Duration, outlook: &'a (impl Fn() -> Outlook + Sync)) -> Self {
+        self.in_bursts = (wait > FETCH).then_some((wait, outlook));
+        self.at_last()
+    }
+
+    /// Tells the ledger what is known by now of a request that waits.
+    fn revise(&mut self, ticket: Ticket) {
+        let Some((_, outlook)) = self.in_bursts else { return };
+        let (outlook, deployment) = (outlook(), &self.handle.deployment);
+        let mut core = deployment.inner.lock();
+        if core.ledger.revise(deployment.limit, ticket, outlook, deployment.inner.clock.now()) {
+            self.claim = outlook.claim;
+        }
+        let wake = core.take_served();
+        drop(core);
+        wake.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -78,7 +105,8 @@ impl<'a> Future for Acquire<'a> {
                     this.state = Waiting::Done;
                     return Poll::Ready(Ok(handle.permit(this.claim, now)));
                 }
-                let (handle, asked_at, admission) = handle.admit(this.claim, Some(cx.waker()), this.next);
+                let burst = this.in_bursts.map(|(wait, outlook)| InBurst { wait, outlook: outlook() });
+                let (handle, asked_at, admission) = handle.admit(this.claim, Some(cx.waker()), this.next, burst);
                 this.handle = handle;
                 // NotAsked => Parked
                 if let Admission::Parked(ticket) = admission {
@@ -89,6 +117,7 @@ impl<'a> Future for Acquire<'a> {
                 (asked_at, admission)
             }
             Waiting::Parked(ticket) => {
+                this.revise(ticket);
                 let mut core = handle.deployment.inner.lock();
                 match core.waiters.remove(&ticket) {
                     Some(Waiter::Decided(admission)) => (this.asked_at, admission),

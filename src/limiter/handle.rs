@@ -14,7 +14,7 @@ use super::acquire::{Acquire, Next};
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
 use super::shared::{Deployment, Handle, Waiter};
-use crate::ledger::{Admission, Ask, Claim, Denied, Mark, Quota, Standing, Timestamp, Told};
+use crate::ledger::{Admission, Ask, Claim, Denied, InBurst, Mark, Quota, Standing, Timestamp, Told};
 use crate::wallet::Counter;
 
 impl Handle {
@@ -241,7 +241,7 @@ impl Handle {
             };
         }
         let next = if tentative { Next::AskAnother } else { Next::Refuse };
-        let (handle, _, admission) = self.admit(claim, None, next);
+        let (handle, _, admission) = self.admit(claim, None, next, None);
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),
             Admission::Denied(denied) => Err(denied),
@@ -269,7 +269,13 @@ impl Handle {
     }
 
     /// Decides under the lock, and says on whose behalf. A request may wait if it has a `waker`.
-    pub(super) fn admit(&self, claim: Claim, waker: Option<&Waker>, next: Next) -> (&Self, Timestamp, Admission) {
+    pub(super) fn admit(
+        &self,
+        claim: Claim,
+        waker: Option<&Waker>,
+        next: Next,
+        burst: Option<InBurst>,
+    ) -> (&Self, Timestamp, Admission) {
         let mut core = self.deployment.inner.lock();
         // Under the lock nobody becomes anything else.
         let handle = self.current();
@@ -282,6 +288,7 @@ impl Handle {
             wait: waker.map_or(Duration::ZERO, |_| deployment.policy.wait),
             for_answers: next == Next::Count,
             tentative: next != Next::Refuse,
+            burst,
         };
         let admission = core.ledger.admit(deployment.limit, ask, now);
         if let (Admission::Parked(ticket), Some(waker)) = (&admission, waker) {

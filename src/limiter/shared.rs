@@ -151,7 +151,9 @@ impl Core {
         let mut wake = Vec::new();
         while let Some((ticket, admission)) = self.ledger.poll_served() {
             let Some(waiter) = self.waiters.get_mut(&ticket) else { continue };
-            if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(admission)) {
+            if let (Admission::Parked(_), Waiter::Waiting(waker)) = (&admission, &*waiter) {
+                wake.push(waker.clone());
+            } else if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(admission)) {
                 wake.push(waker);
             }
         }

@@ -39,6 +39,11 @@ impl Claim {
     /// A claim of nothing at all: what a refunded request has used.
     pub(crate) const NOTHING: Self = Self { amounts: [0; 4] };
 
+    /// Returns what `combine` makes of this claim's amount and another's, in each unit.
+    pub(crate) fn each(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
+        Self { amounts: std::array::from_fn(|unit| combine(self.amounts[unit], other.amounts[unit])) }
+    }
+
     /// Returns the amount of one unit.
     #[inline]
     pub const fn amount(&self, unit: Unit) -> u64 {

@@ -96,11 +96,11 @@ impl<'a> Search<'a> {
             let handle = self.handle(route, claim);
             let decision = match step {
                 Step::Ask(_) => self.probe(handle, claim),
-                Step::Wait(_) if self.is_only => self.acquire(handle.acquire(claim).at_last()).await,
+                Step::Wait(_) if self.is_only => self.at_last(route, handle, claim).await,
                 Step::Wait(_) => self.acquire(handle.acquire(claim).tentative()).await,
             };
             match decision {
-                Ok(permit) if self.enter(route) => return Some(Granted { route, permit: permit.into_owned() }),
+                Ok(permit) if self.enter(route) => return Some(Granted { route, permit }),
                 // Dropped, the reservation gives itself back.
                 Ok(_) => {}
                 Err(denied) if self.steps.refused(step, &denied) => self.no(route, No::Denied(handle, claim, denied)),
@@ -124,7 +124,7 @@ impl<'a> Search<'a> {
         let claim = route.to.meter.claim(self.asked.call, self.asked.prompts);
         let handle = self.handle(route, claim);
         match self.acquire(handle.acquire(claim).tentative()).await {
-            Ok(permit) => Some(Granted { route, permit: permit.into_owned() }),
+            Ok(permit) => Some(Granted { route, permit }),
             Err(denied) => {
                 self.no(route, No::Denied(handle, claim, denied));
                 None
@@ -139,10 +139,10 @@ impl<'a> Search<'a> {
             return None;
         }
         let (route, handle, claim) = (*route, *handle, *claim);
-        let decision = self.acquire(handle.acquire(claim).at_last()).await;
+        let decision = self.at_last(route, handle, claim).await;
         self.soonest.take();
         match decision {
-            Ok(permit) if self.enter(route) => return Some(Granted { route, permit: permit.into_owned() }),
+            Ok(permit) if self.enter(route) => return Some(Granted { route, permit }),
             Ok(_) => {}
             Err(denied) => self.no(route, No::Denied(handle, claim, denied)),
         }
@@ -156,9 +156,10 @@ impl<'a> Search<'a> {
 
     /// Returns whether a deployment's upstream gets requests now; if not, notes why.
     fn is_open(&mut self, route: &'a Route<Served>) -> bool {
-        if let Some(until) = route.to.handle.paused_until() {
-            self.no(route, No::Paused(until.since(self.limiter.now())));
-        } else if let Some(left) = route.health.down() {
+        if self.is_paused(route) {
+            return false;
+        }
+        if let Some(left) = route.health.down() {
             self.no(route, No::Down(left));
         } else if route.health.rests() {
             self.unwell.get_or_insert(route);
@@ -168,28 +169,50 @@ impl<'a> Search<'a> {
         false
     }
 
+    /// Returns whether a deployment's upstream has asked for a pause, and notes it if so.
+    fn is_paused(&mut self, route: &'a Route<Served>) -> bool {
+        let Some(until) = route.to.handle.paused_until() else { return false };
+        self.no(route, No::Paused(until.since(self.limiter.now())));
+        true
+    }
+
     /// Reserves if the deployment has room at once.
-    fn probe(&self, handle: &'a Handle, claim: Claim) -> Result<Permit<'a>, Denied> {
+    fn probe(&self, handle: &Handle, claim: Claim) -> Result<Permit<'static>, Denied> {
         let begun = std::time::Instant::now();
         let decision = handle.probe(claim);
         self.telemetry.decided(begun.elapsed());
-        decision
+        decision.map(Permit::into_owned)
     }
 
     /// Reserves as soon as there are rights, if the deployment has no room at once.
-    async fn acquire(&mut self, acquire: Acquire<'a>) -> Result<Permit<'a>, Denied> {
+    async fn acquire(&mut self, acquire: Acquire<'_>) -> Result<Permit<'static>, Denied> {
         let (result, decision, waited) = timed(acquire).await;
         match decision {
             Some(took) => self.telemetry.decided(took),
             None => self.telemetry.waited(waited),
         }
         self.waited += waited;
-        result
+        result.map(Permit::into_owned)
+    }
+
+    /// Reserves at the last deployment that is asked, where a request also waits for answers to end.
+    async fn at_last(
+        &mut self,
+        route: &Route<Served>,
+        handle: &Handle,
+        claim: Claim,
+    ) -> Result<Permit<'static>, Denied> {
+        let Asked { call, prompts, .. } = self.asked;
+        let outlook = || route.to.meter.outlook(call, prompts);
+        self.acquire(handle.acquire(claim).in_bursts(route.to.configured.burst_wait, &outlook)).await
     }
 
     /// Returns whether a request with a reservation may go to the upstream: not while another one finds out whether the
-    /// upstream works again.
+    /// upstream works again, and not in a pause that began while it waited.
     fn enter(&mut self, route: &'a Route<Served>) -> bool {
+        if !self.waited.is_zero() && self.is_paused(route) {
+            return false;
+        }
         if route.health.enter() {
             return true;
         }

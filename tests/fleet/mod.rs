@@ -7,6 +7,8 @@
 
 #[cfg(feature = "tower")]
 pub mod asked;
+#[cfg(feature = "tower")]
+pub mod scene;
 pub mod storm;
 
 use std::collections::{BTreeMap, BTreeSet};

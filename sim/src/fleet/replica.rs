@@ -117,7 +117,11 @@ impl Waiting {
     /// Asks, without looking at the answer yet.
     pub(super) fn ask(handle: &Handle, claim: quotum::Claim, request: Request, since: Micros, wake: Arc<Bell>) -> Self {
         let handle = handle.clone();
-        let future = Box::pin(async move { handle.acquire(claim).at_last().await.map(Permit::into_owned) });
+        // Every second one may wait in a burst, by an outlook that has nothing to do with the truth.
+        let wait = handle.policy().wait * u32::from(request.number.is_multiple_of(2));
+        let outlook = move || quotum::Outlook { claim, likely: quotum::Claim::tokens(1), back: claim };
+        let future =
+            Box::pin(async move { handle.acquire(claim).in_bursts(wait, &outlook).await.map(Permit::into_owned) });
         Self { request, since, future, waker: Waker::from(wake) }
     }
 

@@ -167,6 +167,7 @@ fn every_default_on_the_page_is_what_an_absent_field_means() {
                 config["deployments"][0]["limits"][0] = json!({"unit": "tokens", "amount": 5, "kind": "day"})
             }
             "listen" => config["proxy"]["open"] = json!(true),
+            "wait" => config["deployments"][0]["burst_wait"] = json!("10s"),
             _ => {}
         }
         if path.starts_with("rls.") {

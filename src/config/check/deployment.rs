@@ -17,7 +17,9 @@ use super::kind::kind;
 use crate::config::file;
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
-use crate::config::{Access, Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported};
+use crate::config::{
+    Access, BURST_WAIT, Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported, WAIT,
+};
 
 /// The largest output cap that may be written. Every model's is far lower.
 const MAX_TOKENS: i64 = i32::MAX as i64;
@@ -169,7 +171,11 @@ pub(in crate::config) fn deployment(
         }
         edge = lead;
     }
-    let wait = check.duration(written.wait, &format!("{field}.wait"), ms(5_000), (ms(0), ms(60_000)));
+    let is_wait_named = written.wait.is_some();
+    let wait = check.duration(written.wait, &format!("{field}.wait"), WAIT, (ms(0), ms(60_000)));
+    let usual = if is_wait_named { wait } else { BURST_WAIT };
+    let burst_wait =
+        check.duration(written.burst_wait, &format!("{field}.burst_wait"), usual, (ms(0), ms(60_000))).max(wait);
     let reserves = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
     let reserve = match written.reserve {
         None => profile.reserve,
@@ -244,6 +250,7 @@ pub(in crate::config) fn deployment(
         classes,
         mode,
         wait,
+        burst_wait,
         edge,
         reserve,
         tokenizer,

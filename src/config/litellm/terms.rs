@@ -99,6 +99,7 @@ impl<'a> Reader<'a> {
             quotas: if is_limited { found.quotas } else { known.quotas },
             mode: found.mode,
             wait: found.wait,
+            burst_wait: found.burst_wait,
             edge: found.edge,
             reserve: found.reserve,
             tokenizer: if terms.get("tokenizer").is_some() { found.tokenizer } else { known.tokenizer },

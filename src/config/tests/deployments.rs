@@ -88,6 +88,27 @@ fn deployments_that_share_a_limit_share_its_mode() {
 }
 
 #[test]
+fn a_wait_that_is_named_holds_in_bursts_too_in_both_kinds_of_files() {
+    let litellm = |info: &str| {
+        format!(
+            "model_list: [{{ model_name: m, litellm_params: {{ model: openai/m, api_key: k, tpm: 9 }}, model_info: {{ {info} }} }}]"
+        )
+    };
+    for (text, ms) in [
+        (one_deployment(""), [5_000, 30_000]),
+        (one_deployment("    wait: 20ms\n"), [20, 20]),
+        (one_deployment("    wait: 1s\n    burst_wait: 1m\n"), [1_000, 60_000]),
+        (one_deployment("    burst_wait: 0s\n"), [5_000, 5_000]),
+        (litellm(""), [5_000, 30_000]),
+        (litellm("quotum: { kind: fixed }"), [5_000, 30_000]),
+        (litellm("quotum: { wait: 0.02 }"), [20, 20]),
+    ] {
+        let deployment = read(&text).unwrap().deployments.remove(0);
+        assert_eq!([deployment.wait, deployment.burst_wait].map(|wait| wait.as_millis()), ms, "{text}");
+    }
+}
+
+#[test]
 fn an_edge_over_a_quarter_of_the_window_is_refused() {
     let told = problems(&one_deployment("    edge: 500ms\n").replace("window: 60s", "window: 1s"));
     assert!(told.contains("deployments[0].edge") && told.contains("250ms"), "{told}");

@@ -20,6 +20,7 @@ pub use self::versions::Switch;
 use super::classes::Classes;
 use super::dealt::Dealt;
 use super::message::ReplicaId;
+use super::outlook::Refusing;
 use super::table::Table;
 use super::upstream::Upstream;
 use crate::quota::{Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
@@ -52,6 +53,10 @@ pub(crate) struct Limit {
     pub(crate) dealt: Dealt,
     /// Refused requests by reason.
     pub(crate) refused: BTreeMap<&'static str, u64>,
+    /// Since when it refuses requests that no other limit takes.
+    pub(crate) refusing: Refusing,
+    /// When a peer last fetched, reserved or refunded something of it.
+    pub(crate) peers_busy: Timestamp,
     /// Requests that [`Mode::Observe`] let through.
     pub(crate) observed: u64,
     /// What its upstream says that it lets through.
@@ -255,6 +260,8 @@ impl Limits {
             slots: Vec::new(),
             dealt: Dealt::default(),
             refused: BTreeMap::new(),
+            refusing: Refusing::default(),
+            peers_busy: Timestamp::ZERO,
             observed: 0,
             upstream: Upstream::default(),
             mismatches: BTreeMap::new(),

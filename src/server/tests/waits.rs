@@ -34,9 +34,32 @@ async fn a_request_waits_for_an_answer_that_gives_back_enough() {
 #[tokio::test]
 async fn a_request_that_would_wait_in_vain_is_refused_at_once() {
     let (bench, first) = full("").await;
-    let refused = Answer::of(bench.send(capped(700)).await).await;
+    let refused = Answer::of(bench.send(capped(970)).await).await;
     assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS, "{}", refused.text);
     assert_eq!((refused.header("x-quotum-wait-ms"), Answer::of(first).await.status), (None, StatusCode::OK));
+}
+
+#[tokio::test]
+async fn a_request_that_waited_is_not_sent_in_a_pause_that_began_meanwhile() {
+    let (bench, first) = full("").await;
+    let pauses = async {
+        bench.limiter.handle("a").unwrap().pause(Still.now().plus(std::time::Duration::from_secs(10)));
+        Answer::of(first).await
+    };
+    let (second, _) = tokio::join!(biased; bench.send(capped(700)), pauses);
+    assert!(second.headers().contains_key("x-quotum-wait-ms"));
+    assert_eq!((second.status(), bench.tokens()), (StatusCode::TOO_MANY_REQUESTS, 20));
+}
+
+#[tokio::test]
+async fn a_request_that_only_counts_tokens_passes_those_that_wait() {
+    let (bench, first) = full("").await;
+    let counts = async {
+        assert!(bench.limiter.handle("a").unwrap().try_acquire(Claim::NOTHING).is_ok());
+        Answer::of(first).await
+    };
+    let (second, _) = tokio::join!(biased; bench.send(capped(700)), counts);
+    assert_eq!(second.status(), StatusCode::OK);
 }
 
 #[tokio::test]

@@ -1,0 +1,109 @@
+//! What a burst uses of a limit at three new pods of the real command, under several names of models.
+//!
+//! `cargo build --release && cargo bench -p quotum-bench --bench burst`, up to four minutes, and it needs 11,000 open files.
+//! Twice the limit is offered: prompts of 50 tokens, 50 to 250 back after 2 to 6 s, nothing sent again. Exits with 1 if a burst
+//! uses less than 0.70 of its limit.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use hyper::StatusCode;
+use quotum_bench::{Ask, Callers, Failure, Folder, Process, free_addrs, quotum};
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+const LEAST: f64 = 0.7;
+
+/// A deployment, and the cap of its requests.
+#[derive(Clone, Copy, Debug)]
+struct Case {
+    model: &'static str,
+    limit: u64,
+    cap: Option<u64>,
+}
+
+impl Case {
+    fn name(self) -> String {
+        format!("{}-{}-{}", self.model, self.limit, self.cap.unwrap_or(0))
+    }
+}
+
+/// Returns the cases of each minute. Those of the largest limit have one each, because they take all connections.
+fn minutes() -> [Vec<Case>; 3] {
+    let both = |model, limit| [Some(300), None].map(|cap| Case { model, limit, cap });
+    let names = |limit| ["gpt-4o", "claude-sonnet-4", "my-llama"].map(|model| both(model, limit)).concat();
+    let [capped, uncapped] = both("my-llama", 1_000_000);
+    [[10_000, 100_000].map(names).concat(), vec![capped], vec![uncapped]]
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Failure> {
+    let (folder, command) = (Folder::new("burst")?, quotum()?);
+    let stub = Process::start(&folder, "stub", &command, &["stub", "--listen", "127.0.0.1:0"])?;
+    let upstream = format!("http://{}/v1", stub.addr("stub")?);
+    let deployment = |case: &Case| {
+        let limits = json!([{ "unit": "tokens", "amount": case.limit, "window": "60s" }]);
+        json!({ "id": case.name(), "model": case.name(), "upstream_model": case.model, "upstream": upstream, "limits": limits })
+    };
+    let (seeds, mut pods, mut callers) = (free_addrs(3)?, Vec::new(), Vec::new());
+    for (number, gossip) in seeds.iter().enumerate() {
+        let name = format!("pod-{number}");
+        let config = json!({
+            "node": { "name": name },
+            "proxy": { "listen": "127.0.0.1:0" },
+            "admin": { "listen": "127.0.0.1:0" },
+            "gossip": { "listen": gossip, "seeds": seeds, "insecure": true },
+            "deployments": minutes().iter().flatten().map(deployment).collect::<Vec<_>>(),
+        });
+        let file = folder.write(&format!("{name}.yaml"), &config.to_string())?;
+        let pod = Process::start(&folder, &name, &command, &["serve", "--config", &file])?;
+        callers.push(Arc::new(Callers::new(pod.addr("proxy")?)));
+        pods.push(pod);
+    }
+    let mut least = f64::MAX;
+    println!("| model | limit | cap | used |\n|---|---:|---:|---:|");
+    for cases in minutes() {
+        // Into the next minute that is far enough away for the pods to have shares of it.
+        sleep(Duration::from_secs(72 - (SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 10) % 60)).await;
+        let mut bursts = Vec::new();
+        for case in cases {
+            bursts.push((case, burst(case, &callers).await));
+        }
+        for (Case { model, limit, cap }, answers) in bursts {
+            let used = answers.join_all().await.into_iter().sum::<Result<u64, _>>()? as f64 / limit as f64;
+            println!("| {model} | {limit} | {} | {used:.2} |", cap.map_or("none".into(), |cap| cap.to_string()));
+            least = least.min(used);
+        }
+        callers.iter().for_each(|callers| callers.close());
+    }
+    if least >= LEAST { Ok(()) } else { Err(format!("a burst used {least:.2} of its limit").into()) }
+}
+
+/// Sends twice the limit to the pods in turn, some 3,000 requests a second, and returns the tokens that each will have used.
+async fn burst(case: Case, pods: &[Arc<Callers>]) -> JoinSet<Result<u64, Failure>> {
+    let messages = json!([{ "role": "user", "content": "word ".repeat(40) }]);
+    let body = json!({ "model": case.name(), "messages": messages, "max_tokens": case.cap }).to_string();
+    let mut answers = JoinSet::new();
+    for (number, pod) in (0..case.limit / 100).zip(pods.iter().cloned().cycle()) {
+        let output = 50 + number * 89 % 201;
+        let headers = [
+            ("x-stub-prompt-tokens", 50),
+            ("x-stub-completion-tokens", output),
+            ("x-stub-first-byte-ms", 1_000 + 20 * output),
+        ];
+        let headers = headers.map(|(name, value)| (name, value.to_string())).into();
+        let ask = Ask { path: "/v1/chat/completions", headers, body: body.clone().into() };
+        answers.spawn(async move {
+            match pod.ask(&ask).await?.status() {
+                StatusCode::OK => Ok(50 + output),
+                StatusCode::TOO_MANY_REQUESTS => Ok(0),
+                status => Err(format!("{case:?}: {status}").into()),
+            }
+        });
+        if number % 30 == 29 {
+            sleep(Duration::from_millis(9)).await;
+        }
+    }
+    answers
+}

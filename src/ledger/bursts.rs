@@ -1,0 +1,81 @@
+//! Requests that wait in a burst, when a limit is full of reservations and not of use.
+//!
+//! Knows what callers say that requests will use. Must not know how they find that. The invariant it keeps: a request
+//! waits on only while the limit will most likely have room for it, behind those that came before it (docs/decisions/0046).
+
+use std::collections::BTreeMap;
+
+use super::Ledger;
+use super::outlook::Outlook;
+use super::waiting::{Ask, Ticket};
+use crate::quota::{Claim, KeyNo, LimitNo, Timestamp};
+
+impl Ledger {
+    /// Says whether a request comes in a burst, and the limit will most likely have room for it.
+    pub(super) fn joins_burst(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
+        ask.burst.is_some()
+            && now.since(self.limits[limit].refusing.since(now)) <= ask.wait
+            && self.waiting.has_room_in_burst(limit)
+            && self.limits.in_force(limit, now).any(|key| self.back(key, ask, now) > 0)
+            && self.will_have_room(limit, ask, self.waiting.likely(limit, ask.class), now)
+    }
+
+    /// Takes what is known by now of a request. Returns whether it still waits in a burst, and so reserves the new claim.
+    pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, outlook: Outlook, now: Timestamp) -> bool {
+        let now = self.time.advance(now);
+        let Some(ask) = self.waiting.revise(limit, ticket, outlook) else { return false };
+        if self.waiting.is_first_of(limit, ask.class, ticket) {
+            self.serve(limit, now);
+        }
+        true
+    }
+
+    /// Refuses the requests of a burst that the limit will have no room for, and asks the callers of the others for their outlooks.
+    pub(super) fn review(&mut self, limit: LimitNo, now: Timestamp) {
+        let mut ahead = BTreeMap::new();
+        let mut will_fit = |ask: &Ask| {
+            let ahead = ahead.entry(ask.class).or_insert(Claim::NOTHING);
+            let fits = ask.burst.is_none() || self.will_have_room(limit, ask, *ahead, now);
+            if fits {
+                *ahead = ahead.each(ask.likely(), u64::saturating_add);
+            }
+            fits
+        };
+        let fits: Vec<bool> = self.waiting.parked(limit).map(|parked| will_fit(&parked.ask)).collect();
+        for place in self.waiting.reviewed(limit, &fits, now).into_iter().rev() {
+            self.refuse_at(limit, place, now);
+        }
+        self.serve(limit, now);
+    }
+
+    /// Returns what will come back of this replica's rights to the running window.
+    fn back(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> u64 {
+        let state = &self.limits.keys[key];
+        let unit = state.key.quota.unit();
+        // Requests of an earlier window give back to that one.
+        let usage = state.open.get(&state.window_at(now).number()).map(|account| account.usage(&state.ring));
+        let here = ask.back().amount(unit).min(usage.map_or(0, |usage| usage.reserved.saturating_sub(usage.refunded)));
+        // Requests at peers are taken to be like this one.
+        let claim = ask.claim.amount(unit);
+        let at_peers = self.lent(key, ask.wait, now) / claim.max(1) * claim.saturating_sub(ask.likely().amount(unit));
+        here.saturating_add(at_peers)
+    }
+
+    /// Says whether a request fits when all answers have ended, also those of the requests that use `ahead`.
+    fn will_have_room(&self, limit: LimitNo, ask: &Ask, ahead: Claim, now: Timestamp) -> bool {
+        self.limits.in_force(limit, now).all(|key| {
+            let state = &self.limits.keys[key];
+            let (unit, window) = (state.key.quota.unit(), state.window_at(now));
+            let balance = state.open_to(ask.class, window.number(), now);
+            let back = self.back(key, ask, now);
+            let coming = state.part_of_free(ask.class, back.saturating_add(self.dealt_within(key, ask.wait, now)), now);
+            // Its claim may be much smaller when its turn comes, because more answers are known by then.
+            let wanted = ahead.amount(unit).saturating_add(ask.likely().amount(unit)).max(ask.claim.amount(unit));
+            let missing = wanted.saturating_sub(balance.saturating_add(coming));
+            // Of a quota that requests wait for, peers have been asked for all that they give.
+            missing == 0
+                || balance >= ask.claim.amount(unit)
+                    && missing <= self.reachable_rights(key, window, Some(ask.class), &self.reachable(now))
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! Pods with real limiters and meters, asked as the proxy asks them, and their callers.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use quotum::Quota;
+use quotum::layer::parts::{Charge, Meter, Prompts};
+use quotum::layer::{Metering, Tokenizer};
+use quotum::ledger::{Directory, RosterSettings};
+
+use super::asked::{Asked, Chance};
+use super::{Fleet, WakeCount, address, poll};
+
+/// When the minute begins that bursts come in.
+pub const MINUTE: u64 = 120_000;
+
+pub const STEP_MS: u64 = 20;
+
+/// The proxy's defaults.
+pub const WAIT: Duration = Duration::from_secs(5);
+const BURST_WAIT: Duration = Duration::from_secs(30);
+
+pub type Asks = fn(&mut Chance) -> Asked;
+
+/// How many milliseconds an answer takes.
+pub type Takes = fn(&Asked) -> f64;
+
+/// A request that is not decided yet. It is polled only after it was woken.
+struct Waits {
+    since: u64,
+    asked: Asked,
+    decision: Pin<Box<dyn Future<Output = Option<Charge>>>>,
+    wakes: Arc<WakeCount>,
+    polled_at: Option<u64>,
+}
+
+/// Pods and their callers.
+pub struct Scene {
+    pub fleet: Fleet,
+    pub burst_wait: Duration,
+    meters: Vec<Arc<Meter>>,
+    pub takes: Takes,
+    waiting: Vec<Waits>,
+    /// Requests in flight, and when their answers end.
+    in_flight: Vec<(u64, Asked, Charge)>,
+    /// After how many milliseconds requests were served, and refused.
+    pub served: Vec<u64>,
+    pub refused: Vec<u64>,
+    /// The tokens that the answers of served requests use.
+    pub used: u64,
+    /// How many messages the pods have sent.
+    pub messages: usize,
+}
+
+impl Scene {
+    /// Returns new pods with a limit of so many tokens a minute, five seconds into a minute.
+    pub fn new(pods: usize, limit: u64, tokenizer: Tokenizer, takes: Takes) -> Self {
+        Self::with(pods, Quota::tokens(limit).per_minute(), tokenizer, takes, |_| {})
+    }
+
+    /// Returns the same with another quota, and what `set` changes before the pods start.
+    pub fn with(pods: usize, quota: Quota, tokenizer: Tokenizer, takes: Takes, set: impl FnOnce(&mut Fleet)) -> Self {
+        let mut fleet = Fleet::new(quota, MINUTE - 10_000);
+        fleet.policy.wait = WAIT;
+        set(&mut fleet);
+        for slot in 0..pods {
+            fleet.start(slot, Directory::Static, RosterSettings::default());
+            fleet.list(slot, &(0..pods).map(address).collect::<Vec<_>>());
+        }
+        fleet.run_until(MINUTE + 5_000);
+        let metering = Metering { tokenizer, ..Metering::default() };
+        let meters = fleet.pods.iter().map(|pod| Arc::new(Meter::of(&pod.handle, metering))).collect();
+        Self {
+            fleet,
+            burst_wait: BURST_WAIT,
+            meters,
+            takes,
+            waiting: Vec::new(),
+            in_flight: Vec::new(),
+            served: Vec::new(),
+            refused: Vec::new(),
+            used: 0,
+            messages: 0,
+        }
+    }
+
+    pub fn ask(&mut self, pod: usize, asked: Asked) {
+        let (handle, meter) = (self.fleet.pods[pod].handle.clone(), Arc::clone(&self.meters[pod]));
+        let burst_wait = self.burst_wait;
+        let decision = Box::pin(async move {
+            let (call, counted) = (asked.call(), asked.prompt as u64 + 8);
+            let prompts = Prompts::found([call.prompt, counted, counted]);
+            let outlook = || meter.outlook(&call, &prompts);
+            let permit = handle.acquire(meter.claim(&call, &prompts)).in_bursts(burst_wait, &outlook).await.ok()?;
+            Some(Charge::new(permit.into_owned(), Arc::clone(&meter), Arc::new(()), &call))
+        });
+        self.look_at(Waits { since: self.fleet.now_ms, asked, decision, wakes: Arc::default(), polled_at: None });
+    }
+
+    fn look_at(&mut self, mut waits: Waits) {
+        let (now, wakes) = (self.fleet.now_ms, waits.wakes.count());
+        let is_woken = waits.polled_at.replace(wakes) != Some(wakes);
+        match if is_woken { poll(&mut waits.decision, &waits.wakes) } else { Poll::Pending } {
+            Poll::Pending => self.waiting.push(waits),
+            Poll::Ready(None) => self.refused.push(now - waits.since),
+            Poll::Ready(Some(charge)) => {
+                self.served.push(now - waits.since);
+                self.used += waits.asked.usage().total;
+                self.in_flight.push((now + (self.takes)(&waits.asked) as u64, waits.asked, charge));
+            }
+        }
+    }
+
+    pub fn step(&mut self) {
+        self.fleet.settle();
+        self.messages += self.fleet.sent.drain(..).count();
+        self.fleet.pass(STEP_MS);
+        let now = self.fleet.now_ms;
+        for (_, asked, mut charge) in self.in_flight.extract_if(.., |(ends, ..)| *ends <= now) {
+            charge.told(asked.usage().into());
+            charge.settle();
+        }
+        for pod in &self.fleet.pods {
+            pod.limiter.with_ledger(|ledger, now| {
+                if ledger.poll_timeout().is_some_and(|due| due <= now) {
+                    ledger.handle_timeout(now);
+                }
+            });
+        }
+        if now.is_multiple_of(100) {
+            self.fleet.tick_all();
+        }
+        self.fleet.settle();
+        std::mem::take(&mut self.waiting).into_iter().for_each(|waits| self.look_at(waits));
+    }
+
+    /// Sends requests that would use so many tokens, evenly within `ms` and at random to the first `pods`.
+    pub fn offer(&mut self, tokens: u64, ms: u64, pods: usize, asks: Asks) {
+        let (mut chance, mut offered) = (Chance(self.fleet.now_ms), 0);
+        for step in 1..=ms / STEP_MS {
+            while offered < tokens * step * STEP_MS / ms {
+                let asked = asks(&mut chance);
+                offered += asked.usage().total;
+                self.ask(chance.between(0.0, pods as f64) as usize, asked);
+            }
+            self.step();
+        }
+    }
+
+    pub fn run_until(&mut self, ms: u64) {
+        while self.fleet.now_ms < ms {
+            self.step();
+        }
+    }
+
+    pub fn decide_all(&mut self) {
+        while !self.waiting.is_empty() {
+            self.step();
+        }
+    }
+
+    /// Offers twice the limit within half a second, and returns which part of the limit that uses.
+    pub fn burst(&mut self, pods: usize, asks: Asks) -> f64 {
+        let (limit, before) = (self.fleet.quota.amount(), self.used);
+        self.offer(2 * limit, 500, pods, asks);
+        self.decide_all();
+        (self.used - before) as f64 / limit as f64
+    }
+}
