@@ -197,6 +197,17 @@ fn a_limit_that_is_observed_lets_no_request_wait_for_answers() {
 }
 
 #[test]
+fn a_burst_empties_a_bucket_whose_slices_are_shorter_than_its_answers() {
+    let used = [0, 3_000, 6_000].map(|later| {
+        let quota = Quota::tokens(100_000).per_minute().bucket(100_000);
+        let mut scene = Scene::with(3, quota, Tokenizer::Bytes, duration_ms, |_| {});
+        scene.run_until(MINUTE + WINDOW_MS + later);
+        scene.burst(3, uncapped)
+    });
+    assert!(used.iter().all(|used| *used >= 0.7), "{used:?}");
+}
+
+#[test]
 fn a_burst_waits_also_after_other_requests_and_every_minute() {
     let mut scene = three_pods();
     scene.offer(1_000, WINDOW_MS, 3, even);

@@ -52,9 +52,13 @@ impl Ledger {
     fn back(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let unit = state.key.quota.unit();
-        // Requests of an earlier window give back to that one.
-        let usage = state.open.get(&state.window_at(now).number()).map(|account| account.usage(&state.ring));
-        let here = ask.back().amount(unit).min(usage.map_or(0, |usage| usage.reserved.saturating_sub(usage.refunded)));
+        // Requests of an earlier window give back to that one, and only a bucket carries that on.
+        let running = state.window_at(now).number();
+        let accounts =
+            state.open.values().filter(|account| state.carry.is_some() || account.window.number() == running);
+        let usages = accounts.map(|account| account.usage(&state.ring));
+        let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
+        let here = ask.back().amount(unit).min(held);
         // Requests at peers are taken to be like this one.
         let claim = ask.claim.amount(unit);
         let at_peers = self.lent(key, ask.wait, now) / claim.max(1) * claim.saturating_sub(ask.likely().amount(unit));
