@@ -48,6 +48,10 @@ fn uncapped(chance: &mut Chance) -> Asked {
     Asked { cap: None, ..even(chance) }
 }
 
+fn long(chance: &mut Chance) -> Asked {
+    Asked { cap: None, output: chance.about(1_000.0, 0.6).min(4_096.0), ..chat(chance, 100.0) }
+}
+
 /// Offers some pods `load` times the limit for so many windows.
 fn run(pods: usize, limit: u64, asks: Asks, load: f64, wait: Duration, windows: u64) -> Scene {
     let mut chance = Chance(1);
@@ -142,9 +146,18 @@ fn a_burst_of_chats_fills_a_limit() {
 fn a_burst_that_needs_more_than_its_wait_stays_within_a_large_limit() {
     let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.45, 1.0) };
     bursts("chats, cap 4,096", |chance| chat(chance, 400.0), duration_ms, bounds);
-    let long: Asks =
-        |chance| Asked { cap: None, output: chance.about(1_000.0, 0.6).min(4_096.0), ..chat(chance, 100.0) };
     bursts("1,000 tokens back, no cap", long, duration_ms, bounds);
+}
+
+#[test]
+fn a_burst_of_high_caps_or_slow_answers_fills_a_limit_if_it_may_wait_for_the_rest_of_its_minute() {
+    for (limit, asks) in [(1_000_000, (|chance| chat(chance, 400.0)) as Asks), (100_000, long), (1_000_000, long)] {
+        let mut scene = Scene::new(3, limit, Tokenizer::Bytes, duration_ms);
+        scene.burst_wait = Duration::from_secs(54);
+        let used = scene.burst(3, asks);
+        println!("with a burst_wait of 54 s, {limit}: uses {used:.2}");
+        assert!((0.7..=1.0).contains(&used));
+    }
 }
 
 fn three_pods() -> Scene {
