@@ -45,6 +45,8 @@ pub(super) struct Search<'a> {
     /// The first deployment whose upstream answers badly: it is asked if no other could be.
     unwell: Option<&'a Route<Served>>,
     soonest: Soonest<(&'a Route<Served>, No<'a>)>,
+    /// The deployments whose limits have refused it.
+    full: Vec<(&'a Route<Served>, &'a Handle)>,
     waited: Duration,
     /// Whether there is one deployment to ask and no fallback: a request waits there as long as is worth it at once.
     pub(super) is_only: bool,
@@ -74,6 +76,7 @@ impl<'a> Search<'a> {
             steps: Steps::new(routes.levels()),
             unwell: None,
             soonest: Soonest::default(),
+            full: Vec::new(),
             waited: Duration::ZERO,
             is_only: false,
         }
@@ -103,7 +106,10 @@ impl<'a> Search<'a> {
                 Ok(permit) if self.enter(route) => return Some(Granted { route, permit }),
                 // Dropped, the reservation gives itself back.
                 Ok(_) => {}
-                Err(denied) if self.steps.refused(step, &denied) => self.no(route, No::Denied(handle, claim, denied)),
+                Err(denied) if self.steps.refused(step, &denied) => {
+                    self.full.push((route, handle));
+                    self.no(route, No::Denied(handle, claim, denied));
+                }
                 Err(_) => {}
             }
         }
@@ -132,21 +138,37 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Waits where a request that nobody takes now is served first.
+    /// Waits where a request that nobody takes now is served first. If it is refused there, it goes on to the other full
+    /// deployments as long as their `burst_wait` allows, so that a burst fills all of them.
     pub(super) async fn wait(&mut self) -> Option<Granted<'a>> {
-        let (route, No::Denied(handle, claim, denied)) = self.soonest.get()? else { return None };
+        let (first, No::Denied(handle, _, denied)) = self.soonest.get()? else { return None };
         if self.is_only || matches!(denied, Denied::TooLarge { .. }) {
             return None;
         }
-        let (route, handle, claim) = (*route, *handle, *claim);
-        let decision = self.at_last(route, handle, claim).await;
+        let (first, handle, others) = (*first, *handle, std::mem::take(&mut self.full));
         self.soonest.take();
-        match decision {
-            Ok(permit) if self.enter(route) => return Some(Granted { route, permit }),
-            Ok(_) => {}
-            Err(denied) => self.no(route, No::Denied(handle, claim, denied)),
+        if let Some(granted) = self.wait_at(first, handle).await {
+            return Some(granted);
+        }
+        for (route, handle) in others.into_iter().filter(|(route, _)| !std::ptr::eq(*route, first)) {
+            if self.waited + route.to.configured.wait < route.to.configured.burst_wait
+                && let Some(granted) = self.wait_at(route, handle).await
+            {
+                return Some(granted);
+            }
         }
         None
+    }
+
+    async fn wait_at(&mut self, route: &'a Route<Served>, handle: &'a Handle) -> Option<Granted<'a>> {
+        let claim = route.to.meter.claim(self.asked.call, self.asked.prompts);
+        match self.at_last(route, handle, claim).await {
+            Ok(permit) => self.enter(route).then_some(Granted { route, permit }),
+            Err(denied) => {
+                self.no(route, No::Denied(handle, claim, denied));
+                None
+            }
+        }
     }
 
     /// Returns the handle that reserves for this request at a deployment.
@@ -204,7 +226,8 @@ impl<'a> Search<'a> {
     ) -> Result<Permit<'static>, Denied> {
         let Asked { call, prompts, .. } = self.asked;
         let outlook = || route.to.meter.outlook(call, prompts);
-        self.acquire(handle.acquire(claim).in_bursts(route.to.configured.burst_wait, &outlook)).await
+        let left = route.to.configured.burst_wait.saturating_sub(self.waited);
+        self.acquire(handle.acquire(claim).in_bursts(left, &outlook)).await
     }
 
     /// Returns whether a request with a reservation may go to the upstream: not while another one finds out whether the

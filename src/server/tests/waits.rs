@@ -72,6 +72,19 @@ async fn a_request_waits_only_where_no_other_deployment_takes_it() {
     assert_eq!(bench.limiter.handle("b").unwrap().standings()[0].used, 20);
 }
 
+#[tokio::test]
+async fn a_request_waits_at_whichever_full_deployment_will_have_room() {
+    let other = "  - { id: b, model: m, upstream: 'STUB/v1', reserve: bound, limits: [{ unit: tokens, amount: 1000, window: 60s }] }";
+    for used_up in ["a", "b"] {
+        let bench = Bench::with(Extra { more: other, ..Extra::default() }).await;
+        bench.limiter.with_ledger(|ledger, _| ledger.drive());
+        bench.limiter.handle(used_up).unwrap().try_acquire(Claim::tokens(1_000)).unwrap().start();
+        let first = bench.send(capped(900)).await;
+        let (second, _) = tokio::join!(biased; bench.send(capped(700)), Answer::of(first));
+        assert_eq!(second.status(), StatusCode::OK, "{used_up}");
+    }
+}
+
 #[derive(Clone, Default)]
 struct Hand(Arc<AtomicU64>);
 
