@@ -123,12 +123,11 @@ fn bursts(name: &str, asks: Asks, takes: Takes, bounds: fn(u64) -> (f64, f64)) {
 #[test]
 fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
     // Under the smallest limit answers are twice as long as the first guess.
-    let capped = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.0 });
-    bursts("cap 300, answers in 2 s", even, |_| 2_000.0, capped);
-    bursts("cap 300, answers in 2 to 6 s", even, duration_ms, capped);
-    let learned = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.01 });
-    bursts("no cap, answers in 2 s", uncapped, |_| 2_000.0, learned);
-    bursts("no cap, answers in 2 to 6 s", uncapped, duration_ms, learned);
+    let bounds = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.0 });
+    bursts("cap 300, answers in 2 s", even, |_| 2_000.0, bounds);
+    bursts("cap 300, answers in 2 to 6 s", even, duration_ms, bounds);
+    bursts("no cap, answers in 2 s", uncapped, |_| 2_000.0, bounds);
+    bursts("no cap, answers in 2 to 6 s", uncapped, duration_ms, bounds);
 }
 
 #[test]
@@ -157,6 +156,14 @@ fn a_burst_of_high_caps_or_slow_answers_fills_a_limit_if_it_may_wait_for_the_res
         let used = scene.burst(3, asks);
         println!("with a burst_wait of 54 s, {limit}: uses {used:.2}");
         assert!((0.7..=1.0).contains(&used));
+    }
+}
+
+#[test]
+fn a_burst_of_thousands_fills_a_large_limit_at_one_pod() {
+    for asks in [uncapped as Asks, |chance| Asked { cap: None, ..chat(chance, 100.0) }] {
+        let used = Scene::new(1, 1_000_000, Tokenizer::Bytes, duration_ms).burst(1, asks);
+        assert!((0.9..=1.0).contains(&used), "{used}");
     }
 }
 

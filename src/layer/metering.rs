@@ -19,11 +19,11 @@ use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
 /// fit that reserving less would gain little.
 const SMALL: u64 = 20;
 
-/// Before anything is learned, an output is expected to be at most a fiftieth of the limit, so that a new fleet serves
+/// Before anything is learned, a large request's output is expected to be at most a fiftieth of the limit, so that a new fleet serves
 /// so many callers at once.
 const AT_FIRST: u64 = 50;
 
-/// Nor is it expected to be longer than this: most chats are shorter, and a burst of them then uses most of a large limit.
+/// Nor is it expected to be longer than this, because most chats are shorter.
 const FIRST_OUTPUT: u64 = 500;
 
 /// The tokens of a prompt for each byte of it, before any is known: English and code have 0.25,

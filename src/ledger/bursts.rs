@@ -61,7 +61,8 @@ impl Ledger {
         let here = ask.back().amount(unit).min(held);
         // Requests at peers are taken to be like this one.
         let claim = ask.claim.amount(unit);
-        let at_peers = self.lent(key, ask.wait, now) / claim.max(1) * claim.saturating_sub(ask.likely().amount(unit));
+        let at_peers =
+            self.fetched(key, ask.wait, now) / claim.max(1) * claim.saturating_sub(ask.likely().amount(unit));
         here.saturating_add(at_peers)
     }
 

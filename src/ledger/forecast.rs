@@ -72,7 +72,7 @@ impl Ledger {
 
     /// Returns what peers have fetched of this replica's share, because they were asked a moment sooner. Its requests fetch what
     /// comes back of that, unless nothing has happened there for a `wait`.
-    pub(super) fn lent(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+    pub(super) fn fetched(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let account = state.open.get(&state.window_at(now).number());
         let account = account.filter(|_| now.since(self.limits[state.limit].peers_busy) <= wait);
@@ -99,11 +99,11 @@ impl Ledger {
         }
         let begun = state.used_from.max(running.start());
         if reserved == 0 && now.since(begun) <= wait {
-            let lent = self.lent(key, wait, now);
+            let fetched = self.fetched(key, wait, now);
             let ended = u128::from(usage.refunded) * FIRST_GUESS.1 / FIRST_GUESS.0;
             let back = |amount: u128| amount * OF_A_BURST.0 / OF_A_BURST.1;
-            let first = back(u128::from(usage.reserved.saturating_add(lent)).saturating_sub(ended));
-            let first = known.map_or(first, |known| first.min(u128::from(known) + back(lent.into())));
+            let first = back(u128::from(usage.reserved.saturating_add(fetched)).saturating_sub(ended));
+            let first = known.map_or(first, |known| first.min(u128::from(known) + back(fetched.into())));
             // The requests that this makes room for give back, too.
             return (first + back(first.min(ahead.into()))) as u64;
         }

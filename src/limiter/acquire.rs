@@ -69,8 +69,8 @@ impl<'a> Acquire<'a> {
     /// Asks as [`at_last`](Self::at_last) does, and waits up to `wait` in a burst: while the limit is full of reservations, and
     /// will most likely have room once answers have ended. A `wait` of at most 250 ms changes nothing.
     ///
-    /// `outlook` is called only if the request does not fit at once, and four times a second while it waits. The permit
-    /// has the claim that it named last.
+    /// `outlook` is called only if the request does not fit at once, and four times a second while it waits. Each call during
+    /// a wait in a burst replaces the claim, so [`Permit::claim`] says what was reserved.
     pub fn in_bursts(mut self, wait: Duration, outlook: &'a (impl Fn() -> Outlook + Sync)) -> Self {
         self.in_bursts = (wait > FETCH).then_some((wait, outlook));
         self.at_last()
