@@ -12,7 +12,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use process::{Folder, ask, send, until};
+use process::{Folder, PATIENCE, ask, send, until};
 use serde_json::{Value, json};
 
 const DEPLOYMENT: &str = "deployments:\n  - id: a\n    model: m\n    upstream: STUB/v1\n    api_key: sk-upstream\n    \
@@ -110,6 +110,20 @@ fn a_pod_serves_says_where_and_drains_when_told_to_stop() {
     assert_eq!((code, printed.as_str()), (Some(0), ""), "{log}");
     for secret in ["secret prompt", "sk-upstream"] {
         assert!(!log.contains(secret), "{secret} in {log}");
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")] // Other systems allow 128 connections in a port's queue.
+fn callers_that_connect_at_once_wait_until_a_busy_process_accepts_them() {
+    let folder = Folder::new();
+    let (stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
+    for (running, port) in [(&pod, "proxy"), (&pod, "admin"), (&stub, "stub")] {
+        let at = running.addr(port).parse().unwrap();
+        running.signal("STOP");
+        let connected: Vec<_> = (0..400).map_while(|_| TcpStream::connect_timeout(&at, PATIENCE).ok()).collect();
+        assert_eq!(connected.len(), 400, "{port}");
+        running.signal("CONT");
     }
 }
 

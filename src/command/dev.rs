@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use quotum::server::listen::bind_at;
 use quotum::telemetry::PodStatus;
 use rustix::process::WaitOptions;
 use serde_json::json;
@@ -53,7 +54,7 @@ struct Pod {
 
 /// Runs the pods until they are told to end.
 pub(crate) async fn run(options: Options) -> ExitCode {
-    let listener = match TcpListener::bind(options.listen).await {
+    let listener = match bind_at(options.listen).await {
         Ok(listener) => listener,
         Err(error) => {
             complain(format_args!("quotum: cannot listen at {}: {error}; give --listen another port", options.listen));

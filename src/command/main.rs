@@ -350,7 +350,7 @@ async fn serve(serve: Serve) -> ExitCode {
 }
 
 async fn serve_stub(options: Stub) -> ExitCode {
-    match tokio::net::TcpListener::bind(options.listen).await {
+    match server::listen::bind_at(options.listen).await {
         Ok(listener) => done(serve_stub_at(options, listener).await),
         Err(error) => {
             let at = options.listen;

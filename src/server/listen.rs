@@ -67,15 +67,27 @@ impl Listener for TcpListener {
 /// If it is in use, or the address is not this machine's.
 pub(super) async fn bind(listen: Listen) -> io::Result<TcpListener> {
     match listen {
-        Listen::At(at) => TcpListener::bind(at).await,
-        Listen::Everywhere(port) => match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+        Listen::At(at) => bind_at(at).await,
+        Listen::Everywhere(port) => match bind_at((Ipv6Addr::UNSPECIFIED, port).into()).await {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 // A machine without IPv6.
-                TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
+                bind_at((Ipv4Addr::UNSPECIFIED, port).into()).await
             }
             bound => bound,
         },
     }
+}
+
+/// Binds an address, with as long a queue of new connections as the system allows.
+///
+/// tokio's queue holds 128. The system drops a connection that finds it full, and the caller tries again a second later.
+///
+/// # Errors
+/// If the port is in use, or the address is not this machine's.
+pub async fn bind_at(at: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(at).await?;
+    SockRef::from(&listener).listen(i32::MAX)?;
+    Ok(listener)
 }
 
 /// Returns the address as an error names it.

@@ -104,7 +104,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     };
     let admin_port = bind(config.admin, "admin endpoints").await?;
     if config.embedded_stub {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let listener = listen::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
         config.deployments.push(Arc::new(embedded(listener.local_addr()?)));
         let stub = Stub::new(Behaviour::default());
         // It runs until the process ends, because requests that drain still need their upstream.

@@ -332,9 +332,8 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
             return tx.closed().await;
         }
         if cut {
-            // The connection breaks when the next piece would be due, so that earlier pieces have been sent.
-            let share = rest * u32::try_from(stop.max(1)).unwrap_or(u32::MAX) / last;
-            tokio::time::sleep_until(start + share).await;
+            // The connection breaks one piece later, so that earlier pieces have been sent even if they were late.
+            tokio::time::sleep(rest / last).await;
             let _ = tx.send(Err(std::io::Error::other("cut"))).await;
         }
     });

@@ -30,7 +30,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use quotum_bench::{Ask, Callers, Failure, Folder, Process, free_addrs, median, open_loop, quotum};
 use serde_json::json;
-use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
 
 /// The most of the pass-through's p50 and p99 that the proxy's may be, and the most of its CPU.
 const MAX_RATIO: f64 = 1.3;
@@ -150,7 +150,7 @@ fn nginx(folder: &Folder, upstream: SocketAddr) -> Result<(Process, SocketAddr),
         "daemon off; worker_processes 2; pid {folder}/nginx.pid; error_log /dev/null;\n\
          events {{ worker_connections 8192; }}\nhttp {{\n access_log off; {temporary}\
          upstream stub {{ server {upstream}; keepalive 128; keepalive_requests 1000000000; }}\n\
-         server {{\n listen {at}; keepalive_requests 1000000000; client_max_body_size 64m;\n\
+         server {{\n listen {at} backlog=65535; keepalive_requests 1000000000; client_max_body_size 64m;\n\
          location / {{ proxy_pass http://stub; proxy_http_version 1.1; proxy_set_header Connection '';\n\
          proxy_buffering off; proxy_request_buffering off; proxy_read_timeout 600s; }} }} }}\n"
     );
@@ -329,7 +329,10 @@ async fn pass_through(upstream: &str) -> Result<(), Failure> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     let client: Client<_, Incoming> = Client::builder(TokioExecutor::new()).build(connector);
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let socket = TcpSocket::new_v4()?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    // As long a queue as quotum's.
+    let listener = socket.listen(u16::MAX.into())?;
     println!("{}", json!({"proxy": listener.local_addr()?.to_string()}));
     loop {
         let (io, _) = listener.accept().await?;
