@@ -142,28 +142,29 @@ fn a_burst_of_chats_fills_a_limit() {
 }
 
 #[test]
-fn a_burst_that_needs_more_than_its_wait_stays_within_a_large_limit() {
-    let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.45, 1.0) };
+fn a_burst_of_high_caps_fills_a_limit() {
+    let bounds = |limit| (0.7, if limit < 100_000 { 1.25 } else { 1.02 });
     bursts("chats, cap 4,096", |chance| chat(chance, 400.0), duration_ms, bounds);
-    bursts("1,000 tokens back, no cap", long, duration_ms, bounds);
+    let used = Scene::new(3, 1_000_000, Tokenizer::Bytes, duration_ms).burst(3, |chance| chat(chance, 400.0));
+    assert!((0.7..=1.0).contains(&used), "{used}");
 }
 
 #[test]
-fn a_burst_of_high_caps_or_slow_answers_fills_a_limit_if_it_may_wait_for_the_rest_of_its_minute() {
-    for (limit, asks) in [(1_000_000, (|chance| chat(chance, 400.0)) as Asks), (100_000, long), (1_000_000, long)] {
-        let mut scene = Scene::new(3, limit, Tokenizer::Bytes, duration_ms);
-        scene.burst_wait = Duration::from_secs(54);
-        let used = scene.burst(3, asks);
-        println!("with a burst_wait of 54 s, {limit}: uses {used:.2}");
-        assert!((0.7..=1.0).contains(&used));
+fn a_burst_of_slow_answers_stays_within_a_large_limit() {
+    let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.55, 1.0) };
+    bursts("1,000 tokens back, no cap", long, duration_ms, bounds);
+    for limit in [100_000, 1_000_000] {
+        let used = Scene::new(3, limit, Tokenizer::Bytes, duration_ms).burst(3, long);
+        assert!((0.7..=1.0).contains(&used), "{limit}: {used}");
     }
 }
 
 #[test]
 fn a_burst_of_thousands_fills_a_large_limit_at_one_pod() {
-    for asks in [uncapped as Asks, |chance| Asked { cap: None, ..chat(chance, 100.0) }] {
+    // One in ten chats is longer than the percentile that it reserves.
+    for (asks, most) in [(uncapped as Asks, 1.0), (|chance| Asked { cap: None, ..chat(chance, 100.0) }, 1.01)] {
         let used = Scene::new(1, 1_000_000, Tokenizer::Bytes, duration_ms).burst(1, asks);
-        assert!((0.9..=1.0).contains(&used), "{used}");
+        assert!((0.9..=most).contains(&used), "{used}");
     }
 }
 
@@ -204,7 +205,7 @@ fn nobody_waits_for_a_share_that_a_peer_has_used_up() {
 fn a_burst_is_charged_what_it_used_although_its_claims_changed() {
     let mut scene = three_pods();
     scene.burst(3, uncapped);
-    scene.run_until(MINUTE + 50_000);
+    scene.run_until(scene.fleet.now_ms + 6_000);
     assert_eq!(scene.fleet.used(MINUTE), scene.used);
 }
 
@@ -250,9 +251,9 @@ fn a_burst_is_refused_what_will_not_fit_when_the_first_answers_have_ended() {
 fn a_burst_whose_answers_do_not_end_is_refused_after_its_wait_and_asks_peers_seldom() {
     let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 600_000.0);
     scene.burst(3, uncapped);
-    assert_eq!(scene.refused.iter().max(), Some(&30_000));
-    // In each of 300 intervals a question, an answer and rows, from three pods to two others.
-    assert!(scene.messages < 300 * 3 * 6, "{}", scene.messages);
+    assert_eq!(scene.refused.iter().max(), Some(&50_000));
+    // In each of 500 intervals a question, an answer and rows, from three pods to two others.
+    assert!(scene.messages < 500 * 3 * 6, "{}", scene.messages);
 }
 
 #[test]

@@ -24,6 +24,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::Mode;
+use crate::pod::choose::{BURST_WAIT, WAIT};
 use serde_saphyr::{Location, Spanned};
 
 use self::section::{Map, text_of};
@@ -334,8 +335,8 @@ impl<'a> Reader<'a> {
             quotas,
             limit_id: None,
             mode: Mode::Strict,
-            wait: super::WAIT,
-            burst_wait: super::BURST_WAIT,
+            wait: WAIT,
+            burst_wait: BURST_WAIT,
             edge: Duration::from_millis(50),
             reserve: Reserve::Auto,
             tokenizer,

@@ -189,12 +189,6 @@ impl Default for Bounds {
     }
 }
 
-/// A deployment's `wait`, unless it names one.
-pub(crate) const WAIT: Duration = Duration::from_secs(5);
-
-/// Its `burst_wait`, unless it names that or `wait`: half of the minute after which load balancers commonly give up.
-pub(crate) const BURST_WAIT: Duration = Duration::from_secs(30);
-
 /// One upstream model endpoint with its own limits.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Deployment {

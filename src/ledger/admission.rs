@@ -39,7 +39,7 @@ impl Ledger {
         self.limits.switch(limit, now);
         self.open_for(limit, &ask, now);
         match self.decide(limit, ask, now) {
-            Admission::Denied(denied) => self.refuse(limit, &ask, denied, now),
+            Admission::Denied(denied) => self.refuse(limit, &Ask { burst: None, ..ask }, denied, now),
             admission => admission,
         }
     }
@@ -171,6 +171,7 @@ impl Ledger {
         // A limit that is only observed holds up no request for seconds.
         let may_hold = !leaving && self.limits[limit].mode != Mode::Observe;
         if may_hold && self.joins_burst(limit, &ask, now) {
+            self.limits[limit].crowded.came(now);
             return self.park(limit, ask, now);
         }
         let (back, ask) = (ask.burst.map(|burst| burst.outlook.back), Ask { burst: None, ..ask });
@@ -314,7 +315,7 @@ impl Ledger {
             return; // It can never fit, so no peer should hold anything back for it.
         }
         if ask.for_answers {
-            self.limits[limit].refusing.note(now);
+            self.limits[limit].crowded.refused(ask.burst.is_some(), now);
         }
         for key in &self.limits[limit].keys {
             let state = &self.limits.keys[*key];

@@ -10,11 +10,15 @@ use super::outlook::Outlook;
 use super::waiting::{Ask, Ticket};
 use crate::quota::{Claim, KeyNo, LimitNo, Timestamp};
 
+/// Requests that come when the first of a burst has waited so long are a load that lasts.
+const LASTING_MS: u64 = 20_000;
+
 impl Ledger {
     /// Says whether a request comes in a burst, and the limit will most likely have room for it.
     pub(super) fn joins_burst(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
         ask.burst.is_some()
-            && now.since(self.limits[limit].refusing.since(now)) <= ask.wait
+            && self.limits[limit].crowded.first_refused(now).is_none_or(|first| now.since(first) <= ask.wait)
+            && self.waiting.longest_ms(limit, self.time.clock).is_none_or(|waited| waited < LASTING_MS)
             && self.waiting.has_room_in_burst(limit)
             && self.limits.in_force(limit, now).any(|key| self.back(key, ask, now) > 0)
             && self.will_have_room(limit, ask, self.waiting.likely(limit, ask.class), now)

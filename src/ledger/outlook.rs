@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::quota::{Claim, Timestamp};
 
-/// A limit that has refused nothing for so long is not under a load that lasts. A job that runs every minute is a burst each time.
+/// A limit that has had room for all that came for so long is not under a load that lasts. A job that runs every minute is a burst
+/// each time.
 const CALM: Duration = Duration::from_secs(20);
 
 /// What a program knows of a request that may wait in a burst: see [`Acquire::in_bursts`](crate::Acquire::in_bursts).
@@ -28,17 +29,29 @@ pub(crate) struct InBurst {
     pub(crate) outlook: Outlook,
 }
 
-/// The first and the last of a limit's refusals that had no calm time between them.
+/// A time in which requests come that a limit has no room for.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Refusing(Option<(Timestamp, Timestamp)>);
+pub(crate) struct Crowded {
+    /// When the last one came that was refused or joined a burst.
+    last_came: Option<Timestamp>,
+    first_refused: Option<Timestamp>,
+}
 
-impl Refusing {
-    pub(super) fn note(&mut self, now: Timestamp) {
-        self.0 = Some((self.since(now), now));
+impl Crowded {
+    pub(super) fn came(&mut self, now: Timestamp) {
+        *self = Self { last_came: Some(now), first_refused: self.first_refused(now) };
     }
 
-    /// Returns when the refusals began; `now` if the limit is calm.
-    pub(super) fn since(self, now: Timestamp) -> Timestamp {
-        self.0.filter(|(_, last)| now.since(*last) < CALM).map_or(now, |(first, _)| first)
+    /// Notes a refusal. That of a request which has waited in a burst does not prolong this time, because it came long ago.
+    pub(super) fn refused(&mut self, in_burst: bool, now: Timestamp) {
+        if !in_burst {
+            self.came(now);
+        }
+        self.first_refused.get_or_insert(now);
+    }
+
+    /// Returns when the refusals began; `None` if the limit is calm.
+    pub(super) fn first_refused(self, now: Timestamp) -> Option<Timestamp> {
+        self.first_refused.filter(|_| self.last_came.is_some_and(|last| now.since(last) < CALM))
     }
 }

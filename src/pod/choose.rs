@@ -8,6 +8,16 @@ use std::time::Duration;
 
 use crate::Denied;
 
+/// A deployment's `wait`, unless it names one.
+pub const WAIT: Duration = Duration::from_secs(5);
+
+/// Its `burst_wait`, unless it names that or `wait`. A burst of high caps needs 45 s to use 0.70 of its limit, and load balancers
+/// commonly give up after 60 s.
+pub const BURST_WAIT: Duration = Duration::from_secs(50);
+
+/// The longest that a [`Step::Wait`] takes.
+pub const STEP_WAIT: Duration = crate::ledger::FETCH;
+
 /// What to do next for a request that no deployment has taken yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<D> {

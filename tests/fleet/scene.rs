@@ -20,7 +20,7 @@ pub const STEP_MS: u64 = 20;
 
 /// The proxy's defaults.
 pub const WAIT: Duration = Duration::from_secs(5);
-const BURST_WAIT: Duration = Duration::from_secs(30);
+const BURST_WAIT: Duration = Duration::from_secs(50);
 
 pub type Asks = fn(&mut Chance) -> Asked;
 

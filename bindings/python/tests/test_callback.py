@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from machine import in_a_window_with
+from machine import in_a_window_with, until
 
 # Nothing is asked of the network when LiteLLM is imported.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -32,12 +32,14 @@ class Router:
     """As much of LiteLLM's router as the callback asks."""
 
     enable_pre_call_checks = enable_tag_filtering = False
+    fallbacks: Any = None
+    strategy = "simple-shuffle"
 
     def __init__(self, *deployments: dict[str, Any]) -> None:
         self.model_list = list(deployments)
 
     def _get_routing_context(self, model: str, kwargs: dict[str, Any]) -> tuple[str, None]:
-        return "simple-shuffle", None
+        return self.strategy, None
 
     def get_model_from_alias(self, model: str) -> str:
         return model
@@ -165,6 +167,77 @@ def test_of_a_large_group_every_deployment_is_spent(callback):
     assert sorted(picked) == sorted(one["model_info"]["id"] for one in deployments)
     with pytest.raises(litellm.RateLimitError):
         filtered(callback)
+
+
+def parked(callback) -> int:
+    return sum(limit["parked"] for limit in json.loads(callback.pod.status())["limits"])
+
+
+def burst(callback, count: int) -> int:
+    """Sends so many requests at once, which reserve over 300 tokens and use 100, and returns how many are served."""
+
+    async def one(all_have_asked: asyncio.Future[None]) -> bool:
+        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 300}
+        await callback.hooks.async_pre_call_hook(SimpleNamespace(), None, data, "acompletion")
+        try:
+            picked, *_ = await callback.hooks.async_filter_deployments("gpt", callback.router.model_list, MESSAGES, data)
+            await callback.hooks.async_pre_call_check(picked, None)
+        except litellm.RateLimitError:
+            return False
+        await all_have_asked
+        usage = {"usage": {"prompt_tokens": 10, "completion_tokens": 90}}
+        await callback.hooks.async_post_call_success_deployment_hook({}, usage, "acompletion")
+        return True
+
+    async def main() -> int:
+        all_have_asked = asyncio.get_running_loop().create_future()
+        requests = [asyncio.create_task(one(all_have_asked)) for _ in range(count)]
+
+        def are_decided() -> bool:
+            held = json.loads(callback.pod.status())["pod"]["open"] + parked(callback)
+            return held + sum(request.done() for request in requests) == count
+
+        await asyncio.to_thread(until, are_decided)
+        all_have_asked.set_result(None)
+        return sum(await asyncio.gather(*requests))
+
+    in_a_window_with(10.0)
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("strategy", ["simple-shuffle", "least-busy"])
+@pytest.mark.parametrize("limits", [[10_000], [5_000, 5_000]])
+def test_a_burst_waits_for_what_its_first_answers_give_back(callback, strategy, limits):
+    callback.router.strategy = strategy
+    callback.router.model_list = [a_deployment(f"{number}", tpm=tpm) for number, tpm in enumerate(limits)]
+    assert burst(callback, 80) == 80
+
+
+@pytest.mark.parametrize(
+    ("terms", "router", "asked"),
+    [
+        ({"wait": 0.02}, {}, {}),
+        ({}, {"fallbacks": [{"gpt": ["other"]}]}, {}),
+        ({}, {}, {"fallbacks": ["other"]}),
+        ({}, {"enable_tag_filtering": True}, {}),
+    ],
+)
+def test_a_request_that_must_not_wait_is_refused_at_once(callback, terms, router, asked):
+    vars(callback.router).update(router)
+    about = {"quotum": {"reserve": "bound", **terms}}
+    callback.router.model_list = [a_deployment(number, about, tpm=5_000) for number in "ab"]
+    # Both are full of requests whose answers would give most of it back.
+    for deployment in callback.router.model_list * 15:
+        called(callback, deployment, max_tokens=300)
+
+    async def request() -> None:
+        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 300, **asked}
+        await callback.hooks.async_pre_call_hook(SimpleNamespace(), None, data, "acompletion")
+        asking = asyncio.create_task(callback.hooks.async_filter_deployments("gpt", callback.router.model_list, MESSAGES, data))
+        await asyncio.to_thread(until, lambda: asking.done() or parked(callback))
+        assert asking.done() and isinstance(asking.exception(), litellm.RateLimitError)
+
+    asyncio.run(request())
 
 
 def test_deployments_are_picked_by_weight_as_litellm_does(callback):

@@ -63,6 +63,25 @@ def test_what_comes_between_the_filter_and_the_pick_is_known(settings, request_k
         assert _private.picks_by_weight(asked, model, request_kwargs) is by_weight
 
 
+@pytest.mark.parametrize(
+    ("settings", "asked", "falls_back"),
+    [
+        ({}, {}, False),
+        ({"fallbacks": [{"gpt": ["other"]}]}, {}, True),
+        ({"fallbacks": [{"gpt": ["other"]}]}, {"disable_fallbacks": True}, False),
+        ({"fallbacks": [{"other": ["gpt"]}]}, {}, False),
+        ({"default_fallbacks": ["other"]}, {}, True),
+        ({"default_fallbacks": ["gpt"]}, {}, False),
+        ({}, {"fallbacks": ["other"]}, True),
+        ({}, {"fallbacks": [{"model": "other", "temperature": 0}]}, True),
+        ({}, {"router_settings_override": {"fallbacks": [{"gpt": ["other"]}]}}, True),
+        ({}, {"router_settings_override": "wrong"}, False),
+    ],
+)
+def test_it_is_known_whether_a_request_has_fallbacks(settings: Any, asked: Any, falls_back: bool) -> None:
+    assert _private.falls_back(router(**settings), {"model": "gpt", **asked}) is falls_back
+
+
 class Refuses(BaseHTTPRequestHandler):
     """An upstream that takes no key."""
 

@@ -95,9 +95,9 @@ fn config_text(options: &Options, stub: &str, name: &str, gossip: &[u16], number
             )
         }
     };
-    // Requests wait the same parts of a short window as they do of a minute by default: 5 s, and 30 s in a burst.
+    // Requests wait the same parts of a short window as they do of a minute by default: 5 s, and 50 s in a burst.
     let scale_ms = options.window.as_millis().min(60_000);
-    let (wait_ms, burst_wait_ms) = (scale_ms / 12, scale_ms / 2);
+    let (wait_ms, burst_wait_ms) = (scale_ms / 12, scale_ms * 5 / 6);
     format!(
         "node: {{ name: {name} }}\n{fleet}proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
          deployments:\n  - id: demo\n    model: demo\n    upstream: {stub}/v1\n    reserve: bound\n    \

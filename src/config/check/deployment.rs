@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::layer::parts::{Counting, Profile};
 use crate::ledger::{LimitId, QuotaError, WindowKind, WindowLength};
+use crate::pod::choose::{BURST_WAIT, WAIT};
 use crate::{Mode, Portion, Quota, Unit};
 use axum::http::{HeaderValue, Uri};
 use serde_saphyr::{Location, Spanned};
@@ -17,9 +18,7 @@ use super::kind::kind;
 use crate::config::file;
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
-use crate::config::{
-    Access, BURST_WAIT, Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported, WAIT,
-};
+use crate::config::{Access, Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported};
 
 /// The largest output cap that may be written. Every model's is far lower.
 const MAX_TOKENS: i64 = i32::MAX as i64;

@@ -14,8 +14,8 @@ use crate::config::tree::Tree;
 use crate::config::{Deployment, file};
 
 /// Terms that are written as one word or number.
-const WORDS: [&str; 8] =
-    ["provider", "reserve", "default_max_tokens", "tokenizer", "edge", "wait", "limit_id", "unreported"];
+const WORDS: [&str; 9] =
+    ["provider", "reserve", "default_max_tokens", "tokenizer", "edge", "wait", "burst_wait", "limit_id", "unreported"];
 
 /// Terms of several forms.
 const FORMS: [&str; 4] = ["kind", "parts", "burst", "mode"];
@@ -84,6 +84,7 @@ impl<'a> Reader<'a> {
             provider: text("provider"),
             mode: form("mode"),
             wait: seconds("wait"),
+            burst_wait: seconds("burst_wait"),
             edge: seconds("edge"),
             reserve: text("reserve"),
             tokenizer: text("tokenizer"),

@@ -11,6 +11,12 @@ fn terms_are_those_of_the_callback() {
     assert_eq!((deployment.wait.as_millis(), deployment.default_max_tokens), (500, 100));
     assert_eq!(deployment.limit_id.as_deref(), Some("shared"));
     assert_eq!(deployment.quotas[0].kind(), crate::ledger::WindowKind::SLIDING);
+    assert_eq!(deployment.burst_wait, deployment.wait);
+    let config = read(&one("      tpm: 5000\n    model_info: { quotum: { burst_wait: 12.5 } }\n")).unwrap();
+    assert_eq!(
+        [config.deployments[0].wait, config.deployments[0].burst_wait].map(|wait| wait.as_millis()),
+        [5_000, 12_500]
+    );
 }
 
 #[test]

@@ -95,12 +95,12 @@ fn a_wait_that_is_named_holds_in_bursts_too_in_both_kinds_of_files() {
         )
     };
     for (text, ms) in [
-        (one_deployment(""), [5_000, 30_000]),
+        (one_deployment(""), [5_000, 50_000]),
         (one_deployment("    wait: 20ms\n"), [20, 20]),
         (one_deployment("    wait: 1s\n    burst_wait: 1m\n"), [1_000, 60_000]),
         (one_deployment("    burst_wait: 0s\n"), [5_000, 5_000]),
-        (litellm(""), [5_000, 30_000]),
-        (litellm("quotum: { kind: fixed }"), [5_000, 30_000]),
+        (litellm(""), [5_000, 50_000]),
+        (litellm("quotum: { kind: fixed }"), [5_000, 50_000]),
         (litellm("quotum: { wait: 0.02 }"), [20, 20]),
     ] {
         let deployment = read(&text).unwrap().deployments.remove(0);

@@ -212,8 +212,8 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
         let details: Fields<'_> = serde_json::from_str(fields.get(details)?.get()).ok()?;
         serde_json::from_str::<u64>(details.get("cached_tokens")?.get()).ok()
     });
-    // `prompt_tokens` includes cached tokens. Some answers repeat those in a field of their own, which must not be
-    // added then.
+    // `prompt_tokens` includes cached tokens and compaction. Some answers repeat those in fields of their own, which must
+    // not be added then.
     let inclusive = number(fields, "prompt_tokens")?;
     let exclusive = number(fields, "input_tokens")?.or(number(fields, "inputTokens")?);
     let gemini = sum(fields, &["promptTokenCount", "toolUsePromptTokenCount"])?;
@@ -230,7 +230,7 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
         total: number(fields, "total_tokens")?
             .or(number(fields, "totalTokens")?)
             .or(number(fields, "totalTokenCount")?),
-        compaction: compaction(fields)?,
+        compaction: if inclusive.is_none() { compaction(fields)? } else { None },
     })
 }
 
@@ -298,6 +298,11 @@ mod tests {
             ),
             // LiteLLM repeats the cache beside a prompt that includes it.
             ("repeated", r#"{"prompt_tokens":30,"completion_tokens":4,"cache_read_input_tokens":20}"#, of(30, 4, 34)),
+            (
+                "repeated steps",
+                r#"{"prompt_tokens":30,"completion_tokens":4,"iterations":[{"type":"compaction","input_tokens":20}]}"#,
+                of(30, 4, 34),
+            ),
             ("no cache", r#"{"input_tokens":3,"cache_read_input_tokens":null,"output_tokens":4}"#, of(3, 4, 7)),
         ] {
             assert_eq!(usage(text), expected, "{shape}");

@@ -20,7 +20,7 @@ pub use self::versions::Switch;
 use super::classes::Classes;
 use super::dealt::Dealt;
 use super::message::ReplicaId;
-use super::outlook::Refusing;
+use super::outlook::Crowded;
 use super::table::Table;
 use super::upstream::Upstream;
 use crate::quota::{Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
@@ -54,7 +54,7 @@ pub(crate) struct Limit {
     /// Refused requests by reason.
     pub(crate) refused: BTreeMap<&'static str, u64>,
     /// Since when it refuses requests that no other limit takes.
-    pub(crate) refusing: Refusing,
+    pub(crate) crowded: Crowded,
     /// When a peer last fetched, reserved or refunded something of it.
     pub(crate) peers_busy: Timestamp,
     /// Requests that [`Mode::Observe`] let through.
@@ -260,7 +260,7 @@ impl Limits {
             slots: Vec::new(),
             dealt: Dealt::default(),
             refused: BTreeMap::new(),
-            refusing: Refusing::default(),
+            crowded: Crowded::default(),
             peers_busy: Timestamp::ZERO,
             observed: 0,
             upstream: Upstream::default(),

@@ -24,6 +24,8 @@ __all__ = [
     "deployment",
     "deployments",
     "end_in_order",
+    "falls_back",
+    "filters_later",
     "is_from_cache",
     "picks_by_weight",
     "route",
@@ -87,10 +89,23 @@ deployment = _Question(
 )
 
 
+def _filters(settings: Any, plugins: object, request: Mapping[str, Any]) -> bool:
+    tags = settings.enable_tag_filtering or request.get("enable_tag_filtering")
+    return bool(settings.enable_pre_call_checks or tags or plugins)
+
+
+# Whether LiteLLM may drop deployments that our filter has left.
+filters_later = _Question(
+    "it reserves after LiteLLM's pick, and a request waits only for a model that has one deployment",
+    lambda router, request: True,
+    lambda router, request: _filters(router.settings(), router.registry().plugins("routing"), request),  # 1.109 and later
+    lambda router, request: _filters(router, getattr(router, "routing_plugins", None), request),
+)
+
+
 def _by_settings(router: Any, model: str, request: Mapping[str, Any]) -> bool:
     settings, registry = router.settings(), router.registry()
-    filters = settings.enable_pre_call_checks or settings.enable_tag_filtering or request.get("enable_tag_filtering")
-    if filters or registry.plugins("routing"):
+    if filters_later(router, request):
         return False
     strategy = request.get("routing_strategy")
     if strategy is None:
@@ -107,11 +122,8 @@ def _by_settings(router: Any, model: str, request: Mapping[str, Any]) -> bool:
 
 
 def _by_context(router: Any, model: str, request: Mapping[str, Any]) -> bool:
-    filters = router.enable_pre_call_checks or router.enable_tag_filtering or request.get("enable_tag_filtering")
-    if filters or getattr(router, "routing_plugins", None):
-        return False
     strategy, _ = router._get_routing_context(model, request)
-    return bool(strategy == "simple-shuffle")
+    return bool(strategy == "simple-shuffle") and not filters_later(router, request)
 
 
 # Whether nothing but a weighted shuffle comes between our filter and LiteLLM's pick.
@@ -120,6 +132,28 @@ picks_by_weight = _Question(
     lambda router, model, request: False,
     _by_settings,  # 1.109 and later
     _by_context,  # up to 1.108
+)
+
+
+def _falls_back(of_the_router: Any, request: Mapping[str, Any]) -> bool:
+    from litellm.router_utils.fallback_event_handlers import get_fallback_model_group
+
+    if request.get("disable_fallbacks"):
+        return False
+    if request.get("fallbacks"):
+        return True
+    of_the_key = request.get("router_settings_override")
+    fallbacks = (of_the_key.get("fallbacks") if isinstance(of_the_key, Mapping) else None) or of_the_router
+    model = str(request.get("model"))
+    return bool(fallbacks) and any(other != model for other in get_fallback_model_group(fallbacks, model)[0] or ())
+
+
+# Whether LiteLLM asks another model if that of a request refuses it.
+falls_back = _Question(
+    "no request waits for answers to end",
+    lambda router, request: True,
+    lambda router, request: _falls_back(router.settings().fallbacks, request),  # 1.109 and later
+    lambda router, request: _falls_back(router.fallbacks, request),
 )
 
 
@@ -243,4 +277,5 @@ def try_all(router: Any) -> None:
     model = str(first.get("model_name"))
     deployment(router, str((first.get("model_info") or {}).get("id")))
     picks_by_weight(router, model, {})
+    falls_back(router, {"model": model})
     _has_notes(router)

@@ -88,6 +88,8 @@ _attempt: contextvars.ContextVar[_Attempt | None] = contextvars.ContextVar("quot
 _asked: contextvars.ContextVar[tuple[str, str, int] | None] = contextvars.ContextVar("quotum_asked", default=None)
 # The priority of who asks, among those that share a deployment's limits, and what tells it from others with that one.
 _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
+# Whether the request waits for answers to end if no deployment has room. One with fallbacks goes on to them instead.
+_waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)
 # What the request holds of its caller's limits, through all of its attempts.
 _paying: contextvars.ContextVar[int | None] = contextvars.ContextVar("quotum_paying", default=None)
 
@@ -208,6 +210,8 @@ class Callback(CustomLogger):
         """LiteLLM calls this once a request, before its router: who asks pays once, however many attempts there are."""
         _paying.set(None)
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
+        router = _private.router()
+        _waits.set(router is not None and not _private.falls_back(router, data))
         model = str(data.get("model") or "")
         payers = _callers.payers(user_api_key_dict, model) if model and self._holds_callers else []
         if not payers:
@@ -252,19 +256,22 @@ class Callback(CustomLogger):
             return deployments
         self._check()
         api, body = _body(model, kwargs, messages)
-        router = _private.router()
+        router, waits = _private.router(), _waits.get()
         if router is None or not _private.picks_by_weight(router, model, kwargs):
+            # It must not wait at a deployment that LiteLLM drops afterwards.
+            waits = waits and (len(deployments) == 1 or not _private.filters_later(router, kwargs))
             by_name = {self._name(deployment): deployment for deployment in deployments}
-            room = await self.pod.room([list(by_name)], api, body, *_asker.get())
-            _asked.set((api, body, len(room)))
-            return [by_name[name] for name in room]
+            room = await self.pod.room([list(by_name)], api, body, *_asker.get(), waits)
+            if room:
+                _asked.set((api, body, len(room)))
+                return [by_name[name] for name in room]
         levels = _levels(deployments, kwargs)
         if not levels:
             # LiteLLM will say so itself.
             return deployments
         by_name = {self._name(deployment): deployment for level in levels for deployment in level}
         names = [[self._name(deployment) for deployment in level] for level in levels]
-        attempt = _Attempt(*await self.pod.reserve(names, api, body, *_asker.get()))
+        attempt = _Attempt(*await self.pod.reserve(names, api, body, *_asker.get(), waits))
         _attempt.set(attempt)
         return [by_name[attempt.deployment]]
 
@@ -276,7 +283,7 @@ class Callback(CustomLogger):
         try:
             attempt, name = _attempt.get(), self._name(deployment)
             if self._limited([deployment]) and (attempt is None or attempt.deployment != name):
-                await self._reserve(name, asked[0], asked[1])
+                await self._reserve(name, asked[0], asked[1], _waits.get() and asked[2] == 1)
         except Denied as denied:
             # Another deployment had room a moment ago: LiteLLM may try again.
             raise _refusal(model, denied, retry=asked[2] > 1) from None
@@ -308,7 +315,7 @@ class Callback(CustomLogger):
                 # The request names its deployment, or something after the filter picked another one,
                 # or it lay so long that the upstream may count it in a window in which it is not charged.
                 api, body = _body(model, kwargs, kwargs.get("messages"))
-                attempt = await self._reserve(name, api, body)
+                attempt = await self._reserve(name, api, body, _waits.get())
             attempt.sent = True
             _private.carry(kwargs, _STASH, attempt.number)
         except Denied as denied:
@@ -325,10 +332,10 @@ class Callback(CustomLogger):
             self.pod.late(attempt.number)
             attempt.until = math.inf
 
-    async def _reserve(self, name: str, api: str, body: str) -> _Attempt:
+    async def _reserve(self, name: str, api: str, body: str, waits: bool) -> _Attempt:
         self._check()
         self._supersede()
-        attempt = _Attempt(*await self.pod.reserve([[name]], api, body, *_asker.get()))
+        attempt = _Attempt(*await self.pod.reserve([[name]], api, body, *_asker.get(), waits))
         _attempt.set(attempt)
         return attempt
 
@@ -398,7 +405,7 @@ class Callback(CustomLogger):
             try:
                 if logged.get("cache_hit") or kwargs.get("cache_hit"):
                     self.pod.ended(number, "unsent")
-                elif not self._used(number, logged):
+                elif not self._used(number, _usage(logged)):
                     self.pod.ended(number, "unreported")
             except Exception:
                 _log.exception("an answer's usage cannot be read; what was reserved for it stays charged")
@@ -414,13 +421,7 @@ class Callback(CustomLogger):
 
     def _used(self, number: int, usage: Any) -> bool:
         """Settles with a usage object; False if it says nothing."""
-        prompt = _count(usage, "prompt_tokens", "input_tokens")
-        completion = _count(usage, "completion_tokens", "output_tokens")
-        total = _count(usage, "total_tokens")
-        if not total and not prompt and not completion:
-            return False
-        self.pod.used(number, prompt, completion, max(total, prompt + completion))
-        return True
+        return self.pod.answered(number, json.dumps({"usage": usage}, default=_fields))
 
     async def async_post_call_failure_deployment_hook(
         self, request_data: Any, exception: Exception, call_type: Any, fallback_depth: int | None = None
@@ -592,12 +593,15 @@ def _body(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None) -> 
     return api, json.dumps(body, default=str, ensure_ascii=False).encode("utf-8", "replace").decode()
 
 
-def _count(usage: Any, *names: str) -> int:
-    for name in names:
-        count = usage.get(name) if isinstance(usage, Mapping) else getattr(usage, name, None)
-        if isinstance(count, (int, float)) and count > 0:
-            return int(count)
-    return 0
+def _fields(usage: Any) -> Any:
+    """Returns an object of LiteLLM's as JSON can carry it."""
+    return usage.model_dump(warnings=False) if hasattr(usage, "model_dump") else getattr(usage, "__dict__", None)
+
+
+def _usage(logged: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the usage of a success event: LiteLLM's totals, with the answer's details."""
+    totals = {name: logged.get(name) for name in ("prompt_tokens", "completion_tokens", "total_tokens")}
+    return {**((logged.get("metadata") or {}).get("usage_object") or {}), **totals}
 
 
 def _outcome(error: BaseException) -> Literal["unsent", "rejected", "failed"]:

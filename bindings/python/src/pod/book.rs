@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use quotum::layer::parts::{self, Charge, Meter, Meters, Profile, Prompts};
-use quotum::layer::{Call, Observer, Report, Usage};
-use quotum::ledger::{Mark, Timestamp, WindowKind, WindowLength};
-use quotum::pod::choose::{Soonest, Step, Steps};
+use quotum::layer::parts::{self, Charge, Meters};
+use quotum::layer::{Observer, Report, Usage};
+use quotum::ledger::{Mark, WindowLength};
+use quotum::pod::choose::{Step, Steps};
 use quotum::{Claim, Denied, Handle, Limiter, Permit, Unit};
 
 use super::OWN;
+use super::asked::{Asked, Deployment};
 use super::message::{Declared, Outcome, Payer, Refusal, Reply, Request};
 use crate::settings;
 
@@ -58,15 +59,6 @@ struct Served {
 }
 
 #[derive(Debug)]
-struct Deployment {
-    declared: Declared,
-    handle: Handle,
-    meter: Arc<Meter>,
-    edge: Duration,
-    profile: &'static Profile,
-}
-
-#[derive(Debug)]
 struct Open {
     charge: Charge,
     /// `None`: in the limits of its caller.
@@ -75,16 +67,6 @@ struct Open {
     mark: Option<Mark>,
     worker: u64,
     since: Instant,
-}
-
-/// Where a reservation was made, and for what.
-#[derive(Clone, Debug)]
-struct Asked {
-    deployment: Arc<Deployment>,
-    /// That of the class of who asks.
-    handle: Handle,
-    call: Call,
-    claim: Claim,
 }
 
 impl Book {
@@ -145,12 +127,7 @@ impl Book {
         let mut deployments = BTreeMap::new();
         for (id, declared) in all {
             let handle = limiter.handle(id).map_err(|error| error.to_string())?;
-            let before = served.deployments.get(id).map(|known| &*known.meter);
-            let policy = declared.policy()?;
-            let profile = declared.profile()?;
-            let meter = Meter::new(declared.metering(profile), policy.mode, declared.quotas()?);
-            let meter = Arc::new(meter.counting(profile.counting).after(before));
-            let deployment = Deployment { declared: declared.clone(), handle, meter, edge: policy.edge, profile };
+            let deployment = Deployment::new(declared, handle, served.deployments.get(id).map(Arc::as_ref))?;
             deployments.insert(id.to_owned(), Arc::new(deployment));
         }
         *served = Served { limiter, deployments };
@@ -174,37 +151,51 @@ impl Book {
 
     /// Reserves at the first deployment that takes the request.
     pub(crate) async fn reserve(&self, request: Request, worker: u64) -> Reply {
-        // Before the decision: what waits for it makes the reservation no fresher.
-        let at = self.limiter().now();
+        let begun = Instant::now();
+        let is_only = request.levels.iter().flatten().count() == 1;
         let mut steps = Steps::new(request.levels.iter());
-        let mut soonest = Soonest::default();
+        let mut full = Vec::new();
         while let Some(step) = steps.next() {
             let (Step::Ask(id) | Step::Wait(id)) = step;
             let Some(deployment) = self.deployment(id) else {
                 return Reply::Granted { id: 0, deployment: id.clone(), until: f64::MAX };
             };
-            let (call, claim) = deployment.claim(&request);
-            let handle = deployment.handle_of(&request, claim);
-            let asked = Asked { deployment, handle, call, claim };
+            let asked = Asked::new(deployment, &request);
             let decision = match step {
-                Step::Ask(_) => asked.now(claim, &self.observer),
-                Step::Wait(_) => asked.soon(&self.observer).await,
+                Step::Ask(_) => asked.now(asked.claim),
+                Step::Wait(_) if request.waits && is_only => asked.at_last(&request, Duration::ZERO).await,
+                Step::Wait(_) => asked.soon().await,
             };
             match decision {
-                Ok(charge) => {
-                    let (deployment, until) = (asked.deployment.declared.id.clone(), asked.deployment.until(at));
-                    return match self.opened(charge, Some(asked), worker) {
-                        Some(id) => Reply::Granted { id, deployment, until },
-                        None => Reply::Wrong(GONE.to_owned()),
-                    };
-                }
-                Err(denied) if steps.refused(step, &denied) => {
-                    soonest.keep(denied.retry_after(), (asked.deployment, asked.handle, denied));
-                }
+                Ok(permit) => return self.granted(permit, asked, worker),
+                Err(denied) if steps.refused(step, &denied) => full.push((asked, denied)),
                 Err(_) => {}
             }
         }
-        soonest.take().map_or_else(|| Reply::Wrong("no deployment was named".to_owned()), refusal)
+        if request.waits && !is_only {
+            // First where it is served first, and then at the others, so that a burst fills all of them.
+            full.sort_by_key(ends_in);
+            for (turn, (asked, denied)) in full.iter_mut().enumerate() {
+                let waited = begun.elapsed();
+                if turn == 0 || waited.saturating_add(asked.handle.policy().wait) < asked.deployment.burst_wait {
+                    match asked.at_last(&request, waited).await {
+                        Ok(permit) => return self.granted(permit, asked.clone(), worker),
+                        Err(later) => *denied = later,
+                    }
+                }
+            }
+        }
+        refusal(full)
+    }
+
+    /// Keeps a reservation at a deployment, and returns what its worker is told.
+    fn granted(&self, permit: Permit<'static>, asked: Asked, worker: u64) -> Reply {
+        let (deployment, until) = (asked.deployment.declared.id.clone(), asked.deployment.until(permit.reserved_at()));
+        let asked = Asked { claim: permit.claim(), ..asked };
+        match self.opened(asked.charge(permit, &self.observer), Some(asked), worker) {
+            Some(id) => Reply::Granted { id, deployment, until },
+            None => Reply::Wrong(GONE.to_owned()),
+        }
     }
 
     /// Reserves in the limits of who asks.
@@ -230,28 +221,22 @@ impl Book {
         }
     }
 
-    /// Returns which deployments would take the request now.
+    /// Returns which deployments would take the request now. One that will wait is not refused if none does.
     pub(crate) async fn room(&self, request: Request) -> Reply {
-        let mut room = Vec::new();
-        let mut soonest = Soonest::default();
+        let (mut room, mut full) = (Vec::new(), Vec::new());
         for id in request.levels.iter().flatten() {
             let Some(deployment) = self.deployment(id) else {
                 room.push(id.clone());
                 continue;
             };
-            let (_, claim) = deployment.claim(&request);
-            let handle = deployment.handle_of(&request, claim);
+            let asked = Asked::new(deployment, &request);
             // Dropped at once, the permit gives itself back.
-            let decision = handle.acquire(claim).tentative().await.map(drop);
-            match decision {
+            match asked.soon().await.map(drop) {
                 Ok(()) => room.push(id.clone()),
-                Err(denied) => soonest.keep(denied.retry_after(), (deployment, handle, denied)),
+                Err(denied) => full.push((asked, denied)),
             }
         }
-        match soonest.take() {
-            Some(denied) if room.is_empty() => refusal(denied),
-            _ => Reply::Room(room),
-        }
+        if room.is_empty() && !full.is_empty() && !request.waits { refusal(full) } else { Reply::Room(room) }
     }
 
     /// Keeps a reservation until it is settled, and returns its number; `None` if its worker ended while its request
@@ -282,13 +267,14 @@ impl Book {
         let found = self.all_open().reservations.get(&id).and_then(|open| open.asked.clone());
         let Some(asked) = found else { return };
         self.late.fetch_add(1, Ordering::Relaxed);
-        let charge = match asked.now(asked.claim, &self.observer) {
-            Ok(charge) => Ok(charge),
-            Err(_) => asked.soon(&self.observer).await,
+        let permit = match asked.now(asked.claim) {
+            Ok(permit) => Ok(permit),
+            Err(_) => asked.soon().await,
         };
         // Of nothing there would be nothing to settle.
         let least = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
-        let Ok(charge) = charge.or_else(|_| asked.now(least, &self.observer)) else { return };
+        let Ok(permit) = permit.or_else(|_| asked.now(least)) else { return };
+        let charge = asked.charge(permit, &self.observer);
         let mut open = self.all_open();
         // Settled meanwhile, it stays as it was; dropped, either gives itself back.
         let before = open.reservations.get_mut(&id).map(|open| mem::replace(&mut open.charge, charge));
@@ -378,67 +364,18 @@ fn charge_what_stands(handle: &Handle) -> bool {
     charged
 }
 
-/// Returns what is told of a request that no deployment takes, and counts the refusal.
-fn refusal((deployment, handle, denied): (Arc<Deployment>, Handle, Denied)) -> Reply {
-    handle.count_refusal(&denied);
-    Reply::Refused(Refusal::of(&deployment.declared.id, &denied))
+/// Returns after which time a refusal ends.
+fn ends_in((_, denied): &(Asked, Denied)) -> Duration {
+    denied.retry_after().unwrap_or(Duration::MAX)
 }
 
-impl Asked {
-    /// Reserves, and waits for nobody.
-    fn now(&self, claim: Claim, observer: &Arc<dyn Observer>) -> Result<Charge, Denied> {
-        let permit = self.handle.probe(claim)?.into_owned();
-        Ok(self.charge(permit, observer))
-    }
-
-    /// Reserves, and waits for rights of peers.
-    async fn soon(&self, observer: &Arc<dyn Observer>) -> Result<Charge, Denied> {
-        let permit = self.handle.acquire(self.claim).tentative().await?.into_owned();
-        Ok(self.charge(permit, observer))
-    }
-
-    fn charge(&self, permit: Permit<'static>, observer: &Arc<dyn Observer>) -> Charge {
-        Charge::new(permit, self.deployment.meter.clone(), observer.clone(), &self.call)
-    }
-}
-
-impl Deployment {
-    /// Returns until when a request may leave whose reservation was made after `at`: as long
-    /// as it is charged in every window that it can arrive in within an edge, in Unix time in
-    /// seconds. A bucket sets an edge aside, which is halved between this and the arrival.
-    fn until(&self, at: Timestamp) -> f64 {
-        let until = self.handle.quotas().map(|quota| match quota.kind() {
-            WindowKind::Bucket { .. } => at.plus(self.edge / 2),
-            _ => quota.grid().window_at(at.plus(self.edge)).end().minus(self.edge),
-        });
-        until.min().unwrap_or(Timestamp::NEVER).unix_ms() as f64 / 1_000.0
-    }
-
-    /// Returns the handle that reserves for who asks.
-    fn handle_of(&self, request: &Request, claim: Claim) -> Handle {
-        let of_class = request.class.as_ref().and_then(|class| self.handle.class(class));
-        let handle = of_class.as_ref().unwrap_or(&self.handle);
-        request.caller.as_ref().map_or(handle, |caller| handle.for_caller(caller, claim)).clone()
-    }
-
-    /// Returns what a request asks of this deployment, and what is reserved for it.
-    fn claim(&self, request: &Request) -> (Call, Claim) {
-        let call = request.call();
-        let claim = self.meter.claim(&call, &request.prompts());
-        (call, claim)
-    }
-}
-
-impl Request {
-    fn call(&self) -> Call {
-        let Self { bytes: prompt, cap, .. } = *self;
-        let choices = self.choices.max(1);
-        Call { model: String::new(), prompt, cap, choices, body: bytes::Bytes::new(), hide_usage: false }
-    }
-
-    fn prompts(&self) -> Prompts {
-        Prompts::found([self.bytes, self.o200k, self.cl100k])
-    }
+/// Returns what is told of a request that no deployment takes, which is the refusal that ends first, and counts that.
+fn refusal(full: Vec<(Asked, Denied)>) -> Reply {
+    let Some((asked, denied)) = full.into_iter().min_by_key(ends_in) else {
+        return Reply::Wrong("no deployment was named".to_owned());
+    };
+    asked.handle.count_refusal(&denied);
+    Reply::Refused(Refusal::of(&asked.deployment.declared.id, &denied))
 }
 
 impl Payer {
@@ -461,6 +398,7 @@ impl Payer {
 #[cfg(test)]
 mod tests {
     use quotum::Portion;
+    use quotum::ledger::WindowKind;
 
     use super::super::message::{Mode, Terms};
     use super::*;

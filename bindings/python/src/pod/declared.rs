@@ -8,6 +8,7 @@ use std::time::Duration;
 use quotum::layer::parts::Profile;
 use quotum::layer::{Metering, Tokenizer};
 use quotum::ledger::{WindowKind, WindowLength, Zone};
+use quotum::pod::choose::{BURST_WAIT, WAIT};
 use quotum::{Policy, Portion, Unit};
 
 use super::message::{Declared, Mode};
@@ -21,6 +22,8 @@ const EDGE: Duration = Duration::from_millis(250);
 
 impl Declared {
     pub(super) fn add_to(&self, builder: quotum::Builder) -> Result<quotum::Builder, String> {
+        // Here, because nothing may fail once the limiter has changed.
+        self.burst_wait()?;
         let builder = builder.deployment_with(&self.id, self.quotas()?, self.policy()?);
         Ok(match self.classes.is_empty() {
             true => builder,
@@ -76,12 +79,6 @@ impl Declared {
     }
 
     pub(super) fn policy(&self) -> Result<Policy, String> {
-        let usual = Policy::default();
-        let duration = |name: &str, seconds: Option<f64>, usual: Duration| match seconds {
-            None => Ok(usual),
-            Some(seconds) => Duration::try_from_secs_f64(seconds)
-                .map_err(|_| self.wrong(name, &format!("{seconds} is not a number of seconds"))),
-        };
         let mode = match self.terms.mode {
             None | Some(Mode::Strict) => quotum::Mode::Strict,
             Some(Mode::Observe) => quotum::Mode::Observe,
@@ -92,13 +89,25 @@ impl Declared {
         };
         Ok(Policy {
             mode,
-            wait: duration("wait", self.terms.wait, usual.wait)?,
-            edge: match self.terms.edge {
-                Some(_) => duration("edge", self.terms.edge, EDGE)?,
+            wait: self.duration("wait", self.terms.wait)?.unwrap_or(WAIT),
+            edge: match self.duration("edge", self.terms.edge)? {
+                Some(edge) => edge,
                 None => self.quotas()?.iter().fold(EDGE, |edge, quota| edge.min(quota.lead())),
             },
             limit_id: self.terms.limit_id.clone(),
         })
+    }
+
+    /// Returns the longest that a request waits here.
+    pub(super) fn burst_wait(&self) -> Result<Duration, String> {
+        let wait = self.duration("wait", self.terms.wait)?;
+        let burst_wait = self.duration("burst_wait", self.terms.burst_wait)?.or(wait).unwrap_or(BURST_WAIT);
+        Ok(burst_wait.max(wait.unwrap_or(WAIT)))
+    }
+
+    fn duration(&self, term: &str, seconds: Option<f64>) -> Result<Option<Duration>, String> {
+        let wrong = |seconds| self.wrong(term, &format!("{seconds} is not a number of seconds"));
+        seconds.map(|seconds| Duration::try_from_secs_f64(seconds).map_err(|_| wrong(seconds))).transpose()
     }
 
     /// Returns what this deployment's prompts are counted with.

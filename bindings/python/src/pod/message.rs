@@ -67,6 +67,7 @@ pub(crate) struct Terms {
     /// `strict`, `observe` or `{"elastic": {"beta": 0.05}}`.
     pub(crate) mode: Option<Mode>,
     pub(crate) wait: Option<f64>,
+    pub(crate) burst_wait: Option<f64>,
     pub(crate) edge: Option<f64>,
     pub(crate) reserve: Option<Reserve>,
     pub(crate) default_max_tokens: Option<u64>,
@@ -85,7 +86,7 @@ pub(crate) enum Mode {
 }
 
 /// One request, as far as it decides what is reserved, and who may take it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Request {
     /// Deployments in the order in which they are asked; a later level is asked once an
     /// earlier one has no room.
@@ -103,6 +104,9 @@ pub(crate) struct Request {
     /// What tells it from the others of its class.
     #[serde(default)]
     pub(crate) caller: Option<String>,
+    /// Whether it waits for answers to end if no deployment has room.
+    #[serde(default)]
+    pub(crate) waits: bool,
 }
 
 /// Who asks, and the limits of each like it, per minute.

@@ -7,6 +7,7 @@
 //! before is dead, and joins the fleet at its exclusive slot.
 
 mod admin;
+mod asked;
 mod book;
 mod declared;
 mod door;
@@ -26,6 +27,8 @@ use std::time::Duration;
 use quotum::cluster::{Cluster, ClusterConfig, JoinError, Seeds};
 use quotum::layer::Tokenizer;
 use quotum::ledger::LimitId;
+use quotum::pod::alone;
+use quotum::pod::choose::STEP_WAIT;
 use quotum::telemetry::Telemetry;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -132,13 +135,14 @@ impl Shared {
         }
     }
 
-    /// Returns how long an answer is waited for: a decision may wait for peers, once a level.
+    /// Returns how long an answer is waited for: a decision may wait at each of its deployments.
     fn patience(&self, ask: &Ask) -> Duration {
         let (Ask::Reserve(request) | Ask::Room(request)) = ask else { return ANSWER_WITHIN };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
-        let wait = declared.iter().filter_map(|one| one.terms.wait).fold(0.0, f64::max);
-        let levels = request.levels.iter().flatten().count() as f64;
-        ANSWER_WITHIN + Duration::try_from_secs_f64(wait * levels).unwrap_or(Duration::MAX / 2)
+        let waits = declared.iter().filter_map(|one| one.burst_wait().ok());
+        let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
+        let fetches = STEP_WAIT * request.levels.iter().flatten().count() as u32;
+        (ANSWER_WITHIN + fetches).saturating_add(longest)
     }
 
     /// Lets no request pass for a deployment that has limits here, and none at the owner: what
@@ -251,7 +255,11 @@ impl Shared {
         if let Some(at) = self.admin {
             tokio::spawn(admin::serve(at, Owner::new(self, &book)));
         }
-        door::serve(listener, self.clone(), book).await;
+        let limiter = book.limiter();
+        tokio::select! {
+            () = door::serve(listener, self.clone(), book) => {}
+            () = alone::drive(limiter), if is_alone => {}
+        }
         Ok(())
     }
 

@@ -14,7 +14,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyInt, PyTuple};
 use quotum::layer::parts::Prompts;
 use quotum::layer::{
-    AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Tokenizer,
+    AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, ReadUsage, Report,
+    Tokenizer,
 };
 use tokio::task::JoinHandle;
 
@@ -82,8 +83,10 @@ impl Pod {
 
     /// Reserves at the first of these deployments with room: `(id, deployment, until)`,
     /// awaited; a request that leaves after `until` (Unix time) has to be reserved again.
-    /// `priority`: the class of who asks, among those that share a limit; `caller`: who it is in that class. Raises Denied.
-    #[pyo3(signature = (levels, api, body, priority = None, caller = None))]
+    /// `priority`: the class of who asks, among those that share a limit; `caller`: who it is in that class. `waits`: whether it
+    /// waits for answers to end if none has room. Raises Denied.
+    #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false))]
+    #[expect(clippy::too_many_arguments, reason = "Python's")]
     fn reserve<'py>(
         &self,
         py: Python<'py>,
@@ -92,8 +95,11 @@ impl Pod {
         body: &str,
         priority: Option<String>,
         caller: Option<String>,
+        waits: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.asked(py, levels, api, body, |request| Ask::Reserve(Request { class: priority, caller, ..request }))
+        self.asked(py, levels, api, body, move |request| {
+            Ask::Reserve(Request { class: priority, caller, waits, ..request })
+        })
     }
 
     /// Reserves in the limits of who asks, a JSON list, or in none of them: the number of the reservation, awaited.
@@ -104,8 +110,9 @@ impl Pod {
         self.asked(py, Vec::new(), api, body, move |request| Ask::Pay { request, payers })
     }
 
-    /// Returns which of these deployments have room, awaited. Raises Denied if none has.
-    #[pyo3(signature = (levels, api, body, priority = None, caller = None))]
+    /// Returns which of these deployments have room, awaited. Raises Denied if none has, unless the request `waits`.
+    #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false))]
+    #[expect(clippy::too_many_arguments, reason = "Python's")]
     fn room<'py>(
         &self,
         py: Python<'py>,
@@ -114,14 +121,25 @@ impl Pod {
         body: &str,
         priority: Option<String>,
         caller: Option<String>,
+        waits: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.asked(py, levels, api, body, |request| Ask::Room(Request { class: priority, caller, ..request }))
+        self.asked(py, levels, api, body, move |request| {
+            Ask::Room(Request { class: priority, caller, waits, ..request })
+        })
     }
 
     /// Settles a reservation with what was used.
     #[pyo3(signature = (id, prompt, completion, total, cached = 0))]
     fn used(&self, id: u64, prompt: u64, completion: u64, total: u64, cached: u64) {
         self.settle(id, Outcome::Used { prompt, cached, completion, total });
+    }
+
+    /// Settles a reservation with the `usage` of an answer, in the form of any provider. Returns whether that says anything; if
+    /// not, the reservation stays open.
+    fn answered(&self, id: u64, answer: &str) -> bool {
+        let Report::Told(tally) = OpenAiChat.report(answer.as_bytes()) else { return false };
+        let usage = tally.usage().filter(|usage| usage.total > 0);
+        usage.inspect(|usage| self.used(id, usage.prompt, usage.completion, usage.total, usage.cached)).is_some()
     }
 
     /// Settles a reservation otherwise: `unreported`, `rejected`, `failed` or `unsent`.
@@ -361,21 +379,12 @@ async fn request(
             let prompts = Prompts::count(dialect, &call, wanted).await;
             let [bytes, o200k, cl100k] =
                 [Tokenizer::Bytes, Tokenizer::O200k, Tokenizer::Cl100k].map(|tokenizer| prompts.by(tokenizer));
-            Ok(Request {
-                levels,
-                bytes,
-                o200k,
-                cl100k,
-                cap: call.cap,
-                choices: call.choices,
-                class: None,
-                caller: None,
-            })
+            Ok(Request { levels, bytes, o200k, cl100k, cap: call.cap, choices: call.choices, ..Request::default() })
         }
         Err(_) => {
             let cap = cap(&body).map_err(|error| format!("the request is no JSON: {error}"))?;
             let bytes = body.len() as u64;
-            Ok(Request { levels, bytes, o200k: bytes, cl100k: bytes, cap, choices: 1, class: None, caller: None })
+            Ok(Request { levels, bytes, o200k: bytes, cl100k: bytes, cap, choices: 1, ..Request::default() })
         }
     }
 }

@@ -28,6 +28,7 @@ class Pod:
         # Without an edge, and with what can be told beforehand: close to a minute's end a request is charged in both minutes.
         no_edge = {"quotum": {"edge": 0, "reserve": "bound"}}
         limits = {"tpm": 10_000_000, "rpm": 100_000, "about": no_edge}
+        caching = {**limits, "about": {"quotum": {**no_edge["quotum"], "provider": "anthropic", "kind": "fixed"}}}
         with starting():
             self.proxy = Proxy(
                 config(
@@ -35,6 +36,7 @@ class Pod:
                     deployment(base, number="text", model="text", name="text-completion-openai/stub", **limits),
                     deployment(base, number="embed", model="embed", name="openai/text-embedding-stub", **limits),
                     deployment(claude, number="claude", model="claude", name="anthropic/claude-stub", **limits),
+                    deployment(claude, number="caching", model="caching", name="anthropic/claude-stub", **caching),
                     deployment(f"http://127.0.0.1:{nowhere}/v1", number="dead", model="dead", **limits),
                     deployment(base, number="free", model="free"),
                     deployment(base, number="by-id", model="named", tpm=1_000, about=no_edge),
@@ -146,6 +148,19 @@ def test_a_stream_is_charged_with_what_it_used(pod, path, body, deployment):
     stream(pod, path, body, use(50, 120))
     assert pod.charged(deployment) - before == 170
     assert pod.charged(deployment, "requests") - requests == 1
+
+
+@pytest.mark.parametrize("streams", [False, True])
+@pytest.mark.parametrize("path", ["/v1/messages", "/v1/chat/completions"])
+@pytest.mark.parametrize(("deployment", "charged"), [("claude", 1_120), ("caching", 220)])
+def test_tokens_from_the_cache_count_as_the_provider_counts_them(pod, deployment, charged, path, streams):
+    before = pod.charged(deployment)
+    body, headers = {**CHAT, "model": deployment}, {**use(1_000, 120), "x-stub-cached-tokens": "900"}
+    if streams:
+        stream(pod, path, body, headers)
+    else:
+        assert pod.proxy.post(path, body, **headers).status_code == 200
+    assert pod.charged(deployment) - before == charged
 
 
 def test_a_stream_without_usage_is_charged_with_litellms_own_count(pod):
