@@ -70,7 +70,7 @@ impl Fleet {
     fn admit(&self, pod: usize, asked: &Asked) -> Option<Charge> {
         let (call, meter) = (asked.call(), &self.meters[pod]);
         let permit = self.handle.probe(meter.claim(&call, &Prompts::new(&call))).ok()?;
-        let mut charge = Charge::new(permit.into_owned(), meter.clone(), Arc::new(()), &call);
+        let mut charge = Charge::new(permit.into_owned(), meter.clone(), Arc::new(()), (&call, &Prompts::new(&call)));
         charge.start();
         Some(charge)
     }

@@ -143,7 +143,7 @@ pub fn usage(bytes: &[u8]) {
                 assert!(usage.cached <= usage.prompt && usage.total >= usage.completion);
             }
         }
-        if let Ok(call) = dialect.call(Bytes::copy_from_slice(bytes)) {
+        if let Ok((call, _)) = quotum::layer::parts::read(dialect, Bytes::copy_from_slice(bytes)) {
             assert!(call.choices > 0 && !call.body.is_empty());
         }
     }

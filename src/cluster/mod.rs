@@ -11,7 +11,7 @@
 
 pub(crate) mod complaints;
 pub mod discovery;
-mod events;
+pub(crate) mod events;
 pub mod fragment;
 pub mod frame;
 pub mod inbox;

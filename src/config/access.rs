@@ -47,6 +47,8 @@ pub struct Access {
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The base of `/responses`, if it has one of its own.
     pub responses: Option<Uri>,
+    /// The model's name at that base, if only the deployment's address has it.
+    pub deployment: Option<String>,
     /// Parameters for requests that do not set them, each with its JSON.
     pub parameters: Vec<(String, String)>,
     /// Where to read the token that is sent in the place of a key.
@@ -96,6 +98,20 @@ const KNOWN: [(&str, &[&str]); 33] = [
     ("encoding_format", &["embeddings"]),
 ];
 
+/// The first version of Azure's API that answers `/responses` beside the deployments.
+const FIRST_WITH_RESPONSES: &str = "2025-03-01";
+
+/// Returns the base of `/responses` at a resource of Azure's, for a version of its API.
+pub(super) fn azure_responses(resource: &str, version: &str) -> String {
+    match version.starts_with("20") {
+        true if version.ends_with("-preview") && version >= FIRST_WITH_RESPONSES => {
+            format!("{resource}/openai?api-version={version}")
+        }
+        true => format!("{resource}/openai/v1?api-version=preview"),
+        false => format!("{resource}/openai/v1?api-version={version}"),
+    }
+}
+
 /// Returns whether a parameter can have a default.
 pub(super) fn is_parameter(name: &str) -> bool {
     KNOWN.iter().any(|(known, _)| *known == name)
@@ -106,6 +122,16 @@ impl Access {
     pub(super) fn none() -> Arc<Self> {
         static NONE: LazyLock<Arc<Access>> = LazyLock::new(Arc::default);
         Arc::clone(&NONE)
+    }
+
+    /// Returns what an address says: Azure has `/responses` beside the deployment that it names.
+    pub(super) fn of_address(upstream: &Uri) -> Arc<Self> {
+        let text = upstream.to_string();
+        let Some((resource, rest)) = text.split_once("/openai/deployments/") else { return Self::none() };
+        let version =
+            upstream.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("api-version="));
+        let responses = azure_responses(resource, version.unwrap_or("v1")).parse().ok();
+        Arc::new(Self { responses, deployment: rest.split(['/', '?']).next().map(str::to_owned), ..Self::default() })
     }
 
     /// Returns the body of a request to a path below the base, with the deployment's defaults for parameters that the

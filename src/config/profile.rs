@@ -34,6 +34,7 @@ fn changes(profile: &Profile) -> String {
     let Counting { counted, output } = profile.counting;
     let counts = match counted {
         Counted::Used => None,
+        Counted::Held => Some("a request's cap is reserved until it has ended"),
         Counted::Asked => Some("a request counts its prompt and its cap, whatever it uses"),
         Counted::Larger => Some("a request counts the larger of its prompt and its cap, whatever it uses"),
     };

@@ -7,20 +7,21 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::body::Form;
 use super::charge::Charge;
+use super::dialect::Call;
 
 /// Returns how an answer is to be read. If its status already decides the charge, settles that.
 ///
 /// The header `content-length` of a stream is removed, because hiding an event changes the length.
-pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut Charge, hide_usage: bool) -> Form {
+pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut Charge, call: &Call) -> Form {
     let may_have_worked = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
     if status.is_client_error() && !may_have_worked {
         charge.settle_rejected();
     }
     if encoding(headers).is_some() {
         Form::Unreadable
-    } else if status.is_success() && is_event_stream(headers) {
+    } else if status.is_success() && is_event_stream(headers, call) {
         headers.remove(header::CONTENT_LENGTH);
-        Form::stream(hide_usage)
+        Form::stream(call.hide_usage)
     } else {
         Form::whole(!status.is_success())
     }
@@ -32,9 +33,11 @@ pub fn encoding(headers: &HeaderMap) -> Option<&[u8]> {
     encodings.map(<[u8]>::trim_ascii).find(|encoding| !encoding.eq_ignore_ascii_case(b"identity"))
 }
 
-fn is_event_stream(headers: &HeaderMap) -> bool {
+/// Some upstreams send a stream without a type, or as plain text.
+fn is_event_stream(headers: &HeaderMap, call: &Call) -> bool {
     let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-    media_type(content_type).eq_ignore_ascii_case(b"text/event-stream")
+    let is = |kind: &str| media_type(content_type).eq_ignore_ascii_case(kind.as_bytes());
+    is("text/event-stream") || (is("") || is("text/plain")) && call.streams()
 }
 
 /// Returns a content type without its parameters.

@@ -11,9 +11,11 @@ use super::counting::Counting;
 use super::dialect::{Call, Report, Tally, Usage};
 use super::experience::Used;
 use super::flight::Load;
-use super::metering::{Meter, NOTHING, TOKENS_PER_BYTE, Unreported};
+use super::metering::{Meter, NOTHING, Unreported};
 use super::observer::Observer;
 use super::payers::Paid;
+use super::prompts::Prompts;
+use super::sizes::{Sizes, TOKENS_PER_BYTE};
 use crate::{Claim, Permit, Unit};
 
 /// The permit of a request that is under way, and the usage that is known so far.
@@ -32,6 +34,7 @@ pub struct Charge {
     reserved: Claim,
     /// The upper bound of the prompt, by its bytes.
     bound: u64,
+    sizes: Sizes,
     /// The most tokens of all choices together, if the request names a cap.
     most: Option<u64>,
     choices: u64,
@@ -48,7 +51,12 @@ pub struct Charge {
 
 impl Charge {
     /// Returns the charge of a call that was admitted.
-    pub fn new(permit: Permit<'static>, meter: Arc<Meter>, observer: Arc<dyn Observer>, call: &Call) -> Self {
+    pub fn new(
+        permit: Permit<'static>,
+        meter: Arc<Meter>,
+        observer: Arc<dyn Observer>,
+        call: (&Call, &Prompts),
+    ) -> Self {
         let mut charge = Self::of_nothing(permit.claim(), meter, observer, call);
         // Without a reservation there is nothing to settle or to report.
         charge.is_settled = permit.claim() == NOTHING;
@@ -61,15 +69,26 @@ impl Charge {
 
     /// Returns the charge of a call whose caller alone has limits. `meter` says what an answer costs that tells no
     /// usage.
-    pub fn of_callers(callers: Vec<Paid>, meter: Arc<Meter>, observer: Arc<dyn Observer>, call: &Call) -> Self {
+    pub fn of_callers(
+        callers: Vec<Paid>,
+        meter: Arc<Meter>,
+        observer: Arc<dyn Observer>,
+        call: (&Call, &Prompts),
+    ) -> Self {
         let reserved = callers.first().map_or(NOTHING, Paid::claim);
         let mut charge = Self::of_nothing(reserved, meter, observer, call);
         charge.callers = callers;
         charge
     }
 
-    fn of_nothing(reserved: Claim, meter: Arc<Meter>, observer: Arc<dyn Observer>, call: &Call) -> Self {
+    fn of_nothing(
+        reserved: Claim,
+        meter: Arc<Meter>,
+        observer: Arc<dyn Observer>,
+        (call, prompts): (&Call, &Prompts),
+    ) -> Self {
         Self {
+            sizes: meter.sizes(prompts),
             permit: None,
             callers: Vec::new(),
             is_settled: false,
@@ -193,8 +212,8 @@ impl Charge {
         if usage.total > 0 {
             let output = (self.most != Some(0)).then(|| usage.completion.div_ceil(self.choices.max(1)));
             let used = Used { bound: self.bound, prompt: usage.prompt - free, output };
-            self.meter.learn(used);
-            self.callers.iter().for_each(|caller| caller.learn(used));
+            self.meter.learn(used, &self.sizes);
+            self.callers.iter().for_each(|caller| caller.learn(used, &self.sizes));
         }
         let claim = Claim::prompt_and_output(usage.prompt - free, usage.completion);
         self.settle_to(claim.with(Unit::Tokens, usage.total - free));
@@ -298,7 +317,7 @@ mod tests {
 
     use super::*;
     use crate::Quota;
-    use crate::layer::{Metering, Prompts};
+    use crate::layer::Metering;
 
     fn call(prompt: u64, cap: Option<u64>, choices: u64) -> Call {
         Call { model: "m".into(), prompt, cap, choices, body: Bytes::new(), hide_usage: false }
@@ -314,7 +333,7 @@ mod tests {
         let charged = |call: &Call, came: u64| {
             let permit = handle.probe(meter.claim(call, &Prompts::new(call))).unwrap().into_owned();
             let before = handle.standings()[0].used - permit.claim().amount(Unit::Tokens);
-            let mut charge = Charge::new(permit, meter.clone(), Arc::new(()), call);
+            let mut charge = Charge::new(permit, meter.clone(), Arc::new(()), (call, &Prompts::new(call)));
             charge.start();
             charge.streamed(came);
             charge.settle();

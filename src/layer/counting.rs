@@ -11,6 +11,8 @@ pub enum Counted {
     /// What it has used, once its answer has ended.
     #[default]
     Used,
+    /// As `Used`, and until then its prompt and its cap.
+    Held,
     /// Its prompt and its cap, as soon as it comes. Nothing of that comes back before the window ends.
     Asked,
     /// As `Asked`, but only the larger of the two.
@@ -42,10 +44,15 @@ impl Counting {
     /// Returns what a request counts by what it asks for; `None` if that does not count.
     pub(super) fn asked(self, prompt: u64, cap: u64) -> Option<u64> {
         match self.counted {
-            Counted::Used => None,
+            Counted::Used | Counted::Held => None,
             Counted::Asked => Some(prompt.saturating_add(cap.saturating_mul(self.output))),
             Counted::Larger => Some(prompt.max(cap)),
         }
+    }
+
+    /// Returns what the provider holds until an answer has ended.
+    pub(super) fn held(self, prompt: u64, cap: u64) -> u64 {
+        if self.counted == Counted::Held { prompt.saturating_add(cap) } else { 0 }
     }
 
     /// Returns a reservation as if each token counted once.
@@ -57,7 +64,7 @@ impl Counting {
     /// Returns what a reservation becomes, once it is known what was used.
     pub(super) fn settled(self, reserved: Claim, used: Claim) -> Claim {
         let tokens = match self.counted {
-            Counted::Used => {
+            Counted::Used | Counted::Held => {
                 let more = used.amount(Unit::OutputTokens).saturating_mul(self.output - 1);
                 used.amount(Unit::Tokens).saturating_add(more)
             }

@@ -10,6 +10,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::sizes::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
+
 /// How many answers are remembered.
 const ANSWERS: usize = 1_000;
 
@@ -24,11 +26,11 @@ const RELEARN_EVERY: u64 = 16;
 /// answers to end are the short ones.
 const GUESSED: f64 = 4.0;
 
-/// The prompt's bound in each of these guessed answers. Real prompts of some size outweigh it.
+/// The prompt's size in each of these guessed answers. Real prompts of some size outweigh it.
 const GUESSED_PROMPT: f64 = 1_000.0;
 
 /// What a mean is before any answer is known. It is low, because a request that waits can still be refused when more is known.
-const FIRST_MEAN: Expected = Expected { output: 16, density: 0.2 };
+const FIRST_MEAN: Mean = Mean { output: 16, density: 0.2 };
 
 /// The usage of one answer, as far as it is learned from.
 #[derive(Clone, Copy, Debug)]
@@ -41,9 +43,9 @@ pub(super) struct Used {
     pub(super) output: Option<u64>,
 }
 
-/// What is expected of the next answer.
+/// What answers use in the mean.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Expected {
+pub(super) struct Mean {
     /// The tokens of one choice.
     pub(super) output: u64,
     /// How many tokens a prompt is charged for each token of its bound.
@@ -54,26 +56,27 @@ pub(super) struct Expected {
 #[derive(Debug)]
 pub(super) struct Experience {
     answers: Mutex<Answers>,
-    guess: Expected,
+    /// The first guess of an output.
+    guess: u64,
     /// The 90th percentile of the outputs, or zero before there are enough.
     long_output: AtomicU64,
     output: AtomicU64,
-    /// The density, as the bits of an `f64`.
-    density: AtomicU64,
+    /// Each as the bits of an `f64`.
+    densities: [AtomicU64; KINDS.len()],
 }
 
 #[derive(Clone, Debug, Default)]
 struct Answers {
-    ring: Vec<Used>,
+    ring: Vec<(Used, Option<Sample>)>,
     seen: u64,
     outputs: Cubed,
-    prompts: Cubed,
+    prompts: [Cubed; KINDS.len()],
     /// The plain sums of outputs, of prompts and of their bounds.
     sums: [i128; 3],
 }
 
 impl Answers {
-    fn push(&mut self, used: Used) {
+    fn push(&mut self, used: (Used, Option<Sample>)) {
         match self.ring.get_mut((self.seen % ANSWERS as u64) as usize) {
             Some(place) => {
                 let oldest = std::mem::replace(place, used);
@@ -85,16 +88,23 @@ impl Answers {
         self.seen += 1;
     }
 
+    /// Returns as how many answers a first guess counts.
+    fn guessed(&self) -> f64 {
+        if self.ring.len() == ANSWERS { 0.0 } else { GUESSED }
+    }
+
     fn long_output(&self) -> Option<u64> {
         let mut outputs = Vec::with_capacity(self.ring.len());
-        outputs.extend(self.ring.iter().filter_map(|used| used.output));
+        outputs.extend(self.ring.iter().filter_map(|(used, _)| used.output));
         let place = (outputs.len() >= MIN_ANSWERS).then(|| outputs.len() * 9 / 10)?;
         Some((*outputs.select_nth_unstable(place).1).max(1))
     }
 
-    fn count(&mut self, times: i128, used: Used) {
+    fn count(&mut self, times: i128, (used, sample): (Used, Option<Sample>)) {
         self.outputs.add(times, used.output.unwrap_or(0), 1);
-        self.prompts.add(times, used.prompt, used.bound);
+        if let Some(Sample { kind, tokens, size }) = sample {
+            self.prompts[kind as usize].add(times, tokens, size);
+        }
         for (sum, amount) in self.sums.iter_mut().zip([used.output.unwrap_or(0), used.prompt, used.bound]) {
             *sum += times * i128::from(amount);
         }
@@ -120,22 +130,22 @@ impl Cubed {
     }
 
     /// Returns how much was used for each unit of the measure, with so many guessed uses among them.
-    fn with(&self, times: f64, amount: f64, measure: f64) -> f64 {
+    fn with(&self, times: f64, amount: f64, measure: f64) -> Option<f64> {
         let weight = times * amount.powi(3);
         let measured = self.measured as f64 + weight * measure;
-        if measured > 0.0 { (self.used as f64 + weight * amount) / measured } else { 0.0 }
+        (measured > 0.0).then(|| (self.used as f64 + weight * amount) / measured)
     }
 }
 
 impl Experience {
-    /// Returns an experience that is only this guess.
-    pub(super) fn new(guess: Expected) -> Self {
+    /// Returns an experience that is only this guess of an output.
+    pub(super) fn new(guess: u64) -> Self {
         Self {
             answers: Mutex::default(),
             guess,
             long_output: AtomicU64::new(0),
-            output: guess.output.into(),
-            density: guess.density.to_bits().into(),
+            output: guess.into(),
+            densities: FIRST_DENSITIES.map(|density| density.to_bits().into()),
         }
     }
 
@@ -158,19 +168,23 @@ impl Experience {
         (output > 0).then_some(output)
     }
 
-    /// Returns what is expected of the next answer.
-    pub(super) fn expected(&self) -> Expected {
-        let density = f64::from_bits(self.density.load(Ordering::Relaxed));
-        Expected { output: self.output.load(Ordering::Relaxed), density }
+    /// Returns the tokens that one choice of the next answer is expected to have.
+    pub(super) fn output(&self) -> u64 {
+        self.output.load(Ordering::Relaxed)
+    }
+
+    /// Returns what is expected of the next prompt.
+    pub(super) fn densities(&self) -> Densities {
+        self.densities.each_ref().map(|density| f64::from_bits(density.load(Ordering::Relaxed)))
     }
 
     /// Returns what answers use in the mean. Nothing is reserved by it.
-    pub(super) fn mean(&self) -> Expected {
+    pub(super) fn mean(&self) -> Mean {
         let answers = self.lock();
         let ([outputs, prompts, bounds], count) = (answers.sums.map(|sum| sum as f64), answers.ring.len() as f64);
         let output = (outputs + GUESSED * FIRST_MEAN.output as f64) / (count + GUESSED);
         let density = (prompts + GUESSED_PROMPT * FIRST_MEAN.density) / (bounds + GUESSED_PROMPT);
-        Expected { output: output as u64, density }
+        Mean { output: output as u64, density }
     }
 
     /// Returns a long output for a request that waits behind so many answers in flight, from the first answer on.
@@ -179,18 +193,22 @@ impl Experience {
     /// have begun and those that a percentile needs.
     pub(super) fn long_output_behind(&self, in_flight: u64) -> Option<u64> {
         let answers = self.lock();
-        let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|used| used.output).max();
+        let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|(used, _)| used.output).max();
         let output = self.long_output().or_else(longest)?.max(1);
         let all = answers.seen.saturating_add(in_flight).max(MIN_ANSWERS as u64);
         output.saturating_mul(all).checked_div(answers.seen)
     }
 
-    /// Remembers an answer.
-    pub(super) fn learn(&self, used: Used) {
+    /// Remembers an answer to a prompt of these sizes.
+    pub(super) fn learn(&self, used: Used, sizes: &Sizes) {
+        let sample = sizes.sample(used.prompt, &self.densities());
         let mut answers = self.lock();
-        answers.push(used);
+        answers.push((used, sample));
         if answers.seen <= MIN_ANSWERS as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
             self.look_at(&answers);
+        } else if sample.is_some_and(|sample| sample.kind != Kind::Text) {
+            // They may be too rare to wait for more.
+            self.look_at_prompts(&answers);
         }
     }
 
@@ -198,12 +216,20 @@ impl Experience {
         if let Some(long_output) = answers.long_output() {
             self.long_output.store(long_output, Ordering::Relaxed);
         }
-        let guessed = if answers.ring.len() == ANSWERS { 0.0 } else { GUESSED };
-        let output = answers.outputs.with(guessed, self.guess.output as f64, 1.0);
+        let output = answers.outputs.with(answers.guessed(), self.guess as f64, 1.0).unwrap_or(0.0);
         // Less a rounding error, so that answers which are all alike give their length.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
-        let density = answers.prompts.with(guessed, self.guess.density * GUESSED_PROMPT, GUESSED_PROMPT);
-        self.density.store(density.to_bits(), Ordering::Relaxed);
+        self.look_at_prompts(answers);
+    }
+
+    fn look_at_prompts(&self, answers: &Answers) {
+        let guessed = answers.guessed();
+        for ((known, first), density) in answers.prompts.iter().zip(FIRST_DENSITIES).zip(&self.densities) {
+            density.store(
+                known.with(guessed, first * GUESSED_PROMPT, GUESSED_PROMPT).unwrap_or(first).to_bits(),
+                Ordering::Relaxed,
+            );
+        }
     }
 }
 
@@ -212,25 +238,34 @@ mod tests {
     use super::*;
 
     fn experience() -> Experience {
-        Experience::new(Expected { output: 100, density: 0.3 })
+        Experience::new(100)
+    }
+
+    fn text(experience: &Experience, used: Used) {
+        experience.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] });
+    }
+
+    /// Returns the output that is expected, and the density of text.
+    fn expected(experience: &Experience) -> (u64, f64) {
+        (experience.output(), experience.densities()[Kind::Text as usize])
     }
 
     fn learn(experience: &Experience, count: usize, output: u64) {
-        (0..count).for_each(|_| experience.learn(Used { bound: 4_000, prompt: 1_000, output: Some(output) }));
+        (0..count).for_each(|_| text(experience, Used { bound: 4_000, prompt: 1_000, output: Some(output) }));
     }
 
     #[test]
     fn the_first_answers_move_a_guess_and_a_thousand_replace_it() {
         let experience = experience();
-        assert_eq!(experience.expected(), Expected { output: 100, density: 0.3 });
+        assert_eq!(expected(&experience), (100, 0.3));
         learn(&experience, 1, 400);
-        assert!((300..400).contains(&experience.expected().output), "{:?}", experience.expected());
+        assert!((300..400).contains(&experience.output()), "{:?}", expected(&experience));
         learn(&experience, 18, 10);
-        assert!(experience.expected().output > 300 && experience.long_output().is_none());
+        assert!(experience.output() > 300 && experience.long_output().is_none());
         learn(&experience, 1, 10);
         assert_eq!(experience.long_output(), Some(10));
         learn(&experience, 1_000, 10);
-        assert_eq!(experience.expected(), Expected { output: 10, density: 0.25 });
+        assert_eq!(expected(&experience), (10, 0.25));
     }
 
     #[test]
@@ -239,7 +274,7 @@ mod tests {
         learn(&experience, 92, 100);
         learn(&experience, 20, 8_000);
         // The 90th percentile would be 100 with eight of them; the mean is 732.
-        assert!((7_900..=8_000).contains(&experience.expected().output), "{:?}", experience.expected());
+        assert!((7_900..=8_000).contains(&experience.output()), "{:?}", expected(&experience));
     }
 
     #[test]
@@ -249,27 +284,27 @@ mod tests {
         learn(&experience, 896, 5);
         assert_eq!(experience.long_output(), Some(900));
         learn(&experience, 112, 5);
-        assert_eq!((experience.long_output(), experience.expected().output), (Some(5), 5));
+        assert_eq!((experience.long_output(), experience.output()), (Some(5), 5));
     }
 
     #[test]
     fn the_largest_numbers_leave_no_trace() {
         let experience = experience();
-        (0..1_008).for_each(|_| experience.learn(Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
-        assert_eq!(experience.expected(), Expected { output: Cubed::LARGEST, density: 1.0 });
+        (0..1_008).for_each(|_| text(&experience, Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
+        assert_eq!(expected(&experience), (Cubed::LARGEST, 1.0));
         learn(&experience, 1_008, 7);
-        assert_eq!(experience.expected(), Expected { output: 7, density: 0.25 });
+        assert_eq!(expected(&experience), (7, 0.25));
     }
 
     #[test]
     fn large_prompts_decide_how_dense_prompts_are() {
         let experience = experience();
         for _ in 0..50 {
-            experience.learn(Used { bound: 16, prompt: 8, output: None });
-            experience.learn(Used { bound: 80_000, prompt: 20_000, output: None });
+            text(&experience, Used { bound: 16, prompt: 8, output: None });
+            text(&experience, Used { bound: 80_000, prompt: 20_000, output: None });
         }
-        assert!((experience.expected().density - 0.25).abs() < 0.001);
+        assert!((expected(&experience).1 - 0.25).abs() < 0.001);
         // Nothing is known of outputs.
-        assert_eq!((experience.expected().output, experience.long_output()), (100, None));
+        assert_eq!((experience.output(), experience.long_output()), (100, None));
     }
 }

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::counting::Counting;
-use super::dialect::Call;
-use super::experience::{Expected, Experience, Used};
+use super::dialect::{Call, Sight};
+use super::experience::{Experience, Used};
 use super::flight::{Flight, Load};
 use super::prompts::Prompts;
+use super::sizes::{Kind, Sizes, TOKENS_PER_BYTE};
 use super::tokenizer::Tokenizer;
 use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
 
@@ -25,10 +26,6 @@ const AT_FIRST: u64 = 50;
 
 /// Nor is it expected to be longer than this, because most chats are shorter.
 const FIRST_OUTPUT: u64 = 500;
-
-/// The tokens of a prompt for each byte of it, before any is known: English and code have 0.25,
-/// Chinese and Japanese up to 0.5.
-pub(super) const TOKENS_PER_BYTE: f64 = 0.3;
 
 /// An expected prompt may be larger than the limit ever admits by a fifth of itself and is still tried, because
 /// expectations are a little above the mean.
@@ -99,6 +96,7 @@ impl Default for Metering {
 pub struct Meter {
     metering: Metering,
     counting: Counting,
+    sight: Sight,
     mode: Mode,
     quotas: Vec<Quota>,
     experience: Experience,
@@ -113,13 +111,13 @@ impl Meter {
         let outputs = quotas.iter().filter(|quota| matches!(quota.unit(), Unit::Tokens | Unit::OutputTokens));
         let first = outputs.map(|quota| mode.largest(quota.largest_claim()) / AT_FIRST).min().unwrap_or(u64::MAX);
         let first = first.min(FIRST_OUTPUT).min(metering.default_max_tokens).max(1);
-        let experience = Experience::new(Expected { output: first, density: TOKENS_PER_BYTE });
         Self {
             metering,
             counting: Counting::default(),
+            sight: Sight::default(),
             mode,
             quotas,
-            experience,
+            experience: Experience::new(first),
             unknown_output: metering.default_max_tokens,
             flight: Arc::default(),
         }
@@ -133,12 +131,17 @@ impl Meter {
     /// Returns the meter of callers with these quotas. Their requests wait for no answers, so small ones begin with the first guess, too.
     pub(super) fn of_callers(quotas: Vec<Quota>) -> Self {
         let meter = Self::new(Metering::default(), Mode::Strict, quotas);
-        Self { unknown_output: meter.experience.expected().output, ..meter }
+        Self { unknown_output: meter.experience.output(), ..meter }
     }
 
     /// Returns the meter of a provider that counts otherwise than by what was used.
     pub fn counting(self, counting: Counting) -> Self {
         Self { counting, ..self }
+    }
+
+    /// Returns the meter of a model that its upstream calls so. If that name is known, images count by it and not by the caller's.
+    pub fn of_model(self, model: &str) -> Self {
+        Self { sight: Sight::of(model), ..self }
     }
 
     /// Returns the meter with everything that an earlier one has learnt of the same deployment.
@@ -161,8 +164,12 @@ impl Meter {
     }
 
     /// Learns from an answer.
-    pub(super) fn learn(&self, used: Used) {
-        self.experience.learn(used);
+    pub(super) fn learn(&self, used: Used, sizes: &Sizes) {
+        self.experience.learn(used, sizes);
+    }
+
+    pub(super) fn sizes(&self, prompts: &Prompts) -> Sizes {
+        prompts.sizes(self.sight)
     }
 
     /// Returns the tokenizer that prompts must be counted with: none, which is bytes, if no limit counts their tokens.
@@ -183,12 +190,15 @@ impl Meter {
         if prompts.are_only_counted() {
             return NOTHING;
         }
-        let prompt = prompts.by(self.metering.tokenizer);
+        let prompt = self.prompt(prompts);
         let most = call.cap.map(|cap| cap.saturating_mul(call.choices));
         let claim = self.used(call, prompt, most, long_output);
         // Providers estimate the prompt from its text, too.
-        let asked = self.counting.asked(self.expected_prompt(call, prompt), most.unwrap_or(0));
-        asked.map_or(claim, |asked| claim.with(Unit::Tokens, asked))
+        let asked = |prompt| self.counting.asked(prompt, most.unwrap_or(0));
+        match asked(prompt.expected).zip(asked(prompt.least)) {
+            Some((asked, least)) => claim.with(Unit::Tokens, tried(asked, least, self.room(&[Unit::Tokens]))),
+            None => claim,
+        }
     }
 
     /// Returns what is known of a request that does not fit now, for [`Acquire::in_bursts`](crate::Acquire::in_bursts).
@@ -210,16 +220,16 @@ impl Meter {
     }
 
     /// Returns the claim of what a request may use.
-    fn used(&self, call: &Call, prompt: u64, most: Option<u64>, long_output: Option<u64>) -> Claim {
+    fn used(&self, call: &Call, prompt: Tokens, most: Option<u64>, long_output: Option<u64>) -> Claim {
         let output = match (self.metering.reserve, most) {
             (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
             (Reserve::Bound | Reserve::Auto, Some(most)) => most,
             (Reserve::Learned, _) | (Reserve::Auto, None) => {
                 let estimate = long_output.unwrap_or(self.unknown_output).saturating_mul(call.choices);
-                self.fitting(prompt, most.map_or(estimate, |most| most.min(estimate)))
+                self.fitting(prompt.bound, most.map_or(estimate, |most| most.min(estimate)))
             }
         };
-        let claim = self.counting.claim(prompt, output);
+        let claim = self.counting.claim(prompt.bound, output);
         if self.metering.reserve != Reserve::Auto {
             return claim;
         }
@@ -238,17 +248,26 @@ impl Meter {
     }
 
     /// Returns the claim that such a request is expected to use, by this deployment's answers.
-    fn expected(&self, call: &Call, bound: u64, most: Option<u64>) -> Claim {
-        let output = self.experience.expected().output;
-        let prompt = self.expected_prompt(call, bound);
-        let room = self.room(&[Unit::Tokens, Unit::InputTokens]);
-        let prompt = if prompt - prompt / DOUBT <= room { prompt.min(room) } else { prompt };
-        let output = output.saturating_mul(call.choices).min(most.unwrap_or(u64::MAX));
-        self.counting.claim(prompt, self.fitting(prompt, output))
+    fn expected(&self, call: &Call, prompt: Tokens, most: Option<u64>) -> Claim {
+        let prompt = tried(prompt.expected, prompt.least, self.room(&[Unit::Tokens, Unit::InputTokens]));
+        let output = self.experience.output().saturating_mul(call.choices).min(most.unwrap_or(u64::MAX));
+        let claim = self.counting.claim(prompt, self.fitting(prompt, output));
+        let held = self.counting.held(prompt, most.unwrap_or(0)).min(self.room(&[Unit::Tokens]));
+        claim.with(Unit::Tokens, claim.amount(Unit::Tokens).max(held))
     }
 
-    fn expected_prompt(&self, call: &Call, bound: u64) -> u64 {
-        ((call.prompt as f64 * self.experience.expected().density).ceil() as u64).min(bound)
+    fn prompt(&self, prompts: &Prompts) -> Tokens {
+        let (bound, sizes) = (prompts.bound(self.metering.tokenizer, self.sight), self.sizes(prompts));
+        let mut densities = self.experience.densities();
+        // What is unseen has no true bound, so what is known of it counts for small requests, too.
+        let beyond = sizes.expected_of(Kind::Unseen, &densities).saturating_sub(sizes.of[Kind::Unseen as usize]);
+        let bound = if self.metering.reserve == Reserve::Auto { bound.saturating_add(beyond) } else { bound };
+        let expected = sizes.expected(&densities).min(bound);
+        // Text alone tells its size, and only where it counts from the cache, too. What was learned may be of other text.
+        densities[Kind::Text as usize] = densities[Kind::Text as usize].min(TOKENS_PER_BYTE);
+        let text = sizes.expected_of(Kind::Text, &densities).min(bound);
+        let least = if self.metering.cached_input.is_some() { 0 } else { text - text / DOUBT };
+        Tokens { bound, expected, least: least.saturating_add(sizes.tokens) }
     }
 
     /// Returns the estimate, reduced if it would make the request too large for a limit: a guess must not refuse a
@@ -263,6 +282,20 @@ impl Meter {
         let of_units = self.quotas.iter().filter(|quota| units.contains(&quota.unit()));
         of_units.map(|quota| self.mode.largest(quota.largest_claim())).min().unwrap_or(u64::MAX)
     }
+}
+
+/// The tokens of a prompt at one deployment.
+#[derive(Clone, Copy, Debug)]
+struct Tokens {
+    bound: u64,
+    expected: u64,
+    /// It can hardly have fewer.
+    least: u64,
+}
+
+/// Returns an expected amount, reduced to the room that there is if the request may fit.
+fn tried(expected: u64, least: u64, room: u64) -> u64 {
+    if least <= room { expected.min(room) } else { expected }
 }
 
 #[cfg(test)]
@@ -298,7 +331,8 @@ mod tests {
     }
 
     fn learn(meter: &Meter, count: usize, output: u64) {
-        (0..count).for_each(|_| meter.experience.learn(Used { bound: 400, prompt: 100, output: Some(output) }));
+        let sizes = Sizes { tokens: 0, of: [400, 0, 0, 0] };
+        (0..count).for_each(|_| meter.learn(Used { bound: 400, prompt: 100, output: Some(output) }, &sizes));
     }
 
     #[test]
@@ -401,6 +435,15 @@ mod tests {
         assert_eq!(counted(Counted::Larger, 1, Some(500)), 1_000);
         assert_eq!(counted(Counted::Asked, 1, None), 300);
         assert_eq!(counted(Counted::Used, 5, Some(50)), 1_000 + 2 * 50 * 5);
+    }
+
+    #[test]
+    fn a_large_request_reserves_its_cap_once_where_the_provider_holds_that() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(200_000).per_minute()]);
+        let meter = meter.counting(Counting { counted: Counted::Held, output: 5 });
+        let tokens = |bytes, cap| claim(&meter, &call(bytes, Some(cap), 1)).amount(Unit::Tokens);
+        assert_eq!([tokens(90_000, 32_000), tokens(90_000, 1_000)], [27_000 + 32_000, 27_000 + 5 * 500]);
+        assert_eq!(tokens(1_000, 1_000), 1_000 + 5 * 1_000);
     }
 
     #[test]

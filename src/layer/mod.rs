@@ -41,6 +41,7 @@ mod profile;
 mod prompts;
 #[doc(hidden)]
 pub mod refusal;
+mod sizes;
 mod sse;
 mod tokenizer;
 mod told;
@@ -80,7 +81,7 @@ pub mod parts {
     pub use super::body::{Form, Metered};
     pub use super::charge::Charge;
     pub use super::counting::{Counted, Counting};
-    pub use super::dialect::{field, with_model, with_unset, without};
+    pub use super::dialect::{Prompt, field, read, with_model, with_unset, without};
     pub use super::metering::Meter;
     pub use super::payers::{Meters, Paid, Payer, Shown, reserve};
     pub use super::profile::Profile;
@@ -245,7 +246,7 @@ impl Shared {
             }
         };
         let (mut head, body) = answer.into_parts();
-        let form = answer::form(head.status, &mut head.headers, &mut charge, call.hide_usage);
+        let form = answer::form(head.status, &mut head.headers, &mut charge, &call);
         self.set_standings(&mut head.headers);
         let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle);
         Ok(Response::from_parts(head, Either::Left(metered)))
@@ -257,15 +258,14 @@ impl Shared {
         B: Body<Data = Bytes>,
         B::Error: Into<BoxError>,
     {
-        let call = self
-            .dialect
-            .call(self.read(headers, body).await?)
+        let (call, prompt) = dialect::read(&*self.dialect, self.read(headers, body).await?)
             .map_err(|bad| Refusal::invalid(StatusCode::BAD_REQUEST, bad.message, bad.param, None))?;
-        let prompts = Prompts::count(&self.dialect, &call, [self.meter.tokenizer()]).await;
+        let prompts = Prompts::count(&self.dialect, (&call, prompt), [self.meter.tokenizer()]).await;
         let claim = self.meter.claim(&call, &prompts);
         match self.handle.acquire(claim).await {
             Ok(permit) => {
-                let charge = Charge::new(permit.into_owned(), self.meter.clone(), self.observer.clone(), &call);
+                let charge =
+                    Charge::new(permit.into_owned(), self.meter.clone(), self.observer.clone(), (&call, &prompts));
                 Ok((call, charge))
             }
             Err(denied) => Err(refusal::denied(&denied, &call.model, self.handle.deployment(), claim)),

@@ -12,6 +12,7 @@ use super::experience::Used;
 use super::metering::Meter;
 use super::observer::Observer;
 use super::prompts::Prompts;
+use super::sizes::Sizes;
 use crate::{Caller, CallerDenied, CallerPermit, Claim, Quota};
 
 /// For so many different sets of quotas there is a meter. One more takes the place of another, which learns anew.
@@ -107,7 +108,7 @@ impl Paid {
     }
 
     /// Learns from an answer.
-    pub(super) fn learn(&self, used: Used) {
-        self.meter.learn(used);
+    pub(super) fn learn(&self, used: Used, sizes: &Sizes) {
+        self.meter.learn(used, sizes);
     }
 }

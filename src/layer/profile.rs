@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
-use super::Reserve;
 use super::counting::{Counted, Counting};
 use super::told::Says;
 use crate::ledger::Mark;
@@ -28,8 +27,6 @@ pub struct Profile {
     pub name: &'static str,
     /// Whether limits refill continuously. They hold as much as a window lets through.
     pub refills: bool,
-    /// How much is reserved for a request's output.
-    pub reserve: Reserve,
     /// What of a request counts.
     pub counting: Counting,
     /// How much a prompt token counts that was read from the cache.
@@ -46,22 +43,21 @@ const fn counting(counted: Counted, output: u64) -> Counting {
 
 #[rustfmt::skip]
 static ALL: [Profile; 8] = {
-    use Counted::{Asked, Larger, Used};
-    use Reserve::{Auto, Bound};
+    use Counted::{Asked, Held, Larger, Used};
     use Says::{Anthropic, Nothing, Utilization};
     const MINUTES: Says = Says::RateLimits { requests: true };
     // Its header of requests is of a day.
     const TOKENS: Says = Says::RateLimits { requests: false };
     const FREE: Option<Portion> = Some(Portion::ZERO);
     [
-        Profile { name: "none",      refills: false, reserve: Auto,  counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
-        Profile { name: "openai",    refills: true,  reserve: Auto,  counting: counting(Larger, 1), cached_input: None, says: MINUTES,     hosts: &["api.openai.com"] },
-        Profile { name: "azure",     refills: false, reserve: Auto,  counting: counting(Asked, 1),  cached_input: None, says: MINUTES,     hosts: &["openai.azure.com", "services.ai.azure.com", "cognitiveservices.azure.com"] },
-        Profile { name: "azure-ptu", refills: true,  reserve: Auto,  counting: counting(Used, 4),   cached_input: FREE, says: Utilization, hosts: &[] },
-        Profile { name: "anthropic", refills: true,  reserve: Auto,  counting: counting(Used, 1),   cached_input: FREE, says: Anthropic,   hosts: &["api.anthropic.com"] },
-        Profile { name: "bedrock",   refills: false, reserve: Bound, counting: counting(Used, 5),   cached_input: FREE, says: Nothing,     hosts: &["bedrock-runtime"] },
-        Profile { name: "vertex",    refills: false, reserve: Auto,  counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
-        Profile { name: "groq",      refills: true,  reserve: Auto,  counting: counting(Used, 1),   cached_input: FREE, says: TOKENS,      hosts: &["api.groq.com"] },
+        Profile { name: "none",      refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
+        Profile { name: "openai",    refills: true,  counting: counting(Larger, 1), cached_input: None, says: MINUTES,     hosts: &["api.openai.com"] },
+        Profile { name: "azure",     refills: false, counting: counting(Asked, 1),  cached_input: None, says: MINUTES,     hosts: &["openai.azure.com", "services.ai.azure.com", "cognitiveservices.azure.com"] },
+        Profile { name: "azure-ptu", refills: true,  counting: counting(Used, 4),   cached_input: FREE, says: Utilization, hosts: &[] },
+        Profile { name: "anthropic", refills: true,  counting: counting(Used, 1),   cached_input: FREE, says: Anthropic,   hosts: &["api.anthropic.com"] },
+        Profile { name: "bedrock",   refills: false, counting: counting(Held, 5),   cached_input: FREE, says: Nothing,     hosts: &["bedrock-runtime"] },
+        Profile { name: "vertex",    refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
+        Profile { name: "groq",      refills: true,  counting: counting(Used, 1),   cached_input: FREE, says: TOKENS,      hosts: &["api.groq.com"] },
     ]
 };
 

@@ -5,9 +5,11 @@
 
 use std::sync::{Arc, LazyLock};
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::dialect::{Call, Dialect};
+use super::dialect::{Call, Dialect, Images, Prompt, Sight};
+use super::sizes::{Kind, Sizes};
 use super::tokenizer::Tokenizer;
 
 /// The longest body that is counted in the runtime's thread: that takes 30 us for English and 5 ms for the worst text
@@ -20,8 +22,12 @@ static COUNTERS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, |all| all.get().div_ceil(2))));
 
 /// The bounds of one prompt.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prompts {
+    sizes: Sizes,
+    images: Images,
+    /// That of the model which the caller names. Images count by it in the three bounds.
+    sight: Sight,
     bytes: u64,
     o200k: Option<u64>,
     cl100k: Option<u64>,
@@ -29,23 +35,27 @@ pub struct Prompts {
 }
 
 impl Prompts {
-    /// Returns the bound by bytes alone.
+    /// Returns the bound of a prompt of text, by its bytes alone.
     pub fn new(call: &Call) -> Self {
-        Self { bytes: call.prompt, o200k: None, cl100k: None, only_counted: false }
+        Self { sizes: Prompt::text(call.prompt).sizes(), bytes: call.prompt, ..Self::default() }
     }
 
-    /// Returns bounds that another process has counted: by bytes, by `o200k` and by `cl100k`.
+    /// Returns the bounds of a text: by bytes, by `o200k` and by `cl100k`.
     pub fn found([bytes, o200k, cl100k]: [u64; 3]) -> Self {
-        Self { bytes, o200k: Some(o200k), cl100k: Some(cl100k), only_counted: false }
+        Self { sizes: Prompt::text(bytes).sizes(), bytes, o200k: Some(o200k), cl100k: Some(cl100k), ..Self::default() }
     }
 
     /// Returns whether the request only counts tokens, which costs nothing.
-    pub(super) fn are_only_counted(&self) -> bool {
+    pub fn are_only_counted(&self) -> bool {
         self.only_counted
     }
 
     /// Returns the bounds by these tokenizers. Dropping the future changes nothing.
-    pub async fn count(dialect: &Arc<dyn Dialect>, call: &Call, wanted: impl IntoIterator<Item = Tokenizer>) -> Self {
+    pub async fn count(
+        dialect: &Arc<dyn Dialect>,
+        (call, prompt): (&Call, Prompt),
+        wanted: impl IntoIterator<Item = Tokenizer>,
+    ) -> Self {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
         }
@@ -55,7 +65,8 @@ impl Prompts {
             o200k |= tokenizer == Tokenizer::O200k;
             cl100k |= tokenizer == Tokenizer::Cl100k;
         }
-        let mut prompts = Self::new(call);
+        let mut prompts =
+            Self { sizes: prompt.sizes(), images: prompt.images, sight: prompt.sight(&call.model), ..Self::new(call) };
         if o200k {
             prompts.o200k = count(dialect, call, Tokenizer::O200k).await;
         }
@@ -73,6 +84,19 @@ impl Prompts {
             Tokenizer::Cl100k => self.cl100k,
         };
         counted.unwrap_or(self.bytes)
+    }
+
+    /// Returns the bound by a tokenizer for a deployment whose model sees images so.
+    pub(super) fn bound(&self, tokenizer: Tokenizer, sight: Sight) -> u64 {
+        let [named, real] = [self.sight, sight.or(self.sight)].map(|sight| self.images.tokens(sight));
+        self.by(tokenizer).saturating_sub(named).saturating_add(real)
+    }
+
+    /// Returns how much the prompt has of each kind, for such a deployment.
+    pub(super) fn sizes(&self, sight: Sight) -> Sizes {
+        let mut sizes = self.sizes;
+        sizes.of[Kind::Images as usize] = self.images.usual_tokens(sight.or(self.sight));
+        sizes
     }
 }
 

@@ -189,6 +189,17 @@ fn refused(denied: &Denied, model: &str, (what, name): (&str, &str), claim: Clai
     refusal
 }
 
+/// Returns the refusal of a request that is larger than the upstream's own limit.
+pub fn over_upstreams_limit(model: &str) -> Refusal {
+    let message =
+        format!("Request too large for {model}: it asks for more tokens than the upstream's rate limit ever admits.");
+    let status = StatusCode::TOO_MANY_REQUESTS;
+    let mut refusal = Refusal { kind: "tokens", ..Refusal::upstream(status, &message, "rate_limit_exceeded") };
+    refusal.headers.insert(REFUSED_BY, HeaderValue::from_static("upstream"));
+    refusal.headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
+    refusal
+}
+
 /// Returns the limit as a refusal names it: its window, and how much may be used at once if that is less.
 fn scope(quota: &Quota, at_once: u64) -> String {
     if at_once == quota.amount() {

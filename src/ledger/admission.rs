@@ -163,9 +163,9 @@ impl Ledger {
         }
         self.note_size(limit, &ask.claim);
         let leaving = self.roster.is_leaving();
-        // A claim of nothing takes nothing from the queue.
-        let is_next = ask.claim == Claim::NOTHING || self.waiting.is_empty_of(limit, ask.class);
-        if !leaving && is_next && self.take_all(limit, &ask, now) {
+        // A claim of nothing takes nothing from the queue, and adds nothing to a debt.
+        let is_free = ask.claim == Claim::NOTHING;
+        if !leaving && (is_free || self.waiting.is_empty_of(limit, ask.class) && self.take_all(limit, &ask, now)) {
             return self.admitted(limit, ask.class, now);
         }
         // A limit that is only observed holds up no request for seconds.

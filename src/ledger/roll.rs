@@ -181,6 +181,14 @@ impl Ledger {
         }
     }
 
+    /// Closes old windows where no tick does, so that what was uncovered in them is counted.
+    pub fn close_all_old(&mut self, now: Timestamp) {
+        let now = self.time.advance(now);
+        for key in self.limits.active.clone() {
+            self.close_old(key, now);
+        }
+    }
+
     /// Closes the windows of a quota that settlements can no longer reach.
     pub(super) fn close_old(&mut self, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];

@@ -1,13 +1,19 @@
-//! What ends waits in time in a pod without peers. In others the cluster's loop does.
+//! What ends waits and closes windows in a pod without peers. In others the cluster's loop does.
 
 use std::future::poll_fn;
 use std::time::Duration;
 
 use crate::Limiter;
+use crate::cluster::events::say;
+
+/// How often old windows are closed.
+const CLOSE_EVERY: Duration = Duration::from_secs(1);
 
 /// Drives a limiter that is in no fleet, for as long as the pod runs.
 pub async fn drive(limiter: Limiter) {
     limiter.with_ledger(|ledger, _| ledger.drive());
+    let mut closing = tokio::time::interval(CLOSE_EVERY);
+    closing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let due = limiter.with_ledger(|ledger, now| {
             // There is nobody to send anything to.
@@ -16,6 +22,13 @@ pub async fn drive(limiter: Limiter) {
         });
         tokio::select! {
             biased;
+            _ = closing.tick() => {
+                let (notes, now) = limiter.with_ledger(|ledger, now| {
+                    ledger.close_all_old(now);
+                    (std::iter::from_fn(|| ledger.poll_note()).collect::<Vec<_>>(), now)
+                });
+                notes.iter().for_each(|note| say(note, now));
+            }
             () = poll_fn(|cx| limiter.poll_work(cx)) => {}
             () = tokio::time::sleep(due.unwrap_or(Duration::MAX)) => {
                 limiter.with_ledger(|ledger, now| ledger.handle_timeout(now));

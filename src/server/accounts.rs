@@ -10,14 +10,16 @@ use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Response, StatusCode};
 use http_body::Body as _;
+use serde_json::{Map, Value};
+use tower_http::timeout::TimeoutBody;
 
 use super::address::Address;
 use super::exchange::{clean, failed};
 use super::kept::Kept;
 use super::models::Models;
-use super::pool::Coming;
 use super::proxy::{Proxy, other, unknown_model};
 use super::reason::Failure;
+use super::refused::{self, Seen};
 use super::served::Served;
 use super::upstream::Target;
 use crate::layer::parts::refusal::Refusal;
@@ -25,6 +27,14 @@ use crate::layer::{Estimate as _, Family};
 
 /// How long one deployment may take to say whether it has a response.
 const WITHIN: Duration = Duration::from_secs(30);
+
+/// An answer of at most so many bytes may be an error that is sent as a success.
+const SHORT: u64 = 512;
+
+/// Returns whether an answer is an error and nothing else. LM Studio sends one with 200 for every path that it lacks.
+fn is_only_an_error(text: &str) -> bool {
+    serde_json::from_str::<Map<String, Value>>(text).is_ok_and(|fields| fields.keys().eq(["error"]))
+}
 
 /// An answer that is no success, and how much it says: of several the one that says most is for the caller.
 fn weight(sent: Result<StatusCode, &Failure>) -> u8 {
@@ -55,25 +65,39 @@ impl Proxy {
         };
         asked.sort_by_key(|served| (known.as_ref() != Some(&served.configured.id), served.upstream.family() != family));
         let is_alone = asked.len() == 1;
-        let mut told: Option<(u8, Result<Response<Coming>, Failure>)> = None;
+        let mut told: Option<(u8, Result<Response<Body>, Failure>)> = None;
         for served in asked {
             let sending = served.upstream.send(to, &head.headers, body.clone(), Default::default());
             // The account that is sure to have it may take the time it needs.
-            let within = if is_alone || known.as_ref() == Some(&served.configured.id) { Duration::MAX } else { WITHIN };
-            let sent = tokio::time::timeout(within, sending).await.unwrap_or(Err(Failure::Slow));
+            let is_sure = is_alone || known.as_ref() == Some(&served.configured.id);
+            let within = if is_sure { Duration::MAX } else { WITHIN };
+            let sent = match tokio::time::timeout(within, sending).await.unwrap_or(Err(Failure::Slow)) {
+                Ok(answer) if !is_sure && answer.body().size_hint().exact().is_some_and(|bytes| bytes <= SHORT) => {
+                    let (sent, text) = refused::read(answer, WITHIN).await;
+                    if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) && is_only_an_error(&text) {
+                        continue;
+                    }
+                    sent
+                }
+                sent => sent.map(refused::unread),
+            };
+            let sent = sent.map(|answer| pass(answer, served.upstream.idle()));
             if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) {
                 if let Kept::One(id) = kept {
                     self.holders.note(id, &served.configured.id);
                 }
-                return sent.map(pass).map_err(|failure| failed(&failure));
+                return sent.map_err(|failure| failed(&failure));
             }
             let weight = weight(sent.as_ref().map(Response::status));
             if told.as_ref().is_none_or(|(most, _)| weight > *most) {
                 told = Some((weight, sent));
             }
+            if is_sure && weight > 1 {
+                break;
+            }
         }
         match told {
-            Some((1.., sent)) => sent.map(pass).map_err(|failure| failed(&failure)),
+            Some((1.., sent)) => sent.map_err(|failure| failed(&failure)),
             _ => Err(not_kept(kept)),
         }
     }
@@ -90,7 +114,8 @@ fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'
     accounts
 }
 
-/// Returns where something new is kept: at the only account, of the model that is named if one is, else of the caller's API.
+/// Returns where something new is kept: at the first account of the model that is named, where later requests find it, or else
+/// at the only one of the caller's API.
 fn keeper<'a>(
     models: &'a Models,
     named: Option<Cow<'_, str>>,
@@ -100,8 +125,8 @@ fn keeper<'a>(
 ) -> Result<&'a Served, Refusal> {
     let named =
         named.map(Cow::into_owned).or_else(|| other(to.path, headers).call(body.clone()).ok().map(|call| call.model));
-    let mut accounts = match named {
-        Some(model) => accounts(models.get(&model).ok_or_else(|| unknown_model(&model))?.all(), to),
+    let mut accounts = match &named {
+        Some(model) => accounts(models.get(model).ok_or_else(|| unknown_model(model))?.all(), to),
         None => accounts(models.all(), to),
     };
     if accounts.iter().any(|served| served.upstream.family() == to.family) {
@@ -109,6 +134,7 @@ fn keeper<'a>(
     }
     match accounts[..] {
         [only] => Ok(only),
+        [first, ..] if named.is_some() => Ok(first),
         [] => Err(not_kept(&Kept::New)),
         _ => Err(several_accounts(accounts.len())),
     }
@@ -130,10 +156,10 @@ fn several_accounts(count: usize) -> Refusal {
     Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
 }
 
-fn pass(answer: Response<Coming>) -> Response<Body> {
+fn pass(answer: Response<Seen>, idle: Duration) -> Response<Body> {
     let (mut head, body) = answer.into_parts();
     clean(&mut head.headers, body.size_hint().exact());
-    let mut response = Response::new(Body::new(body));
+    let mut response = Response::new(Body::new(TimeoutBody::new(idle, body)));
     (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
     response
 }

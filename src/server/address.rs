@@ -8,9 +8,16 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 
 /// The bases that clients write, in the router's syntax: OpenAI's `/v1`, none at all, which LiteLLM's clients use, and
-/// Azure's for all deployments and for a single one.
-pub(super) const BASES: [&str; 6] =
-    ["/v1", "", "/openai/v1", "/openai", "/openai/deployments/{deployment}", "/v1/deployments/{deployment}"];
+/// Azure's for Anthropic's API, for all deployments and for a single one.
+pub(super) const BASES: [&str; 7] = [
+    "/v1",
+    "",
+    "/anthropic/v1",
+    "/openai/v1",
+    "/openai",
+    "/openai/deployments/{deployment}",
+    "/v1/deployments/{deployment}",
+];
 
 /// The first words of the paths that are served without a base.
 const WITHOUT_BASE: [&str; 11] = [
@@ -44,7 +51,7 @@ impl<'a> Address<'a> {
             let (name, below) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
             return Self { below, model: Some(percent_decode_str(name).decode_utf8_lossy()) };
         }
-        for base in ["/v1", "/openai/v1", "/openai"] {
+        for base in ["/v1", "/anthropic/v1", "/openai/v1", "/openai"] {
             if let Some(below) = path.strip_prefix(base)
                 && (below.is_empty() || below.starts_with('/'))
             {

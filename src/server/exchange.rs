@@ -4,66 +4,31 @@
 //! how a request was read or which deployment is next. The invariant it keeps: every attempt has a reservation of its
 //! own, and gives back what the upstream cannot have used.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header};
-use bytes::BytesMut;
-use http_body::{Body as HttpBody, Frame, SizeHint};
-use http_body_util::BodyExt;
+use http_body::Body as _;
 
 use super::models::Models;
-use super::pool::Coming;
 use super::proxy::{Head, Proxy, unknown_model};
 use super::pursuit::{Fate, Pursuit};
 use super::reason::Failure;
+use super::refused::{self, Seen, Why};
 use super::retry_after;
 use super::routing::{Route, Routes};
 use super::search::Asked;
-use super::served::Served;
+use super::served::{Doubt, Served};
 use super::turns::after_others;
 use super::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::config::Failing;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{self, Charge, Metered, Prompts};
+use crate::layer::parts::{self, Charge, Metered, Prompt, Prompts};
 use crate::layer::{Call, Dialect};
 
 /// An upstream's answer.
 type Answer = Response<Seen>;
-
-/// The body of an upstream's answer. Its beginning was read if the proxy had to look into it.
-struct Seen {
-    begun: Option<Bytes>,
-    rest: Coming,
-}
-
-impl HttpBody for Seen {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        match self.begun.take() {
-            Some(begun) => Poll::Ready(Some(Ok(Frame::data(begun)))),
-            None => Pin::new(&mut self.rest).poll_frame(cx),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.begun.is_none() && self.rest.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        let rest = self.rest.size_hint();
-        let begun = self.begun.as_ref().map_or(0, |begun| begun.len() as u64);
-        rest.exact().map_or_else(SizeHint::new, |rest| SizeHint::with_exact(begun + rest))
-    }
-}
-
-/// About how many bytes of a refusal are looked at.
-const MAX_REFUSAL: usize = 256 << 10;
 
 /// How long a deployment rests if LiteLLM's file says how many failures are allowed and not how long it rests:
 /// LiteLLM's default.
@@ -79,7 +44,7 @@ impl Proxy {
         &self,
         dialect: &Arc<dyn Dialect>,
         head: &Head,
-        call: &Call,
+        (call, prompt): (&Call, Prompt),
         to: Target<'_>,
         (models, routes): (&Models, &Routes<Served>),
     ) -> Result<Response<Body>, Refusal> {
@@ -88,7 +53,7 @@ impl Proxy {
         let asked =
             std::iter::once(routes).chain(super::pursuit::fallbacks(routes).iter().filter_map(|to| models.get(to)));
         let tokenizers = asked.flat_map(Routes::all).map(|served| served.meter.tokenizer());
-        let prompts = Prompts::count(dialect, call, tokenizers).await;
+        let prompts = Prompts::count(dialect, (call, prompt), tokenizers).await;
         // Before any deployment is asked: a caller's own limits refuse most often, and at once.
         let held = self.callers.reserve(&head.parts.headers, call, &prompts).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
@@ -102,6 +67,7 @@ impl Proxy {
         // that the proxy had added.
         let mut was_unprocessed = false;
         let mut without_options = false;
+        let mut doubt: Option<Doubt<'_>> = None;
         loop {
             let route = granted.route;
             let served = &route.to;
@@ -109,7 +75,8 @@ impl Proxy {
                 (without_options || !served.takes_stream_options()).then(|| call.without_stream_options()).flatten();
             let sent_call = plain.as_ref().unwrap_or(call);
             let asked = granted.permit.claim();
-            let mut charge = Charge::new(granted.permit, served.meter.clone(), self.telemetry.clone(), sent_call);
+            let mut charge =
+                Charge::new(granted.permit, served.meter.clone(), self.telemetry.clone(), (sent_call, &prompts));
             charge.pay_for_callers(std::mem::take(&mut held.paid));
             let written = charge.written();
             let mark = served.mark();
@@ -121,35 +88,35 @@ impl Proxy {
             }
             // A caller pays for one answer, however many attempts there are.
             held.paid = charge.take_callers();
-            let sent = match sent {
-                Ok(answer) if refuses(answer.status()) && sent_call.asks_only_for_usage() => {
-                    let (answer, text) = read(answer, served.upstream.idle()).await;
-                    if text.contains("stream_options") {
-                        // Azure refuses `stream_options` only in requests with `data_sources`.
-                        if !call.has("data_sources") {
-                            served.takes_no_stream_options();
-                        }
-                        charge.settle_rejected();
-                        if let Some(next) = pursuit.again(route).await {
-                            (granted, without_options) = (next, true);
-                            continue;
-                        }
-                    }
-                    answer
-                }
-                Ok(answer) if served.reads_refusals() && answer.status() == StatusCode::TOO_MANY_REQUESTS => {
-                    let (answer, text) = read(answer, served.upstream.idle()).await;
-                    served.learn(mark, &answer, &text, asked);
-                    answer
-                }
-                sent => {
-                    let sent = sent.map(|answer| answer.map(|rest| Seen { begun: None, rest }));
-                    served.learn(mark, &sent, "", asked);
-                    sent
-                }
+            let (sent, text) = match sent {
+                Ok(answer) if served.reads(answer.status()) => refused::read(answer, served.upstream.idle()).await,
+                sent => (sent.map(refused::unread), String::new()),
             };
-            let fate = Fate::of(sent.as_ref().map(Response::status), charge.was_written());
-            let pause = self.note(route, head, &sent, fate, charge.was_written());
+            let status = sent.as_ref().map(Response::status);
+            let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
+            if let Some(doubt) = doubt.take().filter(|_| status.is_ok_and(|status| status.is_success())) {
+                doubt.confirm();
+            }
+            if why == Some(Why::StreamOptions) {
+                // Azure refuses `stream_options` only in requests with `data_sources`.
+                doubt = (!call.has("data_sources")).then(|| served.doubt_stream_options());
+                charge.settle_rejected();
+                granted = match Box::pin(pursuit.once_more(route)).await {
+                    Some(next) => next,
+                    None => return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model))),
+                };
+                without_options = true;
+                continue;
+            }
+            let fate = if why.is_some() { Fate::Elsewhere } else { Fate::of(status, charge.was_written()) };
+            self.outcomes.begun(&served.configured.id, &sent);
+            // Providers limit the counting of tokens apart, so what they say of that limit is not about the deployment's.
+            let counts = prompts.are_only_counted();
+            if !counts {
+                served.learn(mark, &sent, &text, asked);
+            }
+            let is_apart = counts && status.is_ok_and(|status| status == StatusCode::TOO_MANY_REQUESTS);
+            let pause = if is_apart { None } else { self.note(route, head, &sent, fate, charge.was_written()) };
             let retries = retries(&served.configured.failing, &sent);
             if fate.is_unexecuted() {
                 settle_unexecuted(&mut charge, &sent);
@@ -177,6 +144,7 @@ impl Proxy {
             }
             charge.pay_for_callers(std::mem::take(&mut held.paid));
             let mut response = match sent {
+                Ok(_) if why == Some(Why::OverItsLimit) => refusal::over_upstreams_limit(&call.model).response(family),
                 Ok(answer) => match pass(answer, charge, dialect.clone(), call, served) {
                     Ok(answer) => self.outcomes.watched(&served.configured, answer),
                     Err(refusal) => refusal.response(family),
@@ -206,7 +174,6 @@ impl Proxy {
     ) -> Option<Duration> {
         let served = &route.to;
         let health = &route.health;
-        self.outcomes.begun(&served.configured.id, sent);
         let pause =
             sent.as_ref().ok().and_then(|answer| retry_after::of(answer).or_else(|| served.pause_after(answer)));
         if let Some(pause) = pause {
@@ -221,7 +188,8 @@ impl Proxy {
             (None, _) if !was_written => health.missed(),
             // As in LiteLLM, a failure that the request itself has caused does not count.
             (_, Some(allowed))
-                if fate != Fate::Answered && fate != Fate::Rejected && status != Some(StatusCode::FORBIDDEN) =>
+                if !matches!(fate, Fate::Answered | Fate::Rejected | Fate::Elsewhere)
+                    && status != Some(StatusCode::FORBIDDEN) =>
             {
                 health.count(allowed, cooldown.unwrap_or(COOLDOWN));
             }
@@ -249,33 +217,6 @@ fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
         Err(_) => return failing.retries,
     };
     failing.retries_after.get(&status.as_u16()).copied().unwrap_or(failing.retries)
-}
-
-/// Returns whether a status may be about a field that an upstream does not know.
-fn refuses(status: StatusCode) -> bool {
-    matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY)
-}
-
-/// Reads a refusal, or the beginning of a long one. Returns it with its text.
-async fn read(answer: Response<Coming>, within: Duration) -> (Result<Answer, Failure>, String) {
-    let (head, mut rest) = answer.into_parts();
-    let mut begun = BytesMut::new();
-    let reading = async {
-        while begun.len() < MAX_REFUSAL
-            && let Some(frame) = rest.frame().await
-        {
-            begun.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        }
-        hyper::Result::Ok(())
-    };
-    match tokio::time::timeout(within, reading).await {
-        Ok(Ok(())) => {
-            let text = String::from_utf8_lossy(&begun).into_owned();
-            let begun = Some(begun.freeze()).filter(|begun| !begun.is_empty());
-            (Ok(Response::from_parts(head, Seen { begun, rest })), text)
-        }
-        _ => (Err(Failure::Broken("its refusal broke off".into())), String::new()),
-    }
 }
 
 /// Gives back what was reserved for a request that was not executed. If the upstream answered it may have counted the
@@ -312,7 +253,7 @@ fn pass(
     }
     clean(&mut head.headers, body.size_hint().exact());
     let headers = &mut head.headers;
-    let form = parts::form(status, headers, &mut charge, call.hide_usage);
+    let form = parts::form(status, headers, &mut charge, call);
     if status == StatusCode::TOO_MANY_REQUESTS {
         headers.insert(refusal::REFUSED_BY, HeaderValue::from_static("upstream"));
     }
@@ -326,7 +267,9 @@ pub(super) fn clean(headers: &mut HeaderMap, length: Option<u64>) {
     let named = named_by_connection(headers);
     let gone = headers.keys().filter(|name| {
         let text = name.as_str();
-        is_hop_by_hop(text) || refusal::is_rate_limit(name) || OF_THEIR_HOST.contains(name) || is_one_of(&named, text)
+        // Which pages may read an answer is for `proxy.cors_origins` to say.
+        let is_theirs = OF_THEIR_HOST.contains(name) || text.starts_with("access-control-");
+        is_hop_by_hop(text) || refusal::is_rate_limit(name) || is_theirs || is_one_of(&named, text)
     });
     let gone: Vec<HeaderName> = gone.cloned().collect();
     for name in gone {

@@ -25,6 +25,7 @@ mod pool;
 mod proxy;
 mod pursuit;
 mod reason;
+mod refused;
 mod reload;
 mod reread;
 mod retry_after;

@@ -14,6 +14,7 @@ use axum::body::Body;
 use axum::extract::{ConnectInfo, RawPathParams, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::{MethodRouter, any, get, post};
 use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
@@ -155,20 +156,23 @@ impl Proxy {
         let mut router = Router::new();
         let dialects = dialects();
         for base in BASES {
-            let metered = dialects.iter().map(|(path, dialect)| (*path, metered(Arc::clone(dialect))));
+            for (path, dialect) in &dialects {
+                let to = metered(Arc::clone(dialect));
+                router = router.route(&format!("{base}{path}"), to.clone()).route(&format!("{base}{path}/"), to);
+            }
             let others = [
                 ("/models", get(models)),
                 ("/models/{*model}", get(model)),
                 // Served if the body names a model.
                 ("/{*path}", any(any_other)),
             ];
-            for (path, to) in metered.chain(others) {
+            for (path, to) in others {
                 router = router.route(&format!("{base}{path}"), to);
             }
         }
         router = router.method_not_allowed_fallback(wrong_method).fallback(unknown);
         if !self.cors_origins.is_empty() {
-            router = router.layer(cors(&self.cors_origins));
+            router = router.layer(cors(&self.cors_origins)).layer(from_fn_with_state(Arc::clone(&self), other_pages));
         }
         router.with_state(self)
     }
@@ -217,7 +221,7 @@ impl Proxy {
         if let Some(model) = Address::of(head.uri.path()).model {
             body = parts::with_model(&body, &model).unwrap_or(body);
         }
-        let call = dialect.call(body).map_err(|bad| match (dialect.is_known(), bad.param) {
+        let (call, prompt) = parts::read(&**dialect, body).map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
             _ => mend(bad),
         })?;
@@ -240,7 +244,7 @@ impl Proxy {
         if !routes.all().all(|served| served.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        self.exchange(dialect, asked, &call, to, (&models, routes)).await
+        self.exchange(dialect, asked, (&call, prompt), to, (&models, routes)).await
     }
 
     /// Refuses a caller without an accepted credential, or with too many headers.
@@ -294,6 +298,7 @@ fn meter(deployment: &Deployment) -> Meter {
         deployment.quotas.clone(),
     )
     .counting(deployment.counting)
+    .of_model(deployment.upstream_model.as_deref().unwrap_or(&deployment.model))
 }
 
 fn mend(bad: BadRequest) -> Refusal {
@@ -318,8 +323,18 @@ fn cors(origins: &[HeaderValue]) -> CorsLayer {
         .max_age(CORS_MAX_AGE)
 }
 
-/// Refuses a browser that asks whether a script of another page may ask. With a layer of [`cors`] no such question
-/// comes here.
+/// Refuses a browser that asks for a page which is not configured: the layer of [`cors`] would not say why.
+async fn other_pages(State(proxy): State<Arc<Proxy>>, request: Request, next: Next) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let origin = head.headers.get(header::ORIGIN);
+    let is_allowed = proxy.cors_origins.iter().any(|allowed| allowed == "*" || Some(allowed) == origin);
+    match refuse_browser(&head).filter(|_| !is_allowed) {
+        Some(refusal) => refusal.response(family(head.uri.path())),
+        None => next.run(Request::from_parts(head, body)).await,
+    }
+}
+
+/// Refuses a browser that asks whether a script of another page may ask.
 fn refuse_browser(head: &Parts) -> Option<Refusal> {
     let asks = head.method == Method::OPTIONS && head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     let message = "Scripts of other web pages may not ask this proxy; its operator can allow them by their origin, in \

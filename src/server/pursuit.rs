@@ -35,6 +35,8 @@ pub(super) enum Fate {
     Rejected,
     /// This deployment refuses our key or does not know the model. The request was not executed.
     NotHere,
+    /// Only another deployment can take it, which is no fault of this one. The request was not executed.
+    Elsewhere,
     /// The deployment has no room or could not be reached. The request was not executed.
     NotNow,
     /// It may have been executed.
@@ -61,7 +63,7 @@ impl Fate {
 
     /// Returns whether the request was certainly not executed.
     pub(super) fn is_unexecuted(self) -> bool {
-        matches!(self, Self::NotHere | Self::NotNow)
+        matches!(self, Self::NotHere | Self::Elsewhere | Self::NotNow)
     }
 }
 
@@ -134,6 +136,11 @@ impl<'a> Pursuit<'a> {
     /// Reserves once more at the same deployment.
     pub(super) async fn again(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
         self.search.again(route).await
+    }
+
+    /// The same for a request that only the proxy's doing got refused, which waits as a new one does.
+    pub(super) async fn once_more(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
+        self.search.once_more(route).await
     }
 
     /// Reserves at a deployment that was not asked yet. If there is none, waits and begins anew with all of them.

@@ -138,6 +138,17 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// The same, and waits for answers to end.
+    pub(super) async fn once_more(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
+        let claim = route.to.meter.claim(self.asked.call, self.asked.prompts);
+        let handle = self.handle(route, claim);
+        let decision = self.at_last(route, handle, claim).await;
+        decision
+            .map_err(|denied| self.no(route, No::Denied(handle, claim, denied)))
+            .ok()
+            .map(|permit| Granted { route, permit })
+    }
+
     /// Waits where a request that nobody takes now is served first. If it is refused there, it goes on to the other full
     /// deployments as long as their `burst_wait` allows, so that a burst fills all of them.
     pub(super) async fn wait(&mut self) -> Option<Granted<'a>> {
@@ -193,7 +204,9 @@ impl<'a> Search<'a> {
 
     /// Returns whether a deployment's upstream has asked for a pause, and notes it if so.
     fn is_paused(&mut self, route: &'a Route<Served>) -> bool {
-        let Some(until) = route.to.handle.paused_until() else { return false };
+        // Providers limit the counting of tokens apart.
+        let until = route.to.handle.paused_until().filter(|_| !self.asked.prompts.are_only_counted());
+        let Some(until) = until else { return false };
         self.no(route, No::Paused(until.since(self.limiter.now())));
         true
     }

@@ -4,13 +4,14 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Response, StatusCode};
 
 use super::callers::Asker;
 use super::reason::Failure;
+use super::refused::Why;
 use super::upstream::Upstream;
 use crate::config::{ClassFrom, Deployment};
 use crate::layer::Call;
@@ -27,15 +28,16 @@ pub(super) struct Served {
     classes: Vec<(String, Handle)>,
     pub(super) meter: Arc<Meter>,
     pub(super) upstream: Upstream,
-    takes_stream_options: AtomicBool,
+    /// How many reasons there are to leave `stream_options` out: the setting, and refusals.
+    against_stream_options: AtomicUsize,
 }
 
 impl Served {
     pub(super) fn new(configured: Arc<Deployment>, handle: Handle, meter: Arc<Meter>, upstream: Upstream) -> Self {
-        let takes_stream_options = AtomicBool::new(configured.stream_options);
+        let against_stream_options = AtomicUsize::new(usize::from(!configured.stream_options));
         let classes = configured.classes.weights.iter();
         let classes = classes.filter_map(|(class, _)| Some((class.clone(), handle.class(class)?))).collect();
-        Self { configured, handle, classes, meter, upstream, takes_stream_options }
+        Self { configured, handle, classes, meter, upstream, against_stream_options }
     }
 
     /// Returns the handle that reserves for a request: that of its class, if it is of one.
@@ -68,9 +70,10 @@ impl Served {
         self.configured.provider.mark(&self.handle)
     }
 
-    /// Returns whether the text of a refusal may say what is left.
-    pub(super) fn reads_refusals(&self) -> bool {
-        matches!(self.configured.provider.says, Says::RateLimits { .. })
+    /// Returns whether the text of an answer may say why it is a refusal, or what is left.
+    pub(super) fn reads(&self, status: StatusCode) -> bool {
+        let tells_limits = matches!(self.configured.provider.says, Says::RateLimits { .. });
+        Why::may_be_told(status) || tells_limits && status == StatusCode::TOO_MANY_REQUESTS
     }
 
     /// Learns from an answer what the upstream lets through now. `text`: that of a refusal.
@@ -88,11 +91,31 @@ impl Served {
     }
 
     pub(super) fn takes_stream_options(&self) -> bool {
-        self.takes_stream_options.load(Ordering::Relaxed)
+        self.against_stream_options.load(Ordering::Relaxed) == 0
     }
 
-    /// Remembers that the upstream refuses `stream_options`.
-    pub(super) fn takes_no_stream_options(&self) {
-        self.takes_stream_options.store(false, Ordering::Relaxed);
+    /// Leaves `stream_options` out of all requests until it is known whether a refusal was about them.
+    pub(super) fn doubt_stream_options(&self) -> Doubt<'_> {
+        self.against_stream_options.fetch_add(1, Ordering::Relaxed);
+        Doubt(self)
+    }
+}
+
+/// A refusal that names `stream_options`. Some upstreams repeat the whole request in every refusal, so it is forgotten when this
+/// is dropped.
+pub(super) struct Doubt<'a>(&'a Served);
+
+impl Doubt<'_> {
+    /// Remembers the refusal, because the same request was served without the field.
+    pub(super) fn confirm(self) {
+        let deployment = &self.0.configured.id;
+        tracing::warn!(%deployment, "the upstream refuses stream_options; a stream that tells no usage is charged as `unreported` says");
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Doubt<'_> {
+    fn drop(&mut self) {
+        self.0.against_stream_options.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -23,6 +23,7 @@ use super::token::Token;
 use super::{signature, vertex};
 use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
+use crate::layer::parts::{field, with_model};
 
 /// The most bytes of a path and its query: the type of an address holds no more.
 const MAX_TARGET: usize = u16::MAX as usize - 1;
@@ -108,7 +109,7 @@ impl Upstream {
         body: Bytes,
         written: Arc<AtomicBool>,
     ) -> Result<Response<Coming>, Failure> {
-        let body = self.configured.access.completed(to.path, body);
+        let body = self.beside_deployment(to.path, self.configured.access.completed(to.path, body));
         let (path, query, body) = match self.on_vertex(to.path, &body) {
             Some((path, body)) => (Cow::from(path), None, body),
             None => (Cow::from(to.path), to.query, body),
@@ -144,6 +145,13 @@ impl Upstream {
         is_there.then(|| vertex::adapted(path, body)).flatten()
     }
 
+    /// Returns the body of a request that goes beside Azure's deployment, with the name that only its address has.
+    fn beside_deployment(&self, path: &str, body: Bytes) -> Bytes {
+        let name = self.configured.access.deployment.as_ref().filter(|_| is_of_account(path));
+        let name = name.filter(|_| field(&body, "model").is_some());
+        name.and_then(|name| with_model(&body, name)).unwrap_or(body)
+    }
+
     /// Returns whether this is Azure's older API or its catalogue, which read a key in a header of their own.
     fn is_azure(&self) -> bool {
         let is_catalogue = self.configured.upstream.host().is_some_and(|host| host.ends_with(".services.ai.azure.com"));
@@ -153,10 +161,7 @@ impl Upstream {
 
     /// Returns the base of a path. Azure has another one for `/responses`.
     fn base(&self, path: &str) -> &Uri {
-        let is_of_account = OF_ACCOUNTS
-            .iter()
-            .any(|kept| path.strip_prefix(kept).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')));
-        self.configured.access.responses.as_ref().filter(|_| is_of_account).unwrap_or(&self.configured.upstream)
+        self.configured.access.responses.as_ref().filter(|_| is_of_account(path)).unwrap_or(&self.configured.upstream)
     }
 
     fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
@@ -230,6 +235,11 @@ fn without_version(query: &str) -> Cow<'_, str> {
 const OF_ACCOUNTS: [&str; 8] =
     ["/responses", "/batches", "/containers", "/conversations", "/files", "/uploads", "/vector_stores", "/videos"];
 
+fn is_of_account(path: &str) -> bool {
+    let mut rests = OF_ACCOUNTS.iter().filter_map(|kept| path.strip_prefix(kept));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
 /// Where Anthropic's API reads the key.
 const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
@@ -245,6 +255,8 @@ fn is_withheld(name: &str) -> bool {
         "ocp-apim-subscription-key" | "x-goog-api-key" => true,
         // A key may belong to several organizations or projects, each with limits and bills of its own.
         "openai-organization" | "openai-project" | "x-goog-user-project" => true,
+        // Anthropic and Ollama refuse what comes from a web page, and here it comes from the proxy.
+        "origin" => true,
         "accept-encoding" | "host" | "content-length" => true,
         _ => false,
     }

@@ -94,7 +94,7 @@ impl Scene {
             let prompts = Prompts::found([call.prompt, counted, counted]);
             let outlook = || meter.outlook(&call, &prompts);
             let permit = handle.acquire(meter.claim(&call, &prompts)).in_bursts(burst_wait, &outlook).await.ok()?;
-            Some(Charge::new(permit.into_owned(), Arc::clone(&meter), Arc::new(()), &call))
+            Some(Charge::new(permit.into_owned(), Arc::clone(&meter), Arc::new(()), (&call, &prompts)))
         });
         self.look_at(Waits { since: self.fleet.now_ms, asked, decision, wakes: Arc::default(), polled_at: None });
     }

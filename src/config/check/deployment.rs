@@ -176,10 +176,7 @@ pub(in crate::config) fn deployment(
     let burst_wait =
         check.duration(written.burst_wait, &format!("{field}.burst_wait"), usual, (ms(0), ms(60_000))).max(wait);
     let reserves = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
-    let reserve = match written.reserve {
-        None => profile.reserve,
-        reserve => check.choice(reserve, &format!("{field}.reserve"), &reserves),
-    };
+    let reserve = check.choice(written.reserve, &format!("{field}.reserve"), &reserves);
     let tokenizer_at = written.tokenizer.as_ref().map(|tokenizer| tokenizer.referenced);
     let tokenizer = check.choice(
         written.tokenizer,
@@ -240,9 +237,9 @@ pub(in crate::config) fn deployment(
         id: id.unwrap_or_else(|| default_id(&model, upstream_model.as_deref().unwrap_or(&model), &upstream)),
         model,
         upstream_model,
+        access: Access::of_address(&upstream),
         upstream,
         api_key,
-        access: Access::none(),
         timeouts,
         quotas,
         limit_id,

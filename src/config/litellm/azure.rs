@@ -3,12 +3,10 @@
 //! Knows versions, deployments and endpoints. Must not know where they are written.
 
 use super::provider;
+use crate::config::access::azure_responses;
 
 /// The version of an entry that names none.
 const USUAL_VERSION: &str = "2025-02-01-preview";
-
-/// The first version that answers `/responses` beside the deployments.
-const FIRST_WITH_RESPONSES: &str = "2025-03-01";
 
 /// What stands before a deployment's name to say how its model is asked, and is no part of it.
 const SERIES: [&str; 3] = ["o_series/", "gpt5_series/", "responses/"];
@@ -53,13 +51,7 @@ pub(super) fn address(base: &str, model: &str, version: Option<&str>) -> Address
     };
     let resource = before(base, "/openai");
     let is_dated = version.starts_with("20");
-    let responses = match is_dated {
-        true if version.ends_with("-preview") && version >= FIRST_WITH_RESPONSES => {
-            format!("{resource}/openai?api-version={version}")
-        }
-        true => format!("{resource}/openai/v1?api-version=preview"),
-        false => format!("{resource}/openai/v1?api-version={version}"),
-    };
+    let responses = azure_responses(resource, version);
     let whole = base.split_once("/openai/deployments/").and_then(|(_, rest)| rest.split('/').next());
     let base = if !is_dated || is_v1(base) {
         format!("{resource}/openai/v1")

@@ -4,6 +4,7 @@ use crate::ledger::{WindowKind, Zone};
 use crate::{Margin, Portion};
 
 use super::*;
+use crate::layer::parts::Counted;
 
 #[test]
 fn a_base_whose_port_or_fragment_would_be_dropped_is_refused() {
@@ -236,11 +237,13 @@ fn a_provider_decides_what_a_deployment_does_not_say() {
     assert_eq!(quota("openai", "window: 100ms"), WindowKind::Fixed);
     let deployment = |extra: &str| read(&one_deployment(extra)).unwrap().deployments[0].clone();
     let bedrock = deployment("    provider: bedrock\n");
-    assert_eq!((bedrock.reserve, bedrock.counting.output), (Reserve::Bound, 5));
+    assert_eq!((bedrock.counting.counted, bedrock.counting.output), (Counted::Held, 5));
     assert_eq!(bedrock.cached_input, Some(Portion::ZERO));
-    let weights = "    provider: bedrock\n    reserve: auto\n    weights: { output: 1, cached_input: 1 }\n";
+    let weights = "    provider: bedrock\n    weights: { output: 1, cached_input: 1 }\n";
     let usual = deployment("");
-    let same = Deployment { provider: usual.provider, ..(*deployment(weights)).clone() };
+    let own = deployment(weights);
+    let counting = Counting { counted: usual.counting.counted, ..own.counting };
+    let same = Deployment { provider: usual.provider, counting, ..(*own).clone() };
     assert_eq!(same, *usual);
     assert!(problems(&one_deployment("    provider: acme\n")).contains("`acme` is not one of: none, openai, azure,"));
 }

@@ -30,13 +30,27 @@ pub struct AnthropicMessages;
 
 impl Estimate for AnthropicMessages {
     fn call(&self, body: Bytes) -> Result<Call, BadRequest> {
+        self.read(body).map(|(call, _)| call)
+    }
+
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::fields(&body)?;
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
         // A cap of zero is allowed: it only caches the prompt.
         let output = request::output(&fields, 0)?;
-        let prompt = prompt(&fields, &model)?;
-        Ok(Call { model, prompt, cap: output.cap, choices: output.choices, body: body.clone(), hide_usage: false })
+        let prompt = prompt(&fields)?;
+        Ok((
+            Call {
+                prompt: prompt.bound(&model),
+                model,
+                cap: output.cap,
+                choices: output.choices,
+                body: body.clone(),
+                hide_usage: false,
+            },
+            prompt,
+        ))
     }
 }
 
@@ -114,7 +128,14 @@ impl Generated {
     }
 }
 
-fn prompt(fields: &Fields<'_>, model: &str) -> Result<u64, BadRequest> {
+/// A tool. Those that Anthropic brings have a `type`.
+#[derive(Deserialize)]
+struct Tool<'a> {
+    #[serde(default, borrow, rename = "type")]
+    kind: Option<&'a RawValue>,
+}
+
+fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "messages: Field required"))?;
     let messages: Vec<Prompt> = serde_json::from_str(messages.get()).map_err(|_| {
         BadRequest::new("messages", "messages: Input should be an array, valid Unicode and not too deeply nested")
@@ -129,17 +150,21 @@ fn prompt(fields: &Fields<'_>, model: &str) -> Result<u64, BadRequest> {
                 "system: Input should be a text or an array of blocks, valid Unicode and not too deeply nested",
             )
         })?;
-    let sum = messages
-        .iter()
-        .chain(&system)
-        .fold(0, |sum: u64, message| sum.saturating_add(message.tokens(model)).saturating_add(TOKENS_PER_MESSAGE));
-    let tools: Vec<&RawValue> = match fields.get("tools") {
+    let tools: Vec<Tool<'_>> = match fields.get("tools") {
         None => Vec::new(),
         Some(tools) => serde_json::from_str(tools.get())
-            .map_err(|_| BadRequest::new("tools", "tools: Input should be an array"))?,
+            .map_err(|_| BadRequest::new("tools", "tools: Input should be an array of objects"))?,
     };
-    let tools = if tools.is_empty() { 0 } else { 1 + tools.len() as u64 };
-    Ok(sum.saturating_add(request::written(fields, &WRITTEN)).saturating_add(tools.saturating_mul(TOKENS_OF_TOOLS)))
+    let brought = tools.iter().filter_map(|tool| tool.kind.map(RawValue::get)).filter(|kind| *kind != r#""custom""#);
+    let own = (tools.len() - brought.clone().count()) as u64;
+    let added = if tools.is_empty() { 0 } else { 1 + tools.len() as u64 - own };
+    let beside = Prompt {
+        spare: own * TOKENS_OF_TOOLS,
+        searches: brought.clone().any(request::names_a_search) || fields.get("mcp_servers").is_some(),
+        ..Prompt::text(request::written(fields, &WRITTEN).saturating_add(added * TOKENS_OF_TOOLS))
+    };
+    let system = Prompt::of_messages(system.as_slice(), TOKENS_PER_MESSAGE);
+    Ok(Prompt::of_messages(&messages, TOKENS_PER_MESSAGE).plus(system).plus(beside))
 }
 
 #[cfg(test)]

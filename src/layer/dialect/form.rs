@@ -11,7 +11,7 @@ use bytes::Bytes;
 const MAX_FIELD: usize = 256;
 
 /// The most parts that are looked at, and the most bytes of a part's head.
-const MAX_PARTS: usize = 64;
+const MAX_PARTS: usize = 1_024;
 const MAX_HEAD: usize = 4 << 10;
 
 /// The longest boundary (RFC 2046, 5.1.1).
@@ -28,7 +28,7 @@ pub(super) fn boundary(content_type: &str) -> Option<String> {
 
 /// Returns the text of a field.
 pub(super) fn field(body: &[u8], boundary: &str, name: &str) -> Option<String> {
-    std::str::from_utf8(&body[place(body, boundary, name)?]).ok().map(str::to_owned)
+    std::str::from_utf8(&body[place(body, boundary, name)?]).ok().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
 /// Returns whether a body is a form with this field. The boundary is read from its first line.
@@ -44,10 +44,12 @@ pub(super) fn with(body: &[u8], name: &str, text: &str) -> Option<Bytes> {
         return Some([&body[..place.start], text.as_bytes(), &body[place.end..]].concat().into());
     }
     let part = format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{text}\r\n");
-    Some([part.as_bytes(), body].concat().into())
+    Some([part.as_bytes(), body.trim_ascii_start()].concat().into())
 }
 
 fn boundary_of(body: &[u8]) -> Option<&str> {
+    // Unity's client begins with an empty line.
+    let body = body.trim_ascii_start();
     let line = &body[..find(body, b"\r\n")?];
     Some(std::str::from_utf8(line.strip_prefix(b"--")?).ok()?.trim_ascii_end())
 }
@@ -66,7 +68,7 @@ fn place(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
             let text = &part[head_end + 4..];
             let length = find(&text[..text.len().min(MAX_FIELD + 2)], b"\r\n")?;
             let start = body.len() - text.len();
-            return (length > 0).then_some(start..start + length);
+            return Some(start..start + length);
         }
         rest = part;
     }
@@ -177,5 +179,13 @@ mod tests {
         assert_eq!(field(&added, "a-b", "language").as_deref(), Some("de"));
         assert!(added.ends_with(&replaced));
         assert_eq!(with(b"{}", "model", "x"), None);
+    }
+
+    #[test]
+    fn an_empty_field_is_filled_also_behind_an_empty_line() {
+        let whole = format!("\r\n{}", form("Content-Disposition: form-data; name=model"));
+        let empty = whole.replace("whisper-1", "");
+        assert_eq!(field(empty.as_bytes(), "a-b", "model"), None);
+        assert_eq!(with(empty.as_bytes(), "model", "whisper-1").unwrap(), whole);
     }
 }

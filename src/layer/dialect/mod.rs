@@ -8,6 +8,7 @@ mod anthropic_messages;
 mod fields;
 mod form;
 mod image;
+mod mended;
 mod openai_chat;
 mod openai_completions;
 mod openai_embeddings;
@@ -29,8 +30,10 @@ pub use openai_completions::OpenAiCompletions;
 pub use openai_embeddings::OpenAiEmbeddings;
 pub use openai_responses::OpenAiResponses;
 pub use other::Other;
+pub use prompt::Prompt;
 pub use usage::{Report, Tally, Usage};
 
+pub(super) use self::image::{Images, Sight};
 use super::refusal;
 pub use super::refusal::Family;
 use super::tokenizer::Tokenizer;
@@ -78,8 +81,12 @@ impl Call {
         asked.any(|value| !matches!(value.get(), "[]" | "{}" | "\"\""))
     }
 
-    /// Returns whether `stream_options` ask for usage and nothing else. An upstream that refuses them does not know the
-    /// field.
+    /// Returns whether the answer is asked for as a stream.
+    pub fn streams(&self) -> bool {
+        field(&self.body, "stream").as_deref() == Some("true")
+    }
+
+    /// Returns whether `stream_options` ask for usage and nothing else.
     pub fn asks_only_for_usage(&self) -> bool {
         let Ok(fields) = request::fields(&self.body) else { return false };
         let options = fields.get("stream_options").map(|options| options.get().replace(char::is_whitespace, ""));
@@ -92,6 +99,14 @@ impl Call {
         let body = request::fields(&self.body).ok()?.without("stream_options")?;
         Some(Self { body, ..self.clone() })
     }
+}
+
+/// Reads a request. One that cannot be read as it is has its slips mended.
+///
+/// # Errors
+/// Says what the caller has to correct.
+pub fn read(dialect: &dyn Estimate, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
+    dialect.read(body.clone()).or_else(|bad| mended::mended(&body).map_or(Err(bad), |body| dialect.read(body)))
 }
 
 /// Returns a request's body with this model in the place of the one it names; `None` if it is neither JSON nor a form.
@@ -167,6 +182,14 @@ pub trait Estimate: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Says what the caller has to correct. Nothing was charged or sent.
     fn call(&self, body: Bytes) -> Result<Call, BadRequest>;
+
+    /// Returns the same, and what the prompt consists of: by default text alone.
+    #[doc(hidden)]
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
+        let call = self.call(body)?;
+        let prompt = Prompt::text(call.prompt);
+        Ok((call, prompt))
+    }
 
     /// Returns an upper bound of the prompt's tokens with text counted by a tokenizer. It is at most `call.prompt`,
     /// which is also the default.

@@ -32,15 +32,22 @@ pub struct OpenAiChat;
 
 impl Estimate for OpenAiChat {
     fn call(&self, body: Bytes) -> Result<Call, BadRequest> {
+        self.read(body).map(|(call, _)| call)
+    }
+
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::fields(&body)?;
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
-        let prompt = prompt(&fields, &model)?;
+        let prompt = prompt(&fields)?;
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let body = rewritten.unwrap_or_else(|| body.clone());
-        Ok(Call { model, prompt, cap: output.cap, choices: output.choices, body, hide_usage })
+        Ok((
+            Call { prompt: prompt.bound(&model), model, cap: output.cap, choices: output.choices, body, hide_usage },
+            prompt,
+        ))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
@@ -67,7 +74,7 @@ impl Dialect for OpenAiChat {
     }
 }
 
-fn prompt(fields: &Fields<'_>, model: &str) -> Result<u64, BadRequest> {
+fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "'messages' is required"))?;
     let messages: Vec<Prompt> = serde_json::from_str(messages.get()).map_err(|_| {
         BadRequest::new("messages", "'messages' must be an array of messages, valid Unicode and not too deeply nested")
@@ -75,10 +82,9 @@ fn prompt(fields: &Fields<'_>, model: &str) -> Result<u64, BadRequest> {
     if messages.is_empty() {
         return Err(BadRequest::new("messages", "'messages' must hold at least one message"));
     }
-    let text = messages.iter().fold(TOKENS_PER_PROMPT, |sum, message| {
-        sum.saturating_add(message.tokens(model)).saturating_add(TOKENS_PER_MESSAGE)
-    });
-    Ok(text.saturating_add(request::written(fields, &WRITTEN)))
+    let beside = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_PROMPT));
+    let searches = fields.get("web_search_options").or(fields.get("data_sources")).is_some();
+    Ok(Prompt { searches, ..Prompt::of_messages(&messages, TOKENS_PER_MESSAGE).plus(beside) })
 }
 
 /// Returns what a chunk of a stream tells about usage, in chat and text completions.

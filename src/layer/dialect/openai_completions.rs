@@ -9,6 +9,7 @@ use serde::Deserialize;
 
 use super::openai_chat::{choices_bytes, chunk};
 use super::plain::Saving;
+use super::prompt::Prompt;
 use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, request};
 use crate::layer::tokenizer::Tokenizer;
 
@@ -21,18 +22,22 @@ pub struct OpenAiCompletions;
 
 impl Estimate for OpenAiCompletions {
     fn call(&self, body: Bytes) -> Result<Call, BadRequest> {
+        self.read(body).map(|(call, _)| call)
+    }
+
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::fields(&body)?;
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 0)?;
         // The prompt may be missing, and then the model begins a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
-        let prompt = texts.tokens.saturating_add(request::written(&fields, &["suffix"]));
+        let prompt = texts.prompt.plus(Prompt::text(request::written(&fields, &["suffix"])));
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let choices = output.choices.saturating_mul(texts.count);
         let body = rewritten.unwrap_or_else(|| body.clone());
-        Ok(Call { model, prompt, cap: output.cap, choices, body, hide_usage })
+        Ok((Call { prompt: prompt.bound(&model), model, cap: output.cap, choices, body, hide_usage }, prompt))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
@@ -62,8 +67,7 @@ impl Dialect for OpenAiCompletions {
 /// One text or many, as text or as tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Texts {
-    /// An upper bound of the tokens of all of them.
-    pub(super) tokens: u64,
+    pub(super) prompt: Prompt,
     pub(super) count: u64,
 }
 
@@ -83,17 +87,18 @@ impl Texts {
                 format!("'{param}' must be a text of valid Unicode, tokens, or a non-empty array of one of them"),
             )
         };
-        let (tokens, count) = match serde_json::from_str(value).map_err(|_| wrong())? {
-            Written::Text(text) => (text.len() as u64, 1),
-            Written::Texts(texts) => (texts.iter().map(|text| text.len() as u64).sum(), texts.len()),
-            Written::Tokens(tokens) => (tokens.len() as u64, 1),
-            Written::ManyTokens(many) => (many.iter().map(|tokens| tokens.len() as u64).sum(), many.len()),
+        let tokens = |tokens: usize| Prompt { tokens: tokens as u64, ..Prompt::default() };
+        let (prompt, count) = match serde_json::from_str(value).map_err(|_| wrong())? {
+            Written::Text(text) => (Prompt::text(text.len() as u64), 1),
+            Written::Texts(texts) => (Prompt::text(texts.iter().map(|text| text.len() as u64).sum()), texts.len()),
+            Written::Tokens(one) => (tokens(one.len()), 1),
+            Written::ManyTokens(many) => (tokens(many.iter().map(Vec::len).sum()), many.len()),
         };
         if count == 0 {
             return Err(wrong());
         }
         let count = count as u64;
-        Ok(Self { tokens: tokens + count * TOKENS_PER_TEXT, count })
+        Ok(Self { prompt: prompt.plus(Prompt::text(count * TOKENS_PER_TEXT)), count })
     }
 }
 
@@ -113,7 +118,8 @@ mod tests {
             ("[1,2,70000]", 3 + 2, 1),
             ("[[1,2],[3]]", 3 + 4, 2),
         ] {
-            assert_eq!(Texts::of(prompt, "prompt"), Ok(Texts { tokens, count }), "{prompt}");
+            let texts = Texts::of(prompt, "prompt").unwrap();
+            assert_eq!((texts.prompt.bound("m"), texts.count), (tokens, count), "{prompt}");
         }
         for wrong in ["5", "{}", "[]", "[\"a\",1]", "[-1]", "[[\"a\"]]"] {
             assert_eq!(Texts::of(wrong, "prompt").unwrap_err().param, Some("prompt"), "{wrong}");

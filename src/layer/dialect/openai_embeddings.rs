@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::openai_completions::Texts;
 use super::plain::Saving;
+use super::prompt::Prompt;
 use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
 use crate::layer::tokenizer::Tokenizer;
 
@@ -16,11 +17,25 @@ pub struct OpenAiEmbeddings;
 
 impl Estimate for OpenAiEmbeddings {
     fn call(&self, body: Bytes) -> Result<Call, BadRequest> {
+        self.read(body).map(|(call, _)| call)
+    }
+
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::fields(&body)?;
         let model = request::model(&fields)?;
         let input = fields.get("input").ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
-        let prompt = Texts::of(input.get(), "input")?.tokens;
-        Ok(Call { model, prompt, cap: Some(0), choices: 1, body: body.clone(), hide_usage: false })
+        let prompt = Texts::of(input.get(), "input")?.prompt;
+        Ok((
+            Call {
+                prompt: prompt.bound(&model),
+                model,
+                cap: Some(0),
+                choices: 1,
+                body: body.clone(),
+                hide_usage: false,
+            },
+            prompt,
+        ))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {

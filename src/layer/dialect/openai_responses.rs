@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use super::fields::Fields;
 use super::plain::Saving;
-use super::prompt::{Prompt, UNSEEN_TOKENS};
+use super::prompt::Prompt;
 use super::text::TextBytes;
 use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
 use crate::layer::tokenizer::Tokenizer;
@@ -29,12 +29,26 @@ pub struct OpenAiResponses;
 
 impl Estimate for OpenAiResponses {
     fn call(&self, body: Bytes) -> Result<Call, BadRequest> {
+        self.read(body).map(|(call, _)| call)
+    }
+
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         let fields = request::fields(&body)?;
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
-        let prompt = prompt(&fields, &model)?;
-        Ok(Call { model, prompt, cap: output.cap, choices: output.choices, body: body.clone(), hide_usage: false })
+        let prompt = prompt(&fields)?;
+        Ok((
+            Call {
+                prompt: prompt.bound(&model),
+                model,
+                cap: output.cap,
+                choices: output.choices,
+                body: body.clone(),
+                hide_usage: false,
+            },
+            prompt,
+        ))
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
@@ -107,29 +121,33 @@ fn is_in_background(response: &[u8]) -> bool {
     serde_json::from_slice::<Response>(response).is_ok_and(|response| response.background == Some(true))
 }
 
-fn prompt(fields: &Fields<'_>, model: &str) -> Result<u64, BadRequest> {
-    let remembered = REMEMBERED.iter().filter(|name| fields.get(name).is_some()).count() as u64;
+fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
+    let unseen = REMEMBERED.iter().filter(|name| fields.get(name).is_some()).count() as u32;
     let input = match fields.get("input") {
-        None if remembered == 0 => return Err(BadRequest::new("input", "'input' is required")),
-        None => 0,
-        Some(input) => input_tokens(input, model)?,
+        None if unseen == 0 => return Err(BadRequest::new("input", "'input' is required")),
+        None => Prompt::default(),
+        Some(written) => input(written)?,
     };
-    let written = request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_ITEM);
-    Ok(input.saturating_add(written).saturating_add(remembered.saturating_mul(UNSEEN_TOKENS)))
+    let searches = fields.get("tools").is_some_and(|tools| request::names_a_search(tools.get()));
+    let written = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_ITEM));
+    Ok(input.plus(Prompt { unseen, searches, ..written }))
 }
 
-/// Returns an upper bound of the tokens of a text or of items.
-fn input_tokens(input: &RawValue, model: &str) -> Result<u64, BadRequest> {
+/// Reads a text or items.
+fn input(input: &RawValue) -> Result<Prompt, BadRequest> {
     if let Ok(text) = serde_json::from_str::<String>(input.get()) {
-        return Ok(text.len() as u64 + TOKENS_PER_ITEM);
+        return Ok(Prompt::text(text.len() as u64 + TOKENS_PER_ITEM));
     }
     let message = "'input' must be a text or an array of items, valid Unicode and not too deeply nested";
-    let items: Vec<Prompt> = serde_json::from_str(input.get()).map_err(|_| BadRequest::new("input", message))?;
-    Ok(items.iter().fold(0_u64, |sum, item| sum.saturating_add(item.tokens(model)).saturating_add(TOKENS_PER_ITEM)))
+    let mut items: Vec<Prompt> = serde_json::from_str(input.get()).map_err(|_| BadRequest::new("input", message))?;
+    // Messages before a summary are still read here.
+    items.iter_mut().for_each(|item| item.is_compacted = false);
+    Ok(Prompt::of_messages(&items, TOKENS_PER_ITEM))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::prompt::UNSEEN_TOKENS;
     use super::*;
 
     fn call(body: &str) -> Result<Call, BadRequest> {

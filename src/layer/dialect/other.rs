@@ -24,6 +24,9 @@ const USUAL_MODELS: [(&str, &str); 5] = [
     ("/videos", "sora-2"),
 ];
 
+/// The endpoints whose answers have no tokens that a limit counts.
+const WITHOUT_OUTPUT: [&str; 3] = ["/moderations", "/rerank", "/audio/speech"];
+
 /// A path that has no dialect of its own.
 #[derive(Clone, Debug)]
 pub struct Other {
@@ -46,6 +49,10 @@ impl Other {
 
 impl Estimate for Other {
     fn call(&self, body: Bytes) -> Result<Call, BadRequest> {
+        self.read(body).map(|(call, _)| call)
+    }
+
+    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         if let Some(call) = self.named(&body)? {
             return Ok(call);
         }
@@ -59,12 +66,15 @@ impl Estimate for Other {
 
 impl Other {
     /// Reads a request; `None` if it names no model.
-    fn named(&self, body: &Bytes) -> Result<Option<Call>, BadRequest> {
+    fn named(&self, body: &Bytes) -> Result<Option<(Call, Prompt)>, BadRequest> {
+        let call = |model: String, prompt: Prompt, cap, choices| {
+            let cap = if WITHOUT_OUTPUT.contains(&&*self.path) { Some(0) } else { cap };
+            (Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt)
+        };
         if let Some(boundary) = &self.boundary {
-            let Some(model) = form::field(body, boundary, "model") else { return Ok(None) };
             // Forms hold audio and images, because text would be sent as JSON.
-            let prompt = (body.len() as u64).div_ceil(AUDIO_BYTES_PER_TOKEN);
-            return Ok(Some(Call { model, prompt, cap: None, choices: 1, body: body.clone(), hide_usage: false }));
+            let prompt = Prompt::text(body.len() as u64).packed(AUDIO_BYTES_PER_TOKEN);
+            return Ok(form::field(body, boundary, "model").map(|model| call(model, prompt, None, 1)));
         }
         if body.is_empty() {
             return Ok(None);
@@ -77,10 +87,7 @@ impl Other {
         let output = request::output(&fields, 0)?;
         let prompt: Prompt = serde_json::from_slice(body)
             .map_err(|_| BadRequest::new(None, "The body of your request is too deeply nested."))?;
-        let prompt = prompt.tokens(&model);
-        let call =
-            Call { model, prompt, cap: output.cap, choices: output.choices, body: body.clone(), hide_usage: false };
-        Ok(Some(call))
+        Ok(Some(call(model, prompt, output.cap, output.choices)))
     }
 }
 

@@ -9,8 +9,9 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::image::{Detail, Images};
+use super::image::{Detail, Images, Sight};
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
+use crate::layer::sizes::Sizes;
 
 /// One token of audio takes at least so many bytes of base64. The lowest bit rate of mp3 is 8 kbit/s, in base64 1,333
 /// bytes a second, of which the densest tokenizer (Gemini's) makes 32 tokens. The result is halved to be sure.
@@ -21,31 +22,78 @@ pub(super) const AUDIO_BYTES_PER_TOKEN: u64 = 20;
 /// when the answer reports it.
 pub(super) const UNSEEN_TOKENS: u64 = 4_096;
 
-/// A prompt or a part of it, counted by kinds.
+/// A prompt or a part of it, counted by kinds. It is no part of the public API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Prompt {
-    /// Bytes of text plus tokens of audio.
-    text: u64,
-    images: Images,
-    unseen: u64,
+pub struct Prompt {
+    /// Bytes of text, and tokens of the template.
+    pub(super) text: u64,
+    /// What is written as tokens.
+    pub(super) tokens: u64,
+    /// Bytes of files and of encrypted reasoning, and tokens of audio. They are seldom more than a twentieth of that.
+    pub(super) files: u64,
+    pub(in crate::layer) images: Images,
+    /// Parts that only the upstream can see.
+    pub(super) unseen: u32,
+    /// What the bound has room for and the prompt most likely lacks.
+    pub(super) spare: u64,
+    /// Whether the upstream has tools whose results it adds, such as a web search.
+    pub(super) searches: bool,
+    /// Whether it holds a summary that takes the place of all that comes before.
+    pub(super) is_compacted: bool,
 }
 
 impl Prompt {
-    /// Returns an upper bound of the tokens that this model makes of it.
-    pub(super) fn tokens(self, model: &str) -> u64 {
-        self.text.saturating_add(self.images.tokens(model)).saturating_add(self.unseen.saturating_mul(UNSEEN_TOKENS))
+    /// Returns a prompt of so many bytes of text.
+    pub fn text(text: u64) -> Self {
+        Self { text, ..Self::default() }
     }
 
-    fn plus(self, other: Self) -> Self {
+    /// Returns an upper bound of the tokens that this model makes of it.
+    pub(super) fn bound(self, model: &str) -> u64 {
+        let images = self.images.tokens(self.sight(model));
+        let all = [self.text, self.tokens, self.files, images, u64::from(self.unseen) * UNSEEN_TOKENS, self.spare];
+        all.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// Returns how a model sees the images, if there are any.
+    pub(in crate::layer) fn sight(&self, model: &str) -> Sight {
+        if self.images == Images::NONE { Sight::default() } else { Sight::of(model) }
+    }
+
+    /// Returns how much there is of each kind but images, which depend on the model.
+    pub(in crate::layer) fn sizes(&self) -> Sizes {
+        let unseen = (u64::from(self.unseen) + u64::from(self.searches)) * UNSEEN_TOKENS;
+        Sizes { tokens: self.tokens, of: [self.text, 0, self.files, unseen] }
+    }
+
+    /// Returns messages, to each of which the template adds so many tokens.
+    pub(super) fn of_messages(messages: &[Self], added: u64) -> Self {
+        messages.iter().fold(Self::default(), |sum, message| sum.plus(*message).plus(Self::text(added)))
+    }
+
+    /// Returns the prompt with a later part.
+    #[inline]
+    pub(super) fn plus(self, later: Self) -> Self {
+        let (text, skipped) = if later.is_compacted { (0, self.text) } else { (self.text, 0) };
         Self {
-            text: self.text.saturating_add(other.text),
-            images: self.images.plus(other.images),
-            unseen: self.unseen.saturating_add(other.unseen),
+            text: text.saturating_add(later.text),
+            tokens: self.tokens.saturating_add(later.tokens),
+            files: self.files.saturating_add(later.files),
+            images: self.images.plus(later.images),
+            unseen: self.unseen.saturating_add(later.unseen),
+            spare: self.spare.saturating_add(later.spare).saturating_add(skipped),
+            searches: self.searches | later.searches,
+            is_compacted: self.is_compacted | later.is_compacted,
         }
     }
 
-    const fn text(text: u64) -> Self {
-        Self { text, images: Images::NONE, unseen: 0 }
+    /// Returns the prompt with its text taken for a file, of which so many bytes are one token at least.
+    pub(super) fn packed(self, bytes_per_token: u64) -> Self {
+        Self { text: 0, files: self.files.saturating_add(self.text.div_ceil(bytes_per_token)), ..self }
+    }
+
+    fn with_unseen(self) -> Self {
+        Self { unseen: self.unseen.max(1), ..self }
     }
 }
 
@@ -81,6 +129,8 @@ impl<'a> Part<'a> {
         self.has_url |= name == "url";
         if PAYLOAD.contains(&name) {
             self.payload = self.payload.plus(value);
+        } else if PACKED.contains(&name) {
+            self.others = self.others.plus(value.packed(1));
         } else {
             self.others = self.others.plus(value);
         }
@@ -91,12 +141,15 @@ impl<'a> Part<'a> {
             "image_url" | "input_image" | "image" | "computer_screenshot" => {
                 Prompt { images: Images::one(self.detail.unwrap_or_default()), ..Prompt::default() }
             }
-            "input_audio" | "audio" => Prompt::text(self.payload.text.div_ceil(AUDIO_BYTES_PER_TOKEN)),
+            "input_audio" | "audio" => Prompt::text(self.payload.text).packed(AUDIO_BYTES_PER_TOKEN),
+            "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
             // There is no bound for a video, wherever it is.
-            "video_url" | "video" | "item_reference" => Prompt { unseen: 1, ..self.payload },
+            "video_url" | "video" | "item_reference" => self.payload.packed(1).with_unseen(),
+            "image_generation_call" => return self.payload.plus(self.others).packed(1),
+            "compaction" => return Prompt { is_compacted: true, ..self.payload.plus(self.others) },
             // This is the source of a document. An image has a source, too, but counts as an image above.
-            "url" if self.has_url => Prompt { unseen: 1, ..self.payload },
-            _ if self.refers => Prompt { unseen: self.payload.unseen + 1, ..self.payload },
+            "url" if self.has_url => self.payload.with_unseen(),
+            _ if self.refers => Prompt { unseen: self.payload.unseen.saturating_add(1), ..self.payload },
             _ => self.payload,
         };
         payload.plus(self.others)
@@ -104,8 +157,11 @@ impl<'a> Part<'a> {
 }
 
 /// The fields that hold the image, sound or file which the part's type names.
-const PAYLOAD: [&str; 9] =
-    ["image_url", "source", "url", "data", "input_audio", "audio", "file_id", "file_url", "video_url"];
+const PAYLOAD: [&str; 10] =
+    ["image_url", "source", "url", "data", "input_audio", "audio", "audio_url", "file_id", "file_url", "video_url"];
+
+/// The fields that hold a file or encrypted reasoning, whatever the part's type.
+const PACKED: [&str; 5] = ["file_data", "encrypted_content", "encrypted_index", "signature", "thought_signature"];
 
 /// The name of a field, borrowed where it holds no escapes.
 #[derive(serde::Deserialize)]
@@ -203,7 +259,7 @@ mod tests {
     use super::*;
 
     fn tokens(text: &str) -> u64 {
-        serde_json::from_str::<Prompt>(text).unwrap().tokens("gpt-4o")
+        serde_json::from_str::<Prompt>(text).unwrap().bound("gpt-4o")
     }
 
     #[test]
@@ -224,13 +280,13 @@ mod tests {
             assert_eq!(tokens(&image), 1_445 + kind.len() as u64, "{kind}");
         }
         let image = r#"{"type":"image_url","image_url":{"url":"https://h/i.png"}}"#;
-        let dear = serde_json::from_str::<Prompt>(image).unwrap().tokens("gpt-4o-mini-2024-07-18");
+        let dear = serde_json::from_str::<Prompt>(image).unwrap().bound("gpt-4o-mini-2024-07-18");
         assert_eq!(dear, 48_169 + 9);
     }
 
     #[test]
     fn an_image_counts_as_closely_as_it_is_looked_at() {
-        let tokens = |text: &str| serde_json::from_str::<Prompt>(text).unwrap().tokens("gpt-5.6-mini");
+        let tokens = |text: &str| serde_json::from_str::<Prompt>(text).unwrap().bound("gpt-5.6-mini");
         for (detail, image) in [("low", 308), ("high", 3_000), ("original", 36_000), ("auto", 36_000), ("new", 36_000)]
         {
             let text = detail.len() as u64;

@@ -90,7 +90,8 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
 /// Reads a whole number between two bounds.
 fn count(value: Option<&RawValue>, param: &'static str, (least, most): (u64, u64)) -> Result<Option<u64>, BadRequest> {
     let Some(value) = value else { return Ok(None) };
-    let number: Option<u64> = value.get().parse().ok();
+    // Languages with one type of numbers write 100 as 100.0.
+    let number: Option<u64> = value.get().strip_suffix(".0").unwrap_or(value.get()).parse().ok();
     match number {
         Some(number) if (least..=most).contains(&number) => Ok(Some(number)),
         _ => Err(BadRequest::new(param, format!("'{param}' must be a whole number between {least} and {most}"))),
@@ -101,6 +102,13 @@ fn count(value: Option<&RawValue>, param: &'static str, (least, most): (u64, u64
 pub(super) fn written(fields: &Fields<'_>, names: &[&str]) -> u64 {
     let written = names.iter().filter_map(|name| fields.get(name)).map(|value| value.get().len() as u64);
     written.fold(0, u64::saturating_add)
+}
+
+/// Returns whether the JSON of tools names one that the upstream runs, and whose results it adds to the prompt.
+pub(super) fn names_a_search(tools: &str) -> bool {
+    ["\"web_search", "\"web_fetch", "\"file_search\"", "\"code_execution", "\"code_interpreter\"", "\"mcp\""]
+        .iter()
+        .any(|kind| tools.contains(kind))
 }
 
 /// Returns the body with a wish for usage; `None` if the caller's body has it.
@@ -133,6 +141,7 @@ mod tests {
         assert_eq!(asked(text), Ok(Output { cap: Some(9), choices: 1 }));
         assert_eq!(asked(r#"{"max_tokens":5,"max_completion_tokens":null}"#).unwrap().cap, Some(5));
         assert_eq!(asked("{}"), Ok(Output { cap: None, choices: 1 }));
+        assert_eq!(asked(r#"{"max_tokens":100.0,"n":2.0}"#), Ok(Output { cap: Some(100), choices: 2 }));
     }
 
     #[test]
@@ -167,7 +176,7 @@ mod tests {
     #[test]
     fn what_is_no_cap_is_refused_by_its_name() {
         for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of"] {
-            for wrong in ["-1", "0", "1.5", "100.0", "99999999999", "\"5\"", "[]", "1e30", "true"] {
+            for wrong in ["-1", "0", "1.5", "100.01", "99999999999", "\"5\"", "[]", "1e30", "true"] {
                 let refusal = asked(&format!(r#"{{"{name}":{wrong}}}"#)).unwrap_err();
                 assert_eq!(refusal.param, Some(name), "{wrong}");
             }

@@ -99,3 +99,40 @@ async fn a_response_in_the_background_is_charged_all_that_it_may_use() {
         }
     }
 }
+
+#[tokio::test]
+async fn tokens_are_counted_while_the_limit_is_overdrawn_and_apart_from_an_upstreams_pause() {
+    let answer = async |uri: axum::http::Uri| {
+        let status = if uri.query().is_some() { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
+        (status, [("retry-after", "20")], r#"{"usage":{"total_tokens":2000}}"#)
+    };
+    let base = upstream(Router::new().fallback(answer)).await;
+    let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
+    let count = async |query: &str| {
+        let sent = request("POST", &format!("/v1/messages/count_tokens{query}"), &[], hello().to_string());
+        bench.send(sent).await.status()
+    };
+    assert_eq!(count("?refused").await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!((bench.chat(hello(), &[]).await.status, bench.tokens()), (StatusCode::OK, 2_000));
+    bench.limiter.handle("a").unwrap().pause(Still.now().plus(std::time::Duration::from_secs(10)));
+    assert_eq!(count("").await, StatusCode::OK);
+}
+
+#[tokio::test]
+async fn an_answer_that_has_no_tokens_is_charged_its_prompt_alone() {
+    let bench = before(fine("content-type: audio/mpeg\r\n", &"x".repeat(20_000)), "").await;
+    for path in ["/v1/audio/speech", "/v1/moderations", "/v1/rerank"] {
+        let answer = Answer::of(bench.send(request("POST", path, &[], r#"{"model":"m","input":"hello"}"#)).await).await;
+        assert_eq!(answer.status, StatusCode::OK, "{path}");
+    }
+    assert_eq!(bench.tokens(), 3 * "mhello".len() as u64);
+}
+
+#[tokio::test]
+async fn a_stream_is_read_also_if_it_has_no_type() {
+    let events = "data: {\"choices\":[],\"usage\":{\"total_tokens\":20}}\n\ndata: [DONE]\n\n";
+    for kind in ["", "content-type: text/plain\r\n"] {
+        let bench = before(fine(kind, events), "").await;
+        assert_eq!((&*bench.chat(streaming(), &[]).await.text, bench.tokens()), ("data: [DONE]\n\n", 20), "{kind}");
+    }
+}

@@ -9,14 +9,17 @@ use axum::routing::post;
 #[tokio::test]
 async fn every_clients_address_leads_to_the_same_endpoint() {
     let bench = Bench::with(Extra { credentials: &["right"], ..Extra::default() }).await;
-    for base in ["/v1", "", "/openai/v1", "/openai"] {
+    for base in ["/v1", "", "/anthropic/v1", "/openai/v1", "/openai"] {
         let path = format!("{base}/chat/completions?api-version=2024-10-21");
         let sent = request("POST", &path, &[("api-key", "right"), TEN_TOKENS], hello().to_string());
         assert_eq!(bench.send(sent).await.status(), StatusCode::OK, "{path}");
         let listed = bench.send(request("GET", &format!("{base}/models"), &[("api-key", "right")], "")).await;
         assert_eq!(Answer::of(listed).await.json()["data"][0]["id"], "m", "{base}");
     }
-    assert_eq!(bench.requests(), 4);
+    let slashed =
+        request("POST", "/v1/chat/completions/", &[("api-key", "right"), TEN_TOKENS], streaming().to_string());
+    Answer::of(bench.send(slashed).await).await;
+    assert_eq!((bench.requests(), bench.tokens()), (6, 5 * (PROMPT + 100) + 20), "only this answer was read");
 }
 
 #[tokio::test]
@@ -119,6 +122,57 @@ async fn scripts_of_configured_pages_may_ask_and_others_are_told_how() {
     let open = Bench::with(Extra { proxy, ..Extra::default() }).await;
     let other = open.chat(hello(), &[("origin", "http://evil.invalid"), TEN_TOKENS]).await;
     assert_eq!(other.header("access-control-allow-origin"), None);
+    let asks = [("origin", "http://evil.invalid"), ("access-control-request-method", "POST")];
+    let refused = Answer::of(open.send(request("OPTIONS", "/v1/chat/completions", &asks, "")).await).await;
+    assert_eq!(refused.error()["code"], "cors_not_allowed");
+}
+
+#[tokio::test]
+async fn an_upstream_hears_of_no_web_page_and_allows_none() {
+    let answer = async |headers: HeaderMap| ([("access-control-allow-origin", "*")], format!("{headers:?}"));
+    let base = upstream(Router::new().fallback(answer)).await;
+    let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
+    let answer = bench.chat(hello(), &[("origin", "http://page.invalid"), ("x-other", "passes")]).await;
+    assert!(answer.text.contains("passes") && !answer.text.contains("page.invalid"), "{}", answer.text);
+    assert_eq!(answer.header("access-control-allow-origin"), None);
+}
+
+#[tokio::test]
+async fn azure_is_asked_for_responses_beside_its_deployment() {
+    let echo =
+        upstream(Router::new().fallback(async |uri: axum::http::Uri, body: String| format!("{uri} {body}"))).await;
+    for (version, base) in
+        [("2025-04-01-preview", "/openai/responses?api-version=2025-04"), ("2024-10-21", "/openai/v1/responses?")]
+    {
+        let upstream = format!("{echo}/openai/deployments/east?api-version={version}");
+        let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
+        let sent = request("POST", "/openai/responses", &[], r#"{"model":"m","input":"x","max_output_tokens":5}"#);
+        let text = Answer::of(bench.send(sent).await).await.text;
+        assert!(text.starts_with(base) && text.contains(r#""model":"east""#), "{text}");
+        assert!(bench.chat(hello(), &[]).await.text.starts_with("/openai/deployments/east/chat/completions?"));
+    }
+}
+
+#[tokio::test]
+async fn json_with_a_byte_order_mark_or_half_of_an_emoji_is_served() {
+    let bench = Bench::new().await;
+    for body in [format!("\u{feff}{}", hello()), hello().to_string().replace("789", r"\ud83d")] {
+        let answer = Answer::of(bench.send(request("POST", "/v1/chat/completions", &[TEN_TOKENS], body)).await).await;
+        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
+    }
+}
+
+#[tokio::test]
+async fn an_upstreams_413_for_its_rate_limit_is_no_413() {
+    let refusal = r#"{"error":{"type":"tokens","code":"rate_limit_exceeded"}}"#;
+    let base = upstream(Router::new().fallback(async move || (StatusCode::PAYLOAD_TOO_LARGE, refusal))).await;
+    let alone = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
+    let answer = alone.chat(hello(), &[]).await;
+    assert_eq!((answer.status.as_u16(), answer.header("x-should-retry"), alone.tokens()), (429, Some("false"), 0));
+    let more =
+        "  - { id: b, model: m, order: 2, upstream: STUB/v1, limits: [{ unit: requests, amount: 9, window: 60s }] }";
+    let with_another = Bench::with(Extra { upstream: Some(&base), more, ..Extra::default() }).await;
+    assert_eq!(with_another.chat(hello(), &[]).await.status, StatusCode::OK);
 }
 
 /// An upstream that refuses `stream_options`, or only beside `data_sources`.
@@ -166,4 +220,34 @@ async fn one_callers_request_does_not_take_usage_from_all() {
     body["stream_options"] = json!({"wrong": 1});
     assert_eq!(bench.chat(body, &[]).await.status, StatusCode::UNPROCESSABLE_ENTITY);
     assert_eq!(bench.requests(), 1);
+}
+
+#[tokio::test]
+async fn a_mistake_whose_refusal_names_stream_options_takes_usage_from_nobody() {
+    // As vLLM does, it repeats the request in every refusal.
+    let answer = async |body: String| match body.contains("mistake") || body.contains(r#""stream":false"#) {
+        true => (StatusCode::BAD_REQUEST, body),
+        false => (StatusCode::OK, format!("data: {body}\n\n")),
+    };
+    let base = upstream(Router::new().fallback(answer)).await;
+    let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
+    let options = json!({"include_usage": true});
+    for (path, field, value) in [
+        ("/v1/chat/completions", "tool_choice", json!("mistake")),
+        ("/v1/chat/completions", "stream", json!(false)),
+        ("/v1/responses", "input", json!("mistake")),
+    ] {
+        let mut body = streaming();
+        (body["stream_options"], body[field]) = (options.clone(), value);
+        assert_eq!(bench.send(request("POST", path, &[], body.to_string())).await.status(), StatusCode::BAD_REQUEST);
+        assert!(bench.chat(streaming(), &[]).await.text.contains("stream_options"), "{field}");
+    }
+}
+
+#[tokio::test]
+async fn a_caller_is_not_told_of_a_field_that_it_did_not_send() {
+    let base = format!("{}/v1", strict(None).await);
+    let limits = "limits: [{ unit: requests, amount: 1, window: 60s }]";
+    let bench = Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}', {limits} }}]")).await;
+    assert_eq!(bench.chat(streaming(), &[]).await.status, StatusCode::TOO_MANY_REQUESTS);
 }

@@ -42,7 +42,7 @@ async fn what_is_no_request_is_told_so_by_every_api_and_costs_nothing() {
             ("", "\"m\"", 400),
             ("", "{\"model\":\"m\",\"messages\":[{\"role\":\"user\"", 400),
             ("", "{\"model\":\"m\"}{\"model\":\"m\"}", 400),
-            ("", "{\"model\":\"m\\ud800\"}", 400),
+            ("", "{\"model\":\"m\\ud80\"}", 400),
             ("", "{}", 400),
             // Said twice, in conflict or not.
             ("", "{\"model\":\"m\",\"model\":\"m\"}", 400),

@@ -179,3 +179,65 @@ async fn work_that_no_answer_tells_of_is_refused_unless_the_operator_allows_it()
         }
     }
 }
+
+/// Returns LiteLLM's file with one model at these upstreams, each of which rests after one failure.
+async fn of_accounts(bases: [String; 2]) -> Bench {
+    let entries = bases.map(|base| {
+        format!("  - {{ model_name: m, litellm_params: {{ model: openai/m, api_base: '{base}/v1', api_key: k, rpm: 99 }} }}\n")
+    });
+    Bench::of(&format!(
+        "router_settings: {{ allowed_fails: 1, cooldown_time: 600 }}\nmodel_list:\n{}",
+        entries.concat()
+    ))
+    .await
+}
+
+#[tokio::test]
+async fn a_request_that_goes_on_from_a_response_reaches_the_account_that_has_it() {
+    for (status, refusal, goes_on) in [
+        (400, "previous_response_not_found", r#""previous_response_id":"resp_1""#),
+        (400, "invalid_encrypted_content", r#""include":["resp_1"]"#),
+        (404, "none", r#""conversation":"resp_1""#),
+    ] {
+        let other = async move |body: String| match body.contains("resp_1") {
+            true => (StatusCode::from_u16(status).unwrap(), json!({"error": {"code": refusal}}).to_string()),
+            false => (StatusCode::OK, "other".to_owned()),
+        };
+        let holder = upstream(Router::new().fallback(async || "holder")).await;
+        let bench = of_accounts([upstream(Router::new().fallback(other)).await, holder]).await;
+        let ask = async |more: &str| {
+            let body = format!(r#"{{"model":"m","input":"x",{more}}}"#);
+            Answer::of(bench.send(request("POST", "/v1/responses", &[], body)).await).await.text
+        };
+        for _ in 0..6 {
+            assert_eq!(ask(goes_on).await, "holder", "{refusal}");
+        }
+        assert_ne!(ask(r#""n":1"#).await, ask(r#""n":1"#).await, "neither rests");
+    }
+}
+
+#[tokio::test]
+async fn a_conversation_is_begun_at_one_of_the_accounts_of_its_model() {
+    let bench = of_accounts([echo().await, echo().await]).await;
+    assert_eq!(
+        bench.send(request("POST", "/v1/deployments/m/conversations", &[], "{}")).await.status(),
+        StatusCode::OK
+    );
+}
+
+#[tokio::test]
+async fn what_other_upstreams_say_does_not_hide_the_holders_answer() {
+    let holder = async |uri: axum::http::Uri| match uri.query() {
+        Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
+        None => (StatusCode::OK, "kept"),
+    };
+    for (status, text) in
+        [(StatusCode::OK, r#"{"error":"Unexpected endpoint"}"#), (StatusCode::BAD_REQUEST, "no model")]
+    {
+        let other = upstream(Router::new().fallback(async move || (status, text))).await;
+        let bench = of_accounts([other, upstream(Router::new().fallback(holder)).await]).await;
+        for (path, expected) in [("/v1/responses/resp_1", "kept"), ("/v1/responses/resp_1?again", "busy")] {
+            assert_eq!(Answer::of(bench.send(request("GET", path, &[], "")).await).await.text, expected, "{text}");
+        }
+    }
+}

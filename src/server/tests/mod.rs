@@ -12,6 +12,7 @@ mod guardrails;
 mod input;
 mod kept;
 mod keys;
+mod media;
 mod others;
 mod passage;
 mod pool;

@@ -109,3 +109,15 @@ fn a_clock_that_is_never_ahead_lets_a_window_begin_at_its_start() {
         assert_eq!(handle.try_acquire(Claim::tokens(100)).is_ok(), fits, "{variable:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_without_peers_counts_what_went_over_although_no_request_comes() {
+    let clock = Hand::default();
+    let limits = Limiter::builder().deployment("a", [crate::Quota::tokens(100).per_minute()]);
+    let limiter = limits.clock(clock.clone()).build().unwrap();
+    limiter.handle("a").unwrap().try_acquire(Claim::tokens(10)).unwrap().settle(130);
+    clock.0.store(180_000, Ordering::Relaxed);
+    let driven = tokio::time::timeout(std::time::Duration::from_secs(2), crate::pod::alone::drive(limiter.clone()));
+    assert!(driven.await.is_err());
+    assert_eq!(limiter.status().limits[0].quotas[0].1.uncovered, 30);
+}

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::layer::parts::{Charge, Meter, Profile, Prompts};
-use quotum::layer::{Call, Observer};
+use quotum::layer::{Call, Observer, Tokenizer};
 use quotum::ledger::{Timestamp, WindowKind};
 use quotum::{Claim, Denied, Handle, Permit};
 
@@ -30,7 +30,8 @@ pub(super) struct Asked {
     pub(super) deployment: Arc<Deployment>,
     /// That of the class of who asks.
     pub(super) handle: Handle,
-    pub(super) call: Call,
+    call: Call,
+    prompts: Prompts,
     pub(super) claim: Claim,
 }
 
@@ -42,7 +43,9 @@ impl Deployment {
     pub(super) fn new(declared: &Declared, handle: Handle, before: Option<&Self>) -> Result<Self, String> {
         let (policy, profile, burst_wait) = (declared.policy()?, declared.profile()?, declared.burst_wait()?);
         let meter = Meter::new(declared.metering(profile), policy.mode, declared.quotas()?);
-        let meter = Arc::new(meter.counting(profile.counting).after(before.map(|before| &*before.meter)));
+        let meter = Arc::new(
+            meter.counting(profile.counting).of_model(&declared.model).after(before.map(|before| &*before.meter)),
+        );
         Ok(Self { declared: declared.clone(), handle, meter, edge: policy.edge, burst_wait, profile })
     }
 
@@ -61,11 +64,11 @@ impl Deployment {
 impl Asked {
     pub(super) fn new(deployment: Arc<Deployment>, request: &Request) -> Self {
         let call = request.call();
-        let claim = deployment.meter.claim(&call, &request.prompts());
+        let claim = deployment.meter.claim(&call, &request.prompts);
         let of_class = request.class.as_ref().and_then(|class| deployment.handle.class(class));
         let handle = of_class.as_ref().unwrap_or(&deployment.handle);
         let handle = request.caller.as_ref().map_or(handle, |caller| handle.for_caller(caller, claim)).clone();
-        Self { deployment, handle, call, claim }
+        Self { deployment, handle, call, prompts: request.prompts, claim }
     }
 
     /// Reserves, and waits for nobody.
@@ -79,26 +82,22 @@ impl Asked {
     }
 
     /// Reserves for a request that no other deployment takes, and waits for answers to end, too. It has `waited` at others.
-    pub(super) async fn at_last(&self, request: &Request, waited: Duration) -> Result<Permit<'static>, Denied> {
-        let (meter, prompts) = (&self.deployment.meter, request.prompts());
+    pub(super) async fn at_last(&self, waited: Duration) -> Result<Permit<'static>, Denied> {
+        let (meter, prompts) = (&self.deployment.meter, self.prompts);
         let outlook = || meter.outlook(&self.call, &prompts);
         let acquire = self.handle.acquire(meter.claim(&self.call, &prompts));
         acquire.in_bursts(self.deployment.burst_wait.saturating_sub(waited), &outlook).await.map(Permit::into_owned)
     }
 
     pub(super) fn charge(&self, permit: Permit<'static>, observer: &Arc<dyn Observer>) -> Charge {
-        Charge::new(permit, self.deployment.meter.clone(), observer.clone(), &self.call)
+        Charge::new(permit, self.deployment.meter.clone(), observer.clone(), (&self.call, &self.prompts))
     }
 }
 
 impl Request {
     pub(super) fn call(&self) -> Call {
-        let Self { bytes: prompt, cap, .. } = *self;
+        let (prompt, cap) = (self.prompts.by(Tokenizer::Bytes), self.cap);
         let choices = self.choices.max(1);
         Call { model: String::new(), prompt, cap, choices, body: bytes::Bytes::new(), hide_usage: false }
-    }
-
-    pub(super) fn prompts(&self) -> Prompts {
-        Prompts::found([self.bytes, self.o200k, self.cl100k])
     }
 }

@@ -163,7 +163,7 @@ impl Book {
             let asked = Asked::new(deployment, &request);
             let decision = match step {
                 Step::Ask(_) => asked.now(asked.claim),
-                Step::Wait(_) if request.waits && is_only => asked.at_last(&request, Duration::ZERO).await,
+                Step::Wait(_) if request.waits && is_only => asked.at_last(Duration::ZERO).await,
                 Step::Wait(_) => asked.soon().await,
             };
             match decision {
@@ -178,7 +178,7 @@ impl Book {
             for (turn, (asked, denied)) in full.iter_mut().enumerate() {
                 let waited = begun.elapsed();
                 if turn == 0 || waited.saturating_add(asked.handle.policy().wait) < asked.deployment.burst_wait {
-                    match asked.at_last(&request, waited).await {
+                    match asked.at_last(waited).await {
                         Ok(permit) => return self.granted(permit, asked.clone(), worker),
                         Err(later) => *denied = later,
                     }
@@ -189,9 +189,9 @@ impl Book {
     }
 
     /// Keeps a reservation at a deployment, and returns what its worker is told.
-    fn granted(&self, permit: Permit<'static>, asked: Asked, worker: u64) -> Reply {
+    fn granted(&self, permit: Permit<'static>, mut asked: Asked, worker: u64) -> Reply {
         let (deployment, until) = (asked.deployment.declared.id.clone(), asked.deployment.until(permit.reserved_at()));
-        let asked = Asked { claim: permit.claim(), ..asked };
+        asked.claim = permit.claim();
         match self.opened(asked.charge(permit, &self.observer), Some(asked), worker) {
             Some(id) => Reply::Granted { id, deployment, until },
             None => Reply::Wrong(GONE.to_owned()),
@@ -212,9 +212,14 @@ impl Book {
             Err(why) => return Reply::Wrong(why),
         };
         let call = request.call();
-        match parts::reserve(&payers, (&call, &request.prompts()), &*self.observer).await {
+        match parts::reserve(&payers, (&call, &request.prompts), &*self.observer).await {
             Ok(paid) => {
-                let charge = Charge::of_callers(paid, self.meters.of(Vec::new()), self.observer.clone(), &call);
+                let charge = Charge::of_callers(
+                    paid,
+                    self.meters.of(Vec::new()),
+                    self.observer.clone(),
+                    (&call, &request.prompts),
+                );
                 self.opened(charge, None, worker).map_or_else(|| Reply::Wrong(GONE.to_owned()), |id| Reply::Paid { id })
             }
             Err((denied, _)) => Reply::Refused(Refusal::of_caller(&denied)),

@@ -118,7 +118,7 @@ impl Declared {
     pub(super) fn metering(&self, profile: &Profile) -> Metering {
         let usual = Metering::default();
         Metering {
-            reserve: self.terms.reserve.unwrap_or(profile.reserve),
+            reserve: self.terms.reserve.unwrap_or(usual.reserve),
             cached_input: profile.cached_input,
             unreported: self.terms.unreported.unwrap_or(usual.unreported),
             tokenizer: self.tokenizer(),

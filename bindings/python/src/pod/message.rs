@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use quotum::layer::parts::Prompts;
 use quotum::layer::{Reserve, Tokenizer, Unreported};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -91,10 +92,7 @@ pub(crate) struct Request {
     /// Deployments in the order in which they are asked; a later level is asked once an
     /// earlier one has no room.
     pub(crate) levels: Vec<Vec<String>>,
-    /// Upper bounds of the prompt's tokens: by its bytes, and by each tokenizer.
-    pub(crate) bytes: u64,
-    pub(crate) o200k: u64,
-    pub(crate) cl100k: u64,
+    pub(crate) prompts: Prompts,
     /// The largest output of one choice, if the request names one.
     pub(crate) cap: Option<u64>,
     pub(crate) choices: u64,

@@ -374,19 +374,14 @@ async fn request(
     body: bytes::Bytes,
     wanted: Vec<Tokenizer>,
 ) -> Result<Request, String> {
-    match dialect.call(body.clone()) {
-        Ok(call) => {
-            let prompts = Prompts::count(dialect, &call, wanted).await;
-            let [bytes, o200k, cl100k] =
-                [Tokenizer::Bytes, Tokenizer::O200k, Tokenizer::Cl100k].map(|tokenizer| prompts.by(tokenizer));
-            Ok(Request { levels, bytes, o200k, cl100k, cap: call.cap, choices: call.choices, ..Request::default() })
-        }
+    let (prompts, cap, choices) = match dialect.read(body.clone()) {
+        Ok((call, prompt)) => (Prompts::count(dialect, (&call, prompt), wanted).await, call.cap, call.choices),
         Err(_) => {
             let cap = cap(&body).map_err(|error| format!("the request is no JSON: {error}"))?;
-            let bytes = body.len() as u64;
-            Ok(Request { levels, bytes, o200k: bytes, cl100k: bytes, cap, choices: 1, ..Request::default() })
+            (Prompts::found([body.len() as u64; 3]), cap, 1)
         }
-    }
+    };
+    Ok(Request { levels, prompts, cap, choices, ..Request::default() })
 }
 
 /// Returns the largest cap that a request of no known shape names, for all choices.

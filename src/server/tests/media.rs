@@ -1,0 +1,125 @@
+//! What is reserved for prompts that are not text alone: files, images, tokens, and what only the upstream can see.
+
+use super::*;
+
+const KB: usize = 1_000;
+
+/// A deployment of 100,000 tokens a minute, whose upstream says that each prompt had as many tokens as `x-prompt` asks for.
+async fn bench(fields: &str) -> Bench {
+    let answer = async |headers: HeaderMap, body: Body| {
+        body.collect().await.unwrap();
+        let prompt: u64 = headers.get("x-prompt").map_or(1, |prompt| prompt.to_str().unwrap().parse().unwrap());
+        json!({"usage": {"input_tokens": prompt, "output_tokens": 0}}).to_string()
+    };
+    let base = upstream(Router::new().fallback(answer)).await;
+    let limits = "limits: [{ unit: tokens, amount: 100000, window: 60s, kind: fixed }]";
+    Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}/v1', {limits}, {fields} }}]")).await
+}
+
+/// Returns how many thousand tokens a request reserves. It is then charged `used`.
+async fn reserves(bench: &Bench, (path, mut body): (&str, Value), used: u64) -> u64 {
+    (body["model"], body["max_tokens"]) = (json!("m"), json!(1));
+    let before = bench.tokens();
+    let answer = bench.send(request("POST", path, &[("x-prompt", &used.to_string())], body.to_string())).await;
+    let reserved = bench.tokens() - before;
+    let answer = Answer::of(answer).await;
+    assert_eq!(answer.status, StatusCode::OK, "{path}: {}", answer.text);
+    (reserved + 500) / 1_000
+}
+
+fn parts(path: &'static str, parts: Vec<Value>) -> (&'static str, Value) {
+    let messages = json!([{"role": "user", "content": parts}]);
+    (path, if path == "/v1/responses" { json!({"input": messages}) } else { json!({"messages": messages}) })
+}
+
+fn text(kb: usize) -> (&'static str, Value) {
+    parts("/v1/messages", vec![json!({"type": "text", "text": "x".repeat(kb * KB)})])
+}
+
+fn images(count: usize, detail: &str) -> (&'static str, Value) {
+    parts("/v1/responses", vec![json!({"type": "input_image", "image_url": "u", "detail": detail}); count])
+}
+
+fn remembered() -> (&'static str, Value) {
+    ("/v1/responses", json!({"input": "x".repeat(5 * KB), "previous_response_id": "resp_1"}))
+}
+
+#[tokio::test]
+async fn files_and_encrypted_reasoning_are_expected_to_be_far_fewer_tokens_than_bytes() {
+    let data = "A".repeat(600 * KB);
+    for (path, part) in [
+        ("/v1/messages", json!({"type": "document", "source": {"type": "base64", "data": data}})),
+        ("/v1/messages", json!({"type": "thinking", "thinking": "", "signature": data})),
+        ("/v1/messages", json!({"type": "redacted_thinking", "data": data})),
+        ("/v1/chat/completions", json!({"type": "file", "file": {"file_data": data}})),
+        ("/v1/chat/completions", json!({"type": "audio_url", "audio_url": {"url": data}})),
+        ("/v1/responses", json!({"type": "input_file", "file_data": data})),
+        ("/v1/responses", json!({"type": "reasoning", "encrypted_content": data})),
+        ("/v1/responses", json!({"type": "image_generation_call", "result": data})),
+    ] {
+        let (bench, asked) = (bench("").await, parts(path, vec![part]));
+        assert_eq!(reserves(&bench, asked.clone(), 2_000).await, 30, "{path}");
+        assert_eq!(reserves(&bench, asked, 2_000).await, 2, "{path}");
+        assert_eq!(reserves(&bench, text(100), 0).await, 30, "text is as it was");
+    }
+}
+
+#[tokio::test]
+async fn only_text_makes_a_request_too_large() {
+    let file = parts("/v1/responses", vec![json!({"type": "input_file", "file_data": "A".repeat(4_000 * KB)})]);
+    for (fields, asked) in [
+        ("", file.clone()),
+        ("provider: azure", file),
+        ("", images(40, "high")),
+        ("weights: { cached_input: 0 }", text(600)),
+    ] {
+        assert_eq!(reserves(&bench(fields).await, asked, 1).await, 100, "{fields}");
+    }
+    let (path, mut body) = text(600);
+    body["model"] = json!("m");
+    let refused = bench("").await.send(request("POST", path, &[], body.to_string())).await;
+    assert_eq!(refused.headers()["x-should-retry"], "false");
+}
+
+#[tokio::test]
+async fn what_an_answer_tells_of_one_kind_changes_nothing_for_text() {
+    let (path, mut searches) = text(10);
+    searches["tools"] = json!([{"type": "web_search_20250305", "name": "web_search"}]);
+    for (asked, used, expected) in
+        [((path, searches), 30_000, 30), (remembered(), 30_000, 29), (images(9, "auto"), 9_000, 9)]
+    {
+        let bench = bench("upstream_model: gpt-5.6").await;
+        reserves(&bench, asked.clone(), used).await;
+        assert_eq!(reserves(&bench, asked, 0).await, expected);
+        assert_eq!(reserves(&bench, text(100), 0).await, 30);
+    }
+}
+
+#[tokio::test]
+async fn tokens_and_images_are_not_taken_for_bytes() {
+    let bench = bench("upstream_model: gpt-5.4").await;
+    assert_eq!(reserves(&bench, ("/v1/embeddings", json!({"input": vec![7; 20_000]})), 0).await, 20);
+    assert_eq!(reserves(&bench, images(6, "high"), 0).await, 18);
+    assert_eq!(reserves(&bench, images(2, "original"), 0).await, 24);
+}
+
+#[tokio::test]
+async fn an_image_is_bounded_by_the_model_that_sees_it() {
+    for (model, detail, bound) in
+        [("gpt-4o-mini", "high", 48), ("gpt-5.1", "original", 1), ("gpt-5.7", "original", 36), ("ours", "high", 5)]
+    {
+        let bench = bench(&format!("reserve: bound, upstream_model: {model}")).await;
+        assert_eq!(reserves(&bench, images(1, detail), 0).await, bound, "{model}");
+    }
+}
+
+#[tokio::test]
+async fn a_callers_own_tools_and_what_a_summary_replaces_are_not_expected_to_be_more() {
+    let (path, mut body) = text(10);
+    body["tools"] = json!(vec![json!({"name": "x".repeat(388)}); 270]);
+    assert_eq!(reserves(&bench("").await, (path, body), 0).await, 36);
+    let (path, mut body) = text(600);
+    let summary = json!({"role": "assistant", "content": [{"type": "compaction", "content": "x".repeat(10 * KB)}]});
+    body["messages"].as_array_mut().unwrap().push(summary);
+    assert_eq!(reserves(&bench("").await, (path, body), 0).await, 3);
+}
