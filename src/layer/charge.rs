@@ -247,6 +247,11 @@ impl Charge {
         }
     }
 
+    /// Charges the caller one request, although deployments are paid already: the last one has refused what it asks.
+    pub fn settle_callers(&mut self) {
+        self.callers.drain(..).for_each(|caller| caller.settle(Claim::tokens(0), &*self.observer));
+    }
+
     /// Gives everything back, because no upstream looked at the request.
     pub fn refund(&mut self) {
         if self.ends() {

@@ -12,7 +12,7 @@ use super::dialect::{Call, Sight};
 use super::experience::{Experience, Used};
 use super::flight::{Flight, Load};
 use super::prompts::Prompts;
-use super::sizes::{Kind, Sizes, TOKENS_PER_BYTE};
+use super::sizes::{FIRST_DENSITIES, KINDS, Kind, Sizes};
 use super::tokenizer::Tokenizer;
 use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
 
@@ -26,6 +26,9 @@ const AT_FIRST: u64 = 50;
 
 /// Nor is it expected to be longer than this, because most chats are shorter.
 const FIRST_OUTPUT: u64 = 500;
+
+/// What only the upstream sees is expected to be at most a third of the limit, so that one long conversation does not keep all others waiting.
+const UNSEEN: u64 = 3;
 
 /// An expected prompt may be larger than the limit ever admits by a fifth of itself and is still tried, because
 /// expectations are a little above the mean.
@@ -139,7 +142,7 @@ impl Meter {
         Self { counting, ..self }
     }
 
-    /// Returns the meter of a model that its upstream calls so. If that name is known, images count by it and not by the caller's.
+    /// Returns the meter of a model that its upstream calls so. If that name is known, images count by it, too.
     pub fn of_model(self, model: &str) -> Self {
         Self { sight: Sight::of(model), ..self }
     }
@@ -195,7 +198,7 @@ impl Meter {
         let claim = self.used(call, prompt, most, long_output);
         // Providers estimate the prompt from its text, too.
         let asked = |prompt| self.counting.asked(prompt, most.unwrap_or(0));
-        match asked(prompt.expected).zip(asked(prompt.least)) {
+        match asked(prompt.estimated).zip(asked(prompt.least)) {
             Some((asked, least)) => claim.with(Unit::Tokens, tried(asked, least, self.room(&[Unit::Tokens]))),
             None => claim,
         }
@@ -258,16 +261,23 @@ impl Meter {
 
     fn prompt(&self, prompts: &Prompts) -> Tokens {
         let (bound, sizes) = (prompts.bound(self.metering.tokenizer, self.sight), self.sizes(prompts));
-        let mut densities = self.experience.densities();
+        let (learned, room) = (self.experience.densities(), self.room(&[Unit::Tokens, Unit::InputTokens]));
+        let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
+        // What was learned may be of other requests. It neither refuses one nor is charged for good.
+        let lower = |kind, learned: u64| learned.min(sizes.expected_of(kind, &FIRST_DENSITIES));
+        let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
+        let guessed = lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(room / SMALL);
+        let least = lower(Kind::Text, text).min(bound);
         // What is unseen has no true bound, so what is known of it counts for small requests, too.
-        let beyond = sizes.expected_of(Kind::Unseen, &densities).saturating_sub(sizes.of[Kind::Unseen as usize]);
-        let bound = if self.metering.reserve == Reserve::Auto { bound.saturating_add(beyond) } else { bound };
-        let expected = sizes.expected(&densities).min(bound);
-        // Text alone tells its size, and only where it counts from the cache, too. What was learned may be of other text.
-        densities[Kind::Text as usize] = densities[Kind::Text as usize].min(TOKENS_PER_BYTE);
-        let text = sizes.expected_of(Kind::Text, &densities).min(bound);
-        let least = if self.metering.cached_input.is_some() { 0 } else { text - text / DOUBT };
-        Tokens { bound, expected, least: least.saturating_add(sizes.tokens) }
+        let unseen = unseen.min((room / UNSEEN).max(lower(Kind::Unseen, unseen)));
+        let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower(Kind::Unseen, unseen) } else { 0 };
+        Tokens {
+            bound: bound.saturating_add(beyond),
+            expected: sum(&[text, images, files, unseen]).min(bound.saturating_add(beyond)),
+            estimated: sum(&[text, images, guessed]).min(bound),
+            // Text that is read from the cache may count for nothing.
+            least: sum(&[if self.metering.cached_input.is_some() { 0 } else { least - least / DOUBT }]),
+        }
     }
 
     /// Returns the estimate, reduced if it would make the request too large for a limit: a guess must not refuse a
@@ -289,6 +299,8 @@ impl Meter {
 struct Tokens {
     bound: u64,
     expected: u64,
+    /// What a provider counts that goes by the request alone.
+    estimated: u64,
     /// It can hardly have fewer.
     least: u64,
 }

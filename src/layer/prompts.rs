@@ -86,10 +86,10 @@ impl Prompts {
         counted.unwrap_or(self.bytes)
     }
 
-    /// Returns the bound by a tokenizer for a deployment whose model sees images so.
+    /// Returns the bound by a tokenizer for a deployment whose model sees images so. Names can mislead, so the larger one counts.
     pub(super) fn bound(&self, tokenizer: Tokenizer, sight: Sight) -> u64 {
         let [named, real] = [self.sight, sight.or(self.sight)].map(|sight| self.images.tokens(sight));
-        self.by(tokenizer).saturating_sub(named).saturating_add(real)
+        self.by(tokenizer).saturating_add(real.saturating_sub(named))
     }
 
     /// Returns how much the prompt has of each kind, for such a deployment.

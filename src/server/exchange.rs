@@ -19,7 +19,7 @@ use super::refused::{self, Seen, Why};
 use super::retry_after;
 use super::routing::{Route, Routes};
 use super::search::Asked;
-use super::served::{Doubt, Served};
+use super::served::Served;
 use super::turns::after_others;
 use super::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::config::Failing;
@@ -67,7 +67,6 @@ impl Proxy {
         // that the proxy had added.
         let mut was_unprocessed = false;
         let mut without_options = false;
-        let mut doubt: Option<Doubt<'_>> = None;
         loop {
             let route = granted.route;
             let served = &route.to;
@@ -94,18 +93,18 @@ impl Proxy {
             };
             let status = sent.as_ref().map(Response::status);
             let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
-            if let Some(doubt) = doubt.take().filter(|_| status.is_ok_and(|status| status.is_success())) {
-                doubt.confirm();
+            // Only now, because some upstreams repeat the whole request in every refusal. Azure refuses `stream_options` only in
+            // requests with `data_sources`.
+            if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
+                served.takes_no_stream_options();
             }
             if why == Some(Why::StreamOptions) {
-                // Azure refuses `stream_options` only in requests with `data_sources`.
-                doubt = (!call.has("data_sources")).then(|| served.doubt_stream_options());
                 charge.settle_rejected();
-                granted = match Box::pin(pursuit.once_more(route)).await {
-                    Some(next) => next,
-                    None => return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model))),
+                let Some(next) = Box::pin(pursuit.once_more(route)).await else {
+                    return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)));
                 };
-                without_options = true;
+                without_options = std::ptr::eq(next.route, route);
+                granted = next;
                 continue;
             }
             let fate = if why.is_some() { Fate::Elsewhere } else { Fate::of(status, charge.was_written()) };
@@ -134,6 +133,10 @@ impl Proxy {
             if let Some(next) = next {
                 (granted, without_options) = (next, false);
                 continue;
+            }
+            if fate == Fate::Elsewhere {
+                charge.pay_for_callers(std::mem::take(&mut held.paid));
+                charge.settle_callers();
             }
             // A caller that is told "401" would not come back. It is told instead when a deployment has room again.
             if fate.is_unexecuted()

@@ -138,9 +138,15 @@ impl<'a> Pursuit<'a> {
         self.search.again(route).await
     }
 
-    /// The same for a request that only the proxy's doing got refused, which waits as a new one does.
+    /// The same for a request that was refused for what the proxy had added. Without room it goes elsewhere, or waits as a new one does.
     pub(super) async fn once_more(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
-        self.search.once_more(route).await
+        if let Some(granted) = self.search.again(route).await {
+            return Some(granted);
+        }
+        match self.search.next().await {
+            Some(granted) => Some(granted),
+            None => self.search.once_more(route).await,
+        }
     }
 
     /// Reserves at a deployment that was not asked yet. If there is none, waits and begins anew with all of them.
@@ -175,7 +181,7 @@ impl<'a> Pursuit<'a> {
 
     /// Returns what the caller is told if no deployment takes its request, and counts the refusal; `None` if one did.
     pub(super) fn refusal(&mut self, family: Family) -> Option<Refusal> {
-        self.first.as_mut().map_or(&mut self.search, |(_, search)| search).refusal(family)
+        self.first.as_mut().and_then(|(_, search)| search.refusal(family)).or_else(|| self.search.refusal(family))
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Response, StatusCode};
@@ -28,16 +28,15 @@ pub(super) struct Served {
     classes: Vec<(String, Handle)>,
     pub(super) meter: Arc<Meter>,
     pub(super) upstream: Upstream,
-    /// How many reasons there are to leave `stream_options` out: the setting, and refusals.
-    against_stream_options: AtomicUsize,
+    takes_stream_options: AtomicBool,
 }
 
 impl Served {
     pub(super) fn new(configured: Arc<Deployment>, handle: Handle, meter: Arc<Meter>, upstream: Upstream) -> Self {
-        let against_stream_options = AtomicUsize::new(usize::from(!configured.stream_options));
+        let takes_stream_options = AtomicBool::new(configured.stream_options);
         let classes = configured.classes.weights.iter();
         let classes = classes.filter_map(|(class, _)| Some((class.clone(), handle.class(class)?))).collect();
-        Self { configured, handle, classes, meter, upstream, against_stream_options }
+        Self { configured, handle, classes, meter, upstream, takes_stream_options }
     }
 
     /// Returns the handle that reserves for a request: that of its class, if it is of one.
@@ -91,31 +90,14 @@ impl Served {
     }
 
     pub(super) fn takes_stream_options(&self) -> bool {
-        self.against_stream_options.load(Ordering::Relaxed) == 0
+        self.takes_stream_options.load(Ordering::Relaxed)
     }
 
-    /// Leaves `stream_options` out of all requests until it is known whether a refusal was about them.
-    pub(super) fn doubt_stream_options(&self) -> Doubt<'_> {
-        self.against_stream_options.fetch_add(1, Ordering::Relaxed);
-        Doubt(self)
-    }
-}
-
-/// A refusal that names `stream_options`. Some upstreams repeat the whole request in every refusal, so it is forgotten when this
-/// is dropped.
-pub(super) struct Doubt<'a>(&'a Served);
-
-impl Doubt<'_> {
-    /// Remembers the refusal, because the same request was served without the field.
-    pub(super) fn confirm(self) {
-        let deployment = &self.0.configured.id;
-        tracing::warn!(%deployment, "the upstream refuses stream_options; a stream that tells no usage is charged as `unreported` says");
-        std::mem::forget(self);
-    }
-}
-
-impl Drop for Doubt<'_> {
-    fn drop(&mut self) {
-        self.0.against_stream_options.fetch_sub(1, Ordering::Relaxed);
+    /// Remembers that the upstream refuses `stream_options`.
+    pub(super) fn takes_no_stream_options(&self) {
+        if self.takes_stream_options.swap(false, Ordering::Relaxed) {
+            let deployment = &self.configured.id;
+            tracing::warn!(%deployment, "the upstream refuses stream_options; streams without usage are charged as `unreported` says");
+        }
     }
 }

@@ -73,6 +73,8 @@ class Scenario:
     in_a_group: bool = False
     # It takes all of a small machine: no other cell in its minute.
     apart: bool = False
+    # How many requests come before it. Of a fleet's first scenario that is all that it knows.
+    known: int = 30
 
     def requests(self, pods: int, seed: int) -> list[Sent]:
         pod = (lambda number, at: 0) if self.to_one else (lambda number, at: number % pods)
@@ -84,6 +86,7 @@ def two_minutes() -> list[float]:
 
 
 SCENARIOS = {
+    "first burst": Scenario(lambda: bursts(1.0), apart=True, known=3),
     "round robin": Scenario(),
     "half streaming": Scenario(streaming=0.5),
     "all to one": Scenario(to_one=True),
@@ -109,7 +112,7 @@ SCENARIOS = {
 }
 
 # Terms of quotum's contenders; the others are settings of LiteLLM's router.
-QUOTUM = {"quotum": {}, "quotum learned": {"reserve": "learned"}, "quotum sliding": {"kind": "sliding"}}
+QUOTUM = {"quotum": {}, "quotum learned": {"reserve": "learned"}, "quotum sliding": {"kind": "sliding"}, "quotum other name": {}}
 LITELLM = {
     "usage-based-routing-v2": {"routing_strategy": "usage-based-routing-v2"},
     "enforce_model_rate_limits": {"optional_pre_call_checks": ["enforce_model_rate_limits"]},
@@ -122,6 +125,9 @@ LEAST = {
     ("quotum", "round robin"): 0.95,
     ("quotum", "all to one"): 0.95,
     ("quotum", "burst"): 0.70,
+    ("quotum", "first burst"): 0.70,
+    ("quotum other name", "burst"): 0.70,
+    ("quotum other name", "first burst"): 0.70,
     ("quotum", "pod killed"): 0.60,
     ("quotum", "restarted, then killed"): 0.60,
     ("quotum learned", "round robin"): 0.95,
@@ -160,13 +166,15 @@ class Contest:
         self.contender, self.pods, self.scenarios = contender, pods, scenarios
         [in_a_group] = {SCENARIOS[name].in_a_group for name in scenarios}
         self.redis = None if contender in QUOTUM else Redis()
+        # Prompts of a model that is none of OpenAI's count by their bytes.
+        model = "openai/my-llama" if contender == "quotum other name" else "openai/gpt-4o"
         about = {"quotum": QUOTUM[contender]} if contender in QUOTUM else {}
 
         def written(base: str) -> dict[str, Any]:
             names = ("a", "b") if in_a_group else ("one",)
             share = LIMIT // len(names)
             deployments = [
-                deployment(base, number=number, name="openai/gpt-4o", tpm=share, about=dict(about)) for number in names
+                deployment(base, number=number, name=model, tpm=share, about=dict(about)) for number in names
             ]
             if self.redis is None:
                 return config(*deployments)
@@ -189,7 +197,7 @@ class Contest:
             events[scenario.minutes[0] - 1.0] = self.redis.kill
         # What a deployment learns, and what LiteLLM loads with its first requests, comes before.
         begins = scenario.minutes[0] - 25.0
-        warm = [Sent(begins + number * 0.3, number % self.pods, completion=60 + 6 * number) for number in range(30)]
+        warm = [Sent(begins + number * 0.3, number % self.pods, completion=60 + 6 * number) for number in range(scenario.known)]
         await offer(self.fleet.urls, warm, minute, latency_ms=100)
         answers = await offer(self.fleet.urls, scenario.requests(self.pods, seed), minute, events)
         return self.judged(name, minute, answers)

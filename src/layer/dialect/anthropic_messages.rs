@@ -128,13 +128,6 @@ impl Generated {
     }
 }
 
-/// A tool. Those that Anthropic brings have a `type`.
-#[derive(Deserialize)]
-struct Tool<'a> {
-    #[serde(default, borrow, rename = "type")]
-    kind: Option<&'a RawValue>,
-}
-
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "messages: Field required"))?;
     let messages: Vec<Prompt> = serde_json::from_str(messages.get()).map_err(|_| {
@@ -150,21 +143,20 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
                 "system: Input should be a text or an array of blocks, valid Unicode and not too deeply nested",
             )
         })?;
-    let tools: Vec<Tool<'_>> = match fields.get("tools") {
-        None => Vec::new(),
-        Some(tools) => serde_json::from_str(tools.get())
-            .map_err(|_| BadRequest::new("tools", "tools: Input should be an array of objects"))?,
-    };
-    let brought = tools.iter().filter_map(|tool| tool.kind.map(RawValue::get)).filter(|kind| *kind != r#""custom""#);
-    let own = (tools.len() - brought.clone().count()) as u64;
+    let tools =
+        request::tools(fields).ok_or_else(|| BadRequest::new("tools", "tools: Input should be an array of objects"))?;
+    // Those that Anthropic brings have a type.
+    let own = tools.iter().filter(|tool| tool.kind().is_none_or(|kind| kind == "custom")).count() as u64;
     let added = if tools.is_empty() { 0 } else { 1 + tools.len() as u64 - own };
     let beside = Prompt {
         spare: own * TOKENS_OF_TOOLS,
-        searches: brought.clone().any(request::names_a_search) || fields.get("mcp_servers").is_some(),
+        searches: tools.iter().any(request::Tool::searches) || fields.get("mcp_servers").is_some(),
         ..Prompt::text(request::written(fields, &WRITTEN).saturating_add(added * TOKENS_OF_TOOLS))
     };
+    let (summed_up, read) = messages.split_at(messages.iter().rposition(|message| message.is_compacted).unwrap_or(0));
+    let [summed_up, read] = [summed_up, read].map(|messages| Prompt::of_messages(messages, TOKENS_PER_MESSAGE));
     let system = Prompt::of_messages(system.as_slice(), TOKENS_PER_MESSAGE);
-    Ok(Prompt::of_messages(&messages, TOKENS_PER_MESSAGE).plus(system).plus(beside))
+    Ok(summed_up.skipped().plus(read).plus(system).plus(beside))
 }
 
 #[cfg(test)]

@@ -4,9 +4,14 @@
 
 use bytes::Bytes;
 
+/// Returns a body without its byte order mark.
+pub(super) fn unmarked(body: &[u8]) -> &[u8] {
+    body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
+}
+
 /// Returns an object without its mark, and with U+FFFD for each surrogate that lacks its other half; `None` if it has neither.
 pub(super) fn mended(body: &[u8]) -> Option<Bytes> {
-    let mut json = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).to_vec();
+    let mut json = unmarked(body).to_vec();
     if !json.trim_ascii_start().starts_with(b"{") {
         return None;
     }

@@ -111,7 +111,7 @@ pub fn read(dialect: &dyn Estimate, body: Bytes) -> Result<(Call, Prompt), BadRe
 
 /// Returns a request's body with this model in the place of the one it names; `None` if it is neither JSON nor a form.
 pub fn with_model(body: &Bytes, model: &str) -> Option<Bytes> {
-    match request::fields(body) {
+    match request::fields(&body.slice_ref(mended::unmarked(body))) {
         Ok(fields) => Some(fields.with("model", &serde_json::Value::from(model).to_string())),
         Err(_) => form::with(body, "model", model),
     }

@@ -128,7 +128,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         None => Prompt::default(),
         Some(written) => input(written)?,
     };
-    let searches = fields.get("tools").is_some_and(|tools| request::names_a_search(tools.get()));
+    let searches = request::tools(fields).is_some_and(|tools| tools.iter().any(request::Tool::searches));
     let written = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_ITEM));
     Ok(input.plus(Prompt { unseen, searches, ..written }))
 }
@@ -139,9 +139,7 @@ fn input(input: &RawValue) -> Result<Prompt, BadRequest> {
         return Ok(Prompt::text(text.len() as u64 + TOKENS_PER_ITEM));
     }
     let message = "'input' must be a text or an array of items, valid Unicode and not too deeply nested";
-    let mut items: Vec<Prompt> = serde_json::from_str(input.get()).map_err(|_| BadRequest::new("input", message))?;
-    // Messages before a summary are still read here.
-    items.iter_mut().for_each(|item| item.is_compacted = false);
+    let items: Vec<Prompt> = serde_json::from_str(input.get()).map_err(|_| BadRequest::new("input", message))?;
     Ok(Prompt::of_messages(&items, TOKENS_PER_ITEM))
 }
 

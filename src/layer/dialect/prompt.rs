@@ -71,20 +71,24 @@ impl Prompt {
         messages.iter().fold(Self::default(), |sum, message| sum.plus(*message).plus(Self::text(added)))
     }
 
-    /// Returns the prompt with a later part.
+    /// Returns the prompt with another part.
     #[inline]
-    pub(super) fn plus(self, later: Self) -> Self {
-        let (text, skipped) = if later.is_compacted { (0, self.text) } else { (self.text, 0) };
+    pub(super) fn plus(self, other: Self) -> Self {
         Self {
-            text: text.saturating_add(later.text),
-            tokens: self.tokens.saturating_add(later.tokens),
-            files: self.files.saturating_add(later.files),
-            images: self.images.plus(later.images),
-            unseen: self.unseen.saturating_add(later.unseen),
-            spare: self.spare.saturating_add(later.spare).saturating_add(skipped),
-            searches: self.searches | later.searches,
-            is_compacted: self.is_compacted | later.is_compacted,
+            text: self.text.saturating_add(other.text),
+            tokens: self.tokens.saturating_add(other.tokens),
+            files: self.files.saturating_add(other.files),
+            images: self.images.plus(other.images),
+            unseen: self.unseen.saturating_add(other.unseen),
+            spare: self.spare.saturating_add(other.spare),
+            searches: self.searches | other.searches,
+            is_compacted: self.is_compacted | other.is_compacted,
         }
+    }
+
+    /// Returns the prompt where the upstream does not read it.
+    pub(super) fn skipped(self) -> Self {
+        Self { text: 0, spare: self.spare.saturating_add(self.text), ..self }
     }
 
     /// Returns the prompt with its text taken for a file, of which so many bytes are one token at least.
@@ -121,7 +125,7 @@ impl<'a> Part<'a> {
             "image_url" => self.detail = self.detail.or(detail),
             _ => {}
         }
-        self.add_prompt(name, prompt);
+        self.add_prompt(name, Prompt { is_compacted: prompt.is_compacted && name == "content", ..prompt });
     }
 
     fn add_prompt(&mut self, name: &str, value: Prompt) {
@@ -141,7 +145,7 @@ impl<'a> Part<'a> {
             "image_url" | "input_image" | "image" | "computer_screenshot" => {
                 Prompt { images: Images::one(self.detail.unwrap_or_default()), ..Prompt::default() }
             }
-            "input_audio" | "audio" => Prompt::text(self.payload.text).packed(AUDIO_BYTES_PER_TOKEN),
+            "input_audio" | "audio" => Prompt::text(self.payload.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
             "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
             // There is no bound for a video, wherever it is.
             "video_url" | "video" | "item_reference" => self.payload.packed(1).with_unseen(),
@@ -307,6 +311,8 @@ mod tests {
         let audio =
             format!(r#"{{"type":"input_audio","input_audio":{{"data":"{}","format":"wav"}}}}"#, "A".repeat(1_997));
         assert_eq!(tokens(&audio), 100 + 11);
+        let sourced = format!(r#"{{"type":"audio","source":{{"type":"base64","data":"{}"}}}}"#, "A".repeat(1_994));
+        assert_eq!(tokens(&sourced), 100 + 5);
     }
 
     #[test]

@@ -104,11 +104,28 @@ pub(super) fn written(fields: &Fields<'_>, names: &[&str]) -> u64 {
     written.fold(0, u64::saturating_add)
 }
 
-/// Returns whether the JSON of tools names one that the upstream runs, and whose results it adds to the prompt.
-pub(super) fn names_a_search(tools: &str) -> bool {
-    ["\"web_search", "\"web_fetch", "\"file_search\"", "\"code_execution", "\"code_interpreter\"", "\"mcp\""]
-        .iter()
-        .any(|kind| tools.contains(kind))
+/// A tool, as far as it is read.
+#[derive(serde::Deserialize)]
+pub(super) struct Tool<'a> {
+    #[serde(default, borrow, rename = "type")]
+    kind: Option<&'a RawValue>,
+}
+
+impl Tool<'_> {
+    pub(super) fn kind(&self) -> Option<&str> {
+        self.kind.map(|kind| kind.get().trim_matches('"'))
+    }
+
+    /// Returns whether the upstream runs it, and adds its results to the prompt.
+    pub(super) fn searches(&self) -> bool {
+        let kinds = ["web_search", "web_fetch", "file_search", "code_execution", "code_interpreter", "mcp"];
+        self.kind().is_some_and(|kind| kinds.iter().any(|known| kind.starts_with(known)))
+    }
+}
+
+/// Returns a request's tools; `None` if they are no array of objects.
+pub(super) fn tools<'a>(fields: &Fields<'a>) -> Option<Vec<Tool<'a>>> {
+    fields.get("tools").map_or(Some(Vec::new()), |tools| serde_json::from_str(tools.get()).ok())
 }
 
 /// Returns the body with a wish for usage; `None` if the caller's body has it.

@@ -30,6 +30,11 @@ async fn azures_clients_name_the_model_in_the_path() {
         let answer = Answer::of(bench.send(request("POST", path, &[TEN_TOKENS], body.to_string())).await).await;
         assert_eq!((answer.status, &answer.json()["model"]), (StatusCode::OK, &json!("m")), "{}", answer.text);
     }
+    let marked = "\u{feff}".to_owned() + r#"{"max_tokens":5,"messages":[{}]}"#;
+    assert_eq!(
+        bench.send(request("POST", "/openai/deployments/m/chat/completions", &[], marked)).await.status(),
+        StatusCode::OK
+    );
     let none = request("POST", "/openai/deployments/x/chat/completions", &[], r#"{"messages":[{}]}"#);
     assert_eq!(Answer::of(bench.send(none).await).await.error()["code"], "model_not_found");
 }

@@ -165,3 +165,12 @@ async fn a_small_limit_of_a_caller_has_room_for_several_requests_at_once() {
     }
     assert!(users.caller(["alice"]).standings()[0].used <= 100);
 }
+
+#[tokio::test]
+async fn a_caller_pays_a_request_for_a_conversation_that_no_account_has() {
+    let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
+    let mut body = hello();
+    body["conversation"] = json!("conv_1");
+    assert_eq!(bench.chat(body, &[AS_ALICE, ("x-stub-fault", "404")]).await.status, StatusCode::NOT_FOUND);
+    assert_eq!(status(&bench, &[AS_ALICE]).await, 429);
+}

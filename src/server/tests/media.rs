@@ -67,12 +67,7 @@ async fn files_and_encrypted_reasoning_are_expected_to_be_far_fewer_tokens_than_
 #[tokio::test]
 async fn only_text_makes_a_request_too_large() {
     let file = parts("/v1/responses", vec![json!({"type": "input_file", "file_data": "A".repeat(4_000 * KB)})]);
-    for (fields, asked) in [
-        ("", file.clone()),
-        ("provider: azure", file),
-        ("", images(40, "high")),
-        ("weights: { cached_input: 0 }", text(600)),
-    ] {
+    for (fields, asked) in [("", file), ("", images(40, "high")), ("weights: { cached_input: 0 }", text(600))] {
         assert_eq!(reserves(&bench(fields).await, asked, 1).await, 100, "{fields}");
     }
     let (path, mut body) = text(600);
@@ -106,7 +101,7 @@ async fn tokens_and_images_are_not_taken_for_bytes() {
 #[tokio::test]
 async fn an_image_is_bounded_by_the_model_that_sees_it() {
     for (model, detail, bound) in
-        [("gpt-4o-mini", "high", 48), ("gpt-5.1", "original", 1), ("gpt-5.7", "original", 36), ("ours", "high", 5)]
+        [("gpt-4o-mini", "high", 48), ("gpt-4.1-mini", "low", 7), ("gpt-5.7", "auto", 36), ("gpt-4o-prod", "high", 5)]
     {
         let bench = bench(&format!("reserve: bound, upstream_model: {model}")).await;
         assert_eq!(reserves(&bench, images(1, detail), 0).await, bound, "{model}");
@@ -122,4 +117,25 @@ async fn a_callers_own_tools_and_what_a_summary_replaces_are_not_expected_to_be_
     let summary = json!({"role": "assistant", "content": [{"type": "compaction", "content": "x".repeat(10 * KB)}]});
     body["messages"].as_array_mut().unwrap().push(summary);
     assert_eq!(reserves(&bench("").await, (path, body), 0).await, 3);
+}
+
+#[tokio::test]
+async fn a_guess_takes_little_of_a_limit_that_gives_nothing_back_and_a_third_of_another() {
+    let file = parts("/v1/responses", vec![json!({"type": "input_file", "file_data": "A".repeat(4_000 * KB)})]);
+    assert_eq!(reserves(&bench("provider: azure").await, file, 0).await, 5);
+    for (fields, expected) in [("provider: azure", 6), ("", 35)] {
+        let bench = bench(fields).await;
+        reserves(&bench, remembered(), 60_000).await;
+        assert_eq!(reserves(&bench, remembered(), 0).await, expected, "{fields}");
+    }
+}
+
+#[tokio::test]
+async fn what_only_looks_like_a_summary_or_a_search_is_text() {
+    let (path, mut body) = text(100);
+    let used = json!({"role": "assistant", "content": [{"type": "tool_use", "input": {"type": "compaction"}}]});
+    body["messages"].as_array_mut().unwrap().push(used);
+    assert_eq!(reserves(&bench("").await, (path, body), 0).await, 30);
+    let body = json!({"input": "x".repeat(100 * KB), "tools": [{"type": "function", "name": "web_search"}]});
+    assert_eq!(reserves(&bench("").await, ("/v1/responses", body), 0).await, 30);
 }

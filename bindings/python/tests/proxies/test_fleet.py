@@ -59,7 +59,7 @@ def show(name: str, admitted: float, answers: Answers) -> None:
     print(f"{name}: admitted / limit {admitted:.3f}, {answers.statuses}")
 
 
-@pytest.mark.parametrize(("name", "least"), [("round robin", 0.95), ("burst", 0.70), ("kill", 0.60)])
+@pytest.mark.parametrize(("name", "least"), [("round robin", 0.95), ("burst", 0.85), ("kill", 0.60)])
 def test_the_fleet_uses_its_limit_and_never_more(ran, name, least):
     admitted, answers = ran[name]
     show(name, admitted, answers)
