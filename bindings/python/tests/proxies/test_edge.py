@@ -49,7 +49,10 @@ def ran():
     try:
         with starting():
             for where in WHERE:
-                one = deployment(stubs[where].base, number="one", name="openai/gpt-4o", tpm=LIMIT)
+                # Behind the last hook nothing can be refused, so the limit holds only while the minute has room for what comes
+                # late. Requests that wait for that minute would take the room first.
+                about = {"quotum": {"wait": 0.02}} if where == "behind_the_last_hook" else {}
+                one = deployment(stubs[where].base, number="one", name="openai/gpt-4o", tpm=LIMIT, about=about)
                 written = config(one, callbacks=["quotum.litellm.handler", f"late.{where}"])
                 proxies[where] = Proxy(written, modules={"late": LATE})
             for proxy in proxies.values():
