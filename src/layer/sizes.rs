@@ -50,7 +50,10 @@ pub(super) struct Sample {
 impl Sizes {
     /// Returns the tokens that one kind is expected to have.
     pub(super) fn expected_of(&self, kind: Kind, densities: &Densities) -> u64 {
-        (self.of[kind as usize] as f64 * densities[kind as usize]).ceil() as u64
+        match self.of[kind as usize] {
+            0 => 0,
+            size => (size as f64 * densities[kind as usize]).ceil() as u64,
+        }
     }
 
     /// Returns the tokens that the prompt is expected to have.

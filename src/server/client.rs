@@ -2,14 +2,23 @@
 //!
 //! Knows TCP, TLS, and how a connection is found to be dead. Must not know what is asked.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::BoxError;
+use axum::body::Bytes;
+use axum::http::request::Parts;
 use axum::http::uri::Scheme;
 use axum::http::{Request, Response, Uri};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::Either;
+use hyper::body::Incoming;
 use hyper::rt::{Read, Write};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -18,7 +27,8 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use thread_local::ThreadLocal;
 use tower::{Service, ServiceExt};
 
-use super::pool::{Coming, KEEP_IDLE, Outgoing, Pool, Socket};
+use super::line::Line;
+use super::pool::{KEEP_IDLE, Plain, Pool};
 use super::reason::{self, Failure};
 use crate::config::Timeouts;
 
@@ -38,6 +48,9 @@ const TCP_ALIVE_TRIES: u32 = 4;
 /// take to say so. Without this a connection that died silently would take all further requests with it.
 const ALIVE_EVERY: Duration = Duration::from_secs(20);
 const ALIVE_WITHIN: Duration = Duration::from_secs(20);
+
+/// The body of an upstream's answer.
+pub(crate) type Coming = Either<Plain, Incoming>;
 
 /// An HTTP client. Cheap to clone.
 #[derive(Clone)]
@@ -62,7 +75,7 @@ impl Client {
     {
         let plain = Pool::new(move |address| {
             let connecting = connector.clone().oneshot(address);
-            Box::pin(async { Ok(Box::new(connecting.await.map_err(Into::into)?) as Box<dyn Socket>) })
+            Box::pin(async { Ok(Line::new(connecting.await.map_err(Into::into)?)) })
         });
         Self { plain: Arc::new(plain), secure: None }
     }
@@ -102,16 +115,60 @@ impl Client {
         Self { secure: Some(Arc::new(send)), ..Self::over(tcp) }
     }
 
-    /// Sends a request and returns the head of its answer.
-    pub(super) async fn send(&self, request: Box<Request<Outgoing>>) -> Result<Response<Coming>, Failure> {
-        let Some(secure) = self.secure.as_ref().filter(|_| request.uri().scheme() == Some(&Scheme::HTTPS)) else {
-            return self.plain.send(request).await;
+    /// Sends a request and returns the head of its answer. Sets `written` as soon as bytes may have left.
+    pub(super) async fn send(
+        &self,
+        request: &mut Parts,
+        body: Bytes,
+        written: Arc<AtomicBool>,
+    ) -> Result<Response<Coming>, Failure> {
+        let Some(secure) = self.secure.as_ref().filter(|_| request.uri.scheme() == Some(&Scheme::HTTPS)) else {
+            return self.plain.send(request, body, &written).await.map(|answer| answer.map(Either::Left));
         };
-        match secure(*request).await {
-            Ok(answer) => Ok(answer.map(Coming::from)),
+        let head = std::mem::replace(request, Request::new(()).into_parts().0);
+        match secure(Request::from_parts(head, Outgoing::new(body, written))).await {
+            Ok(answer) => Ok(answer.map(Either::Right)),
             Err(error) if error.is_connect() => Err(Failure::Unreachable(reason::of(&error))),
             Err(error) if reason::is_unprocessed(&error) => Err(Failure::Unprocessed),
             Err(error) => Err(Failure::Broken(reason::of(&error))),
         }
+    }
+}
+
+/// A request's body, which notes when it is first read.
+///
+/// Boxed, because hyper's client keeps room for 32 requests with every connection and moves each about a dozen times.
+#[derive(Debug)]
+struct Outgoing(Box<Unsent>);
+
+#[derive(Debug)]
+struct Unsent {
+    bytes: Option<Bytes>,
+    written: Arc<AtomicBool>,
+}
+
+impl Outgoing {
+    /// Returns a body that sets `written` as soon as bytes may have left.
+    fn new(bytes: Bytes, written: Arc<AtomicBool>) -> Self {
+        Self(Box::new(Unsent { bytes: Some(bytes), written }))
+    }
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        // The client reads the body only when it is about to write it on a connection.
+        self.0.written.store(true, Ordering::Release);
+        Poll::Ready(self.0.bytes.take().map(|bytes| Ok(Frame::data(bytes))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.bytes.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
     }
 }

@@ -15,8 +15,11 @@ mod descriptors;
 mod exchange;
 mod gathered;
 mod health;
+#[doc(hidden)]
+pub mod http1;
 mod intake;
 mod kept;
+mod line;
 pub mod listen;
 mod models;
 mod outcome;

@@ -144,7 +144,11 @@ impl Proxy {
             let Address { below, model } = Address::of(request.uri().path());
             match dialects.iter().find(|(path, _)| *path == below) {
                 Some((_, dialect)) if request.method() == Method::POST && model.is_none() => {
-                    Box::pin(Arc::clone(&self).answer(Arc::clone(dialect), Some(from.ip()), request))
+                    // Its memory comes first, or its kilobytes would be copied there.
+                    let room = Box::new_uninit();
+                    let answer =
+                        Box::write(room, Arc::clone(&self).answer(Arc::clone(dialect), Some(from.ip()), request));
+                    Box::into_pin(answer)
                 }
                 _ => others.answer(request, from),
             }

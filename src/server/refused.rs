@@ -7,13 +7,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::BoxError;
 use axum::body::Bytes;
 use axum::http::{Response, StatusCode};
 use bytes::BytesMut;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use super::pool::Coming;
+use super::client::Coming;
 use super::reason::Failure;
 use crate::layer::Call;
 
@@ -67,9 +68,9 @@ pub(super) struct Seen {
 
 impl HttpBody for Seen {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match self.begun.take() {
             Some(begun) => Poll::Ready(Some(Ok(Frame::data(begun)))),
             None => Pin::new(&mut self.rest).poll_frame(cx),
@@ -105,7 +106,7 @@ pub(super) async fn read(answer: Response<Coming>, within: Duration) -> (Result<
         {
             begun.extend_from_slice(&frame?.into_data().unwrap_or_default());
         }
-        hyper::Result::Ok(())
+        Ok::<_, BoxError>(())
     };
     match tokio::time::timeout(within, reading).await {
         Ok(Ok(())) => {

@@ -16,8 +16,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, 
 use jiff::Timestamp;
 use thread_local::ThreadLocal;
 
-use super::client::Client;
-use super::pool::{Coming, Outgoing};
+use super::client::{Client, Coming};
 use super::reason::Failure;
 use super::token::Token;
 use super::{signature, vertex};
@@ -114,9 +113,7 @@ impl Upstream {
             Some((path, body)) => (Cow::from(path), None, body),
             None => (Cow::from(to.path), to.query, body),
         };
-        let unsigned = self.configured.access.aws.as_ref().map(|keys| (keys, body.clone()));
-        // Boxed, because each of the futures that it passes has room for it twice.
-        let mut request = Box::new(Request::new(Outgoing::new(body, written)));
+        let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
         *request.uri_mut() =
             self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the address is too long".into()))?;
@@ -125,11 +122,14 @@ impl Upstream {
             let bearer = Box::pin(token.bearer()).await.map_err(Failure::Unreachable)?;
             request.headers_mut().insert(header::AUTHORIZATION, bearer);
         }
-        if let Some((keys, body)) = unsigned {
+        if let Some(keys) = &self.configured.access.aws {
             let signed = signature::sign(&mut request, &body, keys, Timestamp::now());
             signed.ok_or_else(|| Failure::Unreachable("AWS's keys hold what no header can carry".into()))?;
         }
-        let answer = tokio::time::timeout(self.configured.timeouts.first_byte, self.client.send(request));
+        // Lent, because each of the futures that it passes would have room for it twice.
+        let (mut head, ()) = request.into_parts();
+        let answer =
+            tokio::time::timeout(self.configured.timeouts.first_byte, self.client.send(&mut head, body, written));
         answer.await.unwrap_or(Err(Failure::Slow))
     }
 
@@ -189,7 +189,7 @@ impl Upstream {
     }
 
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
-        // With room for what is added here. hyper reads the answer's headers into the same map.
+        // With room for what is added here. The answer's headers are read into the same map.
         let mut headers = HeaderMap::with_capacity(from.len() + 4);
         let named = named_by_connection(from);
         for (name, value) in from {

@@ -69,10 +69,13 @@ impl Ahead {
     /// Passes on as many bytes as fit, and returns whether there were any.
     fn pass(&mut self, buf: &mut ReadBuf<'_>) -> bool {
         let passed = self.len.min(buf.remaining());
+        if passed == 0 {
+            return false;
+        }
         buf.put_slice(&self.bytes[..passed]);
         self.bytes.copy_within(passed.., 0);
         self.len -= passed;
-        passed > 0
+        true
     }
 }
 

@@ -1,13 +1,15 @@
-//! Which connections to an upstream are used again, and which are closed.
+//! What is written to and read from an upstream with plain HTTP, which connections are used again, and which are closed.
 
 use std::time::Duration;
 
+use http_body::Body as HttpBody;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::super::pool::{Coming, KEEP_IDLE, Outgoing};
+use super::super::client::Coming;
+use super::super::pool::KEEP_IDLE;
 use super::super::reason::Failure;
 use super::*;
 
@@ -31,9 +33,12 @@ impl Ends {
     }
 
     fn send(&self, address: &str) -> JoinHandle<Result<Response<Coming>, Failure>> {
-        let request = Request::post(address).body(Outgoing::new("{}".into(), Arc::default())).unwrap();
-        let client = self.client.clone();
-        tokio::spawn(async move { client.send(Box::new(request)).await })
+        self.ask(Request::post(address).body("{}".into()).unwrap())
+    }
+
+    fn ask(&self, request: Request<Bytes>) -> JoinHandle<Result<Response<Coming>, Failure>> {
+        let (client, (mut head, body)) = (self.client.clone(), request.into_parts());
+        tokio::spawn(async move { client.send(&mut head, body, Arc::default()).await })
     }
 
     /// Sends a request that must open a connection, and answers it there.
@@ -151,5 +156,154 @@ async fn each_host_has_its_own_connections_and_is_named_in_the_request() {
         assert!(request.starts_with(&format!("POST /v1?x=1 HTTP/1.1\r\nhost: {host}\r\n")), "{request}");
         text(sent.await.unwrap().unwrap().into_body()).await;
         open.push(upstream);
+    }
+}
+
+/// What a client makes of an upstream's bytes: the status and the body, and whether that is whole.
+type Heard = Option<(u16, String, bool)>;
+
+async fn heard<B: HttpBody<Data = Bytes> + Unpin>(answer: Option<Response<B>>) -> Heard {
+    let (head, mut body) = answer?.into_parts();
+    let mut text = String::new();
+    loop {
+        match soon(body.frame()).await {
+            Some(Ok(frame)) => text.push_str(&String::from_utf8_lossy(&frame.into_data().unwrap_or_default())),
+            end => return Some((head.status.as_u16(), text, end.is_none())),
+        }
+    }
+}
+
+/// Answers a request with these bytes, in pieces of this length, and closes the connection.
+fn answer_with(mut upstream: DuplexStream, bytes: String, piece: usize) {
+    tokio::spawn(async move {
+        reply(&mut upstream, "").await;
+        for piece in bytes.as_bytes().chunks(piece) {
+            let _ = upstream.write_all(piece).await;
+            tokio::task::yield_now().await;
+        }
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_answer_and_every_beginning_of_one_is_read_as_hyper_reads_it() {
+    let firsts =
+        ["HTTP/1.1 200 OK", "HTTP/1.0 200 OK", "HTTP/1.1 204", "HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 429 ", "SSH-2.0"];
+    let headers = [
+        "server: x",
+        "Content-Length: 2",
+        "content-length: 0",
+        "content-length: 2, 2",
+        "content-length: 2\r\ncontent-length: 3",
+        "content-length: +2",
+        "content-length: 18446744073709551616",
+        "content-length : 2",
+        "Transfer-Encoding: Chunked",
+        "transfer-encoding: gzip, chunked\r\ncontent-length: 2",
+        "transfer-encoding: chunked\r\ntransfer-encoding: gzip",
+    ];
+    let bodies = [
+        "hi",
+        "2\r\nhi\r\n0\r\n\r\n",
+        "A;a-long-extension=\"of this chunk\"\r\n0123456789\r\n01 \r\n!\r\n0\r\ntrailer: 1\r\n\r\n",
+        "2\r\nhi\r\n2\r\nhi!\r\n0\r\n\r\n",
+        "2\r\nhi\r\n\r\n\r\n",
+        "2\nhi\n0\n\n",
+        "+2\r\nhi\r\n0\r\n\r\n",
+        "10000000000000002\r\nhi\r\n0\r\n\r\n",
+    ];
+    let heads = firsts.iter().flat_map(|first| headers.map(|headers| format!("{first}\r\n{headers}\r\n\r\n")));
+    let mut answers: Vec<String> = heads.flat_map(|head| bodies.map(|body| format!("{head}{body}"))).collect();
+    let long = format!("{BEGUN}{}", bodies[2]);
+    answers.extend([WHOLE, &long].iter().flat_map(|whole| (0..whole.len()).map(|end| whole[..end].to_owned())));
+    for answer in answers {
+        let (ours, upstream) = tokio::io::duplex(1 << 16);
+        answer_with(upstream, answer.clone(), usize::MAX);
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(ours)).await.unwrap();
+        tokio::spawn(connection);
+        let expected = heard(sender.send_request(Request::post("/").body("{}".to_owned()).unwrap()).await.ok()).await;
+        for piece in [1, 5, usize::MAX] {
+            let mut ends = Ends::new();
+            let sent = ends.send("http://a/v1");
+            answer_with(ends.accepted.recv().await.unwrap(), answer.clone(), piece);
+            assert_eq!(heard(soon(sent).await.unwrap().ok()).await, expected, "{answer:?} in pieces of {piece}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_closed_if_its_next_answer_could_be_mistaken() {
+    for answer in [
+        "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\n",
+        "HTTP/1.1 200 OK\r\nconnection: x, Close\r\ncontent-length: 2\r\n\r\nhi",
+        "HTTP/1.0 200 OK\r\ncontent-length: 2\r\n\r\nhi",
+        "HTTP/1.1 200 OK\r\ncontent-length: 99\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
+        "HTTP/1.1 101 Switching Protocols\r\n\r\n",
+    ] {
+        let (mut ends, begun) = (Ends::new(), Instant::now());
+        let (mut upstream, body) = ends.anew(answer).await;
+        text(body).await;
+        assert!(soon(upstream.read_u8()).await.is_err() && begun.elapsed().is_zero(), "{answer}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upstream_may_answer_before_it_has_read_a_large_request() {
+    let large = || Request::post("http://a/v1").body(format!("{}{{}}", " ".repeat(200_000)).into()).unwrap();
+    for closes in [false, true] {
+        let (mut ends, begun) = (Ends::new(), Instant::now());
+        let sent = ends.ask(large());
+        let mut upstream = soon(ends.accepted.recv()).await.unwrap();
+        upstream.write_all(b"HTTP/1.1 413 Too Large\r\ncontent-length: 2\r\n\r\nno").await.unwrap();
+        let open = (!closes).then_some(upstream);
+        assert_eq!(heard(soon(sent).await.unwrap().ok()).await, Some((413, "no".into(), true)));
+        if let Some(mut upstream) = open {
+            assert!(soon(upstream.read_to_end(&mut Vec::new())).await.unwrap() < 200_000 && begun.elapsed().is_zero());
+        }
+    }
+    // One whose answer goes on gets the rest.
+    let mut ends = Ends::new();
+    let sent = ends.ask(large());
+    let mut upstream = soon(ends.accepted.recv()).await.unwrap();
+    upstream.write_all(BEGUN.as_bytes()).await.unwrap();
+    let answer = tokio::spawn(heard(soon(sent).await.unwrap().ok()));
+    assert!(reply(&mut upstream, "0\r\n\r\n").await.contains("content-length: 200002\r\n"));
+    assert_eq!(answer.await.unwrap(), Some((200, "hi".into(), true)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_head_or_a_line_without_an_end_is_given_up() {
+    let (line, chunked) = ("x".repeat(500_000), "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
+    let broken = Some((200, String::new(), false));
+    let many = format!("HTTP/1.1 200 OK\r\n{}", "a: b\r\n".repeat(101));
+    for (begun, expected) in [
+        (many, None),
+        ("HTTP/1.1 200 OK\r\na: ".into(), None),
+        (format!("{chunked}1;"), broken.clone()),
+        (format!("{chunked}0\r\n"), broken),
+    ] {
+        let mut ends = Ends::new();
+        let sent = ends.send("http://a/v1");
+        let answer = tokio::spawn(async { heard(sent.await.unwrap().ok()).await });
+        let mut upstream = soon(ends.accepted.recv()).await.unwrap();
+        reply(&mut upstream, &begun).await;
+        assert!(upstream.write_all(line.as_bytes()).await.is_err());
+        assert_eq!(answer.await.unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_says_the_length_of_its_body_and_no_other() {
+    for (method, body, end) in
+        [("GET", "", "\r\n"), ("POST", "", "content-length: 0\r\n\r\n"), ("DELETE", "x", "content-length: 1\r\n\r\nx")]
+    {
+        let mut ends = Ends::new();
+        let request = Request::builder().method(method).uri("http://a/v1").header("host", "b");
+        let request = request.header("content-length", "9").header("transfer-encoding", "chunked");
+        let sent = ends.ask(request.body(body.into()).unwrap());
+        let (mut upstream, mut text) = (soon(ends.accepted.recv()).await.unwrap(), String::new());
+        upstream.shutdown().await.unwrap();
+        soon(upstream.read_to_string(&mut text)).await.unwrap();
+        assert_eq!(text, format!("{method} /v1 HTTP/1.1\r\nhost: b\r\n{end}"));
+        assert!(matches!(sent.await.unwrap(), Err(Failure::Broken(_))));
     }
 }
