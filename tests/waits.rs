@@ -151,12 +151,48 @@ fn a_burst_of_high_caps_fills_a_limit() {
 
 #[test]
 fn a_burst_of_slow_answers_stays_within_a_large_limit() {
-    let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.55, 1.0) };
+    let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.7, 1.0) };
     bursts("1,000 tokens back, no cap", long, duration_ms, bounds);
     for limit in [100_000, 1_000_000] {
         let used = Scene::new(3, limit, Tokenizer::Bytes, duration_ms).burst(3, long);
         assert!((0.7..=1.0).contains(&used), "{limit}: {used}");
     }
+}
+
+#[test]
+fn a_burst_fills_a_limit_whichever_answers_it_has() {
+    let workloads: [(&str, Asks); 4] = [
+        ("1,000 tokens back, no cap", long),
+        ("chats, cap 4,096", |chance| chat(chance, 400.0)),
+        ("chats, no cap", |chance| Asked { cap: None, ..chat(chance, 100.0) }),
+        ("even answers, no cap", uncapped),
+    ];
+    // As many as an unoptimised build plays in a few seconds.
+    let (workloads, fleets, bursts) =
+        if cfg!(debug_assertions) { (&workloads[..1], &[10][..], 1) } else { (&workloads[..], &[3, 10, 30][..], 12) };
+    for (name, asks) in workloads {
+        for pods in fleets {
+            let used = (0..bursts).map(|later| {
+                let tokenizer = [Tokenizer::O200k, Tokenizer::Bytes][later as usize % 2];
+                let mut scene = Scene::new(*pods, 100_000, tokenizer, duration_ms);
+                // The moment seeds the answers.
+                scene.run_until(scene.fleet.now_ms + later * STEP_MS);
+                scene.burst(*pods, *asks)
+            });
+            let (least, most) = used.fold((f64::MAX, 0.0_f64), |(least, most), used| (least.min(used), most.max(used)));
+            println!("{name}, {bursts} bursts at {pods} pods under 100,000: {least:.2} to {most:.2}");
+            assert!(
+                least >= if *pods < 30 { 0.7 } else { 0.68 } && most <= 1.15,
+                "{name}, {pods} pods: {least} to {most}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_burst_fills_a_limit_whose_shares_are_smaller_than_a_reservation() {
+    let used = Scene::new(30, 100_000, Tokenizer::Bytes, |_| 300.0).burst(30, uncapped);
+    assert!((0.7..=1.0).contains(&used), "{used}");
 }
 
 #[test]

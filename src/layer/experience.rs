@@ -189,14 +189,15 @@ impl Experience {
 
     /// Returns a long output for a request that waits behind so many answers in flight, from the first answer on.
     ///
-    /// The first answers to end are the short ones. So it is ten times as much while only one in ten is known, of those that
-    /// have begun and those that a percentile needs.
+    /// The first answers to end are the short ones. So it is ten times as much while only one in ten has ended. And few answers
+    /// tell little, so it is at least twice as much while a quarter of those is known that a percentile needs.
     pub(super) fn long_output_behind(&self, in_flight: u64) -> Option<u64> {
         let answers = self.lock();
         let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|(used, _)| used.output).max();
         let output = self.long_output().or_else(longest)?.max(1);
-        let all = answers.seen.saturating_add(in_flight).max(MIN_ANSWERS as u64);
-        output.saturating_mul(all).checked_div(answers.seen)
+        let begun = answers.seen.saturating_add(in_flight);
+        let enough = answers.seen.saturating_mul(MIN_ANSWERS as u64).isqrt();
+        output.saturating_mul(begun.max(enough)).checked_div(answers.seen)
     }
 
     /// Remembers an answer to a prompt of these sizes.

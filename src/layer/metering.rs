@@ -400,9 +400,9 @@ mod tests {
             meter.outlook(&call, &Prompts::new(&call)).claim.amount(Unit::Tokens) - 200
         };
         assert_eq!(output(None), 4_096);
-        learn(&meter, 2, 100);
-        assert_eq!(output(None), 1_000);
-        learn(&meter, 18, 100);
+        learn(&meter, 5, 100);
+        assert_eq!(output(None), 200);
+        learn(&meter, 15, 100);
         assert_eq!(output(None), 100);
         for (choices, expected) in [(60, 400), (10_000, 4_096)] {
             meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices });

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::Ledger;
 use super::outlook::Outlook;
 use super::waiting::{Ask, Ticket};
-use crate::quota::{Claim, KeyNo, LimitNo, Timestamp};
+use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
 
 /// Requests that come when the first of a burst has waited so long are a load that lasts.
 const LASTING_MS: u64 = 20_000;
@@ -22,6 +22,13 @@ impl Ledger {
             && self.waiting.has_room_in_burst(limit)
             && self.limits.in_force(limit, now).any(|key| self.back(key, ask, now) > 0)
             && self.will_have_room(limit, ask, self.waiting.likely(limit, ask.class), now)
+    }
+
+    /// Says whether this replica keeps its rights for its own queue, which has counted on them. One that has waited long lacks time
+    /// and not rights, so what is too little for its next request then serves an older one at a peer.
+    pub(super) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo) -> bool {
+        let waited = self.waiting.waited_ms(limit, class, self.time.clock);
+        self.waiting.awaits_own_answers(limit, class) && waited.is_some_and(|waited| u64::from(waited) < LASTING_MS)
     }
 
     /// Takes what is known by now of a request. Returns whether it still waits in a burst, and so reserves the new claim.
@@ -65,9 +72,9 @@ impl Ledger {
         let here = ask.back().amount(unit).min(held);
         // Requests at peers are taken to be like this one.
         let claim = ask.claim.amount(unit);
-        let at_peers =
-            self.fetched(key, ask.wait, now) / claim.max(1) * claim.saturating_sub(ask.likely().amount(unit));
-        here.saturating_add(at_peers)
+        let unused = claim.saturating_sub(ask.likely().amount(unit));
+        let at_peers = u128::from(self.fetched(key, ask.wait, now)) * u128::from(unused) / u128::from(claim.max(1));
+        here.saturating_add(at_peers as u64)
     }
 
     /// Says whether a request fits when all answers have ended, also those of the requests that use `ahead`.
@@ -78,8 +85,9 @@ impl Ledger {
             let balance = state.open_to(ask.class, window.number(), now);
             let back = self.back(key, ask, now);
             let coming = state.part_of_free(ask.class, back.saturating_add(self.dealt_within(key, ask.wait, now)), now);
-            // Its claim may be much smaller when its turn comes, because more answers are known by then.
-            let wanted = ahead.amount(unit).saturating_add(ask.likely().amount(unit)).max(ask.claim.amount(unit));
+            // Its claim counts once no answer is in flight here. It may be much smaller by then, because more answers are known.
+            let claim = if back > 0 { 0 } else { ask.claim.amount(unit) };
+            let wanted = ahead.amount(unit).saturating_add(ask.likely().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
             // Of a quota that requests wait for, peers have been asked for all that they give.
             missing == 0
