@@ -11,8 +11,7 @@ use crate::Denied;
 /// A deployment's `wait`, unless it names one.
 pub const WAIT: Duration = Duration::from_secs(5);
 
-/// Its `burst_wait`, unless it names that or `wait`. A burst of high caps needs 45 s to use 0.70 of its limit, and load balancers
-/// commonly give up after 60 s.
+/// Its `burst_wait`, unless it names that or `wait`. Load balancers commonly give up after 60 s (docs/decisions/0046).
 pub const BURST_WAIT: Duration = Duration::from_secs(50);
 
 /// The longest that a [`Step::Wait`] takes.

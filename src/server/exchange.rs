@@ -20,7 +20,6 @@ use super::retry_after;
 use super::routing::{Route, Routes};
 use super::search::Asked;
 use super::served::Served;
-use super::turns::after_others;
 use super::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::config::Failing;
 use crate::layer::parts::refusal::{self, Refusal};
@@ -48,7 +47,6 @@ impl Proxy {
         to: Target<'_>,
         (models, routes): (&Models, &Routes<Served>),
     ) -> Result<Response<Body>, Refusal> {
-        after_others().await;
         let family = dialect.family();
         let asked =
             std::iter::once(routes).chain(super::pursuit::fallbacks(routes).iter().filter_map(|to| models.get(to)));
@@ -81,10 +79,6 @@ impl Proxy {
             let mark = served.mark();
             let body = sent_call.body_for(served.model_for(call).as_deref());
             let sent = served.upstream.send(to, &head.parts.headers, body, written).await;
-            // A refusal is settled at once: a caller that hung up meanwhile would stay charged.
-            if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) {
-                after_others().await;
-            }
             // A caller pays for one answer, however many attempts there are.
             held.paid = charge.take_callers();
             let (sent, text) = match sent {

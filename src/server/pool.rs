@@ -22,7 +22,6 @@ use tokio::time::Instant;
 use super::http1::Reader;
 use super::line::Line;
 use super::reason::{self, Failure};
-use super::turns::after_others;
 
 /// How long an idle connection to an upstream is kept: less than the 60 s after which load balancers commonly close
 /// one.
@@ -68,7 +67,6 @@ impl Pool {
         body: Bytes,
         written: &AtomicBool,
     ) -> Result<Response<Plain>, Failure> {
-        after_others().await;
         let host = self.host(&request.uri).ok_or_else(|| Failure::Unreachable("the address names no host".into()))?;
         let mut line = match host.take() {
             Some(line) => line,

@@ -36,12 +36,6 @@ pub(super) fn poll_given_way(cx: &mut Context<'_>) -> Poll<()> {
     Poll::Pending
 }
 
-/// Gives way. Under load the next step then runs for many requests in a row, while its code is in the processor's caches.
-pub(super) async fn after_others() {
-    give_way();
-    std::future::poll_fn(poll_given_way).await;
-}
-
 /// Holds back news at which hyper ends a connection and drops what it has not written: for as many polls as a write takes.
 #[derive(Default)]
 pub(super) struct AfterWrites(u8);
