@@ -85,8 +85,8 @@ impl Ledger {
             let balance = state.open_to(ask.class, window.number(), now);
             let back = self.back(key, ask, now);
             let coming = state.part_of_free(ask.class, back.saturating_add(self.dealt_within(key, ask.wait, now)), now);
-            // Its claim counts once no answer is in flight here. It may be much smaller by then, because more answers are known.
-            let claim = if back > 0 { 0 } else { ask.claim.amount(unit) };
+            // A share may be smaller than a claim. While something comes back, peers may give the rest, or the claim may shrink.
+            let claim = if back > 0 && self.roster.peers().next().is_some() { 0 } else { ask.claim.amount(unit) };
             let wanted = ahead.amount(unit).saturating_add(ask.likely().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
             // Of a quota that requests wait for, peers have been asked for all that they give.
