@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even};
+use fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even, seldom_long};
 use fleet::scene::{Asks, MINUTE, STEP_MS, Scene, Takes, WAIT};
 use fleet::{Fleet, WakeCount, address, poll};
 use quotum::layer::Tokenizer;
@@ -171,9 +171,13 @@ fn a_burst_fills_a_limit_whichever_answers_it_has() {
     let (workloads, fleets, bursts) =
         if cfg!(debug_assertions) { (&workloads[..1], &[10][..], 1) } else { (&workloads[..], &[3, 10, 30][..], 12) };
     for (name, asks) in workloads {
-        // Single bursts of answers that take 20 s miss 0.70 narrowly.
-        let floor = if *name == workloads[0].0 { 0.68 } else { 0.7 };
         for pods in fleets {
+            // Single bursts of answers that take 20 s miss 0.70 narrowly.
+            let floor = match (*name == workloads[0].0, pods) {
+                (true, 3) => 0.69,
+                (true, 30) => 0.68,
+                _ => 0.7,
+            };
             let used = (0..bursts).map(|later| {
                 let tokenizer = [Tokenizer::O200k, Tokenizer::Bytes][later as usize % 2];
                 let mut scene = Scene::new(*pods, 100_000, tokenizer, duration_ms);
@@ -192,6 +196,14 @@ fn a_burst_fills_a_limit_whichever_answers_it_has() {
 fn a_burst_fills_a_limit_whose_shares_are_smaller_than_a_reservation() {
     let used = Scene::new(30, 100_000, Tokenizer::Bytes, |_| 300.0).burst(30, uncapped);
     assert!((0.7..=1.0).contains(&used), "{used}");
+}
+
+#[test]
+fn a_burst_without_caps_goes_over_if_few_answers_are_far_longer() {
+    // 8 in 100 answers have 8,000 tokens, so the 90th percentile is that of the others: 100.
+    let used = three_pods().burst(3, |chance| Asked { cap: None, ..seldom_long(chance) });
+    println!("8 in 100 answers 80 times as long, no cap, 3 pods under 100,000: {used:.2}");
+    assert!((1.5..=2.1).contains(&used), "{used}");
 }
 
 #[test]

@@ -189,8 +189,8 @@ impl Experience {
 
     /// Returns a long output for a request that waits behind so many answers in flight, from the first answer on.
     ///
-    /// The first answers to end are the short ones. So it is ten times as much while only one in ten has ended. And few answers
-    /// tell little, so it is at least twice as much while a quarter of those is known that a percentile needs.
+    /// The first answers to end are the short ones. So it is ten times as much while only one in ten has ended. With fewer
+    /// than [`MIN_ANSWERS`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers.
     pub(super) fn long_output_behind(&self, in_flight: u64) -> Option<u64> {
         let answers = self.lock();
         let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|(used, _)| used.output).max();

@@ -24,11 +24,10 @@ impl Ledger {
             && self.will_have_room(limit, ask, self.waiting.likely(limit, ask.class), now)
     }
 
-    /// Says whether this replica keeps its rights for its own queue, which has counted on them. One that has waited long lacks time
-    /// and not rights, so what is too little for its next request then serves an older one at a peer.
-    pub(super) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo) -> bool {
-        let waited = self.waiting.waited_ms(limit, class, self.time.clock);
-        self.waiting.awaits_own_answers(limit, class) && waited.is_some_and(|waited| u64::from(waited) < LASTING_MS)
+    /// Says whether this replica keeps its rights for its own queue, whose first request has waited so long. After [`LASTING_MS`] it
+    /// gives them to older requests at peers, because a rest that is smaller than a claim would lie idle until the wait ends.
+    pub(super) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo, waited_ms: u32) -> bool {
+        u64::from(waited_ms) < LASTING_MS && self.waiting.awaits_own_answers(limit, class)
     }
 
     /// Takes what is known by now of a request. Returns whether it still waits in a burst, and so reserves the new claim.

@@ -441,7 +441,7 @@ impl Ledger {
             if state.ring.has_classes() { owned.min(state.open_to(class, window.number(), now)) } else { owned };
         if let Some(own) = self.waiting.waited_ms(state.limit, class, self.time.clock) {
             let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(self.roster.me()));
-            if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(state.limit, class) {
+            if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(state.limit, class, own) {
                 return 0;
             }
         }

@@ -27,7 +27,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use thread_local::ThreadLocal;
 use tower::{Service, ServiceExt};
 
-use super::line::Line;
+use super::outbound::Outbound;
 use super::pool::{KEEP_IDLE, Plain, Pool};
 use super::reason::{self, Failure};
 use crate::config::Timeouts;
@@ -75,7 +75,7 @@ impl Client {
     {
         let plain = Pool::new(move |address| {
             let connecting = connector.clone().oneshot(address);
-            Box::pin(async { Ok(Line::new(connecting.await.map_err(Into::into)?)) })
+            Box::pin(async { Ok(Outbound::new(connecting.await.map_err(Into::into)?)) })
         });
         Self { plain: Arc::new(plain), secure: None }
     }

@@ -102,7 +102,7 @@ fn unfinished(came: &[u8]) -> Result<(), Malformed> {
 pub struct Reader {
     next: Next,
     /// Whether the connection can take a request behind this answer.
-    pub keeps_alive: bool,
+    pub(super) keeps_alive: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,7 +146,7 @@ impl Reader {
     }
 
     /// Returns how many bytes are still to come, if that is known.
-    pub const fn left(&self) -> Option<u64> {
+    pub(super) const fn left(&self) -> Option<u64> {
         match self.next {
             Next::Bytes(left) => Some(left),
             _ => None,
@@ -168,7 +168,7 @@ impl Reader {
             match self.step(came) {
                 Ok(Some(piece)) if matches!(self.next, Next::Chunk(_)) => {
                     // Events that came together are passed on together.
-                    chunks.reserve(if chunks.is_empty() { piece.len() + came.len() } else { 0 });
+                    chunks.reserve(piece.len() + came.len());
                     chunks.extend_from_slice(&piece);
                 }
                 Ok(Some(piece)) if !piece.is_empty() => return Ok(piece),

@@ -20,7 +20,7 @@ use thread_local::ThreadLocal;
 use tokio::time::Instant;
 
 use super::http1::Reader;
-use super::line::Line;
+use super::outbound::Outbound;
 use super::reason::{self, Failure};
 
 /// How long an idle connection to an upstream is kept: less than the 60 s after which load balancers commonly close
@@ -31,7 +31,7 @@ pub(super) const KEEP_IDLE: Duration = Duration::from_secs(50);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// A connection that is being made.
-pub(super) type Connecting = Pin<Box<dyn Future<Output = Result<Box<Line>, BoxError>> + Send>>;
+pub(super) type Connecting = Pin<Box<dyn Future<Output = Result<Box<Outbound>, BoxError>> + Send>>;
 
 /// See the [file's docs](self).
 pub(super) struct Pool {
@@ -50,7 +50,7 @@ struct Host {
 #[derive(Default)]
 struct Idle {
     /// Each with when it was used last. The latest is taken first, so that those which are too many grow old.
-    lines: Vec<(Instant, Box<Line>)>,
+    connections: Vec<(Instant, Box<Outbound>)>,
     is_swept: bool,
 }
 
@@ -68,15 +68,16 @@ impl Pool {
         written: &AtomicBool,
     ) -> Result<Response<Plain>, Failure> {
         let host = self.host(&request.uri).ok_or_else(|| Failure::Unreachable("the address names no host".into()))?;
-        let mut line = match host.take() {
-            Some(line) => line,
+        let mut outbound = match host.take() {
+            Some(outbound) => outbound,
             None => {
                 (self.connect)(host.address.clone()).await.map_err(|error| Failure::Unreachable(reason::of(&*error)))?
             }
         };
         written.store(true, Ordering::Release);
-        let answer = line.ask(request, &host.name, body).await.map_err(|error| Failure::Broken(reason::of(&*error)))?;
-        Ok(answer.map(|reader| Plain::new(line, reader, host)))
+        let answer =
+            outbound.ask(request, &host.name, body).await.map_err(|error| Failure::Broken(reason::of(&*error)))?;
+        Ok(answer.map(|reader| Plain::new(outbound, reader, host)))
     }
 
     fn host(&self, address: &Uri) -> Option<Arc<Host>> {
@@ -95,20 +96,20 @@ impl Pool {
 
 impl Host {
     /// Returns a connection that can take a request, if there is one.
-    fn take(&self) -> Option<Box<Line>> {
+    fn take(&self) -> Option<Box<Outbound>> {
         let mut idle = lock(&self.idle);
-        std::iter::from_fn(|| idle.lines.pop()).find_map(|(_, mut line)| line.rests().then_some(line))
+        std::iter::from_fn(|| idle.connections.pop()).find_map(|(_, mut outbound)| outbound.rests().then_some(outbound))
     }
 
     /// Keeps a connection for the next request.
-    fn keep(self: &Arc<Self>, line: Box<Line>) {
+    fn keep(self: &Arc<Self>, outbound: Box<Outbound>) {
         let mut idle = lock(&self.idle);
         if !idle.is_swept {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
             runtime.spawn(sweep(Arc::downgrade(self)));
             idle.is_swept = true;
         }
-        idle.lines.push((Instant::now(), line));
+        idle.connections.push((Instant::now(), outbound));
     }
 }
 
@@ -118,8 +119,8 @@ async fn sweep(host: Weak<Host>) {
         tokio::time::sleep(SWEEP_EVERY).await;
         let Some(host) = host.upgrade() else { return };
         let mut idle = lock(&host.idle);
-        idle.lines.retain_mut(|(since, line)| since.elapsed() < KEEP_IDLE && line.rests());
-        if idle.lines.is_empty() {
+        idle.connections.retain_mut(|(since, outbound)| since.elapsed() < KEEP_IDLE && outbound.rests());
+        if idle.connections.is_empty() {
             idle.is_swept = false;
             return;
         }
@@ -138,25 +139,25 @@ pub(crate) struct Plain {
     /// Whether its head has said its length. Else callers are told none, even if all has come.
     has_length: bool,
     /// `None` once all of it has come.
-    line: Option<Box<Line>>,
+    outbound: Option<Box<Outbound>>,
     host: Arc<Host>,
 }
 
 impl Plain {
-    fn new(mut line: Box<Line>, mut reader: Reader, host: Arc<Host>) -> Self {
+    fn new(mut outbound: Box<Outbound>, mut reader: Reader, host: Arc<Host>) -> Self {
         let has_length = reader.left().is_some();
         // An error is found again when the body is read.
-        let begun = line.begun(&mut reader).unwrap_or_default();
-        let mut body = Self { begun, reader, has_length, line: Some(line), host };
+        let begun = outbound.begun(&mut reader).unwrap_or_default();
+        let mut body = Self { begun, reader, has_length, outbound: Some(outbound), host };
         body.give_back();
         body
     }
 
     /// Gives the connection back if the body has ended, also if nobody reads what has come.
     fn give_back(&mut self) {
-        let line = self.line.take_if(|_| self.reader.left() == Some(0));
-        if let Some(line) = line.filter(|line| self.reader.keeps_alive && line.is_clear()) {
-            self.host.keep(line);
+        let outbound = self.outbound.take_if(|_| self.reader.left() == Some(0));
+        if let Some(outbound) = outbound.filter(|outbound| self.reader.keeps_alive && outbound.is_clear()) {
+            self.host.keep(outbound);
         }
     }
 }
@@ -168,15 +169,15 @@ impl Body for Plain {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
         let mut piece = std::mem::take(&mut this.begun);
-        if let Some(line) = this.line.as_mut().filter(|_| piece.is_empty()) {
-            piece = ready!(line.poll_body(cx, &mut this.reader))?;
+        if let Some(outbound) = this.outbound.as_mut().filter(|_| piece.is_empty()) {
+            piece = ready!(outbound.poll_body(cx, &mut this.reader))?;
             this.give_back();
         }
         Poll::Ready((!piece.is_empty()).then(|| Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.begun.is_empty() && self.line.is_none()
+        self.begun.is_empty() && self.outbound.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -144,7 +144,7 @@ impl Proxy {
             let Address { below, model } = Address::of(request.uri().path());
             match dialects.iter().find(|(path, _)| *path == below) {
                 Some((_, dialect)) if request.method() == Method::POST && model.is_none() => {
-                    // Its memory comes first, or its kilobytes would be copied there.
+                    // Allocated first, so that the future is built in place: `Box::pin` copies its kilobytes from the stack.
                     let room = Box::new_uninit();
                     let answer =
                         Box::write(room, Arc::clone(&self).answer(Arc::clone(dialect), Some(from.ip()), request));

@@ -26,7 +26,7 @@ pub(super) trait Socket: Read + Write + Unpin + Send {}
 impl<S: Read + Write + Unpin + Send> Socket for S {}
 
 /// See the [file's docs](self). While it waits it holds no buffer.
-pub(super) struct Line {
+pub(super) struct Outbound {
     socket: Box<dyn Socket>,
     /// The rest of the request. An upstream may answer before it has read all of it.
     unsent: [Bytes; 2],
@@ -36,7 +36,7 @@ pub(super) struct Line {
     came: Bytes,
 }
 
-impl Line {
+impl Outbound {
     pub(super) fn new(socket: impl Socket + 'static) -> Box<Self> {
         Box::new(Self { socket: Box::new(socket), unsent: Default::default(), is_cut: false, came: Bytes::new() })
     }
