@@ -54,17 +54,17 @@ impl AfterWrites {
     }
 }
 
-/// Lasts as long as the outermost [`Turns::poll`] of a task, also if that panics.
-struct Outermost;
+/// Lasts as long as a [`Turns::poll`], also if that panics.
+struct Polling;
 
-impl Outermost {
+impl Polling {
     fn begin() -> Self {
         GIVES_WAY.set(Some(false));
         Self
     }
 }
 
-impl Drop for Outermost {
+impl Drop for Polling {
     fn drop(&mut self) {
         GIVES_WAY.set(None);
     }
@@ -131,8 +131,9 @@ impl Turns {
         *self.turn.state() = State::Woken;
     }
 
+    /// Polls the future if it was woken. The future must have no turns of its own.
     pub(super) fn poll<F: Future>(&mut self, mut future: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let _outermost = GIVES_WAY.get().is_none().then(Outermost::begin);
+        let _polling = Polling::begin();
         for _ in 0..MOST {
             if !self.turn.begins(cx.waker()) {
                 return Poll::Pending;
@@ -193,16 +194,15 @@ mod tests {
     }
 
     #[test]
-    fn a_future_that_gives_way_ends_the_turn_of_its_whole_task() {
-        let (task, mut inner, mut polls) = (Arc::new(Task::default()), Turns::default(), 0);
-        let mut future = pin!(poll_fn(|cx| {
+    fn a_future_that_gives_way_ends_its_turn() {
+        let (task, mut polls) = (Arc::new(Task::default()), 0);
+        let future = pin!(poll_fn(|cx| {
             polls += 1;
             give_way();
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         }));
-        let outer = pin!(poll_fn(|cx| inner.poll(future.as_mut(), cx)));
-        assert!(Turns::default().poll(outer, &mut Context::from_waker(&task.clone().into())).is_pending());
+        assert!(Turns::default().poll(future, &mut Context::from_waker(&task.clone().into())).is_pending());
         give_way();
         assert_eq!((polls, task.0.load(Ordering::Relaxed), gives_way()), (1, 1, false));
     }
