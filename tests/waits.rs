@@ -159,6 +159,18 @@ fn a_burst_of_slow_answers_stays_within_a_large_limit() {
     }
 }
 
+/// Returns the least and the most of a limit that so many different bursts use, each at new pods.
+fn different_bursts(bursts: u64, pods: usize, limit: u64, asks: Asks) -> (f64, f64) {
+    let used = (0..bursts).map(|later| {
+        let tokenizer = [Tokenizer::O200k, Tokenizer::Bytes][later as usize % 2];
+        let mut scene = Scene::new(pods, limit, tokenizer, duration_ms);
+        // The moment seeds the answers.
+        scene.run_until(scene.fleet.now_ms + later * STEP_MS);
+        scene.burst(pods, asks)
+    });
+    used.fold((f64::MAX, 0.0), |(least, most), used| (least.min(used), most.max(used)))
+}
+
 #[test]
 fn a_burst_fills_a_limit_whichever_answers_it_has() {
     let workloads: [(&str, Asks); 4] = [
@@ -172,24 +184,60 @@ fn a_burst_fills_a_limit_whichever_answers_it_has() {
         if cfg!(debug_assertions) { (&workloads[..1], &[10][..], 1) } else { (&workloads[..], &[3, 10, 30][..], 12) };
     for (name, asks) in workloads {
         for pods in fleets {
-            // Single bursts of answers that take 20 s miss 0.70 narrowly.
-            let floor = match (*name == workloads[0].0, pods) {
-                (true, 3) => 0.69,
-                (true, 30) => 0.68,
-                _ => 0.7,
-            };
-            let used = (0..bursts).map(|later| {
-                let tokenizer = [Tokenizer::O200k, Tokenizer::Bytes][later as usize % 2];
-                let mut scene = Scene::new(*pods, 100_000, tokenizer, duration_ms);
-                // The moment seeds the answers.
-                scene.run_until(scene.fleet.now_ms + later * STEP_MS);
-                scene.burst(*pods, *asks)
-            });
-            let (least, most) = used.fold((f64::MAX, 0.0_f64), |(least, most), used| (least.min(used), most.max(used)));
+            let (least, most) = different_bursts(bursts, *pods, 100_000, *asks);
             println!("{name}, {bursts} bursts at {pods} pods under 100,000: {least:.2} to {most:.2}");
-            assert!(least >= floor && most <= 1.15, "{name}, {pods} pods: {least} to {most}");
+            assert!(least >= 0.7 && most <= 1.16, "{name}, {pods} pods: {least} to {most}");
         }
     }
+}
+
+#[test]
+fn a_burst_without_caps_fills_a_limit_however_long_its_answers_are() {
+    fn about(chance: &mut Chance, median: f64, spread: f64) -> Asked {
+        Asked { cap: None, output: chance.about(median, spread).min(4_096.0), ..chat(chance, 100.0) }
+    }
+    let workloads: [(&str, Asks); 5] = [
+        ("1,000 back, all alike", |chance| about(chance, 1_000.0, 0.2)),
+        ("400 back", |chance| about(chance, 400.0, 0.6)),
+        ("700 back, some far more", |chance| about(chance, 700.0, 1.0)),
+        ("1,500 back", |chance| about(chance, 1_500.0, 0.6)),
+        ("2,500 back", |chance| about(chance, 2_500.0, 0.4)),
+    ];
+    // As many as an unoptimised build plays in a few seconds.
+    let (workloads, limits) = match cfg!(debug_assertions) {
+        true => (&workloads[..1], [(100_000, 1), (1_000_000, 1)]),
+        false => (&workloads[..], [(100_000, 100), (1_000_000, 6)]),
+    };
+    for (name, asks) in workloads {
+        for (limit, bursts) in limits {
+            let (least, most) = different_bursts(bursts, 3, limit, *asks);
+            println!("{name}, no cap, {bursts} bursts at 3 pods under {limit}: {least:.2} to {most:.2}");
+            assert!(least >= 0.7 && most <= 1.35, "{name}, {limit}: {least} to {most}");
+        }
+    }
+}
+
+#[test]
+fn a_burst_of_slow_answers_far_below_their_cap_has_three_rounds() {
+    let asked = Asked { bytes: 400.0, cap: Some(4_096), prompt: 100.0, output: 1_000.0 };
+    let mut scene = three_pods();
+    (0..180).for_each(|request| scene.ask(request % 3, asked));
+    scene.decide_all();
+    println!("1,000 tokens back, cap 4,096, 3 pods under 100,000: {:.2}", scene.used as f64 / 100_000.0);
+    // Each reserves 4,496 and uses 1,100. No more fit after 0, 21 and 42 s.
+    assert_eq!(scene.served.len(), 22 + 16 + 12);
+}
+
+#[test]
+fn a_burst_in_a_fleet_is_refused_a_claim_that_never_fits_when_the_answers_have_ended() {
+    let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 10_000.0);
+    let asked = |tokens| Asked { bytes: tokens, cap: Some(4_000), prompt: tokens, output: 3_900.0 };
+    (0..24).for_each(|request| scene.ask(request % 3, asked(100.0)));
+    scene.run_until(scene.fleet.now_ms + 1_000);
+    // 4,000 will be left.
+    scene.ask(0, asked(500.0));
+    scene.decide_all();
+    assert!(matches!(scene.refused[..], [9_000..=10_000]), "{:?}", scene.refused);
 }
 
 #[test]

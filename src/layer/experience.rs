@@ -187,17 +187,19 @@ impl Experience {
         Mean { output: output as u64, density }
     }
 
-    /// Returns a long output for a request that waits behind so many answers in flight, from the first answer on.
+    /// Returns a long output, up to `most`, for a request that waits behind so many answers in flight, from the first answer on.
     ///
-    /// The first answers to end are the short ones. So it is ten times as much while only one in ten has ended. With fewer
-    /// than [`MIN_ANSWERS`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers.
-    pub(super) fn long_output_behind(&self, in_flight: u64) -> Option<u64> {
+    /// The first answers to end are the short ones. So it is up to ten times as much while only one in ten has ended. With fewer
+    /// than [`MIN_ANSWERS`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers. What the
+    /// factor adds shrinks to nothing at half of `most`, because an answer of that length is no short one.
+    pub(super) fn long_output_behind(&self, in_flight: u64, most: u64) -> Option<u64> {
         let answers = self.lock();
         let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|(used, _)| used.output).max();
-        let output = self.long_output().or_else(longest)?.max(1);
-        let begun = answers.seen.saturating_add(in_flight);
-        let enough = answers.seen.saturating_mul(MIN_ANSWERS as u64).isqrt();
-        output.saturating_mul(begun.max(enough)).checked_div(answers.seen)
+        let output = self.long_output().or_else(longest)?.max(1) as f64;
+        let ended = answers.seen as f64;
+        let factor = (1.0 + in_flight as f64 / ended).max((MIN_ANSWERS as f64 / ended).sqrt());
+        let shortness = (1.0 - 2.0 * output / most as f64).max(0.0);
+        Some(((output + output * (factor - 1.0) * shortness).round() as u64).min(most))
     }
 
     /// Remembers an answer to a prompt of these sizes.
@@ -267,6 +269,19 @@ mod tests {
         assert_eq!(experience.long_output(), Some(10));
         learn(&experience, 1_000, 10);
         assert_eq!(expected(&experience), (10, 0.25));
+    }
+
+    #[test]
+    fn answers_in_flight_are_taken_to_be_longer_only_after_short_ones() {
+        let behind = |ended, output, in_flight| {
+            let experience = experience();
+            learn(&experience, ended, output);
+            experience.long_output_behind(in_flight, 4_000)
+        };
+        assert_eq!([behind(0, 0, 9), behind(5, 20, 0), behind(20, 20, 0)], [None, Some(40), Some(20)]);
+        let outputs = [20, 1_000, 2_000, 3_000, 5_000].map(|output| behind(20, output, 40));
+        assert_eq!(outputs, [60, 2_000, 2_000, 3_000, 4_000].map(Some));
+        assert_eq!(behind(1, 1_000, u64::MAX), Some(4_000));
     }
 
     #[test]

@@ -208,7 +208,7 @@ impl Meter {
     pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
         let (mean, in_flight) = (self.experience.mean(), self.flight.sum());
         let most = self.unknown_output.max(self.experience.long_output().unwrap_or(0));
-        let long_output = self.experience.long_output_behind(in_flight.choices).map(|output| output.min(most));
+        let long_output = self.experience.long_output_behind(in_flight.choices, most);
         let claim = self.claim_by(call, prompts, long_output);
         let likely = |Load { reserved, bound, choices }| {
             let used =
@@ -401,10 +401,11 @@ mod tests {
         };
         assert_eq!(output(None), 4_096);
         learn(&meter, 5, 100);
-        assert_eq!(output(None), 200);
+        // Twice as much, less a twentieth of what is added: 100 is a twentieth of half of 4,096.
+        assert_eq!(output(None), 195);
         learn(&meter, 15, 100);
         assert_eq!(output(None), 100);
-        for (choices, expected) in [(60, 400), (10_000, 4_096)] {
+        for (choices, expected) in [(60, 385), (10_000, 4_096)] {
             meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices });
             assert_eq!((output(None), output(Some(3_000))), (expected, 3_000));
         }
