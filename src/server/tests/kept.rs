@@ -53,6 +53,19 @@ async fn a_response_is_found_where_it_is_kept_and_costs_nothing() {
 }
 
 #[tokio::test]
+async fn a_fetched_stream_that_stops_breaks_off() {
+    use tokio_stream::StreamExt as _;
+    let stops = async || {
+        Body::from_stream(tokio_stream::once(Ok::<_, std::io::Error>("data: 1\n\n")).chain(tokio_stream::pending()))
+    };
+    let base = format!("{}/v1", upstream(Router::new().fallback(stops)).await);
+    let deployment = "timeouts: { idle: 50ms }";
+    let bench = Bench::with(Extra { upstream: Some(&base), deployment, ..Extra::default() }).await;
+    let answer = Answer::of(bench.send(request("GET", "/v1/responses/resp_1?stream=true", &[], "")).await).await;
+    assert_eq!((answer.status, answer.broke_off), (StatusCode::OK, true));
+}
+
+#[tokio::test]
 async fn whatever_else_is_kept_is_found_where_it_is() {
     let [first, second] = [keeping("x_1").await, keeping("x_2").await];
     let more = format!("  - {{ id: b, model: m, upstream: '{second}/v1', {LIMITS} }}\n");
@@ -198,6 +211,9 @@ async fn a_request_that_goes_on_from_a_response_reaches_the_account_that_has_it(
         (400, "previous_response_not_found", r#""previous_response_id":"resp_1""#),
         (400, "invalid_encrypted_content", r#""include":["resp_1"]"#),
         (404, "none", r#""conversation":"resp_1""#),
+        (400, "Conversation with id 'resp_1' not found.", r#""conversation":"resp_1""#),
+        (404, "Item with id 'resp_1' not found.", r#""include":["resp_1"]"#),
+        (404, "Files [resp_1] were not found", r#""include":["resp_1"]"#),
     ] {
         let other = async move |body: String| match body.contains("resp_1") {
             true => (StatusCode::from_u16(status).unwrap(), json!({"error": {"code": refusal}}).to_string()),

@@ -190,7 +190,8 @@ impl Answer {
     async fn of(response: Response<Body>) -> Self {
         let (head, mut body) = response.into_parts();
         let (mut bytes, mut broke_off) = (Vec::new(), false);
-        while let Some(frame) = body.frame().await {
+        // A connection asks for no more after an error.
+        while !broke_off && let Some(frame) = body.frame().await {
             match frame {
                 Ok(frame) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
                 Err(_) => broke_off = true,
