@@ -1,18 +1,18 @@
 //! What the proxy adds: the real command beside a plain pass-through of the same HTTP library
 //! and nginx, all before the same stub, in one run.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench proxy`, about four minutes;
+//! `cargo build --release && cargo bench -p quotum-bench --bench proxy`, three to fifteen minutes;
 //! `-- --quick` takes seconds and judges nothing, `-- --memory` measures idle streams alone.
 //! Prints the Markdown tables that docs/performance.md quotes, and exits with 1 if the proxy costs more
 //! than it may. nginx is a column where it is installed.
 //!
-//! The contenders take turns, in an order that shifts from round to round; a figure is the
-//! median over the rounds, and so is a ratio, of the ratios within each round. Load, contender
-//! and stub share the machine. Latency is from sending a request to the last byte of its
-//! answer, on connections that are kept; CPU is that of the contender's process, the kernel's part
-//! included, and says most on a busy machine. Callers of streams do not ask for usage, so that the
-//! proxy has to: it rewrites the request and takes the usage out of the answer. Memory is resident memory,
-//! of all contenders with the system's allocator.
+//! The contenders take turns, in an order that shifts from round to round; a figure is the median over the rounds,
+//! and so is a ratio, of the ratios within each round. A p99 of one turn is its fifth slowest request, which a busy
+//! host decides. So after 21 rounds there are up to 84 more while chance could decide on which side of its target a
+//! ratio is. Load, contender and stub share the machine. Latency is from sending a request to the last byte of its
+//! answer, on connections that are kept; CPU is that of the contender's process, the kernel's part included, and says
+//! most on a busy machine. Callers of streams do not ask for usage, so that the proxy has to: it rewrites the request
+//! and takes the usage out of the answer. Memory is resident memory, of all contenders with the system's allocator.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -51,12 +51,14 @@ const PROMPT_BYTES: usize = 1_600;
 /// How long and how often is measured.
 struct Extent {
     rounds: usize,
+    /// How often that many rounds are played at most.
+    sets: usize,
     turn: Duration,
     streams: u64,
 }
 
-const FULL: Extent = Extent { rounds: 21, turn: Duration::from_millis(500), streams: 1_000 };
-const QUICK: Extent = Extent { rounds: 1, turn: Duration::from_millis(300), streams: 100 };
+const FULL: Extent = Extent { rounds: 21, sets: 5, turn: Duration::from_millis(500), streams: 1_000 };
+const QUICK: Extent = Extent { rounds: 1, sets: 1, turn: Duration::from_millis(300), streams: 100 };
 
 /// How requests come.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -74,6 +76,12 @@ struct Turn {
     /// CPU of the contender's process, in microseconds a request.
     cpu: f64,
 }
+
+type Figure = fn(&Turn) -> f64;
+
+/// What is judged, each with the most that its ratio may be.
+const TARGETS: [(Figure, f64); 3] =
+    [(|turn| turn.p50, MAX_RATIO), (|turn| turn.p99, MAX_RATIO), (|turn| turn.cpu, MAX_CPU)];
 
 fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -162,8 +170,10 @@ fn nginx(folder: &Folder, upstream: SocketAddr) -> Result<(Process, SocketAddr),
 async fn run(extent: &Extent) -> Result<bool, Failure> {
     let met = memory(extent).await?;
     let field = Field::start()?;
-    println!("| load | | p50, ms | p99, ms | requests/s | CPU, us each | ratio of p50 | p99 | requests/s | CPU |");
-    println!("|---|---|---:|---:|---:|---:|---:|---:|---:|---:|");
+    println!(
+        "| load | | rounds | p50, ms | p99, ms | requests/s | CPU, us each | ratio of p50 | p99 | requests/s | CPU |"
+    );
+    println!("|---|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|");
     let mut is_fast = true;
     for load in [Load::Open, Load::Saturation] {
         for stream in [false, true] {
@@ -190,7 +200,10 @@ async fn race(field: &Field, extent: &Extent, load: Load, stream: bool) -> Resul
     for (caller, (_, process, _)) in callers.iter().zip(&field.contenders) {
         turn(caller, process, &ask, Load::Saturation, extent.turn).await?;
     }
-    for round in 0..extent.rounds {
+    for round in 0..extent.rounds * extent.sets {
+        if round > 0 && round % extent.rounds == 0 && is_clear(&turns) {
+            break;
+        }
         for step in 0..callers.len() {
             let place = (round + step) % callers.len();
             let (_, process, _) = &field.contenders[place];
@@ -200,29 +213,41 @@ async fn race(field: &Field, extent: &Extent, load: Load, stream: bool) -> Resul
     Ok(turns)
 }
 
+/// Returns a figure of the contender in this place as a ratio to the pass-through's, for each round.
+fn ratios(turns: &[Vec<Turn>], place: usize, figure: Figure) -> Vec<f64> {
+    turns[place].iter().zip(&turns[1]).map(|(own, theirs)| figure(own) / figure(theirs)).collect()
+}
+
+/// Says whether so many of quotum's rounds are on one side of each target that chance does it once in a hundred times: a sign test.
+fn is_clear(turns: &[Vec<Turn>]) -> bool {
+    TARGETS.iter().all(|(figure, most)| {
+        let ratios = ratios(turns, turns.len() - 1, *figure);
+        let lead: f64 = ratios.iter().map(|ratio| (most - ratio).signum()).sum();
+        lead.abs() >= 2.58 * (ratios.len() as f64).sqrt()
+    })
+}
+
 /// Prints what a race came to, and returns whether the target was met.
 fn report(field: &Field, load: Load, stream: bool, turns: &[Vec<Turn>]) -> bool {
-    let middle = |place: usize, figure: fn(&Turn) -> f64| median(turns[place].iter().map(figure).collect());
-    let ratio = |place: usize, figure: fn(&Turn) -> f64| {
-        let pairs = turns[place].iter().zip(&turns[1]);
-        median(pairs.map(|(own, theirs)| figure(own) / figure(theirs)).collect()).unwrap_or(f64::NAN)
-    };
+    let middle = |place: usize, figure: Figure| median(turns[place].iter().map(figure).collect());
+    let ratio = |place: usize, figure: Figure| median(ratios(turns, place, figure)).unwrap_or(f64::NAN);
     let load = match load {
         Load::Open => format!("{PER_SECOND} requests/s"),
         Load::Saturation => format!("{CALLERS} callers at once"),
     };
-    let figures: [fn(&Turn) -> f64; 4] = [|turn| turn.p50, |turn| turn.p99, |turn| turn.per_second, |turn| turn.cpu];
+    let rounds = turns[0].len();
+    let figures: [Figure; 4] = [|turn| turn.p50, |turn| turn.p99, |turn| turn.per_second, |turn| turn.cpu];
     for (place, (name, ..)) in field.contenders.iter().enumerate() {
         let [p50, p99, per_second, cpu] = figures.map(|figure| middle(place, figure).unwrap_or(f64::NAN));
         let [r50, r99, rate, work] = figures.map(|figure| ratio(place, figure));
         let load = format!("{load}, {}", if stream { "streaming" } else { "whole" });
         println!(
-            "| {load} | {name} | {p50:.3} | {p99:.3} | {per_second:.0} | {cpu:.0} | {r50:.2} | {r99:.2} | {rate:.2} \
-             | {work:.2} |"
+            "| {load} | {name} | {rounds} | {p50:.3} | {p99:.3} | {per_second:.0} | {cpu:.0} | {r50:.2} | {r99:.2} \
+             | {rate:.2} | {work:.2} |"
         );
     }
     let quotum = field.contenders.len() - 1;
-    figures[..2].iter().all(|figure| ratio(quotum, *figure) <= MAX_RATIO) && ratio(quotum, figures[3]) <= MAX_CPU
+    TARGETS.iter().all(|(figure, most)| ratio(quotum, *figure) <= *most)
 }
 
 /// Returns a chat request; the stub takes that long for the body of its answer.
