@@ -48,8 +48,13 @@ fn uncapped(chance: &mut Chance) -> Asked {
     Asked { cap: None, ..even(chance) }
 }
 
+/// Returns a chat without a cap, whose answer has so many tokens in the median.
+fn about(chance: &mut Chance, median: f64, spread: f64) -> Asked {
+    Asked { cap: None, output: chance.about(median, spread).min(4_096.0), ..chat(chance, 100.0) }
+}
+
 fn long(chance: &mut Chance) -> Asked {
-    Asked { cap: None, output: chance.about(1_000.0, 0.6).min(4_096.0), ..chat(chance, 100.0) }
+    about(chance, 1_000.0, 0.6)
 }
 
 /// Offers some pods `load` times the limit for so many windows.
@@ -173,29 +178,26 @@ fn different_bursts(bursts: u64, pods: usize, limit: u64, asks: Asks) -> (f64, f
 
 #[test]
 fn a_burst_fills_a_limit_whichever_answers_it_has() {
-    let workloads: [(&str, Asks); 4] = [
-        ("1,000 tokens back, no cap", long),
-        ("chats, cap 4,096", |chance| chat(chance, 400.0)),
-        ("chats, no cap", |chance| Asked { cap: None, ..chat(chance, 100.0) }),
-        ("even answers, no cap", uncapped),
+    let workloads: [(&str, Asks, f64); 4] = [
+        ("1,000 tokens back, no cap", long, 1.15),
+        ("chats, cap 4,096", |chance| chat(chance, 400.0), 1.15),
+        ("chats, no cap", |chance| Asked { cap: None, ..chat(chance, 100.0) }, 1.16),
+        ("even answers, no cap", uncapped, 1.15),
     ];
     // As many as an unoptimised build plays in a few seconds.
     let (workloads, fleets, bursts) =
         if cfg!(debug_assertions) { (&workloads[..1], &[10][..], 1) } else { (&workloads[..], &[3, 10, 30][..], 12) };
-    for (name, asks) in workloads {
+    for (name, asks, allowed) in workloads {
         for pods in fleets {
             let (least, most) = different_bursts(bursts, *pods, 100_000, *asks);
             println!("{name}, {bursts} bursts at {pods} pods under 100,000: {least:.2} to {most:.2}");
-            assert!(least >= 0.7 && most <= 1.16, "{name}, {pods} pods: {least} to {most}");
+            assert!(least >= 0.7 && most <= *allowed, "{name}, {pods} pods: {least} to {most}");
         }
     }
 }
 
 #[test]
-fn a_burst_without_caps_fills_a_limit_however_long_its_answers_are() {
-    fn about(chance: &mut Chance, median: f64, spread: f64) -> Asked {
-        Asked { cap: None, output: chance.about(median, spread).min(4_096.0), ..chat(chance, 100.0) }
-    }
+fn a_burst_without_caps_fills_a_limit_with_answers_of_400_to_2_500_tokens() {
     let workloads: [(&str, Asks); 5] = [
         ("1,000 back, all alike", |chance| about(chance, 1_000.0, 0.2)),
         ("400 back", |chance| about(chance, 400.0, 0.6)),
@@ -212,20 +214,30 @@ fn a_burst_without_caps_fills_a_limit_however_long_its_answers_are() {
         for (limit, bursts) in limits {
             let (least, most) = different_bursts(bursts, 3, limit, *asks);
             println!("{name}, no cap, {bursts} bursts at 3 pods under {limit}: {least:.2} to {most:.2}");
-            assert!(least >= 0.7 && most <= 1.35, "{name}, {limit}: {least} to {most}");
+            assert!(least >= 0.7 && most <= 1.31, "{name}, {limit}: {least} to {most}");
         }
     }
 }
 
 #[test]
-fn a_burst_of_slow_answers_far_below_their_cap_has_three_rounds() {
-    let asked = Asked { bytes: 400.0, cap: Some(4_096), prompt: 100.0, output: 1_000.0 };
-    let mut scene = three_pods();
-    (0..180).for_each(|request| scene.ask(request % 3, asked));
-    scene.decide_all();
-    println!("1,000 tokens back, cap 4,096, 3 pods under 100,000: {:.2}", scene.used as f64 / 100_000.0);
-    // Each reserves 4,496 and uses 1,100. No more fit after 0, 21 and 42 s.
-    assert_eq!(scene.served.len(), 22 + 16 + 12);
+fn a_burst_of_slow_answers_gets_what_its_reservations_let_through() {
+    let cases: [(Option<u64>, f64, Takes, usize); 5] = [
+        // Each reserves 4,496 and uses 1,100. No more fit after 0, 21 and 42 s.
+        (Some(4_096), 1_000.0, duration_ms, 22 + 16 + 12),
+        (Some(2_000), 1_000.0, duration_ms, 75),
+        (Some(4_096), 500.0, duration_ms, 82),
+        (Some(4_096), 100.0, |_| 21_000.0, 62),
+        (None, 100.0, |_| 21_000.0, 187),
+    ];
+    for (cap, output, takes, served) in cases {
+        let asked = Asked { bytes: 400.0, cap, prompt: 100.0, output };
+        let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, takes);
+        (0..200_000 / asked.usage().total as usize).for_each(|request| scene.ask(request % 3, asked));
+        scene.decide_all();
+        let (seconds, used) = (takes(&asked) / 1_000.0, scene.used as f64 / 100_000.0);
+        println!("{output} back in {seconds} s, cap {cap:?}, 3 pods under 100,000: {used:.2}");
+        assert_eq!(scene.served.len(), served, "{asked:?}");
+    }
 }
 
 #[test]
