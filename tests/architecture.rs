@@ -50,7 +50,7 @@ const LINES: usize = 600;
 /// The lines behind which a file has its tests, if they are a module in it.
 const TESTS: [&str; 2] = ["#[cfg(test)]", "#[cfg(all(test, feature = \"tokenizer\"))]"];
 
-/// Words that say nothing (ARCHITECTURE.md, glossary).
+/// Words too vague to name anything.
 const EMPTY_WORDS: [&str; 8] = ["manager", "helper", "helpers", "util", "utils", "handler", "data", "info"];
 
 /// Names that others chose.
@@ -198,7 +198,7 @@ fn names_say_something() {
             ours && parts(pair[1]).iter().any(|part| EMPTY_WORDS.contains(&part.as_str()))
         })
     });
-    assert_eq!(wrong, Vec::<String>::new(), "the glossary has a better word");
+    assert_eq!(wrong, Vec::<String>::new(), "these names are too vague; use a specific noun");
 }
 
 /// Splits `snake_case` and `CamelCase` into lower-case words.
