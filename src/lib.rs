@@ -83,6 +83,10 @@ pub mod stub;
 pub mod telemetry;
 mod wallet;
 
+#[cfg(feature = "pod")]
+#[doc(inline)]
+pub use pod::settings::EnvError;
+
 pub use ledger::{
     Claim, Denied, ForgetError, Margin, Mode, Obstacle, Outlook, Portion, PortionError, Quota, QuotaAmount, QuotaError,
     Standing, Status, Timestamp, Unit,

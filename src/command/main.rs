@@ -108,13 +108,17 @@ const PAGES: [(&str, &str); 6] = [
 mod help {
     pub(crate) const SERVE: &str = "\
 A flag wins over its variable, and a variable over the file; an empty variable is none. Without a flag there are:
-  QUOTUM_LINGER       as proxy.linger in the file [default: 0s]
-  QUOTUM_DRAIN        as proxy.drain in the file [default: as long as they take]
-  QUOTUM_STATE_DIR    as node.state_dir in the file [default: a restart finds nothing]
-  QUOTUM_CLOCK_AHEAD  as node.clock_ahead in the file [default: each deployment's edge]
-  QUOTUM_PODS         as gossip.pods in the file [default: the API server is not asked]
-  QUOTUM_NAMESPACE    the namespace of these pods [default: the service account's]
-  RUST_LOG            what is logged [default: info,chitchat=warn]
+  QUOTUM_LINGER        as proxy.linger in the file [default: 0s]
+  QUOTUM_DRAIN         as proxy.drain in the file [default: as long as they take]
+  QUOTUM_STATE_DIR     as node.state_dir in the file [default: a restart finds nothing]
+  QUOTUM_CLOCK_AHEAD   as node.clock_ahead in the file [default: each deployment's edge]
+  QUOTUM_FIRST_WINDOW  as gossip.first_window in the file [default: admit]
+  QUOTUM_ABSENT_FOR    as gossip.absent_for in the file [default: 5m]
+  QUOTUM_ON_SILENCE    as gossip.on_silence in the file [default: fair_share]
+  QUOTUM_PATIENCE      as gossip.patience in the file [default: 30s]
+  QUOTUM_PODS          as gossip.pods in the file [default: the API server is not asked]
+  QUOTUM_NAMESPACE     the namespace of these pods [default: the service account's]
+  RUST_LOG             what is logged [default: info,chitchat=warn]
 
 Exit codes: 0 drained and left; 64 bad flags or configuration; 69 a port is in use or a file that the configuration
 names cannot be read; 130 or 143 ended at once by a second signal; 1 anything else.

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::{ClusterConfig, KeyRing, Seeds};
-use crate::ledger::{FirstWindow, MAX_LEAD, OnSilence};
+use crate::ledger::MAX_LEAD;
 use crate::pod::kubernetes::{self, NoServer};
+use crate::pod::settings;
 use serde_saphyr::{Location, Spanned};
 
 use super::file::{File, Text};
@@ -149,7 +150,10 @@ impl Check<'_> {
             );
         }
         let ms = Duration::from_millis;
-        let day = Duration::from_secs(86_400);
+        let absent_for = self.pick(&None, "", "QUOTUM_ABSENT_FOR", file.absent_for, "gossip.absent_for");
+        let on_silence = self.pick(&None, "", "QUOTUM_ON_SILENCE", file.on_silence, "gossip.on_silence");
+        let patience = self.pick(&None, "", "QUOTUM_PATIENCE", file.patience, "gossip.patience");
+        let first_window = self.pick(&None, "", "QUOTUM_FIRST_WINDOW", file.first_window, "gossip.first_window");
         Gossip {
             cluster,
             listen,
@@ -160,18 +164,10 @@ impl Check<'_> {
             keys,
             key_file: path,
             insecure: file.insecure,
-            absent_for: self.duration(file.absent_for, "gossip.absent_for", usual.absent_for, (ms(60_000), day)),
-            on_silence: self.choice(
-                file.on_silence,
-                "gossip.on_silence",
-                &[("fair_share", OnSilence::FairShare), ("closed", OnSilence::Closed)],
-            ),
-            patience: self.duration(file.patience, "gossip.patience", usual.patience, (ms(0), day)),
-            first_window: self.choice(
-                file.first_window,
-                "gossip.first_window",
-                &[("admit", FirstWindow::Admit), ("wait", FirstWindow::Wait)],
-            ),
+            absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(usual.absent_for),
+            on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(usual.on_silence),
+            patience: self.parsed(patience, settings::patience).unwrap_or(usual.patience),
+            first_window: self.parsed(first_window, settings::first_window).unwrap_or(usual.first_window),
         }
     }
 

@@ -10,10 +10,11 @@ use serde_saphyr::{Location, Spanned};
 
 use super::file::Text;
 use super::named::{self, FileError};
-use super::scalar::{address, duration};
+use super::scalar::address;
 use super::{Environment, Listen, Problem};
 use crate::cluster::KeyRing;
 use crate::ledger::Slot;
+use crate::pod::settings;
 
 /// The longest name of a node or a cluster, in bytes.
 const MAX_NAME: usize = Slot::MAX_NODE;
@@ -123,13 +124,7 @@ impl Check<'_> {
 
     /// Returns a duration, which must be in `range`.
     pub(super) fn within(&mut self, setting: Option<Setting>, range: (Duration, Duration)) -> Option<Duration> {
-        self.parsed(setting, |text| {
-            let value = duration(text)?;
-            if value < range.0 || value > range.1 {
-                return Err(format!("`{text}` is out of range; it must lie between {:?} and {:?}", range.0, range.1));
-            }
-            Ok(value)
-        })
+        self.parsed(setting, |text| settings::duration_within(text, range))
     }
 
     /// Returns a weight or an order: a number from `least` to a million.
@@ -151,12 +146,7 @@ impl Check<'_> {
 
     pub(super) fn choice<T: Copy>(&mut self, text: Text, field: &str, choices: &[(&str, T)]) -> T {
         let setting = text.map(|text| self.written(text, field));
-        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-        let parsed = self.parsed(setting, |text| {
-            let found = choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
-            found.ok_or_else(|| format!("`{text}` is not one of: {}", names.join(", ")))
-        });
-        parsed.unwrap_or(choices[0].1)
+        self.parsed(setting, |text| settings::choice(text, choices)).unwrap_or(choices[0].1)
     }
 
     pub(super) fn listen(&mut self, setting: Option<Setting>) -> Option<Listen> {

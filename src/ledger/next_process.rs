@@ -21,6 +21,13 @@ impl Ledger {
         }
     }
 
+    /// Saves all remaining rights and releases the state store, so that another process can continue while this one is
+    /// still running. Nothing may be reserved here afterwards.
+    pub fn close_state(&mut self) {
+        self.write_all_down();
+        self.kept = None;
+    }
+
     /// Gives a window that was just opened what the process before left of it.
     pub(super) fn go_on_with(&mut self, key: KeyNo, number: u64, now: Timestamp) {
         let Some(kept) = &mut self.kept else { return };

@@ -11,6 +11,7 @@ mod duration;
 pub mod file;
 pub mod kubernetes;
 pub mod reread;
+pub mod settings;
 
 pub use self::duration::duration;
 #[cfg(feature = "server")]

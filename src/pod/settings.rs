@@ -1,0 +1,177 @@
+//! Settings of an embedded pod, read from the environment variables that `quotum serve` also reads.
+//!
+//! An empty variable counts as unset. A value that cannot be used is an error that names the variable.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::kubernetes::{Pods, check_selector};
+use super::{Environment, duration, environment, file};
+use crate::cluster::{ClusterConfig, SeedError, Seeds};
+use crate::ledger::{FirstWindow, OnSilence};
+use crate::{Builder, Limiter};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// An environment variable whose value cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{variable}: {problem}")]
+#[non_exhaustive]
+pub struct EnvError {
+    /// The name of the variable.
+    pub variable: &'static str,
+    /// What is wrong with its value.
+    pub problem: String,
+}
+
+impl ClusterConfig {
+    /// Reads the configuration from the environment variables that `quotum serve` reads: `QUOTUM_SEEDS`,
+    /// `QUOTUM_PODS`, `QUOTUM_CLUSTER`, `QUOTUM_NODE`, `QUOTUM_GOSSIP_LISTEN`, `QUOTUM_GOSSIP_ADVERTISE`,
+    /// `QUOTUM_GOSSIP_KEY_FILE`, `QUOTUM_FIRST_WINDOW`, `QUOTUM_ABSENT_FOR`, `QUOTUM_ON_SILENCE` and `QUOTUM_PATIENCE`.
+    /// Needs the feature `pod`.
+    ///
+    /// Without `QUOTUM_SEEDS` the seeds are [`Seeds::Alone`], and there is no fleet to join. The key file is read
+    /// once; [`Cluster::rekey`](crate::cluster::Cluster::rekey) applies later changes.
+    ///
+    /// # Errors
+    /// Names the first variable whose value cannot be used.
+    pub fn from_env() -> Result<Self, EnvError> {
+        cluster(&environment).map(|(config, _)| config)
+    }
+}
+
+impl Builder {
+    /// Returns a builder with [`Builder::state_dir`] from `QUOTUM_STATE_DIR` and [`Builder::clock_ahead`] from
+    /// `QUOTUM_CLOCK_AHEAD`, where they are set. Needs the feature `pod`.
+    ///
+    /// # Errors
+    /// Names the variable whose value cannot be used.
+    pub fn from_env() -> Result<Self, EnvError> {
+        Ok(state_dir(&environment).into_iter().fold(builder(&environment)?, Self::state_dir))
+    }
+}
+
+/// Returns a builder without a state directory, which only one limiter at a time can open.
+///
+/// # Errors
+/// If `QUOTUM_CLOCK_AHEAD` is not a duration.
+pub fn builder(env: Environment<'_>) -> Result<Builder, EnvError> {
+    let ahead = read(env, "QUOTUM_CLOCK_AHEAD", duration)?;
+    Ok(ahead.into_iter().fold(Limiter::builder(), Builder::clock_ahead))
+}
+
+/// Returns the state directory, if one is set.
+pub fn state_dir(env: Environment<'_>) -> Option<PathBuf> {
+    env("QUOTUM_STATE_DIR").map(PathBuf::from)
+}
+
+/// Returns the cluster configuration, and the path of its key file.
+///
+/// # Errors
+/// Names the first variable whose value cannot be used.
+pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>), EnvError> {
+    let mut config = ClusterConfig::new(read(env, "QUOTUM_SEEDS", seeds)?.unwrap_or(Seeds::Alone));
+    config.cluster = env("QUOTUM_CLUSTER").unwrap_or(config.cluster);
+    config.node = env("QUOTUM_NODE").unwrap_or(config.node);
+    config.listen = read(env, "QUOTUM_GOSSIP_LISTEN", address)?.unwrap_or(config.listen);
+    // Kubernetes gives a pod its IP address without a port.
+    let own =
+        |text: &str| text.parse::<IpAddr>().map_or_else(|_| address(text), |ip| Ok((ip, config.listen.port()).into()));
+    config.advertise = read(env, "QUOTUM_GOSSIP_ADVERTISE", own)?.or_else(|| config.seeds.own(config.listen));
+    let keys = |path: &str| file::read(path.as_ref()).and_then(|bytes| file::keys(path.as_ref(), bytes));
+    config.keys = read(env, "QUOTUM_GOSSIP_KEY_FILE", keys)?.unwrap_or(config.keys);
+    config.absent_for = read(env, "QUOTUM_ABSENT_FOR", absent_for)?.unwrap_or(config.absent_for);
+    config.on_silence = read(env, "QUOTUM_ON_SILENCE", on_silence)?.unwrap_or(config.on_silence);
+    config.patience = read(env, "QUOTUM_PATIENCE", patience)?.unwrap_or(config.patience);
+    config.first_window = read(env, "QUOTUM_FIRST_WINDOW", first_window)?.unwrap_or(config.first_window);
+    check_listed(&config).map_err(|problem| EnvError { variable: "QUOTUM_GOSSIP_ADVERTISE", problem })?;
+    config.seeds = read(env, "QUOTUM_PODS", |selector| pods(&config.seeds, selector, env))?.unwrap_or(config.seeds);
+    Ok((config, env("QUOTUM_GOSSIP_KEY_FILE").map(PathBuf::from)))
+}
+
+/// Returns the address of the admin endpoints, if one is set.
+///
+/// # Errors
+/// If `QUOTUM_ADMIN_LISTEN` is not an address.
+pub fn admin(env: Environment<'_>) -> Result<Option<SocketAddr>, EnvError> {
+    read(env, "QUOTUM_ADMIN_LISTEN", address)
+}
+
+fn read<T, E: fmt::Display>(
+    env: Environment<'_>,
+    variable: &'static str,
+    parse: impl FnOnce(&str) -> Result<T, E>,
+) -> Result<Option<T>, EnvError> {
+    let parsed = env(variable).map(|text| parse(&text)).transpose();
+    parsed.map_err(|problem| EnvError { variable, problem: problem.to_string() })
+}
+
+pub(crate) fn absent_for(text: &str) -> Result<Duration, String> {
+    duration_within(text, (Duration::from_secs(60), DAY))
+}
+
+pub(crate) fn patience(text: &str) -> Result<Duration, String> {
+    duration_within(text, (Duration::ZERO, DAY))
+}
+
+pub(crate) fn on_silence(text: &str) -> Result<OnSilence, String> {
+    choice(text, &[("fair_share", OnSilence::FairShare), ("closed", OnSilence::Closed)])
+}
+
+pub(crate) fn first_window(text: &str) -> Result<FirstWindow, String> {
+    choice(text, &[("admit", FirstWindow::Admit), ("wait", FirstWindow::Wait)])
+}
+
+pub(crate) fn duration_within(text: &str, (least, most): (Duration, Duration)) -> Result<Duration, String> {
+    let value = duration(text)?;
+    if value < least || value > most {
+        return Err(format!("`{text}` is out of range; it must lie between {least:?} and {most:?}"));
+    }
+    Ok(value)
+}
+
+pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
+    let found = choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
+    found.ok_or_else(|| {
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        format!("`{text}` is not one of: {}", names.join(", "))
+    })
+}
+
+fn seeds(text: &str) -> Result<Seeds, SeedError> {
+    let entries: Vec<&str> = text.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
+    Seeds::parse(&entries)
+}
+
+/// Parses `host:port`, where the host may be empty or `localhost`.
+fn address(text: &str) -> Result<SocketAddr, String> {
+    let with_host = match text.split_once(':') {
+        Some(("", port)) => format!("[::]:{port}"),
+        Some(("localhost", port)) => format!("127.0.0.1:{port}"),
+        _ => text.to_owned(),
+    };
+    with_host.parse().map_err(|_| format!("{text:?} is not an address and port such as 10.0.0.7:7946"))
+}
+
+/// Checks that a static list of seeds contains this pod.
+fn check_listed(config: &ClusterConfig) -> Result<(), String> {
+    let Seeds::Static(listed) = &config.seeds else { return Ok(()) };
+    match config.advertise {
+        None => Err("QUOTUM_SEEDS lists every pod, but not exactly one entry is an address of this machine with the \
+                     port of QUOTUM_GOSSIP_LISTEN. Set this pod's own address"
+            .to_owned()),
+        Some(own) if !listed.contains(&own) => Err(format!("{own} is not on the list of replicas, QUOTUM_SEEDS")),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Returns discovery through the Kubernetes API, in addition to the headless Service.
+fn pods(seeds: &Seeds, selector: &str, env: Environment<'_>) -> Result<Seeds, String> {
+    let Seeds::Name { host, port } = seeds else {
+        return Err("the API server is used in addition to a headless name. Set QUOTUM_SEEDS to one".to_owned());
+    };
+    check_selector(selector, "my-app")?;
+    Pods::find(selector.to_owned(), env).map_err(|error| error.to_string())?.seeds(Some(host), *port)
+}
