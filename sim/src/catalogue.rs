@@ -9,6 +9,7 @@ mod classes;
 mod efficiency;
 mod http;
 mod kinds;
+mod kubernetes;
 mod pods;
 mod state;
 mod storm;
@@ -43,6 +44,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(classes::SCENARIOS)
         .chain(changes::SCENARIOS)
         .chain(state::SCENARIOS)
+        .chain(kubernetes::SCENARIOS)
         .chain(pods::SCENARIOS)
         .chain(http::SCENARIOS)
 }
@@ -385,6 +387,9 @@ fn base(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         finale: false,
         recovers: false,
         http: None,
+        kubernetes: None,
+        utilization: None,
+        may_give_up: true,
     }
 }
 

@@ -218,7 +218,8 @@ fn go_on(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, St
 
 fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Summary {
     let began = Instant::now();
-    let count = options.seeds.min(scenario.most_seeds);
+    let fewest = if options.scenario == "all" { scenario.requires.seeds } else { 0 };
+    let count = options.seeds.max(fewest).min(scenario.most_seeds);
     let seed_of = |number: usize| options.start_seed + number as u64;
     let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
     let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), None);

@@ -67,6 +67,17 @@ pub(crate) enum Fault {
     UpstreamAway { upstream: usize, only_answers: bool },
     /// An upstream answers everything with this of the stub's faults.
     UpstreamFails { upstream: usize, with: &'static str },
+    /// `kubectl rollout restart`. This fault and the following ones need a plan with Kubernetes.
+    Rollout,
+    /// A pod's object is deleted at once. Its process gets SIGTERM and is killed after `grace`; with a `grace` of zero
+    /// it gets no SIGTERM. `pod` counts the running pods.
+    ForceDelete { pod: usize, grace: Micros, reuses_address: bool },
+    /// A pod's node loses its network or its power for good. The pod is evicted when the fault ends.
+    LoseNode { pod: usize, keeps_running: bool },
+    /// A pod's process is killed, and restarts in the same pod when the fault ends.
+    CrashLoop { pod: usize },
+    /// An operator runs `quotum forget` for every killed process.
+    ForgetDead,
 }
 
 impl Fault {
@@ -103,6 +114,11 @@ impl Fault {
             Self::UpstreamAway { only_answers: false, .. } => "upstream away",
             Self::UpstreamAway { .. } => "answers lost",
             Self::UpstreamFails { .. } => "upstream fails",
+            Self::Rollout => "rollout",
+            Self::ForceDelete { .. } => "forced deletion",
+            Self::LoseNode { .. } => "lost node",
+            Self::CrashLoop { .. } => "crash loop",
+            Self::ForgetDead => "forget",
         }
     }
 }
@@ -130,10 +146,19 @@ pub(crate) struct Swarm {
 impl Swarm {
     /// Draws this seed's own subset of faults and their times.
     pub(crate) fn draw(self, rng: &mut Rng) -> Vec<Scheduled> {
+        self.draw_first(KINDS, rng)
+    }
+
+    /// The same with network faults only.
+    pub(crate) fn draw_network(self, rng: &mut Rng) -> Vec<Scheduled> {
+        self.draw_first(NETWORK_KINDS, rng)
+    }
+
+    fn draw_first(self, kinds: usize, rng: &mut Rng) -> Vec<Scheduled> {
         // Each seed leaves out most kinds altogether: features hide one another's bugs
         // (Groce et al., Swarm Testing, ISSTA 2012).
         let mut schedule = Vec::new();
-        for kind in 0..KINDS {
+        for kind in 0..kinds {
             let likely = if kind < NETWORK_KINDS { 0.25 } else { 0.2 };
             if !rng.chance(likely) {
                 continue;

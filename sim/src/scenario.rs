@@ -41,6 +41,8 @@ pub(crate) struct Requires {
     pub(crate) uncovered: bool,
     /// What must have been reached, and in which share of seeds.
     pub(crate) sometimes: &'static [(&'static str, f64)],
+    /// The fewest seeds that cover the scenario's cases. A sweep over all scenarios runs at least so many.
+    pub(crate) seeds: u64,
 }
 
 impl Scenario {
@@ -56,8 +58,14 @@ impl Scenario {
 }
 
 impl Requires {
-    pub(crate) const NOTHING: Self =
-        Self { efficiency: 0.0, efficiency_of_components: 0.0, wrongful: None, uncovered: false, sometimes: &[] };
+    pub(crate) const NOTHING: Self = Self {
+        efficiency: 0.0,
+        efficiency_of_components: 0.0,
+        wrongful: None,
+        uncovered: false,
+        sometimes: &[],
+        seeds: 0,
+    };
 }
 
 /// What carries a plan out.
@@ -155,6 +163,63 @@ pub(crate) struct Plan {
     /// What is around the pods' proxies, where callers reach them over simulated TCP; else
     /// callers ask the limiter itself. Only whole pods have a proxy.
     pub(crate) http: Option<Http>,
+    /// The Deployment that runs the processes, if there is one. Only the event layer supports it.
+    pub(crate) kubernetes: Option<Kubernetes>,
+    /// The part of the limit that every window must use. The worst window is then reported as the efficiency.
+    pub(crate) utilization: Option<Utilization>,
+    /// Whether a newcomer may give up waiting for a peer.
+    pub(crate) may_give_up: bool,
+}
+
+/// A Deployment on Kubernetes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kubernetes {
+    pub(crate) discovery: Discovery,
+    pub(crate) readiness: Readiness,
+    /// `minReadySeconds`.
+    pub(crate) min_ready: Micros,
+    /// The time for which a process keeps serving after SIGTERM.
+    pub(crate) linger: Micros,
+}
+
+/// The source of the pods' addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Discovery {
+    /// A static list.
+    Static,
+    /// The headless Service. Each lookup goes to a random one of the caches, which all pods share.
+    Dns { caches: usize },
+    /// The API server. It reports ended containers and omits a pod from its `deletionTimestamp` on.
+    Api,
+}
+
+/// The readiness probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// A TCP probe. It succeeds a few seconds after the start, whether or not the limiter has joined.
+    Port,
+    /// `/readyz`.
+    Limiter,
+}
+
+/// A minimum for the use of the first quota, which must have fixed windows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Utilization {
+    /// The minimum, as a part of the limit.
+    pub(crate) least: f64,
+    /// It applies to every whole window that starts at this time or later.
+    pub(crate) since: Since,
+}
+
+/// A time in a run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Since {
+    Time(Micros),
+    /// `absent_for` and a margin after a killed pod's address has left discovery, including its caches, or another
+    /// process has started at that address.
+    Absence {
+        margin: Micros,
+    },
 }
 
 /// Callers and upstreams of proxies.

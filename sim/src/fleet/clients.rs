@@ -31,7 +31,8 @@ impl World {
         let serves = |number: &usize| {
             let replica = &self.replicas[*number];
             let asked = replica.serves() || self.is_still_asked(*number);
-            asked && replica.process.as_ref().is_some_and(|process| process.knows)
+            let is_ready = self.kubernetes.as_ref().is_none_or(|cluster| cluster.is_ready(*number));
+            asked && is_ready && replica.process.as_ref().is_some_and(|process| process.knows)
         };
         let serving: Vec<usize> = (0..self.replicas.len()).filter(serves).collect();
         if serving.is_empty() {

@@ -59,6 +59,9 @@ impl World {
         if !self.replicas[replica].is_alive() {
             return;
         }
+        if self.kubernetes.is_some() {
+            return self.lookup_in_cluster(replica);
+        }
         let own = self.replicas[replica].addr;
         let answer = self.directory_answer(replica);
         self.with(replica, |ledger, now| ledger.handle_listing(&answer, now));

@@ -56,6 +56,11 @@ impl World {
             Fault::Crowd { slot } => self.crowd(slot),
             Fault::UpstreamAway { upstream, only_answers } => self.cut_upstream(upstream, only_answers, true),
             Fault::UpstreamFails { upstream, with } => self.fail_upstream(upstream, with),
+            Fault::Rollout
+            | Fault::ForceDelete { .. }
+            | Fault::LoseNode { .. }
+            | Fault::CrashLoop { .. }
+            | Fault::ForgetDead => self.begin_cluster_fault(&scheduled.fault, scheduled.until),
             fault => self.begin_death(fault),
         }
     }
@@ -135,7 +140,7 @@ impl World {
         self.slots.get(slot).and_then(|addr| self.by_addr.get(addr)).copied()
     }
 
-    fn new_slot(&mut self) -> usize {
+    pub(super) fn new_slot(&mut self) -> usize {
         self.slots.push(super::directory::address(self.slots.len()));
         self.slots.len() - 1
     }

@@ -24,7 +24,8 @@ impl World {
     /// A process starts in a slot, unless one runs there.
     pub(super) fn start(&mut self, slot: usize) {
         let addr = self.slots[slot];
-        if self.by_addr.contains_key(&addr) {
+        if self.by_addr.contains_key(&addr) || self.kubernetes.as_ref().is_some_and(|cluster| !cluster.can_start(slot))
+        {
             return;
         }
         let number = self.replicas.len();
@@ -64,7 +65,10 @@ impl World {
             replica.behind_ms = 30_000;
         }
         let id = replica.id;
-        self.registry.register(addr, self.at);
+        match self.kubernetes {
+            Some(_) => self.container_started(slot),
+            None => self.registry.register(addr, self.at),
+        }
         self.last_change = self.at;
         self.by_addr.insert(addr, number);
         self.by_id.insert(id, number);
@@ -103,7 +107,8 @@ impl World {
             _ => {}
         }
         let addr = self.replicas[number].addr;
-        let slot = Slot { node: node(addr).into(), addr, exclusive: self.plan.exclusive };
+        let pod_name = self.kubernetes.as_ref().and_then(|cluster| cluster.pod_name(self.replicas[number].slot));
+        let slot = Slot { node: pod_name.unwrap_or_else(|| node(addr)).into(), addr, exclusive: self.plan.exclusive };
         let version = self.version_of(self.replicas[number].slot);
         let knows = !self.versions[version].is_empty();
         let (true_ms, set) = (self.true_ms(), self.sets[version]);
@@ -264,7 +269,9 @@ impl World {
             .filter(|(_, left)| *left != 0)
             .collect();
         self.line(Some(replica), || format!("is dead, and with it (window, rights unspent) {stranded:?}"));
-        if self.plan.settings.directory == Directory::Name {
+        if self.kubernetes.is_some() {
+            self.container_ended(replica);
+        } else if self.plan.settings.directory == Directory::Name {
             self.queue.push(self.at + self.plan.delisted_after, Event::Delist { addr });
         }
     }

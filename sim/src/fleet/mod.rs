@@ -11,6 +11,7 @@ mod clients;
 mod directory;
 mod events;
 mod faults;
+mod kubernetes;
 mod limits;
 mod lives;
 mod measure;
@@ -19,6 +20,7 @@ mod pods;
 mod queue;
 mod replica;
 mod state;
+mod utilization;
 mod world;
 
 pub(crate) use self::world::{Outcome, RunOptions, run};

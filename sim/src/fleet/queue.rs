@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::net::SocketAddr;
 
+use super::kubernetes::Action;
 use super::network::Datagram;
 use crate::Micros;
 use crate::workload::Request;
@@ -69,6 +70,8 @@ pub(super) enum Event {
     Delist {
         addr: SocketAddr,
     },
+    /// An action of the Kubernetes cluster.
+    Kubernetes(Action),
     /// The last death of a run.
     Finale,
     /// The oracle looks inside.

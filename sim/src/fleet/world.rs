@@ -13,6 +13,7 @@ use quotum::{Mode, Quota};
 use super::askers::Reserved;
 use super::directory::Registry;
 use super::events::Boundary;
+use super::kubernetes::{Action, Cluster};
 use super::measure::Measure;
 use super::network::Links;
 use super::pods::Pods;
@@ -62,13 +63,15 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     }
     let most = MOST_PENDING * world.plan.slots.div_ceil(100).max(1);
     while let Some((at, event)) = world.queue.pop() {
-        if at > world.plan.end || world.oracle.violation.is_some() {
+        // A run that measures every window continues after a violation, so that its figures are complete.
+        if at > world.plan.end || (world.oracle.violation.is_some() && world.plan.utilization.is_none()) {
             break;
         }
         world.at = at;
         world.step(event);
         if world.queue.len() > most {
             world.oracle.violated(at, "messages do not multiply", || format!("over {most} events are pending"));
+            break;
         }
     }
     world.at = world.plan.end;
@@ -99,6 +102,7 @@ pub(super) struct World {
     /// Which of them each slot has been told; a later slot starts with the latest.
     pub(super) told: BTreeMap<usize, usize>,
     pub(super) registry: Registry,
+    pub(super) kubernetes: Option<Cluster>,
     pub(super) links: Links,
     /// What processes leave in their slots, where a plan lets them.
     pub(super) pages: BTreeMap<usize, Pages>,
@@ -151,6 +155,7 @@ impl World {
             sets: vec![0],
             told: BTreeMap::new(),
             registry: Registry::default(),
+            kubernetes: plan.kubernetes.map(|spec| Cluster::new(spec, plan.slots, plan.seed)),
             links: Links::default(),
             pages: BTreeMap::new(),
             pods: (plan.layer == Layer::Turmoil).then(|| Box::new(Pods::new(&plan, options.canary))),
@@ -192,6 +197,9 @@ impl World {
         if self.plan.finale {
             self.queue.push(self.plan.end - FINALE, Event::Finale);
         }
+        if self.kubernetes.is_some() {
+            self.schedule(0, Action::Reconcile);
+        }
         let first = self.arrivals.next(1.0);
         self.queue.push(first.at, Event::Arrival(Box::new(first)));
         self.queue.push(self.check_every(), Event::Check);
@@ -213,6 +221,7 @@ impl World {
             Event::Roll { slots, pause, same_slot } => self.roll_on(slots, pause, same_slot),
             Event::Reconfigure { slot, version } => self.reconfigure(slot, version),
             Event::Delist { addr } => self.delist(addr),
+            Event::Kubernetes(action) => self.run_action(action),
             Event::Finale => self.finale(),
             Event::Check => {
                 self.check();
@@ -233,7 +242,7 @@ impl World {
         if self.plan.mode != Mode::Strict && self.oracle.figures.overshoot_max > 0 {
             self.reach("over the limit, as the mode allows");
         }
-        let (mut efficiency, mut efficiency_of_components) = (None, None);
+        let (mut efficiency, mut efficiency_of_components) = (self.check_utilization(), None);
         if let Some(measure) = self.measure.take() {
             for (window, mine, central) in measure.windows(&self.oracle) {
                 self.line(None, || format!("window {window}: {mine} admitted, {central} by a central counter"));

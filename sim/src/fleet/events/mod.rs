@@ -224,7 +224,14 @@ impl World {
                 self.note_lives();
                 self.reach("joined");
             }
-            Note::Roster(RosterNote::GaveUp { .. }) => self.reach("gave up"),
+            Note::Roster(RosterNote::GaveUp { silent }) => {
+                self.reach("gave up");
+                if !self.plan.may_give_up {
+                    self.oracle.violated(self.at, "no pod gives up on a healthy peer", || {
+                        format!("replica {replica} gives up on {silent:?}")
+                    });
+                }
+            }
             Note::Roster(RosterNote::Gone { replica: dead, proof, .. }) => {
                 if !self.deaths.insert((replica, dead)) {
                     self.oracle.violated(self.at, "a death is news once", || {

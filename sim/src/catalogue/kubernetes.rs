@@ -1,0 +1,266 @@
+//! Scenarios on Kubernetes: cached DNS responses, rollouts, and pods that end without leaving.
+//!
+//! Unless a scenario says otherwise, three pods are offered three times their limit. No window may exceed the limit.
+
+use std::time::Duration;
+
+use quotum::Quota;
+use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings};
+
+use super::{SECOND, base};
+use crate::Micros;
+use crate::fault::{Fault, Scheduled, Swarm};
+use crate::rng::Rng;
+use crate::scenario::{Discovery, Kubernetes, Plan, Readiness, Requires, Scenario, Since, Utilization};
+use crate::workload::Costs;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    scenario("k8s-cold-start", "pods start behind a DNS cache of 30 s: no pod gives up on a healthy peer", cold_start),
+    Scenario {
+        requires: ALL_START_TIMES,
+        ..scenario("k8s-rollout", "a rollout of proxies, as in deploy/base: 90% of every window", rollout_of_proxies)
+    },
+    Scenario {
+        requires: ALL_START_TIMES,
+        ..scenario(
+            "k8s-rollout-embedded",
+            "a rollout of applications that are ready before their limiter has joined: 90% of every window",
+            rollout_of_applications,
+        )
+    },
+    scenario(
+        "k8s-rollout-quick",
+        "all pods of a static list restart within seconds, just before a window starts: 90% of every window",
+        quick_rollout,
+    ),
+    scenario("k8s-force-delete", "a pod is killed 2 s after SIGTERM: no later window loses its share", force_delete),
+    scenario(
+        "k8s-address-removed",
+        "a killed pod's address leaves DNS: its share returns within absent_for + 15 s, also across a rollout",
+        |seed| killed(seed, false),
+    ),
+    scenario(
+        "k8s-address-reused",
+        "another pod gets a killed pod's address: its share returns within absent_for + 15 s, also across a rollout",
+        |seed| killed(seed, true),
+    ),
+    scenario(
+        "k8s-lost-node",
+        "a node is lost, with Kubernetes discovery: the share returns within absent_for + 15 s of the pod's deletion",
+        lost_node,
+    ),
+    scenario(
+        "k8s-forget",
+        "a lost node or CrashLoopBackOff stays in DNS: the share returns within 15 s of `quotum forget`",
+        forget,
+    ),
+    Scenario {
+        most_seeds: u64::MAX,
+        requires: Requires {
+            sometimes: &[("rollout", 0.5), ("forced deletion", 0.3), ("lost node", 0.2), ("crash loop", 0.2)],
+            ..Requires::NOTHING
+        },
+        ..scenario("k8s-storm", "rollouts, forced deletions, lost nodes and crash loops at random: zero over", storm)
+    },
+];
+
+const fn scenario(name: &'static str, about: &'static str, draw: fn(u64) -> Plan) -> Scenario {
+    Scenario { name, about, most_seeds: 200, twice_every: 10, draw, requires: Requires::NOTHING }
+}
+
+/// Any 20 consecutive seeds of a rollout cover ten start times for each of two window lengths.
+const ALL_START_TIMES: Requires = Requires { seeds: 20, ..Requires::NOTHING };
+
+/// The time by which a cold start has finished: one cached response, the startup of the pods and their floor.
+const WARM_UP: Micros = 50 * SECOND;
+
+/// The time after the evidence of a death, and after `absent_for` where that applies, until the share must be back.
+const MARGIN: Micros = 15 * SECOND;
+
+/// Shorter than the default, to keep runs short, and longer than a rollout.
+const ABSENT_FOR: Micros = 180 * SECOND;
+
+/// The kind of pod.
+#[derive(Clone, Copy, Debug)]
+enum Workload {
+    /// `quotum serve` with the manifests of `deploy/base`.
+    Proxy,
+    /// An application with the library's defaults, in a Deployment with a TCP readiness probe.
+    Embedded,
+}
+
+/// Returns a plan without faults, with one or two DNS caches.
+fn deployment(seed: u64, rng: &mut Rng, workload: Workload, window_s: u64) -> Plan {
+    let mut plan = base(seed, rng, 3, window_s);
+    plan.quotas = vec![Quota::tokens(1_000 * window_s).per(Duration::from_secs(window_s))];
+    plan.workload.costs = Costs::Flat { tokens: 200 };
+    plan.workload.rate = 15.0;
+    plan.workload.hold = (SECOND / 10, 2 * SECOND);
+    plan.start_spread = 3 * SECOND;
+    let (readiness, min_ready, linger, first_window) = match workload {
+        Workload::Proxy => (Readiness::Limiter, 10 * SECOND, 5 * SECOND, FirstWindow::Wait),
+        Workload::Embedded => (Readiness::Port, 0, 0, FirstWindow::Admit),
+    };
+    let absent_for = Duration::from_micros(ABSENT_FOR);
+    plan.settings =
+        RosterSettings { directory: Directory::Name, absent_for, first_window, ..RosterSettings::default() };
+    let discovery = Discovery::Dns { caches: rng.pick(&[1, 2]) };
+    plan.kubernetes = Some(Kubernetes { discovery, readiness, min_ready, linger });
+    plan
+}
+
+/// The same with windows of 10 s and either kind of pod.
+fn any_deployment(seed: u64, rng: &mut Rng) -> Plan {
+    let workload = rng.pick(&[Workload::Proxy, Workload::Embedded]);
+    deployment(seed, rng, workload, 10)
+}
+
+fn use_api_server(plan: &mut Plan) {
+    plan.kubernetes = plan.kubernetes.map(|spec| Kubernetes { discovery: Discovery::Api, ..spec });
+}
+
+/// Returns the start of the first window after the warm-up.
+fn first_full_window(plan: &Plan) -> Micros {
+    (plan.phase + WARM_UP).next_multiple_of(plan.window()) - plan.phase
+}
+
+fn add_fault(plan: &mut Plan, at: Micros, fault: Fault) {
+    plan.faults.push(Scheduled { at, until: at + 1, fault });
+}
+
+/// Promises a part of every window from some time on, and sets the end of the run.
+fn promise(plan: &mut Plan, least: f64, since: Since, end: Micros) {
+    plan.utilization = Some(Utilization { least, since });
+    (plan.storm, plan.end) = (end, end);
+}
+
+fn cold_start(seed: u64) -> Plan {
+    let mut plan = any_deployment(seed, &mut Rng::stream(seed, "k8s-cold-start"));
+    plan.may_give_up = false;
+    promise(&mut plan, 0.95, Since::Time(WARM_UP), WARM_UP + 30 * SECOND);
+    plan
+}
+
+fn rollout_of_proxies(seed: u64) -> Plan {
+    rollout(seed, Workload::Proxy)
+}
+
+fn rollout_of_applications(seed: u64) -> Plan {
+    rollout(seed, Workload::Embedded)
+}
+
+fn rollout(seed: u64, workload: Workload) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-rollout");
+    let mut plan = deployment(seed, &mut rng, workload, if seed.is_multiple_of(2) { 10 } else { 60 });
+    let (first, window) = (first_full_window(&plan), plan.window());
+    let at = first + window * (seed / 2 % 10) / 10;
+    add_fault(&mut plan, at, Fault::Rollout);
+    promise(&mut plan, 0.9, Since::Time(first), at + 130 * SECOND + window);
+    plan
+}
+
+fn quick_rollout(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-rollout-quick");
+    let mut plan = deployment(seed, &mut rng, Workload::Embedded, 60);
+    plan.settings.directory = Directory::Static;
+    plan.kubernetes =
+        Some(Kubernetes { discovery: Discovery::Static, readiness: Readiness::Limiter, min_ready: 0, linger: 0 });
+    plan.workload.hold = (SECOND / 100, SECOND / 10);
+    let first = first_full_window(&plan);
+    add_fault(&mut plan, first + rng.between(52 * SECOND, 58 * SECOND), Fault::Rollout);
+    promise(&mut plan, 0.9, Since::Time(first), first + 181 * SECOND);
+    plan
+}
+
+fn force_delete(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-force-delete");
+    let mut plan = deployment(seed, &mut rng, Workload::Proxy, 10);
+    if seed.is_multiple_of(4) {
+        use_api_server(&mut plan);
+    }
+    let (at, grace) = (WARM_UP + rng.below(30 * SECOND), 2 * SECOND);
+    add_fault(&mut plan, at, Fault::ForceDelete { pod: rng.index(3), grace, reuses_address: false });
+    promise(&mut plan, 0.95, Since::Time(at + grace), at + 80 * SECOND);
+    plan
+}
+
+/// A pod is killed without SIGTERM, and its object is deleted.
+fn killed(seed: u64, reuses_address: bool) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-killed");
+    let mut plan = any_deployment(seed, &mut rng);
+    let at = WARM_UP + rng.below(30 * SECOND);
+    add_fault(&mut plan, at, Fault::ForceDelete { pod: rng.index(3), grace: 0, reuses_address });
+    promise_recovery(&mut plan, &mut rng, at);
+    plan
+}
+
+fn lost_node(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-lost-node");
+    let mut plan = any_deployment(seed, &mut rng);
+    use_api_server(&mut plan);
+    let at = WARM_UP + rng.below(10 * SECOND);
+    let until = at + 20 * SECOND;
+    plan.faults.push(Scheduled { at, until, fault: Fault::LoseNode { pod: rng.index(3), keeps_running: false } });
+    promise_recovery(&mut plan, &mut rng, until);
+    plan
+}
+
+/// Promises the share of a pod that was deleted at `at`. In every second seed all pods are replaced while the absence
+/// timer runs.
+fn promise_recovery(plan: &mut Plan, rng: &mut Rng, at: Micros) {
+    if plan.seed.is_multiple_of(2) {
+        add_fault(plan, at + rng.between(35 * SECOND, 60 * SECOND), Fault::Rollout);
+    }
+    promise(plan, 0.95, Since::Absence { margin: MARGIN }, at + ABSENT_FOR + MARGIN + 60 * SECOND);
+}
+
+fn forget(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-forget");
+    let mut plan = any_deployment(seed, &mut rng);
+    let (at, pod) = (WARM_UP + rng.below(10 * SECOND), rng.index(3));
+    let forgotten = at + 90 * SECOND;
+    promise(&mut plan, 0.95, Since::Time(forgotten + MARGIN), forgotten + MARGIN + 30 * SECOND);
+    plan.faults.push(match seed % 2 {
+        0 => Scheduled { at, until: at + 20 * SECOND, fault: Fault::LoseNode { pod, keeps_running: false } },
+        _ => Scheduled { at, until: plan.end + 1, fault: Fault::CrashLoop { pod } },
+    });
+    add_fault(&mut plan, forgotten, Fault::ForgetDead);
+    plan
+}
+
+/// Half of the seeds have the default `on_silence` and a healthy network. The others have the swarm's network faults
+/// and skewed clocks, with the settings that promise zero over under them.
+fn storm(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "k8s-storm");
+    let (workload, window_s) = (rng.pick(&[Workload::Proxy, Workload::Embedded]), rng.pick(&[10, 10, 60]));
+    let mut plan = deployment(seed, &mut rng, workload, window_s);
+    plan.slots = rng.between(3, 5) as usize;
+    plan.settings.absent_for = Duration::from_secs(rng.pick(&[70, 300]));
+    (plan.storm, plan.end) = (180 * SECOND, 240 * SECOND);
+    if rng.chance(0.25) {
+        use_api_server(&mut plan);
+    }
+    let has_network_faults = rng.chance(0.5);
+    if has_network_faults {
+        plan.settings.on_silence = OnSilence::Closed;
+        plan.settings.first_window = FirstWindow::Wait;
+        plan.clock_range_ms = rng.pick(&[5, 900]);
+        let (slots, storm, window, phase) = (2 * plan.slots, plan.storm, plan.window(), plan.phase);
+        plan.faults = Swarm { slots, storm, window, phase, new_slots: true }.draw_network(&mut rng);
+    }
+    for _ in 0..rng.between(2, 7) {
+        let at = rng.between(20 * SECOND, plan.storm);
+        let pod = rng.index(plan.slots);
+        let fault = match rng.below(10) {
+            0..3 => Fault::Rollout,
+            3..6 => Fault::ForceDelete { pod, grace: rng.pick(&[0, 2 * SECOND]), reuses_address: rng.chance(0.5) },
+            6 => Fault::LoseNode { pod, keeps_running: has_network_faults && rng.chance(0.5) },
+            7 | 8 => Fault::CrashLoop { pod },
+            _ => Fault::ForgetDead,
+        };
+        let longest = rng.pick(&[3 * SECOND, 60 * SECOND]);
+        plan.faults.push(Scheduled { at, until: at + rng.between(SECOND, longest), fault });
+    }
+    plan.faults.sort_by_key(|scheduled| (scheduled.at, scheduled.until));
+    plan
+}

@@ -1,0 +1,295 @@
+//! A Kubernetes Deployment around the simulated processes, on the event layer.
+//!
+//! The controller keeps the plan's number of pods, replaces them in a rollout and sends traffic to the ready ones. A
+//! pod has a name of its own and occupies one slot, which is its address. All random choices come from a separate
+//! stream, so plans without Kubernetes are not affected.
+
+mod discovery;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::discovery::Endpoints;
+use super::queue::Event;
+use super::world::World;
+use crate::Micros;
+use crate::fault::Fault;
+use crate::rng::Rng;
+use crate::scenario::{Discovery, Kubernetes, Readiness};
+
+/// The state of the cluster.
+#[derive(Debug)]
+pub(super) struct Cluster {
+    spec: Kubernetes,
+    rng: Rng,
+    /// The pods that have not been deleted, by slot.
+    pods: BTreeMap<usize, Pod>,
+    /// The number of pods created so far. It makes their names unique.
+    created: usize,
+    /// The revision of the pod template. A rollout raises it.
+    revision: u32,
+    /// The slot that the next pod gets, if it is to reuse an address.
+    reused_slot: Option<usize>,
+    /// The time at which each replica passed its readiness probe.
+    ready_since: BTreeMap<usize, Micros>,
+    /// Slots on lost nodes.
+    lost: BTreeSet<usize>,
+    /// Replicas whose end the API server does not report: their pod object or their node is gone.
+    unreported: BTreeSet<usize>,
+    endpoints: Endpoints,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pod {
+    name: usize,
+    revision: u32,
+    /// The time that its application takes to open its port.
+    startup: Micros,
+}
+
+/// A scheduled action of the cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action {
+    /// The controller and the readiness probes run.
+    Reconcile,
+    /// The address of a slot is added to the endpoints or removed from them, if its pod still calls for that.
+    Publish { slot: usize, is_listed: bool },
+    /// The linger time after SIGTERM is over.
+    Leave { replica: usize },
+    /// SIGKILL.
+    Kill { replica: usize },
+    /// The pod of a lost node reaches its `deletionTimestamp`.
+    Evict { slot: usize },
+}
+
+impl Cluster {
+    pub(super) fn new(spec: Kubernetes, replicas: usize, seed: u64) -> Self {
+        let mut rng = Rng::stream(seed, "kubernetes");
+        let mut cluster = Self {
+            spec,
+            endpoints: Endpoints::new(spec.discovery, &mut rng),
+            rng,
+            pods: BTreeMap::new(),
+            created: 0,
+            revision: 0,
+            reused_slot: None,
+            ready_since: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            unreported: BTreeSet::new(),
+        };
+        (0..replicas).for_each(|slot| cluster.create_pod(slot));
+        cluster
+    }
+
+    /// Returns the name of the pod in a slot.
+    pub(super) fn pod_name(&self, slot: usize) -> Option<String> {
+        self.pods.get(&slot).map(|pod| format!("pod-{}", pod.name))
+    }
+
+    /// Returns whether a process can start in a slot.
+    pub(super) fn can_start(&self, slot: usize) -> bool {
+        self.pods.contains_key(&slot) && !self.lost.contains(&slot)
+    }
+
+    /// Returns whether the Service sends requests to a replica.
+    pub(super) fn is_ready(&self, replica: usize) -> bool {
+        self.ready_since.contains_key(&replica)
+    }
+
+    /// Returns whether a pod of an earlier revision is left.
+    pub(super) fn is_rolling_out(&self) -> bool {
+        self.pods.values().any(|pod| pod.revision < self.revision)
+    }
+
+    fn create_pod(&mut self, slot: usize) {
+        let startup = self.rng.between(STARTUP.0, STARTUP.1);
+        self.pods.insert(slot, Pod { name: self.created, revision: self.revision, startup });
+        self.created += 1;
+    }
+}
+
+impl World {
+    fn cluster(&mut self) -> &mut Cluster {
+        self.kubernetes.as_mut().expect("the plan runs on Kubernetes")
+    }
+
+    pub(super) fn schedule(&mut self, after: Micros, action: Action) {
+        self.queue.push(self.at + after, Event::Kubernetes(action));
+    }
+
+    pub(super) fn run_action(&mut self, action: Action) {
+        match action {
+            Action::Reconcile => {
+                self.probe();
+                self.reconcile();
+                self.track_dead_addresses();
+                self.schedule(RECONCILE_EVERY, Action::Reconcile);
+            }
+            Action::Publish { slot, is_listed } => self.publish(slot, is_listed),
+            Action::Leave { replica } => self.leave(replica),
+            Action::Kill { replica } => self.die(replica),
+            Action::Evict { slot } => self.delete_pod(slot),
+        }
+    }
+
+    /// Starts a fault of the cluster that lasts until `until`.
+    pub(super) fn begin_cluster_fault(&mut self, fault: &Fault, until: Micros) {
+        match *fault {
+            Fault::Rollout => self.cluster().revision += 1,
+            Fault::ForceDelete { pod, grace, reuses_address } => {
+                let Some((slot, replica)) = self.victim(pod) else { return };
+                self.cluster().unreported.insert(replica);
+                self.cluster().pods.remove(&slot);
+                self.cluster().reused_slot = reuses_address.then_some(slot);
+                self.publish(slot, false);
+                if grace > 0 {
+                    self.terminate(replica);
+                }
+                self.schedule(grace, Action::Kill { replica });
+            }
+            Fault::LoseNode { pod, keeps_running } => {
+                let Some((slot, replica)) = self.victim(pod) else { return };
+                self.cluster().unreported.insert(replica);
+                self.cluster().lost.insert(slot);
+                self.links.flaps.push((slot, 0));
+                if !keeps_running {
+                    self.die(replica);
+                }
+                self.schedule(until - self.at, Action::Evict { slot });
+            }
+            Fault::CrashLoop { pod } => {
+                let Some((slot, replica)) = self.victim(pod) else { return };
+                self.die(replica);
+                self.queue.push(until, Event::Start { slot });
+            }
+            Fault::ForgetDead => self.forget_dead(),
+            _ => {}
+        }
+    }
+
+    /// Returns the slot and the replica of every pod that has a process on a healthy node, oldest address first.
+    fn running_pods(&self) -> Vec<(usize, usize)> {
+        let Some(cluster) = &self.kubernetes else { return Vec::new() };
+        let slots = cluster.pods.keys().filter(|slot| !cluster.lost.contains(slot));
+        slots.filter_map(|slot| Some((*slot, self.at_slot(*slot)?))).collect()
+    }
+
+    /// Chooses a running pod for a fault. Two others must remain: the loss of a whole fleet breaks a condition of
+    /// `first_window: admit`.
+    fn victim(&self, pod: usize) -> Option<(usize, usize)> {
+        let running = self.running_pods();
+        (running.len() > 2).then(|| running[pod % running.len()])
+    }
+
+    /// Runs `quotum forget ID` on one pod for every process that was killed.
+    fn forget_dead(&mut self) {
+        let Some(&(_, replica)) = self.running_pods().first() else { return };
+        let killed = self.replicas.iter().filter(|dead| !dead.is_alive() && !dead.left_in_order);
+        for id in killed.map(|dead| dead.id.to_string()).collect::<Vec<_>>() {
+            self.with(replica, |ledger, now| _ = ledger.forget(&id, now));
+        }
+        self.flush(replica);
+    }
+
+    fn probe(&mut self) {
+        for (slot, replica) in self.running_pods() {
+            if self.cluster().is_ready(replica) {
+                continue;
+            }
+            self.set_clock(replica);
+            let is_ready = match self.cluster().spec.readiness {
+                Readiness::Port => self.at >= self.replicas[replica].born + self.cluster().pods[&slot].startup,
+                Readiness::Limiter => (self.replicas[replica].process.as_ref())
+                    .is_some_and(|process| process.limiter.with_ledger(|ledger, now| ledger.is_ready(now))),
+            };
+            if is_ready {
+                let at = self.at;
+                self.cluster().ready_since.insert(replica, at);
+                self.line(Some(replica), || "is ready".to_owned());
+            }
+        }
+    }
+
+    fn is_available(&self, slot: usize) -> bool {
+        let Some(cluster) = self.kubernetes.as_ref().filter(|cluster| !cluster.lost.contains(&slot)) else {
+            return false;
+        };
+        let replica = self.at_slot(slot).filter(|replica| !self.replicas[*replica].respawns);
+        let since = replica.and_then(|replica| cluster.ready_since.get(&replica));
+        since.is_some_and(|since| self.at >= since + cluster.spec.min_ready)
+    }
+
+    /// Takes one step towards the desired pods, with `maxSurge: 1` and `maxUnavailable: 0`. A static list has no spare
+    /// address, so its pods are restarted in place, one at a time.
+    fn reconcile(&mut self) {
+        let Some(cluster) = &self.kubernetes else { return };
+        let (old, new): (Vec<usize>, Vec<usize>) =
+            cluster.pods.keys().partition(|slot| cluster.pods[*slot].revision < cluster.revision);
+        let is_in_place = cluster.spec.discovery == Discovery::Static;
+        if cluster.pods.len() < self.plan.slots + usize::from(!old.is_empty() && !is_in_place) {
+            return self.add_pod();
+        }
+        if !new.iter().all(|slot| self.is_available(*slot)) {
+            return;
+        }
+        match old.into_iter().min_by_key(|slot| self.is_available(*slot)) {
+            Some(slot) if is_in_place => self.restart_pod(slot),
+            Some(slot) => self.delete_pod(slot),
+            None => {}
+        }
+    }
+
+    fn add_pod(&mut self) {
+        let reused_slot = self.cluster().reused_slot;
+        let slot = match reused_slot {
+            Some(slot) if self.at_slot(slot).is_some() => return, // The address is not free yet.
+            Some(slot) => slot,
+            None => self.new_slot(),
+        };
+        let cluster = self.cluster();
+        cluster.reused_slot = None;
+        cluster.create_pod(slot);
+        let delay = cluster.rng.between(SCHEDULING.0, SCHEDULING.1);
+        self.queue.push(self.at + delay, Event::Start { slot });
+    }
+
+    fn restart_pod(&mut self, slot: usize) {
+        let cluster = self.cluster();
+        let revision = cluster.revision;
+        cluster.pods.entry(slot).and_modify(|pod| pod.revision = revision);
+        if let Some(replica) = self.at_slot(slot) {
+            self.replicas[replica].respawns = true;
+            self.terminate(replica);
+        }
+    }
+
+    fn delete_pod(&mut self, slot: usize) {
+        let cluster = self.cluster();
+        cluster.pods.remove(&slot);
+        if cluster.lost.contains(&slot) {
+            // No kubelet confirms the deletion, so the pod stays in the headless Service.
+            if cluster.spec.discovery == Discovery::Api {
+                self.publish(slot, false);
+            }
+            return;
+        }
+        match self.at_slot(slot) {
+            Some(replica) => self.terminate(replica),
+            None => self.publish(slot, false),
+        }
+    }
+
+    /// Sends SIGTERM.
+    fn terminate(&mut self, replica: usize) {
+        self.line(Some(replica), || "receives SIGTERM".to_owned());
+        let linger = self.cluster().spec.linger;
+        self.schedule(linger, Action::Leave { replica });
+    }
+}
+
+const RECONCILE_EVERY: Micros = 200_000;
+
+/// The time from the creation of a pod to the start of its process, at least and at most.
+const SCHEDULING: (Micros, Micros) = (1_000_000, 2_000_000);
+
+/// The time from the start of a process until its TCP probe succeeds, at least and at most.
+const STARTUP: (Micros, Micros) = (2_000_000, 5_000_000);
