@@ -28,7 +28,8 @@ def signature(of: object) -> str:
 def names() -> dict[str, str]:
     """Every public name with its signature, as far as it has one."""
     assert quotum.litellm.handler
-    found = {"litellm.handler": ""}
+    assert quotum.__version__
+    found = {"litellm.handler": "", "__version__": ""}
     for name in quotum.__all__:
         kind = getattr(quotum, name)
         found[name] = signature(kind)

@@ -3,17 +3,19 @@
 //! Knows how the names are written, one a line. Must not know them: `reference` asks the program. A name may be added,
 //! and never vanish or change, for somebody's file, script, dashboard or alert has it.
 
+use std::cell::RefCell;
 use std::fs;
 use std::process::Command;
 
 use clap::CommandFactory;
+use quotum::config::{self, Flags};
 use quotum::telemetry::PodStatus;
 use serde_json::{Value, json};
 
 use super::deploy::deploy;
 use super::monitoring::{every_event, every_metric};
 use super::reference::{
-    Names, UNITS, choices, exit_codes, fields, flags, headers, known_in, refusal_codes, routes, variables,
+    Names, UNITS, choices, exit_codes, fields, file, flags, headers, known_in, refusal_codes, routes, variables,
 };
 use crate::Cli;
 
@@ -62,9 +64,74 @@ fn the_commands_flags_and_exit_codes_that_scripts_use_are_there() {
     keeps("exit-codes.txt", commands.iter().flat_map(codes).collect());
 }
 
+/// Returns the environment variables that are looked up for a configuration when only `set` are defined.
+fn variables_for(text: &str, set: &[(&str, &str)]) -> Names {
+    let looked_up = RefCell::new(Names::new());
+    let env = |name: &str| {
+        looked_up.borrow_mut().insert(name.to_owned());
+        set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
+    };
+    // Only the lookups matter. The configuration may be incomplete without the variables.
+    let _ = config::parse(text, "q.yaml", &env, &Flags::default());
+    looked_up.into_inner()
+}
+
 #[test]
 fn the_variables_that_manifests_set_are_read() {
-    keeps("variables.txt", variables());
+    // The client CA is looked up only after the server's certificate has been read.
+    let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let pem = std::env::temp_dir().join(format!("quotum-contract-{}.pem", std::process::id()));
+    fs::write(&pem, pair.cert.pem() + &pair.signing_key.serialize_pem()).unwrap();
+    let xds_with_tls = [
+        ("CONFIG_TYPE", "GRPC_XDS_SOTW"),
+        ("CONFIG_GRPC_XDS_SERVER_USE_TLS", "true"),
+        ("GRPC_SERVER_USE_TLS", "true"),
+        ("GRPC_SERVER_TLS_CERT", pem.to_str().unwrap()),
+        ("GRPC_SERVER_TLS_KEY", pem.to_str().unwrap()),
+    ];
+    let mut names = variables_for("rls: {}", &xds_with_tls);
+    fs::remove_file(pem).unwrap();
+    for model in [
+        "openai/a",
+        "anthropic/a",
+        "azure/a",
+        "bedrock/openai.gpt-oss-120b-1:0",
+        "vertex_ai/gemini-2.5-pro",
+        "gemini/a",
+        "ollama/a",
+    ] {
+        for base in [Value::Null, json!("https://example.com")] {
+            let about = json!({"supported_environments": ["production"]});
+            let entry =
+                json!({"model_name": "m", "litellm_params": {"model": model, "api_base": base}, "model_info": about});
+            let set = [("LITELLM_ENVIRONMENT", "production"), ("VERTEXAI_PROJECT", "p")];
+            names.extend(variables_for(&format!("model_list: [{entry}]"), &set[..1]));
+            names.extend(variables_for(&format!("model_list: [{entry}]"), &set));
+        }
+    }
+    names.extend(variables());
+    names.extend(python_literals("QUOTUM_"));
+    keeps("variables.txt", names);
+}
+
+/// Returns the string literals of the Python package's modules that are one word with this prefix.
+fn python_literals(prefix: &str) -> Names {
+    let modules = fs::read_dir(deploy().join("../bindings/python/python/quotum")).unwrap();
+    let paths =
+        modules.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "py"));
+    let source: String = paths.map(|path| fs::read_to_string(path).unwrap()).collect();
+    source.split('"').filter(|word| word.starts_with(prefix) && !word.contains(' ')).map(str::to_owned).collect()
+}
+
+/// Covers the formats that `fields.txt` does not: the callers file, Envoy's rules and quotum's settings in LiteLLM's file.
+#[test]
+fn the_other_files_that_users_have_are_accepted() {
+    let folder = deploy().join("..").join(FOLDER).join("files");
+    for (name, deployments) in [("quotum.yaml", 1), ("litellm.yaml", 3)] {
+        let text = file(&format!("{FOLDER}/files/{name}")).replace("FOLDER", &folder.display().to_string());
+        let parsed = config::parse(&text, name, &|_| None, &Flags::default());
+        assert_eq!(parsed.unwrap_or_else(|error| panic!("{error}")).deployments.len(), deployments, "{name}");
+    }
 }
 
 #[test]
@@ -73,12 +140,17 @@ fn the_paths_headers_and_codes_that_clients_know_are_there() {
         |port: &str, source| routes(source).into_iter().map(move |path| format!("{port} {path}")).collect::<Names>();
     let python = of("python", "src/pod/admin.rs");
     let all = of("proxy", "src/server/proxy.rs").into_iter().chain(of("admin", "src/pod/admin.rs")).chain(python);
-    keeps("routes.txt", all.collect());
+    let envoy = file("src/envoy/routes.rs");
+    let envoy = envoy.split(".route(").skip(1).filter_map(|rest| rest.split('"').nth(1));
+    let address = file("src/server/address.rs");
+    let bases = address.split_once("const BASES").unwrap().1.split_once("];").unwrap().0.split('"').skip(1).step_by(2);
+    let more = envoy.map(|path| format!("rls {path}")).chain(bases.map(|base| format!("proxy-base {base}/")));
+    keeps("routes.txt", all.chain(more).collect());
     let of_each = |name: String| match name.contains("ratelimit") {
         true => UNITS.map(|unit| name.replace("tokens", unit)).into(),
         false => vec![name],
     };
-    keeps("headers.txt", headers().into_iter().flat_map(of_each).collect());
+    keeps("headers.txt", headers().into_iter().flat_map(of_each).chain(python_literals("x-quotum-")).collect());
     keeps("refusal-codes.txt", refusal_codes());
 }
 
@@ -97,7 +169,8 @@ fn the_keys_of_a_status_that_scripts_read_are_there() {
     // Of each list an entry, of each part that may be missing the part: read, and written again.
     let status = json!({
         "blocked": [{}], "silent": [{}], "peers": [{}], "discovery_fallback": {}, "gossip": {}, "decision_ns": {}, "pod": {},
-        "limits": [{"quotas": [{}], "switches": [{}], "mismatches": [{}]}]
+        "upstreams": [{}], "callers": [{"busiest": [{}]}],
+        "limits": [{"quotas": [{}], "switches": [{}], "mismatches": [{}], "learned": [{}], "classes": [{"quotas": [{}]}]}]
     });
     let status: PodStatus = serde_json::from_value(status).unwrap();
     let mut keys = Names::new();

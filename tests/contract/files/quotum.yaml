@@ -1,0 +1,14 @@
+# FOLDER stands for the folder of this file.
+proxy: { callers_file: "FOLDER/callers.yaml" }
+rls:
+  rules: "FOLDER/rules.yaml"
+  domains: { api: { charge: reserve }, other: { charge: always } }
+deployments:
+  - model: m
+    upstream: http://127.0.0.1:1/v1
+    classes: { prod: 7, dev: 3, batch: 0 }
+    limits:
+      - { unit: tokens, amount: 100000, window: 60s, kind: fixed }
+      - { unit: input_tokens, amount: 100000, window: 60s, kind: { sliding: { parts: 4 } } }
+      - { unit: output_tokens, amount: 100000, window: 60s, kind: { bucket: { burst: 50000 } } }
+      - { unit: requests, amount: 100000, kind: day, time_zone: Europe/Berlin }
