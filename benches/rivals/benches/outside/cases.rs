@@ -134,7 +134,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Grace,
         quick: false,
         run: |fleet| Box::pin(releases(fleet)),
-        does: "all pods replaced by ones of the first release, and back again",
+        does: "all pods replaced by ones of an earlier release, and back again",
     },
     Case {
         name: "told-twice",
