@@ -7,6 +7,7 @@ mod callers;
 mod classes;
 mod history;
 mod learned;
+mod reloads;
 mod status;
 mod upstreams;
 
@@ -27,6 +28,7 @@ pub use self::callers::{Asked, BusyCallers, CallerStatus, CallersStatus};
 pub use self::classes::{Class, ClassQuota};
 pub use self::history::{History, Hour};
 pub use self::learned::LearnedLimit;
+pub use self::reloads::{ReloadState, ReloadStates};
 pub use self::status::*;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams};
 use crate::layer::Observer;
@@ -48,7 +50,7 @@ pub struct Telemetry {
     under: Histogram,
     unreported: Family<Labels, Counter>,
     reloads: Family<Labels, Counter>,
-    config_refused: Gauge,
+    reload_states: ReloadStates,
     turned_away: Family<Labels, Counter>,
     ignored_names: Counter,
     answered: Family<Answered, Counter>,
@@ -101,7 +103,7 @@ impl Default for Telemetry {
             under,
             unreported: Family::default(),
             reloads,
-            config_refused: Gauge::default(),
+            reload_states: ReloadStates::default(),
             turned_away: Family::default(),
             ignored_names: Counter::default(),
             answered: Family::default(),
@@ -139,8 +141,12 @@ impl Telemetry {
 
     /// Notes that the configuration was read again, and what came of it: `changed`, or `refused`.
     pub fn reloaded(&self, result: &'static str) {
-        self.config_refused.set(i64::from(result == "refused"));
         self.reloads.get_or_create(&labels(&[("result", result)])).inc();
+    }
+
+    /// Returns the results of the latest reloads of all files.
+    pub fn reload_states(&self) -> &ReloadStates {
+        &self.reload_states
     }
 
     /// Notes what gossip has carried since the start. If this is never called, these metrics are missing.
@@ -246,8 +252,7 @@ impl Telemetry {
             self.unreported.clone(),
         );
         registry.register("config_reloads", "Times the configuration was read again", self.reloads.clone());
-        let help = "1 while the configuration file is not in force because it cannot be used";
-        registry.register("config_refused", help, self.config_refused.clone());
+        rejected_files(&mut registry, &self.reload_states);
         let help = "Connections over max_connections and requests with too large a head, refused before any limit";
         registry.register("callers_turned_away", help, self.turned_away.clone());
         let help = "Requests that name their caller in a header, without the credential of a gateway that may do so";
@@ -344,6 +349,17 @@ struct Answered {
 
 type Labels = Vec<(String, String)>;
 type Seconds = Family<Labels, Gauge<f64, AtomicU64>>;
+
+fn rejected_files(registry: &mut Registry, states: &ReloadStates) {
+    let rejections = states.rejections();
+    let any: Gauge = Gauge::default();
+    any.set(i64::from(!rejections.is_empty()));
+    registry.register("config_refused", "1 while a configuration file is not in force because it cannot be used", any);
+    let files = gauges(registry, "file_refused", "1 for each file that is not in force because it cannot be used");
+    for rejection in &rejections {
+        files.get_or_create(&labels(&[("file", &rejection.file)])).set(1);
+    }
+}
 
 fn labels(pairs: &[(&str, &str)]) -> Labels {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()

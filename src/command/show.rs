@@ -93,11 +93,10 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "upstream of {upstream}")?;
     }
     if let Some(refused) = &status.config_refused {
-        writeln!(
-            lines,
-            "config refused, the old one is in force: {refused}; `quotum check-config` says what is wrong with it, and once \
-             corrected it is read by itself"
-        )?;
+        for problem in refused.lines() {
+            writeln!(lines, "config refused, the old one is in force: {problem}")?;
+        }
+        writeln!(lines, "  Fix the file, and the pod reloads it. The log and `quotum check-config` have the details.")?;
     }
     if let Some(fallback) = &status.discovery_fallback {
         let since = instant(fallback.since_unix_ms);

@@ -2,7 +2,8 @@
 //!
 //! Must not know how they are written. The invariant it keeps: of a credential there is only its hash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use axum::http::HeaderName;
 
@@ -16,6 +17,30 @@ pub type KeyHash = [u8; 32];
 pub struct Callers {
     pub templates: Vec<Template>,
     pub keys: BTreeMap<KeyHash, Known>,
+}
+
+impl Callers {
+    /// Returns warnings about a valid file. They are not errors, because revoking a key must always take effect.
+    pub(crate) fn warnings(&self, path: &Path) -> Vec<String> {
+        let file = path.display();
+        if self.keys.is_empty() {
+            return vec![format!("{file} lists no keys. Only the proxy's other credentials, if any, are accepted.")];
+        }
+        let label_sets: BTreeSet<BTreeSet<&str>> = self.keys.values().map(Known::label_names).collect();
+        let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
+        let in_use = Vec::from_iter(in_use).join(", ");
+        let warning = |(i, template): (usize, &Template)| {
+            let matches = |labels: &BTreeSet<&str>| template.labels.iter().all(|label| labels.contains(label.as_str()));
+            (!label_sets.iter().any(matches)).then(|| {
+                let labels = template.labels.join("` together with `");
+                format!(
+                    "{file}: callers[{i}].each: no key has the label `{labels}`, so this rule limits nobody. \
+                     The labels in use are {in_use}."
+                )
+            })
+        };
+        self.templates.iter().enumerate().filter_map(warning).collect()
+    }
 }
 
 /// The limits of each value, or each combination of values, of some labels.
@@ -33,6 +58,14 @@ pub struct Known {
     pub quotas: Vec<Quota>,
     /// A gateway's: these headers of its requests say for whom they are, by label.
     pub headers: BTreeMap<String, HeaderName>,
+}
+
+impl Known {
+    /// Returns the labels that requests with this key can have.
+    fn label_names(&self) -> BTreeSet<&str> {
+        let own = self.labels.keys().chain(self.headers.keys()).map(String::as_str);
+        own.chain([MODEL]).chain(self.headers.is_empty().then_some(KEY)).collect()
+    }
 }
 
 /// The label that every credential has which is no gateway's, and the one that every request has.

@@ -63,6 +63,7 @@ pub(super) fn check(
     let clock_ahead = check.pick(&None, "", "QUOTUM_CLOCK_AHEAD", file.node.clock_ahead, "node.clock_ahead");
     let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
     let gossip = check.gossip(file.gossip, flags);
+    let is_open = file.proxy.open;
     let proxy = check.proxy(file.proxy, litellm.credentials, flags);
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
@@ -73,6 +74,15 @@ pub(super) fn check(
         return Err(ConfigError { problems: check.problems });
     }
     let mut remarks = litellm.remarks;
+    if is_open && (proxy.callers_file.is_some() || proxy.credentials_file.is_some()) {
+        remarks.push(format!(
+            "{name}: proxy.open has no effect, because proxy.callers_file or proxy.credentials_file is set. \
+             Callers need a key."
+        ));
+    }
+    if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
+        remarks.extend(proxy.callers.warnings(path));
+    }
     check.unseen.extend(litellm.unseen);
     if !check.unseen.is_empty() {
         remarks.push(format!("{name}: not looked at: {}", check.unseen.join(", ")));

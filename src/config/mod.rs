@@ -17,6 +17,7 @@ mod profile;
 pub mod rules;
 pub mod scalar;
 mod setting;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 mod told;
@@ -24,9 +25,11 @@ mod tree;
 pub(crate) mod zone;
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -108,7 +111,7 @@ pub enum Listen {
 #[derive(Clone, Debug)]
 pub struct Proxy {
     pub listen: Listen,
-    /// The credentials that callers may present. If there is none, callers need none.
+    /// The credentials that callers may present. If there is none and no `callers_file`, callers need none.
     pub credentials: Vec<Secret>,
     /// Those of them that are in LiteLLM's file. They are not read again.
     pub fixed_credentials: Vec<Secret>,
@@ -442,7 +445,9 @@ pub fn check_offline(path: &Path) -> Result<Checked, ConfigError> {
 
 fn text(path: &Path) -> Result<String, ConfigError> {
     named::read(path).and_then(|bytes| named::text(path, bytes)).map_err(|error| {
-        let (named::FileError::Unusable(_, message) | named::FileError::Unreadable(_, message)) = error;
+        let (named::FileError::Unusable(_, message)
+        | named::FileError::Unreadable(_, message)
+        | named::FileError::Invalid { details: message, .. }) = error;
         let problem =
             Problem { place: path.display().to_string(), field: "(the file)".into(), message, unreadable: false };
         ConfigError { problems: vec![problem] }
@@ -478,12 +483,13 @@ pub(crate) fn rule_files(path: &Path) -> Result<Vec<Vec<u8>>, named::FileError> 
     Ok(found.flat_map(|(path, bytes)| [path.into_os_string().into_encoded_bytes(), bytes]).collect())
 }
 
-/// Returns the rules of Envoy's rate limit service in a folder's files.
+/// Returns the rules of Envoy's rate limit service in the files that [`rule_files`] returned.
 ///
 /// # Errors
 /// Names everything that is wrong in one of them, by line.
-pub(crate) fn load_rules(path: &Path, merges: bool) -> Result<rules::Rules, named::FileError> {
-    check::rules::load(path, merges)
+pub(crate) fn rules_in(found: &[Vec<u8>], merges: bool) -> Result<rules::Rules, named::FileError> {
+    let files = found.as_chunks().0.iter().map(|[path, bytes]| (OsStr::from_bytes(path).into(), bytes.clone()));
+    check::rules::read(&files.collect::<Vec<_>>(), merges)
 }
 
 /// Returns what stands in the file of callers.

@@ -11,13 +11,15 @@ use super::json;
 use super::message::{Answer, Code, CurrentLimit, Descriptor, Header, Request, Status};
 use crate::config::envoy::{Answers, Charge};
 use crate::config::rules::{Found, Limit, Period, Rate, Rules};
-use crate::telemetry::{Asked, Telemetry};
+use crate::telemetry::{Asked, ReloadState, Telemetry};
 use crate::{Caller, CallerDenied, Callers, CallersError, Claim, Denied, Limiter, Quota, Unit};
 
 /// The rate limit service of one pod.
 pub(crate) struct Service {
     limiter: Limiter,
     telemetry: Arc<Telemetry>,
+    /// The result of the latest update from a control plane.
+    pub(super) xds_state: ReloadState,
     answers: Answers,
     /// `None` until there are rules.
     known: RwLock<Option<Arc<Known>>>,
@@ -66,7 +68,8 @@ impl Service {
     pub(crate) fn new(limiter: Limiter, telemetry: Arc<Telemetry>, answers: Answers) -> Result<Self, CallersError> {
         // From now on the ledger knows how long such windows are. Those of domains that come later are as long.
         accounts(&limiter, "")?;
-        Ok(Self { limiter, telemetry, answers, known: RwLock::default() })
+        let xds_state = telemetry.reload_states().add();
+        Ok(Self { limiter, telemetry, xds_state, answers, known: RwLock::default() })
     }
 
     /// Goes by these rules from now on. What was used of a limit stays used.

@@ -110,6 +110,7 @@ where
         let refusal = match taken {
             Ok(()) => {
                 tracing::info!(event = "rules_received", version = answer.version_info, "new rules are in force");
+                service.xds_state.accept();
                 *version = answer.version_info;
                 None
             }
@@ -120,6 +121,9 @@ where
                     why = message,
                     "the old rules stay"
                 );
+                // The message may quote a descriptor's value, which can be an API key.
+                let shown = format!("xds: version {:?} of the control plane's rules is invalid", answer.version_info);
+                service.xds_state.reject("xds", shown);
                 Some(Refusal { code: tonic::Code::InvalidArgument as i32, message })
             }
         };
@@ -216,6 +220,20 @@ mod tests {
         let resource = Any { type_url: RULES.into(), value: set.encode_to_vec() };
         let (version_info, nonce) = (version.into(), format!("n{version}"));
         DiscoveryAnswer { version_info, resources: vec![resource], type_url: RULES.into(), nonce }
+    }
+
+    #[tokio::test]
+    async fn rejected_rules_are_reported_until_valid_ones_arrive() {
+        let telemetry = Arc::new(Telemetry::new());
+        let service = Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), Answers::default()).unwrap();
+        let server = "http://control-plane.invalid".parse().unwrap();
+        let from = Xds { server, node: "n".into(), pair: None, authority: None, name: None };
+        let rejected = "xds: version \"1\" of the control plane's rules is invalid";
+        for (rules, expected) in [(answer("1", 6, 5), Some(rejected)), (answer("2", 2, 5), None)] {
+            let (sender, _requests) = mpsc::unbounded_channel();
+            session(&service, (&from, false), control_plane(vec![rules], sender), &mut String::new()).await.unwrap();
+            assert_eq!(telemetry.reload_states().summary().as_deref(), expected);
+        }
     }
 
     #[tokio::test]

@@ -1,11 +1,12 @@
 //! Files that somebody names in a setting.
 //!
 //! Knows what is wrong with one that cannot be read or is not text. Must not know what most of them are for. The invariant it
-//! keeps: an error names the file, and never shows what is in it.
+//! keeps: an error names the file, and what it reports to the admin port never shows what is in it.
 
 use std::path::Path;
 
 use crate::cluster::KeyRing;
+use crate::telemetry::ReloadState;
 
 /// Why a file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -16,12 +17,30 @@ pub enum FileError {
     /// The file is wrong.
     #[error("{0} {1}")]
     Unusable(String, String),
+    /// The file has problems in particular fields.
+    #[error("{path} cannot be used: {details}")]
+    Invalid {
+        /// The file's path.
+        path: String,
+        /// The full messages, which may quote values.
+        details: String,
+        /// One line for each problem, without values.
+        summary: String,
+    },
 }
 
 impl FileError {
     /// Returns the error of a file that was read and cannot be used.
     pub fn unusable(path: &Path, why: impl Into<String>) -> Self {
         Self::Unusable(path.display().to_string(), why.into())
+    }
+
+    /// Records this error as the result of a reload.
+    pub(crate) fn report_to(&self, state: &ReloadState) {
+        match self {
+            Self::Unreadable(path, _) | Self::Unusable(path, _) => state.reject(path, self.to_string()),
+            Self::Invalid { path, summary, .. } => state.reject(path, summary.clone()),
+        }
     }
 }
 
@@ -60,6 +79,5 @@ pub fn text(path: &Path, bytes: Vec<u8>) -> Result<String, FileError> {
 /// # Errors
 /// If a line of it is no key.
 pub fn keys(path: &Path, bytes: Vec<u8>) -> Result<KeyRing, FileError> {
-    KeyRing::parse(&text(path, bytes)?)
-        .map_err(|error| FileError::Unusable(format!("{}:", path.display()), error.to_string()))
+    KeyRing::parse(&text(path, bytes)?).map_err(|error| FileError::unusable(path, format!("cannot be used: {error}")))
 }

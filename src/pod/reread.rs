@@ -1,7 +1,7 @@
 //! The files that are read again while a pod runs: keys, credentials and certificates.
 //!
 //! Knows when to look and whether something changed. Must not know what stands in them. The invariant it keeps: a file that
-//! cannot be used changes nothing and is reported once, and what was in force stays in force.
+//! cannot be used changes nothing, is logged once, and shows in the status and the metrics until it is valid again.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::file::{self, FileError};
 use crate::cluster::Cluster;
+use crate::telemetry::{ReloadState, Telemetry};
 
 /// How often to look. Kubernetes itself takes up to a minute to bring a changed secret.
 const EVERY: Duration = Duration::from_secs(5);
@@ -31,6 +32,7 @@ pub struct Reread {
     apply: Box<Apply>,
     /// A hash of what was found last, so that nothing secret is kept, or why nothing was. `None` before the first look.
     last: Option<Result<u64, FileError>>,
+    state: ReloadState,
 }
 
 impl fmt::Debug for Reread {
@@ -46,7 +48,7 @@ impl Reread {
         read: impl Fn() -> Result<Vec<Vec<u8>>, FileError> + Send + 'static,
         apply: impl Fn(&[Vec<u8>]) -> Result<(), FileError> + Send + 'static,
     ) -> Self {
-        Self { what, read: Box::new(read), apply: Box::new(apply), last: None }
+        Self { what, read: Box::new(read), apply: Box::new(apply), last: None, state: ReloadState::default() }
     }
 
     /// Returns the gossip keys of a replica, for as long as it takes part.
@@ -81,6 +83,13 @@ impl Files {
         Arc::new(files)
     }
 
+    /// Shows rejected files in the status and the metrics of a pod.
+    pub fn report_to(&self, telemetry: &Telemetry) {
+        for one in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+            telemetry.reload_states().track(&one.state);
+        }
+    }
+
     /// Reads all of them and puts what changed into force. Blocks on the disk.
     pub fn look(&self) {
         for one in &mut *self.all.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -92,6 +101,10 @@ impl Files {
             }
             one.last = Some(hash);
             let applied = found.and_then(|found| (one.apply)(&found));
+            match &applied {
+                Ok(()) => one.state.accept(),
+                Err(error) => error.report_to(&one.state),
+            }
             if !is_first || applied.is_err() {
                 (self.report)(one.what, applied);
             }

@@ -1,6 +1,6 @@
 //! What the admin endpoints of `quotum serve` show beside what those of every pod do.
 //!
-//! Knows the credentials of the proxy, and what became of the configuration file. Must not know the endpoints: they are in
+//! Knows the credentials of the proxy. Must not know the endpoints: they are in
 //! `pod::admin`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use super::credentials::Credentials;
 use crate::Limiter;
 use crate::cluster::Cluster;
 use crate::pod::admin::{self, Shown};
-use crate::telemetry::{PodStatus, Telemetry};
+use crate::telemetry::Telemetry;
 
 /// How often to look whether the pod has become ready.
 const LOOK_FOR_READINESS: Duration = Duration::from_millis(100);
@@ -27,8 +27,6 @@ pub(crate) struct Admin {
     cluster: Option<Arc<Cluster>>,
     credentials: Arc<Credentials>,
     telemetry: Arc<Telemetry>,
-    /// Why the configuration file is not in force, if it is not.
-    refused: Mutex<Option<String>>,
     draining: AtomicBool,
 }
 
@@ -44,7 +42,6 @@ impl Admin {
             cluster,
             credentials,
             telemetry,
-            refused: Mutex::default(),
             draining: AtomicBool::new(false),
         })
     }
@@ -52,11 +49,6 @@ impl Admin {
     /// Names the deployments of this limiter from now on.
     pub(crate) fn serve_these(&self, limiter: Limiter) {
         *self.limiter.lock().unwrap_or_else(PoisonError::into_inner) = limiter;
-    }
-
-    /// Says from now on why the configuration file is not in force, or that it is.
-    pub(crate) fn reloaded(&self, refused: Option<String>) {
-        *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = refused;
     }
 
     /// Says from now on that no more traffic should be sent here.
@@ -97,9 +89,5 @@ impl Shown for Admin {
 
     fn trusts(&self, headers: &HeaderMap) -> bool {
         self.credentials.accept(headers)
-    }
-
-    fn complete(&self, status: &mut PodStatus) {
-        status.config_refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
     }
 }

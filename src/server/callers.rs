@@ -115,11 +115,6 @@ impl Callers {
         Ok(Limits { each: name.into(), callers, meter: self.meters.of(quotas.to_vec()) })
     }
 
-    /// Returns whether no caller is known: then nobody is asked who it is.
-    pub(super) fn are_unknown(&self) -> bool {
-        self.known().keys.is_empty()
-    }
-
     /// Returns whether a request carries the credential of a caller that is known.
     pub(super) fn accept(&self, headers: &HeaderMap) -> bool {
         self.known().find(headers).is_some()

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, header};
 
 use crate::config::Secret;
 
-/// The accepted credentials. Without any, callers need none.
+/// The accepted credentials.
 pub(crate) struct Credentials {
     /// Two keyed hashes (SipHash) of each: 128 bits under keys no caller knows, so
     /// that neither a match nor a near miss can be constructed.
@@ -39,7 +39,7 @@ impl Credentials {
         *self.hashes.write().unwrap_or_else(PoisonError::into_inner) = hashes;
     }
 
-    /// Returns whether callers need no credential.
+    /// Returns whether there is no credential.
     pub(crate) fn is_empty(&self) -> bool {
         self.hashes.read().unwrap_or_else(PoisonError::into_inner).is_empty()
     }

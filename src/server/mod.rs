@@ -71,7 +71,7 @@ use crate::config::{
 use crate::envoy;
 use crate::layer::parts::{Counting, Profile};
 use crate::stub::{self, Behaviour, Stub};
-use crate::telemetry::Telemetry;
+use crate::telemetry::{ReloadState, Telemetry};
 
 /// The version, with its commit where a repository is built and optimised.
 pub const VERSION: &str = match option_env!("QUOTUM_VERSION") {
@@ -140,6 +140,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         [tls.as_ref(), rls_tls.as_ref()],
         rls.as_ref(),
     );
+    files.report_to(&pod.telemetry);
     announce(proxy_port.as_ref(), &admin_port, rls_ports.as_ref(), cluster.as_deref(), &pod.limiter)?;
     tokio::spawn(admin.clone().say_when_ready());
     tokio::spawn(crate::pod::admin::keep_history(admin.clone()));
@@ -160,7 +161,8 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         serving.open(http, envoy::http(rls.clone(), is_healthy), plain);
         if let Some((from, merges)) = config.rls.as_ref().and_then(|rls| Some((rls.xds.clone()?, rls.merges))) {
             let secured = from.clone();
-            tokio::spawn(envoy::follow(rls, from, merges, move || towards(&secured)));
+            let state = pod.telemetry.reload_states().add();
+            tokio::spawn(envoy::follow(rls, from, merges, move || towards(&secured, &state)));
         }
     }
     let reload = reload::Reload {
@@ -169,6 +171,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         limiter: pod.limiter,
         proxy: pod.proxy,
         admin,
+        result: pod.telemetry.reload_states().add(),
         telemetry: pod.telemetry,
         client: Box::new(client),
     };
@@ -217,11 +220,17 @@ impl Signals {
 }
 
 /// Returns the TLS settings towards a control plane, by the certificates that are there now.
-fn towards(control_plane: &Xds) -> Result<rustls::ClientConfig, String> {
-    let authorities = control_plane.authority.as_ref().map(|path| named::authorities(path, &named::read(path)?));
-    let authorities = authorities.transpose().map_err(|error| error.to_string())?;
-    let own = control_plane.pair.as_ref().map(|pair| pair.parse(&pair.read()?)).transpose();
-    let own = own.map_err(|error| error.to_string())?;
+fn towards(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientConfig, String> {
+    let read = || {
+        let authorities = control_plane.authority.as_ref().map(|path| named::authorities(path, &named::read(path)?));
+        let own = control_plane.pair.as_ref().map(|pair| pair.parse(&pair.read()?));
+        Ok((authorities.transpose()?, own.transpose()?))
+    };
+    let (authorities, own) = read().map_err(|error: named::FileError| {
+        error.report_to(state);
+        error.to_string()
+    })?;
+    state.accept();
     tls::mutual(&authorities.unwrap_or_default(), own).map_err(|error| error.to_string())
 }
 

@@ -51,6 +51,8 @@ const CORS_MAX_AGE: Duration = Duration::from_secs(3_600);
 pub(crate) struct Proxy {
     models: RwLock<Arc<Models>>,
     pub(super) limiter: Limiter,
+    /// Whether callers must present a key. It is fixed at startup, so that no reloaded file can open the proxy.
+    requires_key: bool,
     pub(super) credentials: Arc<Credentials>,
     pub(super) callers: Arc<Callers>,
     pub(super) intake: Intake,
@@ -84,6 +86,7 @@ impl Proxy {
         let proxy = Self {
             models: RwLock::default(),
             limiter: limiter.clone(),
+            requires_key: config.callers_file.is_some() || !credentials.is_empty(),
             credentials,
             callers: Arc::new(Callers::new(limiter.clone(), &config.callers, telemetry.clone())?),
             intake: Intake::new(config),
@@ -117,6 +120,9 @@ impl Proxy {
         for deployment in deployments {
             let place = Place { order: deployment.order, weight: deployment.weight };
             let token = deployment.access.token.as_ref().map(|source| tokens.get(source));
+            if let Some(token) = &token {
+                self.telemetry.reload_states().track(token.reload_state());
+            }
             let handle = limiter.handle(&deployment.id)?;
             let meter = meter(deployment).after(meters.get(deployment.id.as_str()).copied());
             let upstream = Upstream::new(deployment.clone(), client(deployment), token);
@@ -254,8 +260,7 @@ impl Proxy {
     /// Refuses a caller without an accepted credential, or with too many headers.
     pub(super) fn refuse_caller(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         self.refuse_headers(headers)?;
-        let is_open = self.credentials.is_empty() && self.callers.are_unknown();
-        if is_open || self.credentials.accept(headers) || self.callers.accept(headers) {
+        if !self.requires_key || self.credentials.accept(headers) || self.callers.accept(headers) {
             return Ok(());
         }
         let message = "Incorrect API key provided: present a credential of this proxy, as a bearer or in x-api-key.";

@@ -17,9 +17,9 @@ use super::admin::Admin;
 use super::client::Client;
 use super::pod::{builder, client_for};
 use super::proxy::Proxy;
-use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of};
+use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of, summary};
 use crate::pod::reread::Files;
-use crate::telemetry::Telemetry;
+use crate::telemetry::{ReloadState, Telemetry};
 
 /// How often to look at the file. Kubernetes itself takes up to a minute to bring a changed ConfigMap. The content is
 /// compared and not the file's time, because a ConfigMap changes by a link.
@@ -32,6 +32,7 @@ pub(crate) struct Reload {
     pub(super) proxy: Arc<Proxy>,
     pub(super) admin: Arc<Admin>,
     pub(super) telemetry: Arc<Telemetry>,
+    pub(super) result: ReloadState,
     pub(super) client: Box<dyn Fn(Timeouts) -> Client + Send + Sync>,
     pub(super) state: Mutex<State>,
 }
@@ -97,9 +98,10 @@ impl Reload {
         };
         let name = file.display().to_string();
         let said: Vec<_> = state.seen.iter().map(|(path, _)| (path.clone(), stamp_of(path))).collect();
-        // A file that is missing is probably being replaced, so the next look decides.
         let is_same = said == state.seen && state.refused.is_none();
-        if !told && (is_same || stamp_of(&file).is_none()) {
+        // A pipe can be read only once.
+        let is_pipe = std::fs::metadata(&file).is_ok_and(|about| !about.is_file() && !about.is_dir());
+        if !told && (is_same || is_pipe) {
             return;
         }
         state.seen = said;
@@ -113,7 +115,7 @@ impl Reload {
                 let changes = changes.unwrap_or_else(|| "nothing changed".into());
                 tracing::info!(event = "config_changed", file = name, "the configuration was read again: {changes}");
                 self.telemetry.reloaded("changed");
-                self.admin.reloaded(None);
+                self.result.accept();
             }
             Err(error) => {
                 tracing::error!(
@@ -122,10 +124,11 @@ impl Reload {
                     "the configuration cannot be used, the old one is in force: {error}"
                 );
                 self.telemetry.reloaded("refused");
-                // The admin port shows only where the mistake is. The text may hold a secret, and goes to the log
-                // alone.
-                let shown = error.downcast_ref().map_or_else(|| error.to_string(), ConfigError::places);
-                self.admin.reloaded(Some(shown));
+                let shown = match error.downcast_ref::<ConfigError>() {
+                    Some(error) => summary::of(&error.problems),
+                    None => format!("{name}: {error}"),
+                };
+                self.result.reject(&name, shown);
             }
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Knows the settings that name such files. Must not know when they are read: that is `pod::reread`.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use super::callers::Callers;
@@ -42,12 +43,19 @@ pub(super) fn files(
     }
     if let (Some(path), Some(callers)) = (config.proxy.callers_file.clone(), callers.cloned()) {
         let read = path.clone();
+        // Those of the file at startup are logged with the configuration's remarks.
+        let logged = RefCell::new(config.proxy.callers.warnings(&path));
         all.push(Reread::new(
             "file of callers",
             move || Ok(vec![named::read(&read)?]),
             move |found| {
-                let replaced = callers.replace(&config::read_callers(&path, &found.concat())?);
-                replaced.map_err(|error| FileError::unusable(&path, error.to_string()))
+                let new = config::read_callers(&path, &found.concat())?;
+                callers.replace(&new).map_err(|error| FileError::unusable(&path, error.to_string()))?;
+                let before = logged.replace(new.warnings(&path));
+                for warning in logged.borrow().iter().filter(|warning| !before.contains(warning)) {
+                    tracing::warn!(event = "config_remark", "{warning}");
+                }
+                Ok(())
             },
         ));
     }
@@ -65,8 +73,8 @@ pub(super) fn files(
         all.push(Reread::new(
             "rules of the rate limit service",
             move || config::rule_files(&read),
-            move |_| {
-                let replaced = service.replace(config::load_rules(&path, merges)?);
+            move |found| {
+                let replaced = service.replace(config::rules_in(found, merges)?);
                 replaced.map_err(|error| FileError::unusable(&path, error.to_string()))
             },
         ));

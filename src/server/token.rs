@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{Secret, TokenSource};
+use crate::telemetry::ReloadState;
 
 /// How often a file is read: its writer may change it at any time.
 const FILE_EVERY: Duration = Duration::from_secs(10);
@@ -34,12 +35,15 @@ type Found = Option<Result<HeaderValue, String>>;
 pub(super) struct Token {
     source: TokenSource,
     found: watch::Receiver<Found>,
+    reload_state: ReloadState,
 }
 
 impl Token {
     fn new(source: TokenSource) -> Self {
         let (sender, found) = watch::channel(None);
         let from = source.clone();
+        let reload_state = ReloadState::default();
+        let state = reload_state.clone();
         tokio::spawn(async move {
             let mut was_well = true;
             loop {
@@ -50,6 +54,10 @@ impl Token {
                     tracing::warn!(event = "token_failing", %why, "there is no new token: {why}");
                 }
                 was_well = read.is_ok();
+                match (&from, &read) {
+                    (TokenSource::File(path), Err(why)) => state.reject(&path.display().to_string(), why.clone()),
+                    _ => state.accept(),
+                }
                 sender.send_if_modified(|found| {
                     let is_better = read.is_ok() || !matches!(found, Some(Ok(_)));
                     if is_better {
@@ -68,7 +76,12 @@ impl Token {
                 }
             }
         });
-        Self { source, found }
+        Self { source, found, reload_state }
+    }
+
+    /// Returns the result of the latest read, if the token comes from a file.
+    pub(super) const fn reload_state(&self) -> &ReloadState {
+        &self.reload_state
     }
 
     /// Returns the token as a bearer, or why there is none.
@@ -125,7 +138,7 @@ async fn read(source: &TokenSource) -> Result<HeaderValue, String> {
     let said = String::from_utf8_lossy(&said);
     let token = token_in(said.trim().trim_start_matches('\u{feff}'));
     let bearer = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok());
-    let mut bearer = bearer.ok_or_else(|| format!("token: `{name}` says none"))?;
+    let mut bearer = bearer.ok_or_else(|| format!("token: `{name}` did not provide a token"))?;
     bearer.set_sensitive(true);
     Ok(bearer)
 }

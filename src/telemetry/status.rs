@@ -51,7 +51,7 @@ pub struct PodStatus {
     pub held_for_peers: usize,
     /// Messages that changed nothing, by reason.
     pub ignored: Ignored,
-    /// Why its configuration file is not in force, if it is not.
+    /// The configuration files that were rejected on reload, one line with file and cause for each problem.
     pub config_refused: Option<String>,
     /// How it finds its peers while the configured way does not work.
     pub discovery_fallback: Option<Fallback>,

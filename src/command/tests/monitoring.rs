@@ -44,6 +44,8 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     status.limits[0].refused.insert("exhausted", 1);
     let telemetry = Telemetry::new();
     telemetry.reloaded("refused");
+    let callers_file = telemetry.reload_states().add();
+    callers_file.reject("callers.yaml", "callers.yaml is empty".into());
     telemetry.turned_away("connections");
     telemetry.fell_back(true);
     telemetry.answered("a", "ok");

@@ -3,7 +3,7 @@
 //! Knows how it is written. Must not know how a limit is held. The invariant it keeps: of a credential it has the
 //! hash alone, and no message repeats a value of the file that could be one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Deserialize;
@@ -15,14 +15,15 @@ use crate::config::callers::{Callers, KEY, KeyHash, Known, MODEL, Template, USER
 use crate::config::file::{Limit, Text};
 use crate::config::named::{self, FileError};
 use crate::config::tree::Tree;
-use crate::config::{Problem, told};
+use crate::config::{Problem, summary, told};
 use crate::layer::parts::Profile;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Written {
-    callers: Vec<Spanned<WrittenTemplate>>,
-    keys: Vec<Spanned<WrittenKey>>,
+    // Optional, because removing the last entry of a block list leaves `keys:` with a null value.
+    callers: Option<Vec<Spanned<WrittenTemplate>>>,
+    keys: Option<Vec<Spanned<WrittenKey>>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -50,20 +51,34 @@ struct WrittenKey {
 pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
     let text = named::text(path, bytes.to_vec())?;
     let name = path.display().to_string();
-    let written: Written = told::parse(&text, &name).map_err(|problems| refusal(path, &problems))?;
+    let written: Option<Written> = told::parse(&text, &name).map_err(|problems| {
+        summary::invalid(path, &problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())
+    })?;
+    // A file is empty for a moment while it is being written, which must not revoke anything.
+    let written =
+        written.ok_or_else(|| FileError::unusable(path, "is empty. To revoke every key, write `keys: []`"))?;
     let mut check = Check::new(&name, None);
     let callers = callers(&mut check, written);
-    if check.problems.is_empty() { Ok(callers) } else { Err(refusal(path, &check.problems)) }
+    if check.problems.is_empty() { Ok(callers) } else { Err(summary::invalid(path, &check.problems)) }
 }
 
-fn refusal(path: &Path, problems: &[Problem]) -> FileError {
-    let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
-    FileError::unusable(path, format!("cannot be used: {}", problems.join("; ")))
+/// Removes the name of an unknown field, which may be an API key, unless it resembles a known field.
+fn without_unknown_name(mut problem: Problem) -> Problem {
+    let unknown = problem.message.strip_prefix("unknown field `").and_then(|rest| rest.rsplit_once("`, expected"));
+    if let Some((name, expected)) = unknown
+        && !expected.contains("did you mean")
+    {
+        if let Some(parent) = problem.field.strip_suffix(name) {
+            problem.field = parent.strip_suffix('.').unwrap_or("(the file)").to_owned();
+        }
+        problem.message = format!("unknown field, expected{expected}");
+    }
+    problem
 }
 
 fn callers(check: &mut Check<'_>, written: Written) -> Callers {
     let mut keys: BTreeMap<KeyHash, Known> = BTreeMap::new();
-    for (i, key) in written.keys.into_iter().enumerate() {
+    for (i, key) in written.keys.into_iter().flatten().enumerate() {
         let at = key.referenced;
         let field = format!("keys[{i}]");
         let Some((hash, known)) = key_of(check, key.value, at, &field) else { continue };
@@ -71,10 +86,8 @@ fn callers(check: &mut Check<'_>, written: Written) -> Callers {
             check.problem(at, field, "its sha256 stands twice; keep one");
         }
     }
-    let given = keys.values().flat_map(|known| known.labels.keys().chain(known.headers.keys()));
-    let labels: BTreeSet<&str> = given.map(String::as_str).chain([KEY, MODEL]).collect();
     let mut templates: Vec<Template> = Vec::new();
-    for (i, template) in written.callers.into_iter().enumerate() {
+    for (i, template) in written.callers.into_iter().flatten().enumerate() {
         let at = template.referenced;
         let field = format!("callers[{i}]");
         let quotas = quotas(check, template.value.limits, at, &field);
@@ -89,11 +102,7 @@ fn callers(check: &mut Check<'_>, written: Written) -> Callers {
         };
         named.sort();
         named.dedup();
-        if let Some(unknown) = named.iter().find(|name| !labels.contains(name.as_str())) {
-            let known: Vec<&str> = labels.iter().copied().collect();
-            let message = format!("no key has the label `{unknown}`; there are {}", known.join(", "));
-            check.problem(at, path, message);
-        } else if templates.iter().any(|template| template.labels == named) {
+        if templates.iter().any(|template| template.labels == named) {
             check.problem(at, path, "stands twice; write its limits into one list");
         } else {
             templates.push(Template { labels: named, quotas });
@@ -209,7 +218,7 @@ mod tests {
         let limit = |window: &str| format!("[{{ unit: tokens, amount: 9, window: {window} }}]");
         for (text, said) in [
             ("keys:\n  - sha256: sk-secret".to_owned(), "callers.yaml:2:13: keys[0].sha256: is no SHA-256"),
-            (format!("callers:\n  - {{ each: usr, limits: {} }}", limit("60s")), "no key has the label `usr`"),
+            ("keys:\n  - sk-secret: alice".to_owned(), "callers.yaml:2:5: keys[0]: unknown field, expected"),
             (
                 format!("callers:\n  - {{ each: key, limits: {} }}", limit("25h")),
                 "its window must last a second to a day",

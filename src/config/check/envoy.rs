@@ -154,7 +154,7 @@ impl Check<'_> {
         match rules::load(path, merges) {
             Ok(rules) => rules,
             Err(FileError::Unreadable(..)) => Rules::default(),
-            Err(error @ FileError::Unusable(..)) => {
+            Err(error) => {
                 let place = path.display().to_string();
                 let problem =
                     Problem { place, field: "rls.rules".into(), message: error.to_string(), unreadable: false };

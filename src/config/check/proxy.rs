@@ -26,8 +26,8 @@ impl Check<'_> {
         credentials.extend_from_slice(&fixed_credentials);
         let callers = file.callers_file.map(|text| self.written(text, "proxy.callers_file"));
         let callers_file = callers.as_ref().map(|setting| PathBuf::from(&setting.text));
-        let callers = callers.map(|setting| self.callers(&setting, &mut credentials)).unwrap_or_default();
-        let guarded = file.open || !credentials.is_empty() || !callers.keys.is_empty();
+        let callers = callers.map(|setting| self.callers(&setting)).unwrap_or_default();
+        let guarded = file.open || !credentials.is_empty() || callers_file.is_some();
         let setting =
             self.pick(&flags.proxy_listen, "--proxy-listen", "QUOTUM_PROXY_LISTEN", file.listen, "proxy.listen");
         let whole = setting.as_ref().map(|setting| Setting {
@@ -161,9 +161,8 @@ impl Check<'_> {
         Some(Tls { certified: self.usable(key, certified)?, pair })
     }
 
-    fn callers(&mut self, setting: &Setting, credentials: &mut Vec<Secret>) -> Callers {
+    fn callers(&mut self, setting: &Setting) -> Callers {
         if self.is_unseen(&setting.field, &setting.text) {
-            credentials.push(unseen_credential());
             return Callers::default();
         }
         let path = Path::new(&setting.text);

@@ -13,7 +13,7 @@ use super::Check;
 use crate::config::file::Text;
 use crate::config::named::{self, FileError};
 use crate::config::rules::{Level, Limit, Period, Rate, Rule, Rules, UNITS};
-use crate::config::{Problem, told};
+use crate::config::{summary, told};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -100,7 +100,7 @@ pub(crate) fn read(files: &[(PathBuf, Vec<u8>)], merges: bool) -> Result<Rules, 
     for (path, bytes) in files {
         let text = named::text(path, bytes.clone())?;
         let name = path.display().to_string();
-        let written: Written = told::parse(&text, &name).map_err(|problems| refusal(path, &problems))?;
+        let written: Written = told::parse(&text, &name).map_err(|problems| summary::invalid(path, &problems))?;
         let mut check = Check::new(&name, None);
         let domain =
             check.required(written.domain, Location::UNKNOWN, "domain", "the domain that Envoy's filter names");
@@ -111,15 +111,10 @@ pub(crate) fn read(files: &[(PathBuf, Vec<u8>)], merges: bool) -> Result<Rules, 
             check.problem(domain.referenced, "domain", why);
         }
         if !check.problems.is_empty() {
-            return Err(refusal(path, &check.problems));
+            return Err(summary::invalid(path, &check.problems));
         }
     }
     Ok(rules)
-}
-
-fn refusal(path: &Path, problems: &[Problem]) -> FileError {
-    let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
-    FileError::unusable(path, format!("cannot be used: {}", problems.join("; ")))
 }
 
 impl Check<'_> {

@@ -16,7 +16,7 @@ const KEYS: &str = "keys:
 
 async fn bench(class_from: &str) -> Bench {
     let classes = format!("classes: {{ prod: 7, batch: 0 }}, class_from: {class_from}");
-    let bench = Bench::with(Extra { deployment: &classes, ..Extra::default() }).await;
+    let bench = Bench::with(Extra { deployment: &classes, has_callers_file: true, ..Extra::default() }).await;
     let read = config::read_callers(Path::new("callers.yaml"), KEYS.as_bytes()).unwrap();
     bench.proxy.callers.replace(&read).unwrap();
     bench

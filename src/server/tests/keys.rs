@@ -19,7 +19,7 @@ async fn bench(callers: &str) -> Bench {
         "keys:\n  - {{ sha256: {ALICE}, user: alice, team: red }}\n  - {{ sha256: {BOB}, user: bob, team: red }}\n\
          \x20 - {{ sha256: {GATEWAY}, gateway: {{ user: x-user }} }}\n"
     );
-    let bench = Bench::with(Extra::default()).await;
+    let bench = Bench::with(Extra { has_callers_file: true, ..Extra::default() }).await;
     let read = config::read_callers(Path::new("callers.yaml"), format!("{callers}\n{keys}").as_bytes()).unwrap();
     bench.proxy.callers.replace(&read).unwrap();
     bench
@@ -138,7 +138,7 @@ async fn all_limits_of_a_caller_are_taken_or_none() {
     assert_eq!(said, [200, 200, 429, 429], "the team has two");
     let read = config::callers::Callers::default();
     bench.proxy.callers.replace(&read).unwrap();
-    assert_eq!(status(&bench, &[]).await, 200, "nobody is known, so nobody is asked");
+    assert_eq!(status(&bench, &[]).await, 401, "a file without keys accepts nobody");
 }
 
 #[tokio::test]

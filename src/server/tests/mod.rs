@@ -70,6 +70,8 @@ struct Extra<'a> {
     /// Instead of the stub.
     upstream: Option<&'a str>,
     credentials: &'a [&'a str],
+    /// Whether `proxy.callers_file` is set. The test supplies the contents.
+    has_callers_file: bool,
 }
 
 /// A proxy before a stub, with a limit of 1,000 tokens and 10 requests.
@@ -99,19 +101,22 @@ impl Bench {
             "proxy: {{ {} }}\ndeployments:\n  - {{ id: a, model: m, upstream: '{upstream}', {limits}, {reserve}{} }}\n{}",
             extra.proxy, extra.deployment, extra.more,
         );
-        Self::before(stub, &text, extra.credentials)
+        Self::before(stub, &text, extra)
     }
 
     /// Returns a proxy with this configuration, in which the stub is called so.
     async fn of(text: &str) -> Self {
-        Self::before(stub().await, text, &[])
+        Self::before(stub().await, text, Extra::default())
     }
 
-    fn before(stub: String, text: &str, credentials: &[&str]) -> Self {
-        let config = parse(&text.replace("STUB", &stub), "test.yaml", &|_| None, &Flags::default()).unwrap();
+    fn before(stub: String, text: &str, extra: Extra<'_>) -> Self {
+        let mut config = parse(&text.replace("STUB", &stub), "test.yaml", &|_| None, &Flags::default()).unwrap();
+        if extra.has_callers_file {
+            config.proxy.callers_file = Some("callers.yaml".into());
+        }
         let limiter = super::pod::builder(&config.deployments).clock(Still).build().unwrap();
         let telemetry = Arc::new(Telemetry::new());
-        let secrets: Vec<_> = credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
+        let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
         let tls = super::tls::client(&config.proxy.upstream_ca).unwrap();
         let client = |deployment: &Deployment| Client::tcp(deployment.timeouts, tls.clone());

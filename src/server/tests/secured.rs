@@ -449,7 +449,13 @@ async fn the_rate_limit_service_and_its_control_plane_show_certificates_to_one_a
         let request = Request::get("https://localhost/").body(Full::<Bytes>::default()).unwrap();
         Ok::<_, BoxError>(send.send_request(request).await?.status())
     };
-    assert_eq!(ask(towards(&xds).unwrap()).await.unwrap(), 200);
+    let states = crate::telemetry::ReloadStates::default();
+    let state = states.add();
+    let missing = super::super::Xds { authority: Some(folder.path("missing.crt").into()), ..xds.clone() };
+    assert!(towards(&missing, &state).is_err());
+    assert!(states.summary().unwrap().contains("missing.crt cannot be read"));
+    assert_eq!(ask(towards(&xds, &state).unwrap()).await.unwrap(), 200);
+    assert_eq!(states.summary(), None);
     let nobody = super::super::Xds { pair: None, ..xds };
-    assert!(ask(towards(&nobody).unwrap()).await.is_err(), "who shows no certificate is let in");
+    assert!(ask(towards(&nobody, &state).unwrap()).await.is_err(), "who shows no certificate is let in");
 }

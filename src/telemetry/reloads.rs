@@ -1,0 +1,67 @@
+//! Rejected reloads, for the status and the metrics.
+//!
+//! Each reader of a file has its own [`ReloadState`], so a valid file never clears the rejection of another one, and a
+//! rejection ends when its reader is dropped.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// A file whose current contents are not in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rejection {
+    /// The file's path.
+    pub(crate) file: String,
+    /// The file and the cause, one line for each problem.
+    pub(crate) message: String,
+}
+
+type Slot = Mutex<Option<Rejection>>;
+
+/// The result of the latest reload of one file. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct ReloadState(Arc<Slot>);
+
+impl ReloadState {
+    /// Records that the file is in force.
+    pub fn accept(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Records that the file was rejected. The message is public on the admin port, so it must name the file and the
+    /// cause without quoting the file's contents.
+    pub fn reject(&self, file: &str, message: String) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Rejection { file: file.to_owned(), message });
+    }
+}
+
+/// The reload states of all files that a pod reads again while it runs.
+#[derive(Debug, Default)]
+pub struct ReloadStates(Mutex<Vec<Weak<Slot>>>);
+
+impl ReloadStates {
+    /// Reports this state for as long as it exists. Tracking it twice has no effect.
+    pub fn track(&self, state: &ReloadState) {
+        let state = Arc::downgrade(&state.0);
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&state));
+        all.push(state);
+    }
+
+    /// Returns a new state that is tracked.
+    pub fn add(&self) -> ReloadState {
+        let state = ReloadState::default();
+        self.track(&state);
+        state
+    }
+
+    /// Returns the messages of all rejected files, one line for each problem, or `None` if every file is in force.
+    pub fn summary(&self) -> Option<String> {
+        let messages: Vec<String> = self.rejections().into_iter().map(|rejection| rejection.message).collect();
+        (!messages.is_empty()).then(|| messages.join("\n"))
+    }
+
+    pub(crate) fn rejections(&self) -> Vec<Rejection> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let slots = all.iter().filter_map(Weak::upgrade);
+        slots.filter_map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).clone()).collect()
+    }
+}
