@@ -8,8 +8,8 @@ COPY . .
 # Optimised as one unit, as by release/build.
 ENV CARGO_PROFILE_RELEASE_LTO=true CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 RUN cargo build --locked --release --package quotum --bin quotum
-# The name of Envoy's rate limit service, in whose place it can stand.
-RUN mkdir /names && ln -s /quotum /names/ratelimit
+# Names on the PATH: `quotum` for kubectl exec, and `ratelimit` to replace Envoy's reference service.
+RUN mkdir /names && ln -s /quotum /names/quotum && ln -s /quotum /names/ratelimit
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /src/target/release/quotum /quotum

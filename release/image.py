@@ -24,16 +24,17 @@ BUNDLE = (
 
 
 def layer_of(binary: Path) -> bytes:
-    """Returns a layer with the command, and the name under which it is Envoy's rate limit service."""
+    """Returns a layer with the command and its two names on the PATH. As `ratelimit` it is Envoy's rate limit service."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
         entry = tarfile.TarInfo("quotum")
         entry.size, entry.mode = binary.stat().st_size, 0o755
         with binary.open("rb") as file:
             tar.addfile(entry, file)
-        name = tarfile.TarInfo("bin/ratelimit")
-        name.type, name.linkname = tarfile.SYMTYPE, "/quotum"
-        tar.addfile(name)
+        for name in ("bin/quotum", "bin/ratelimit"):
+            link = tarfile.TarInfo(name)
+            link.type, link.linkname = tarfile.SYMTYPE, "/quotum"
+            tar.addfile(link)
     return layer.getvalue()
 
 

@@ -58,6 +58,7 @@ spec:
           image: quotum
           imagePullPolicy: IfNotPresent
           args: ["serve"]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: QUOTUM_CONFIG
               value: /etc/quotum/config/quotum.yaml

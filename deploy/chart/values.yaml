@@ -15,19 +15,33 @@ config: ""
 
 gossip:
   cluster: quotum
-  # 64 hex digits, one key a line: openssl rand -hex 32. One of the two is needed.
+  # 64 hex digits, one key a line: openssl rand -hex 32. An install needs one of the two.
+  # An upgrade without a key keeps the installed one; docs/kubernetes.md describes rotation.
   key: ""
   existingSecret: "" # With the entry gossip.key.
 
 proxy:
-  # What callers may present, one a line. One of the two is needed.
+  # What callers may present, one a line. One of the two is needed, unless callers has all the API keys.
   credentials: ""
   existingSecret: "" # With the entry credentials.
 
+# API keys and their limits: --set-file callers.file=callers.yaml
+# config must have, under proxy: callers_file: /etc/quotum/callers/callers.yaml
+callers:
+  file: ""
+  existingSecret: "" # With the entry callers.yaml.
+
+# HTTPS on the proxy port: --set-file tls.certificate=tls.crt --set-file tls.key=tls.key
+# config must have, under proxy: tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }
+tls:
+  certificate: "" # PEM
+  key: "" # PEM
+  existingSecret: "" # With the entries tls.crt and tls.key, as cert-manager writes them.
+
 upstream:
   # Variables that quotum.yaml names with os.environ/NAME. They are read at a pod's start.
-  env: {}
-  existingSecret: ""
+  env: {} # A change replaces the pods.
+  existingSecret: "" # After a change, run kubectl rollout restart.
 
 # After SIGTERM: how long the service may take to hear of it, while requests are still served, and
 # how long those in flight may take then. The grace period follows from them.
@@ -70,6 +84,8 @@ embedded:
   enabled: false
   podLabels:
     quotum-fleet: quotum
+  # With discovery: kubernetes, your pods' service account. Default: the chart creates one, named after the release.
+  serviceAccountName: ""
 
 podAnnotations: {}
 nodeSelector: {}
@@ -77,5 +93,5 @@ tolerations: []
 affinity: {}
 priorityClassName: ""
 env: [] # Further variables, as a container has them.
-volumes: [] # Further ones, for a certificate or a private authority.
+volumes: [] # Further ones, such as a private certificate authority.
 volumeMounts: []

@@ -28,6 +28,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            # Preserves the current windows when the container restarts in its pod.
+            - name: QUOTUM_STATE_DIR
+              value: /var/lib/quotum
           ports:
             - name: gossip
               containerPort: 7946
@@ -36,8 +39,14 @@ spec:
             - name: quotum-gossip
               mountPath: /etc/quotum/gossip
               readOnly: true
+            - name: quotum-state
+              mountPath: /var/lib/quotum
       volumes:
         - name: quotum-gossip
           secret:
             secretName: quotum-gossip
             defaultMode: 288 # 0440
+        - name: quotum-state
+          emptyDir:
+            medium: Memory
+            sizeLimit: 16Mi

@@ -10,12 +10,17 @@ kind: Kustomization
 resources:
   - service-headless.yaml
   - networkpolicy.yaml
+# To discover pods through the API server as well, uncomment the next two lines (docs/kubernetes.md).
+#components:
+#  - kubernetes
 configMapGenerator:
   - name: quotum-env
     literals:
       - QUOTUM_CLUSTER=quotum
       - QUOTUM_SEEDS=quotum-headless:7946
       - QUOTUM_GOSSIP_KEY_FILE=/etc/quotum/gossip/gossip.key
+      # If every pod is lost, the new pods wait for the next window instead of spending this one again.
+      - QUOTUM_FIRST_WINDOW=wait
 secretGenerator:
   - name: quotum-gossip
     files:

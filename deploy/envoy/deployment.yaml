@@ -30,11 +30,25 @@ spec:
         fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: ratelimit
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: ratelimit
       containers:
         - name: ratelimit
           image: quotum
           # The name of the reference service: the rules lie where its variables say, and there is no other file.
           command: ["/bin/ratelimit"]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: RUNTIME_ROOT
               value: /etc/ratelimit
@@ -54,6 +68,12 @@ spec:
               value: /etc/quotum/gossip/gossip.key
             - name: QUOTUM_LINGER
               value: 5s
+            # If every pod is lost, the new pods wait for the next window instead of spending this one again.
+            - name: QUOTUM_FIRST_WINDOW
+              value: wait
+            # Preserves the current windows when a container restarts in its pod.
+            - name: QUOTUM_STATE_DIR
+              value: /var/lib/quotum
           ports:
             - name: grpc
               containerPort: 8081
@@ -95,6 +115,8 @@ spec:
             - name: gossip
               mountPath: /etc/quotum/gossip
               readOnly: true
+            - name: state
+              mountPath: /var/lib/quotum
       volumes:
         - name: rules
           configMap:
@@ -103,3 +125,7 @@ spec:
           secret:
             secretName: ratelimit-gossip
             defaultMode: 288 # 0440
+        - name: state
+          emptyDir:
+            medium: Memory
+            sizeLimit: 16Mi

@@ -39,15 +39,25 @@ data:
                 value: ratelimit-headless:7946
               - name: QUOTUM_GOSSIP_KEY_FILE
                 value: /etc/quotum/gossip/gossip.key
+              - name: QUOTUM_FIRST_WINDOW
+                value: wait
+              - name: QUOTUM_STATE_DIR
+                value: /var/lib/quotum
             volumeMounts:
               - name: gossip
                 mountPath: /etc/quotum/gossip
                 readOnly: true
+              - name: state
+                mountPath: /var/lib/quotum
           pod:
             volumes:
               - name: gossip
                 secret:
                   secretName: ratelimit-gossip
+              - name: state
+                emptyDir:
+                  medium: Memory
+                  sizeLimit: 16Mi
 ---
 # The directory: pods that are not ready are listed, too, or nobody could become ready.
 apiVersion: v1

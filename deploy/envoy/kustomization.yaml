@@ -10,6 +10,11 @@ kind: Kustomization
 resources:
   - deployment.yaml
   - services.yaml
+  - poddisruptionbudget.yaml
+  - networkpolicy.yaml
+# To discover pods through the API server as well, uncomment the next two lines (docs/kubernetes.md).
+#components:
+#  - kubernetes
 configMapGenerator:
   - name: ratelimit-rules
     files:

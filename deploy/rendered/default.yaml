@@ -31,6 +31,8 @@ spec:
     type: RollingUpdate
   template:
     metadata:
+      annotations:
+        checksum/upstream: 53b317ab85f01aba616115b20e05146fecb210be22aec75b1da426212d0043db
       labels:
         app.kubernetes.io/instance: quotum
         app.kubernetes.io/name: quotum
@@ -105,6 +107,7 @@ spec:
             drop:
             - ALL
           readOnlyRootFilesystem: true
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /etc/quotum/config
           name: config

@@ -2,6 +2,7 @@
 apiVersion: v1
 data:
   QUOTUM_CLUSTER: quotum
+  QUOTUM_FIRST_WINDOW: wait
   QUOTUM_GOSSIP_KEY_FILE: /etc/quotum/gossip/gossip.key
   QUOTUM_SEEDS: quotum-headless:7946
 kind: ConfigMap

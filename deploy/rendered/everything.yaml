@@ -58,6 +58,7 @@ spec:
   template:
     metadata:
       annotations:
+        checksum/upstream: 53b317ab85f01aba616115b20e05146fecb210be22aec75b1da426212d0043db
         example.com/team: platform
       labels:
         app.kubernetes.io/instance: quotum
@@ -143,6 +144,7 @@ spec:
             drop:
             - ALL
           readOnlyRootFilesystem: true
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /etc/quotum/config
           name: config

@@ -30,6 +30,16 @@ NEEDED = {
     "upstream": {"env": {"UPSTREAM_API_KEY": "a-key"}},
 }
 
+CERTIFICATE = "-----BEGIN CERTIFICATE-----\nexample\n-----END CERTIFICATE-----\n"
+CALLERS = "keys: [{ sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90, user: alice }]\n"
+CREDENTIALS_FILE = "credentials_file: /etc/quotum/proxy/credentials"
+# The example configuration with a callers file instead of credentials, and with TLS.
+SECURED = (CHART / "quotum.yaml").read_text().replace(
+    CREDENTIALS_FILE,
+    "callers_file: /etc/quotum/callers/callers.yaml\n"
+    "  tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }",
+)
+
 # What is rendered and committed, so that tests without Helm can look at it, and people, too.
 CASES = {
     "default": NEEDED,
@@ -60,6 +70,12 @@ CASES = {
         "drainSeconds": 285,
     },
     "embedded": {"embedded": {"enabled": True}, "gossip": {"key": KEY}},
+    "callers-and-tls": {
+        "gossip": {"key": KEY},
+        "config": SECURED,
+        "callers": {"file": CALLERS},
+        "tls": {"certificate": CERTIFICATE, "key": "example"},
+    },
 }
 
 # Values that must be refused, and a word of why.
@@ -72,6 +88,15 @@ REFUSED = {
     "drainSeconds": NEEDED | {"drainSeconds": "100s"},
     "discovery": NEEDED | {"discovery": "consul"},
     "replicas": NEEDED | {"replicas": 0},
+    "callers_file: /etc/quotum/callers/callers.yaml": NEEDED | {"callers": {"file": CALLERS}},
+    "certificate: /etc/quotum/tls/tls.crt": NEEDED | {"tls": {"existingSecret": "ours"}},
+    "does not use the callers file": CASES["callers-and-tls"] | {"config": SECURED.replace("callers_file", "# callers_file")},
+    "proxy.credentials": CASES["callers-and-tls"] | {"config": SECURED.replace("proxy:", "proxy:\n  " + CREDENTIALS_FILE)},
+    "without tls.key": CASES["callers-and-tls"] | {"tls": {"certificate": CERTIFICATE}},
+    "certificate": CASES["callers-and-tls"] | {"tls": {"certificate": "tls.crt", "key": "tls.key"}},
+    "both set": CASES["callers-and-tls"] | {"callers": {"file": CALLERS, "existingSecret": "ours"}},
+    "set together": CASES["callers-and-tls"] | {"tls": {"key": "example", "existingSecret": "ours"}},
+    "embedded.enabled": CASES["embedded"] | {"callers": {"file": CALLERS}},
 }
 
 
@@ -104,6 +129,22 @@ def differences(one, other):
 
 def in_order(documents):
     return sorted(documents, key=identity)
+
+
+def pod(documents):
+    return next(document["spec"]["template"] for document in documents if document["kind"] == "Deployment")
+
+
+def without_checksum(documents):
+    """Only Helm can compute the checksum of the upstream keys."""
+    assert list(pod(documents)["metadata"].pop("annotations")) == ["checksum/upstream"]
+    return documents
+
+
+def uncommented(folder):
+    """The folder's kustomization with its optional lines enabled."""
+    text = (DEPLOY / folder / "kustomization.yaml").read_text()
+    return {"kustomization.yaml": re.sub(r"^#(  - |patches:|components:)", r"\1", text, flags=re.MULTILINE)}
 
 
 def same(folder, kustomize, chart):
@@ -170,7 +211,24 @@ def main():
     other = {identity(document) for document in render(CASES["everything"], name="other")}
     check(not own & other, f"two releases share {own & other}")
 
-    for file in ("deployment.yaml", "services.yaml"):
+    # A changed upstream key replaces the pods. Files that are reloaded do not.
+    rekeyed = NEEDED | {"upstream": {"env": {"UPSTREAM_API_KEY": "another-key"}}}
+    check(pod(render(rekeyed)) != pod(render(NEEDED)), "a changed upstream key replaces no pod")
+    secured = CASES["callers-and-tls"]
+    check(pod(render(secured | {"callers": {"file": "keys: []"}})) == pod(render(secured)), "a callers file replaces pods")
+
+    theirs = render(secured | {"callers": {"existingSecret": "our-callers"}, "tls": {"existingSecret": "our-tls"}})
+    mounted = [volume["secret"]["secretName"] for volume in pod(theirs)["spec"]["volumes"] if "secret" in volume]
+    check(mounted == ["quotum-gossip", "our-callers", "our-tls"], f"existing Secrets are not mounted: {mounted}")
+    created = [name for kind, name in map(identity, theirs) if kind == "Secret"]
+    check(created == ["quotum-gossip"], f"existing Secrets are replaced: {created}")
+
+    embedded = {"enabled": True, "serviceAccountName": "ours", "podLabels": {"app": "ours"}}
+    by_kind = {each["kind"]: each for each in render(CASES["embedded"] | {"discovery": "kubernetes", "embedded": embedded})}
+    check("ServiceAccount" not in by_kind and by_kind["RoleBinding"]["subjects"][0]["name"] == "ours", "serviceAccountName")
+    check(by_kind["ConfigMap"]["data"]["QUOTUM_PODS"] == "app=ours,quotum-fleet=quotum", "QUOTUM_PODS is not podLabels")
+
+    for file in ("deployment.yaml", "services.yaml", "poddisruptionbudget.yaml", "networkpolicy.yaml", "kubernetes/rbac.yaml"):
         for document in yaml.safe_load_all((DEPLOY / "envoy" / file).read_text()):
             for release in RELEASES:
                 try:
@@ -187,17 +245,18 @@ def main():
     base = kustomized(".", files)
     if base is not None:
         compared = "the base, monitoring and embedded are what the chart renders"
-        check(*same("deploy/", base, render(NEEDED)))
-        # The lines that the file tells to take the # away from.
-        commented = (DEPLOY / "kustomization.yaml").read_text()
-        asking = re.sub(r"^#(  - |patches:)", r"\1", commented, flags=re.MULTILINE)
-        asked = kustomized(".", files | {"kustomization.yaml": asking})
-        check(*same("deploy/kubernetes", asked, render(NEEDED | {"discovery": "kubernetes"})))
+        check(*same("deploy/", base, without_checksum(render(NEEDED))))
+        asked = kustomized(".", files | uncommented("."))
+        check(*same("deploy/kubernetes", asked, without_checksum(render(NEEDED | {"discovery": "kubernetes"}))))
         monitoring = kustomized("monitoring", {})
         everything = render(NEEDED | {"monitoring": {"enabled": True}})
         of_chart = [document for document in everything if identity(document) in map(identity, monitoring)]
         check(*same("deploy/monitoring", monitoring, of_chart))
         check(*same("deploy/embedded", kustomized("embedded", files), render(CASES["embedded"])))
+        asked = kustomized("embedded", files | uncommented("embedded"))
+        check(*same("deploy/embedded/kubernetes", asked, render(CASES["embedded"] | {"discovery": "kubernetes"})))
+        asked = kustomized("envoy", files | uncommented("envoy"))
+        check(("ServiceAccount", pod(asked)["spec"]["serviceAccountName"]) in map(identity, asked), "deploy/envoy/kubernetes")
     if problems:
         sys.exit("\n".join(problems))
     print(f"helm {helm_python.helm_sdk_version()}: {len(CASES)} cases are as committed and valid in {RELEASES};")

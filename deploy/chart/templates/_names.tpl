@@ -25,8 +25,23 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- define "quotum.secret.upstream" -}}
 {{- .Values.upstream.existingSecret | default (printf "%s-upstream" (include "quotum.name" .)) -}}
 {{- end -}}
+{{- define "quotum.secret.callers" -}}
+{{- (.Values.callers).existingSecret | default (printf "%s-callers" (include "quotum.name" .)) -}}
+{{- end -}}
+{{- define "quotum.secret.tls" -}}
+{{- (.Values.tls).existingSecret | default (printf "%s-tls" (include "quotum.name" .)) -}}
+{{- end -}}
 
 {{/* Where the pods are listed. */}}
 {{- define "quotum.seeds" -}}
 {{ include "quotum.name" . }}-headless:7946
+{{- end -}}
+
+{{/* The selector as QUOTUM_PODS takes it. */}}
+{{- define "quotum.pods" -}}
+{{- $pairs := list -}}
+{{- range $name, $value := include "quotum.selector" . | fromYaml -}}
+{{- $pairs = append $pairs (printf "%s=%s" $name $value) -}}
+{{- end -}}
+{{- join "," $pairs -}}
 {{- end -}}

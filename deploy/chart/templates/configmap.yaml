@@ -9,7 +9,11 @@ data:
   QUOTUM_CLUSTER: {{ .Values.gossip.cluster | quote }}
   QUOTUM_SEEDS: {{ include "quotum.seeds" . }}
   QUOTUM_GOSSIP_KEY_FILE: /etc/quotum/gossip/gossip.key
+  QUOTUM_FIRST_WINDOW: wait
+  {{- if eq .Values.discovery "kubernetes" }}
+  QUOTUM_PODS: {{ include "quotum.pods" . | quote }}
+  {{- end }}
   {{- else }}
   quotum.yaml: |
-    {{- .Values.config | default (.Files.Get "quotum.yaml") | trimSuffix "\n" | nindent 4 }}
+    {{- include "quotum.config" . | trimSuffix "\n" | nindent 4 }}
   {{- end }}

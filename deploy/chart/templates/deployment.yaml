@@ -30,7 +30,12 @@ spec:
     metadata:
       labels:
         {{- include "quotum.labels" . | nindent 8 }}
-      {{- with .Values.podAnnotations }}
+      {{- $annotations := .Values.podAnnotations | default dict }}
+      {{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
+      {{- /* Variables are read only at startup, so a change must replace the pods. */}}
+      {{- $annotations = merge (dict "checksum/upstream" (toJson .Values.upstream.env | sha256sum)) $annotations }}
+      {{- end }}
+      {{- with $annotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -79,6 +84,7 @@ spec:
           image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: ["serve"]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             {{- if eq .Values.discovery "kubernetes" }}
             - name: QUOTUM_PODS
@@ -153,12 +159,11 @@ spec:
             - name: config
               mountPath: /etc/quotum/config
               readOnly: true
-            - name: gossip
-              mountPath: /etc/quotum/gossip
+            {{- range include "quotum.mounted" . | splitList " " }}
+            - name: {{ . }}
+              mountPath: /etc/quotum/{{ . }}
               readOnly: true
-            - name: proxy
-              mountPath: /etc/quotum/proxy
-              readOnly: true
+            {{- end }}
             - name: state
               mountPath: /var/lib/quotum
             {{- with .Values.volumeMounts }}
@@ -168,14 +173,12 @@ spec:
         - name: config
           configMap:
             name: {{ include "quotum.name" . }}
-        - name: gossip
+        {{- range include "quotum.mounted" . | splitList " " }}
+        - name: {{ . }}
           secret:
-            secretName: {{ include "quotum.secret.gossip" . }}
+            secretName: {{ include (printf "quotum.secret.%s" .) $ }}
             defaultMode: 288 # 0440
-        - name: proxy
-          secret:
-            secretName: {{ include "quotum.secret.proxy" . }}
-            defaultMode: 288 # 0440
+        {{- end }}
         # In memory, so that no write waits for a disk; as long as the pod.
         - name: state
           emptyDir:

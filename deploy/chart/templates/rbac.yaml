@@ -1,4 +1,13 @@
-{{- if and (eq .Values.discovery "kubernetes") (not .Values.embedded.enabled) }}
+{{- if eq .Values.discovery "kubernetes" }}
+{{- if and .Values.embedded.enabled (not .Values.embedded.serviceAccountName) }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "quotum.name" . }}
+  labels:
+    {{- include "quotum.labels" . | nindent 4 }}
+---
+{{- end }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -22,6 +31,10 @@ roleRef:
   name: {{ include "quotum.name" . }}
 subjects:
   - kind: ServiceAccount
+    {{- if .Values.embedded.enabled }}
+    name: {{ .Values.embedded.serviceAccountName | default (include "quotum.name" .) | quote }}
+    {{- else }}
     name: {{ include "quotum.name" . }}
     namespace: {{ .Release.Namespace }}
+    {{- end }}
 {{- end }}

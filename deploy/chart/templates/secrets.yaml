@@ -7,10 +7,10 @@ metadata:
     {{- include "quotum.labels" . | nindent 4 }}
 type: Opaque
 data:
-  gossip.key: {{ required "gossip.key or gossip.existingSecret is needed: pods without a key of their own do not gossip. --set gossip.key=$(openssl rand -hex 32), and keep it: every upgrade needs the same one" .Values.gossip.key | b64enc }}
+  gossip.key: {{ include "quotum.gossip.file" . }}
 {{- end }}
 {{- if not .Values.embedded.enabled }}
-{{- if not .Values.proxy.existingSecret }}
+{{- if and (include "quotum.has.credentials" .) (not .Values.proxy.existingSecret) }}
 ---
 apiVersion: v1
 kind: Secret
@@ -21,6 +21,31 @@ metadata:
 type: Opaque
 data:
   credentials: {{ required "proxy.credentials or proxy.existingSecret is needed: what callers present, one a line. --set proxy.credentials=$(openssl rand -hex 24)" .Values.proxy.credentials | b64enc }}
+{{- end }}
+{{- if (.Values.callers).file }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "quotum.secret.callers" . }}
+  labels:
+    {{- include "quotum.labels" . | nindent 4 }}
+type: Opaque
+data:
+  callers.yaml: {{ .Values.callers.file | b64enc }}
+{{- end }}
+{{- if and (include "quotum.has.tls" .) (not (.Values.tls).existingSecret) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "quotum.secret.tls" . }}
+  labels:
+    {{- include "quotum.labels" . | nindent 4 }}
+type: kubernetes.io/tls
+data:
+  tls.crt: {{ required "tls.key is set without tls.certificate. Set both." .Values.tls.certificate | b64enc }}
+  tls.key: {{ required "tls.certificate is set without tls.key. Set both." .Values.tls.key | b64enc }}
 {{- end }}
 {{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
 ---

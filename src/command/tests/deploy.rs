@@ -16,6 +16,7 @@ use axum::http::{Request, StatusCode};
 use clap::Parser;
 use quotum::cluster::Seeds;
 use quotum::config::{self, Config, Flags, Listen};
+use quotum::ledger::FirstWindow;
 use quotum::{Limiter, server};
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -124,15 +125,8 @@ impl Manifests {
 
     fn env(&self) -> BTreeMap<String, String> {
         let env = self.container()["env"].as_array().unwrap().clone();
-        let value = |entry: &Value| match entry["value"].as_str() {
-            Some(value) => value.to_owned(),
-            None => {
-                let field = entry["valueFrom"]["fieldRef"]["fieldPath"].as_str().unwrap();
-                POD.iter().find(|(name, _)| *name == field).expect(field).1.to_owned()
-            }
-        };
         let mut env: BTreeMap<String, String> =
-            env.iter().map(|entry| (entry["name"].as_str().unwrap().to_owned(), value(entry))).collect();
+            env.iter().map(|entry| (entry["name"].as_str().unwrap().to_owned(), value_of(entry))).collect();
         env.insert("UPSTREAM_API_KEY".into(), "sk-upstream".into());
         env.insert("KUBERNETES_SERVICE_HOST".into(), "fd00::1".into());
         env.insert("KUBERNETES_SERVICE_PORT".into(), "443".into());
@@ -171,7 +165,7 @@ impl Manifests {
                         fs::write(folder.join(name), text).unwrap();
                     }
                 }
-                None => SECRETS.iter().for_each(|(name, text)| fs::write(folder.join(name), text).unwrap()),
+                None => write_secrets(&folder),
             }
         }
         let arguments = container["args"].as_array().unwrap().iter().map(|argument| argument.as_str().unwrap());
@@ -187,6 +181,34 @@ impl Manifests {
         let config = config::load(None, &variable, &Flags::default()).unwrap_or_else(|error| panic!("{error}"));
         (config, asked.into_inner())
     }
+}
+
+/// Writes every entry that a mounted Secret can have.
+fn write_secrets(folder: &Path) {
+    let tls = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let (certificate, key) = (tls.cert.pem(), tls.signing_key.serialize_pem());
+    let callers = format!("keys: [{{ sha256: {} }}]", "ab".repeat(32));
+    let optional = [("tls.crt", certificate.as_str()), ("tls.key", &key), ("callers.yaml", &callers)];
+    for (name, text) in SECRETS.into_iter().chain(optional) {
+        fs::write(folder.join(name), text).unwrap();
+    }
+}
+
+/// Returns the value of an entry of a container's `env`.
+fn value_of(entry: &Value) -> String {
+    let field = &entry["valueFrom"]["fieldRef"]["fieldPath"];
+    let from_kubelet = || POD.iter().find(|(name, _)| field == name).map(|(_, value)| *value);
+    entry["value"].as_str().or_else(from_kubelet).unwrap_or_else(|| panic!("{entry}")).to_owned()
+}
+
+/// Checks the two settings that keep a restarted fleet from spending a window twice.
+fn assert_survives_restarts(config: &Config, container: &Value, volumes: &Value) {
+    assert_eq!(config.gossip.first_window, FirstWindow::Wait);
+    let state_dir = config.state_dir.as_ref().expect("a state directory").to_str().unwrap();
+    let mount = container["volumeMounts"].as_array().unwrap().iter().find(|mount| mount["mountPath"] == state_dir);
+    let mount = mount.expect("a volume at the state directory");
+    let volume = volumes.as_array().unwrap().iter().find(|volume| volume["name"] == mount["name"]).unwrap();
+    assert!(volume["emptyDir"].is_object() && mount["readOnly"].is_null(), "{volume} {mount}");
 }
 
 fn at(root: &Path, path: &str) -> String {
@@ -384,7 +406,11 @@ fn the_chart_with_its_defaults_is_the_base() {
         let plain = objects.iter().filter(|object| object["kind"] != "Secret");
         plain.map(|object| (format!("{} {}", object["kind"], object["metadata"]["name"]), object.clone())).collect()
     };
-    let (base, chart) = (Manifests::base(), Manifests::rendered("default"));
+    let (base, mut chart) = (Manifests::base(), Manifests::rendered("default"));
+    // Only Helm can compute the checksum that replaces the pods when an upstream key changes.
+    let deployment = chart.objects.iter_mut().find(|object| object["kind"] == "Deployment").unwrap();
+    let annotations = deployment["spec"]["template"]["metadata"].as_object_mut().unwrap().remove("annotations");
+    assert_eq!(annotations.unwrap().as_object().unwrap().keys().collect::<Vec<_>>(), ["checksum/upstream"]);
     assert_eq!(by_name(&base.objects), by_name(&chart.objects));
     let top = documents(&read("kustomization.yaml")).remove(0);
     let generated: BTreeSet<&str> =
@@ -407,9 +433,7 @@ fn pods_that_embed_quotum_get_the_variables_it_reads() {
     assert_eq!(container["envFrom"][0]["configMapRef"]["name"], map["metadata"]["name"]);
     let mut env = map["data"].as_object().unwrap().clone();
     for entry in container["env"].as_array().unwrap() {
-        let field = entry["valueFrom"]["fieldRef"]["fieldPath"].as_str().unwrap();
-        let value = POD.iter().find(|(name, _)| *name == field).unwrap().1;
-        env.insert(entry["name"].as_str().unwrap().into(), json!(value));
+        env.insert(entry["name"].as_str().unwrap().into(), json!(value_of(entry)));
     }
     let key = folder("embedded").join("key");
     fs::write(&key, SECRETS[0].1).unwrap();
@@ -422,6 +446,7 @@ fn pods_that_embed_quotum_get_the_variables_it_reads() {
     let config = config::load(None, &variable, &Flags::default()).unwrap_or_else(|error| panic!("{error}"));
     fs::remove_dir_all(key.parent().unwrap()).unwrap();
     assert!(env.keys().all(|name| asked.borrow().contains(name)), "{env:?}");
+    assert_survives_restarts(&config, container, &pod["spec"]["volumes"]);
     let mount = container["volumeMounts"][0]["mountPath"].as_str().unwrap();
     assert_eq!(env["QUOTUM_GOSSIP_KEY_FILE"], format!("{mount}/gossip.key"));
     let headless = manifests.service(true);
@@ -461,6 +486,8 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
     assert!(keyless.starts_with("defaults: gossip.key_file: without a key"), "all else is right: {keyless}");
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
     assert_eq!(config::load(None, &alone, &flags).unwrap().rls.unwrap().xds.unwrap().node, "envoy-ratelimit");
+    let config = config::load(None, &alone, &flags).unwrap();
+    assert_survives_restarts(&config, &deployment["container"], &deployment["pod"]["volumes"]);
     let listed = service["metadata"]["name"].as_str().unwrap();
     assert_eq!(env("QUOTUM_SEEDS").unwrap(), format!("{listed}:7946"));
     let (mount, volume) = (&deployment["container"]["volumeMounts"][0], &deployment["pod"]["volumes"][0]);
@@ -488,7 +515,9 @@ fn envoys_rate_limit_service_listens_where_its_manifests_say() {
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
     assert!(keyless.starts_with("defaults: gossip.key_file: without a key"), "all else is right: {keyless}");
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
-    let rls = config::load(None, &alone, &flags).unwrap().rls.unwrap();
+    let config = config::load(None, &alone, &flags).unwrap();
+    assert_survives_restarts(&config, container, &pod["spec"]["volumes"]);
+    let rls = config.rls.unwrap();
     let mounts = container["volumeMounts"].as_array().unwrap();
     assert!(
         mounts.iter().any(|mount| Some(mount["mountPath"].as_str().unwrap()) == rls.path.to_str()),
@@ -509,6 +538,47 @@ fn envoys_rate_limit_service_listens_where_its_manifests_say() {
     assert_eq!(env("QUOTUM_SEEDS").unwrap(), format!("{listed}:7946"));
     assert!(read("envoy/istio.yaml").contains(&format!("outbound|8081||{asked}.quotum.svc.cluster.local")));
     services.iter().for_each(|service| assert_eq!(service["spec"]["selector"], pod["metadata"]["labels"]));
+}
+
+#[test]
+fn envoys_rate_limit_service_is_protected_like_the_proxy() {
+    let list = documents(&read("envoy/kustomization.yaml")).remove(0);
+    let files = list["resources"].as_array().unwrap().iter().map(|file| file.as_str().unwrap());
+    let objects = files.flat_map(|file| documents(&read(format!("envoy/{file}")))).collect();
+    let manifests = Manifests { name: "envoy", objects };
+    let pod = manifests.pod();
+    let selector = json!({"matchLabels": pod["metadata"]["labels"]});
+    assert_eq!(manifests.one("PodDisruptionBudget")["spec"], json!({"maxUnavailable": 1, "selector": selector}));
+    assert_eq!(pod["spec"]["topologySpreadConstraints"][0]["labelSelector"], selector);
+    let policy = manifests.one("NetworkPolicy");
+    assert_eq!(policy["spec"]["podSelector"], selector);
+    let sources = |name: &str| {
+        let has_port =
+            |rule: &&Value| rule["ports"].as_array().unwrap().iter().any(|port| port["port"] == manifests.port(name));
+        policy["spec"]["ingress"].as_array().unwrap().iter().find(has_port).expect(name)["from"].clone()
+    };
+    assert_eq!(sources("gossip"), json!([{"podSelector": selector}]));
+    assert_eq!(sources("admin"), json!([{"namespaceSelector": {}}]));
+    assert_eq!([sources("grpc"), sources("http")], [Value::Null, Value::Null]);
+}
+
+#[test]
+fn the_chart_mounts_the_callers_file_and_the_certificate_where_the_configuration_reads_them() {
+    let manifests = Manifests::rendered("callers-and-tls");
+    let root = folder(manifests.name);
+    let (config, _) = manifests.serve(&root);
+    fs::remove_dir_all(&root).unwrap();
+    assert!(config.proxy.tls.is_some() && config.proxy.credentials.is_empty());
+    assert_eq!(config.proxy.callers.keys.len(), 1);
+    let secrets = Manifests::all("Secret", &manifests.objects);
+    let entries = |volume: &str| -> Vec<String> {
+        let volumes = manifests.pod()["spec"]["volumes"].as_array().unwrap().clone();
+        let name = &volumes.iter().find(|each| each["name"] == volume).unwrap()["secret"]["secretName"];
+        let secret = secrets.iter().find(|secret| secret["metadata"]["name"] == *name).unwrap();
+        secret["data"].as_object().unwrap().keys().cloned().collect()
+    };
+    assert_eq!(entries("callers"), ["callers.yaml"]);
+    assert_eq!(entries("tls"), ["tls.crt", "tls.key"]);
 }
 
 #[test]

@@ -1,0 +1,299 @@
+# helm template quotum deploy/chart, case `callers-and-tls` of tests/manifests/check.py; written by it.
+apiVersion: v1
+data:
+  quotum.yaml: "# quotum's own configuration: which deployments, which limits. Names, ports, seeds and keys come\n# from the environment that the manifests set. A change is in force without a restart, a minute or\n# two after `kubectl apply`; a file with a mistake changes nothing and is named in the log and in\n# `quotum status`. Check it before: quotum check-config --offline quotum.yaml\ngossip:\n  # A crash of every pod inside one window must not spend it twice: wait for the next window.\n  # `admit` serves at once after such a crash, and may then spend up to the limit again.\n  first_window: wait\nproxy:\n  callers_file: /etc/quotum/callers/callers.yaml\n  tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }\n  max_bodies: 256MiB # The memory limit of the container leaves room for it.\ndeployments:\n  - id: gpt-4o-eastus\n    model: gpt-4o # The name callers use.\n    upstream: https://api.openai.com/v1\n    api_key: os.environ/UPSTREAM_API_KEY # From the secret\
+    \ with the upstreams' keys.\n    limits:\n      - { unit: tokens, amount: 100000, window: 60s }\n      - { unit: requests, amount: 600, window: 60s }\n"
+kind: ConfigMap
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+spec:
+  minReadySeconds: 10
+  replicas: 3
+  selector:
+    matchLabels:
+      app.kubernetes.io/instance: quotum
+      app.kubernetes.io/name: quotum
+  strategy:
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
+    type: RollingUpdate
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/instance: quotum
+        app.kubernetes.io/name: quotum
+    spec:
+      automountServiceAccountToken: false
+      containers:
+      - args:
+        - serve
+        env:
+        - name: QUOTUM_CONFIG
+          value: /etc/quotum/config/quotum.yaml
+        - name: QUOTUM_NODE
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        - name: QUOTUM_CLUSTER
+          value: quotum
+        - name: QUOTUM_GOSSIP_ADVERTISE
+          valueFrom:
+            fieldRef:
+              fieldPath: status.podIP
+        - name: QUOTUM_SEEDS
+          value: quotum-headless:7946
+        - name: QUOTUM_GOSSIP_KEY_FILE
+          value: /etc/quotum/gossip/gossip.key
+        - name: QUOTUM_LINGER
+          value: 5s
+        - name: QUOTUM_DRAIN
+          value: 100s
+        - name: QUOTUM_STATE_DIR
+          value: /var/lib/quotum
+        envFrom:
+        - secretRef:
+            name: quotum-upstream
+            optional: true
+        image: quotum:0.1.0
+        imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /livez
+            port: admin
+          periodSeconds: 10
+          timeoutSeconds: 5
+        name: quotum
+        ports:
+        - containerPort: 4000
+          name: proxy
+          protocol: TCP
+        - containerPort: 9090
+          name: admin
+          protocol: TCP
+        - containerPort: 7946
+          name: gossip
+          protocol: UDP
+        readinessProbe:
+          failureThreshold: 2
+          httpGet:
+            path: /readyz
+            port: admin
+          periodSeconds: 2
+          timeoutSeconds: 2
+        resources:
+          limits:
+            memory: 512Mi
+          requests:
+            cpu: 250m
+            memory: 256Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /etc/quotum/config
+          name: config
+          readOnly: true
+        - mountPath: /etc/quotum/gossip
+          name: gossip
+          readOnly: true
+        - mountPath: /etc/quotum/callers
+          name: callers
+          readOnly: true
+        - mountPath: /etc/quotum/tls
+          name: tls
+          readOnly: true
+        - mountPath: /var/lib/quotum
+          name: state
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: quotum
+      terminationGracePeriodSeconds: 120
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/instance: quotum
+            app.kubernetes.io/name: quotum
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: ScheduleAnyway
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/instance: quotum
+            app.kubernetes.io/name: quotum
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
+      volumes:
+      - configMap:
+          name: quotum
+        name: config
+      - name: gossip
+        secret:
+          defaultMode: 288
+          secretName: quotum-gossip
+      - name: callers
+        secret:
+          defaultMode: 288
+          secretName: quotum-callers
+      - name: tls
+        secret:
+          defaultMode: 288
+          secretName: quotum-tls
+      - emptyDir:
+          medium: Memory
+          sizeLimit: 16Mi
+        name: state
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+spec:
+  ingress:
+  - from:
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/instance: quotum
+          app.kubernetes.io/name: quotum
+    ports:
+    - port: 7946
+      protocol: UDP
+  - ports:
+    - port: 4000
+      protocol: TCP
+  - from:
+    - namespaceSelector: {}
+    ports:
+    - port: 9090
+      protocol: TCP
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/instance: quotum
+      app.kubernetes.io/name: quotum
+  policyTypes:
+  - Ingress
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/instance: quotum
+      app.kubernetes.io/name: quotum
+---
+apiVersion: v1
+data:
+  callers.yaml: a2V5czogW3sgc2hhMjU2OiAyYmQ4MDZjOTdmMGUwMGFmMWExZmMzMzI4ZmE3NjNhOTI2OTcyM2M4ZGI4ZmFjNGY5M2FmNzFkYjE4NmQ2ZTkwLCB1c2VyOiBhbGljZSB9XQo=
+kind: Secret
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum-callers
+type: Opaque
+---
+apiVersion: v1
+data:
+  gossip.key: MDAxMTIyMzM0NDU1NjY3Nzg4OTlhYWJiY2NkZGVlZmYwMDExMjIzMzQ0NTU2Njc3ODg5OWFhYmJjY2RkZWVmZgo=
+kind: Secret
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum-gossip
+type: Opaque
+---
+apiVersion: v1
+data:
+  tls.crt: LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCmV4YW1wbGUKLS0tLS1FTkQgQ0VSVElGSUNBVEUtLS0tLQo=
+  tls.key: ZXhhbXBsZQ==
+kind: Secret
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum-tls
+type: kubernetes.io/tls
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+spec:
+  ports:
+  - name: proxy
+    port: 4000
+    protocol: TCP
+    targetPort: proxy
+  selector:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  type: ClusterIP
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/component: directory
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum-headless
+spec:
+  clusterIP: None
+  ports:
+  - name: gossip
+    port: 7946
+    protocol: UDP
+    targetPort: gossip
+  - name: admin
+    port: 9090
+    protocol: TCP
+    targetPort: admin
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+---
+apiVersion: v1
+automountServiceAccountToken: false
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
