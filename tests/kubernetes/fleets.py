@@ -1,0 +1,247 @@
+"""Three pods of each kind, installed from the manifests in deploy/."""
+
+import hashlib
+import json
+import secrets
+import shutil
+import socket
+import ssl
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from images import CHECKOUT, HERE
+from namespace import Namespace
+from shell import Failure, run, wait_for
+from traffic import HOST, REQUESTS, TOKENS, Traffic
+
+# The upstream counts a request when it arrives, which on a busy machine is long after it was admitted. quotum covers
+# that delay up to `edge`, by charging both windows. The default of 50 ms would make the verdict depend on the machine.
+EDGE_SECONDS = 2
+
+
+@dataclass(frozen=True)
+class Options:
+    window: int = 60
+    discovery: Literal["dns", "kubernetes"] = "dns"
+    absent_for: int = 60
+    # The number of pods on a node that belongs to this scenario alone.
+    own_node: Literal["none", "one", "all"] = "none"
+    workers: int = 1
+
+
+def replace(text: str, old: str, new: str) -> str:
+    if old not in text:
+        raise Failure(f"The manifest no longer contains `{old}`. Update tests/kubernetes/fleets.py.")
+    return text.replace(old, new)
+
+
+class Fleet:
+    image: str
+    deployment: str
+    port: int
+
+    def __init__(self, namespace: Namespace, traffic: Traffic, options: Options) -> None:
+        self.namespace, self.traffic, self.options = namespace, traffic, options
+        self.folder, self.kubectl = namespace.folder, namespace.kubectl
+        self.gossip_key = secrets.token_hex(32)
+        traffic.api_key = f"sk-{secrets.token_hex(24)}"
+
+    def install(self) -> None:
+        """Starts the load as soon as the first pod is ready."""
+        if self.options.own_node != "none":
+            self.namespace.add_node()
+        for node in self.namespace.nodes.values():
+            node.load(self.image)
+        self.apply()
+        self.kubectl("wait", f"deployment/{self.deployment}", "--for=jsonpath={.status.readyReplicas}", "--timeout=600s")
+        self.traffic.target = self.entrance(self.namespace.field(f"service/{self.deployment}", ".spec.clusterIP"))
+        self.wait_for_rollout()
+
+    def apply(self) -> None:
+        raise NotImplementedError
+
+    def entrance(self, service: str) -> tuple[str, int]:
+        """Returns the address to which callers send their requests."""
+        return service, self.port
+
+    def wait_for_rollout(self) -> None:
+        self.kubectl("rollout", "status", f"deployment/{self.deployment}", "--timeout=600s")
+
+    def restart(self) -> None:
+        self.kubectl("rollout", "restart", f"deployment/{self.deployment}")
+        self.wait_for_rollout()
+
+    def close(self) -> None:
+        self.traffic.target = None
+
+    def copy_manifests(self, name: str) -> Path:
+        """Copies a folder of deploy/ and completes it as its kustomization.yaml describes."""
+        folder = shutil.copytree(CHECKOUT / "deploy" / name, self.folder / name)
+        (folder / "gossip.key").write_text(self.gossip_key)
+        if self.options.discovery == "kubernetes":
+            file = folder / "kustomization.yaml"
+            file.write_text(replace(file.read_text(), "#components:\n#  - kubernetes", "components:\n  - kubernetes"))
+        return folder
+
+    def kustomize(self, kustomization: dict, container: dict, pod: dict | None = None) -> None:
+        """Applies the kustomization, with further fields for the Deployment's container and pod."""
+        absent_for = {"name": "QUOTUM_ABSENT_FOR", "value": f"{self.options.absent_for}s"}
+        container = container | {"name": self.deployment, "image": f"{self.image}:local"}
+        container["env"] = [*container.get("env", []), absent_for]
+        spec = {"template": {"spec": (pod or {}) | {"containers": [container]}}}
+        patch = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": self.deployment}, "spec": spec}
+        patches = [*kustomization.get("patches", []), {"patch": json.dumps(patch)}]
+        (self.folder / "kustomization.yaml").write_text(json.dumps(kustomization | {"patches": patches}))
+        self.kubectl("apply", "--kustomize", self.folder)
+
+
+class Proxy(Fleet):
+    """The Helm chart with its example configuration."""
+
+    image, deployment, port = "quotum", "quotum", 4000
+
+    def config(self) -> str:
+        window = self.options.window
+        text = (CHECKOUT / "deploy/chart/quotum.yaml").read_text()
+        text = replace(text, "https://api.openai.com/v1", f"{self.traffic.upstream_url}\n    edge: {EDGE_SECONDS}s")
+        text = replace(text, "100000, window: 60s", f"{REQUESTS * TOKENS}, window: {window}s")
+        text = replace(text, "600, window: 60s", f"600, window: {window}s")
+        return replace(text, "\ngossip:\n", f"\ngossip:\n  absent_for: {self.options.absent_for}s\n")
+
+    def initial_values(self) -> dict:
+        values = {
+            "image": {"tag": "local"},
+            "config": self.config(),
+            "proxy": {"credentials": self.traffic.api_key},
+            "upstream": {"env": {"UPSTREAM_API_KEY": "first"}},
+            "discovery": self.options.discovery,
+            "drainSeconds": 15,
+            "resources": {"requests": {"cpu": "50m"}},  # Many fleets share two small nodes.
+        }
+        if self.namespace.own_node:
+            values["tolerations"] = [{"key": "owner", "value": self.namespace.name}]
+            if self.options.own_node == "all":
+                values["nodeSelector"] = {"kubernetes.io/hostname": self.namespace.own_node.name}
+        return values
+
+    def helm(self, verb: str, values: dict) -> None:
+        chart = CHECKOUT / "deploy/chart"
+        run("helm", verb, "quotum", chart, "--namespace", self.namespace.name, "--values", "-", stdin=json.dumps(values))
+
+    def apply(self) -> None:
+        self.values = self.initial_values()
+        self.helm("install", self.values | {"gossip": {"key": self.gossip_key}})
+
+    def upgrade(self, **changes: object) -> None:
+        """Runs `helm upgrade`. It passes no gossip key unless the changes have one."""
+        self.helm("upgrade", self.values | changes)
+        self.values |= {name: value for name, value in changes.items() if name != "gossip"}
+
+
+class SecuredProxy(Proxy):
+    """The chart with TLS, and with a callers file instead of credentials."""
+
+    def initial_values(self) -> dict:
+        certificate, key = self.folder / "tls.crt", self.folder / "tls.key"
+        run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=q", "-keyout", key, "-out", certificate)
+        self.traffic.tls = ssl.create_default_context(cafile=certificate)
+        self.traffic.tls.check_hostname = False
+        files = "callers_file: /etc/quotum/callers/callers.yaml\n"
+        files += "  tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }"
+        return super().initial_values() | {
+            "config": replace(self.config(), "credentials_file: /etc/quotum/proxy/credentials", files),
+            "proxy": {},
+            "callers": {"file": json.dumps({"keys": [{"sha256": hashlib.sha256(self.traffic.api_key.encode()).hexdigest()}]})},
+            "tls": {"certificate": certificate.read_text(), "key": key.read_text()},
+        }
+
+
+class Embedded(Fleet):
+    """A FastAPI application in an ordinary Deployment, with deploy/embedded and its example.yaml."""
+
+    image, deployment, port = "fastapi", "litellm", 8080  # example.yaml names the Deployment.
+
+    def container(self) -> dict:
+        server = ["-m", "uvicorn", "app:app", "--host=0.0.0.0", f"--port={self.port}", "--no-access-log"]
+        if self.options.workers > 1:
+            server += [f"--workers={self.options.workers}", "--timeout-worker-healthcheck=60"]
+        env = {"UPSTREAM": self.traffic.upstream_url, "LIMIT": REQUESTS * TOKENS, "WINDOW": self.options.window}
+        env |= {"TOKENS": TOKENS, "EDGE": EDGE_SECONDS}
+        return {"args": server, "env": [{"name": name, "value": str(value)} for name, value in env.items()]}
+
+    def apply(self) -> None:
+        self.copy_manifests("embedded")
+        shutil.copy(HERE / "workloads/app.yaml", self.folder)
+        kustomization = {"resources": ["embedded", "app.yaml"], "patches": [{"path": "embedded/example.yaml"}]}
+        pod = {"serviceAccountName": "quotum"} if self.options.discovery == "kubernetes" else {}
+        self.kustomize(kustomization, self.container(), self.pod() | pod)
+
+    def pod(self) -> dict:
+        return {}
+
+
+class LiteLLM(Embedded):
+    """LiteLLM's proxy with the callback, in the same Deployment. Its window is always a minute."""
+
+    image = "litellm"
+
+    def apply(self) -> None:
+        params = {"model": "openai/gpt-4o", "api_base": self.traffic.upstream_url, "api_key": "a", "tpm": REQUESTS * TOKENS}
+        info = {"id": "east", "quotum": {"edge": EDGE_SECONDS}}
+        config = {
+            "model_list": [{"model_name": "gpt-4o", "litellm_params": params, "model_info": info}],
+            "litellm_settings": {"callbacks": ["quotum.litellm.handler"], "telemetry": False},
+            "general_settings": {"master_key": self.traffic.api_key},
+        }
+        self.kubectl("create", "configmap", "litellm", f"--from-literal=config.yaml={json.dumps(config)}")
+        super().apply()
+
+    def container(self) -> dict:
+        env = {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LITELLM_LOG": "ERROR", "DISABLE_ADMIN_UI": "True"}
+        return {
+            "args": ["-c", "import litellm; litellm.run_server()", "--config=/etc/litellm/config.yaml", f"--port={self.port}"],
+            "env": [{"name": name, "value": value} for name, value in env.items()],
+            "volumeMounts": [{"name": "config", "mountPath": "/etc/litellm"}],
+        }
+
+    def pod(self) -> dict:
+        return {"volumes": [{"name": "config", "configMap": {"name": "litellm"}}]}
+
+
+class Envoy(Fleet):
+    """deploy/envoy behind a real Envoy, which runs beside the control plane. Its window is always a minute."""
+
+    image, deployment, port = "quotum", "ratelimit", 8081
+    envoy: subprocess.Popen | None = None
+
+    def apply(self) -> None:
+        rules = self.copy_manifests("envoy") / "rules.yaml"
+        rules.write_text(replace(rules.read_text(), "100000", str(REQUESTS)))
+        self.kustomize({"resources": ["envoy"]}, {})
+
+    def entrance(self, service: str) -> tuple[str, int]:
+        with socket.create_server((HOST, 0)) as unused:
+            address = unused.getsockname()
+        values = {"host": HOST, "port": address[1], "upstream": self.traffic.upstream_port, "service": service}
+        config = (HERE / "workloads/envoy.yaml").read_text()
+        for name, value in values.items():
+            config = replace(config, f"${name}", str(value))
+        program = self.namespace.cluster.images.installed / "envoy/bin/envoy"
+        with (self.folder / "envoy.log").open("w") as log:
+            command = [program, "--config-yaml", config, "--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]
+            self.envoy = subprocess.Popen(command, stdout=log, stderr=log)
+
+        def is_listening() -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex(address) == 0
+
+        wait_for("Envoy's listener", is_listening)
+        return address
+
+    def close(self) -> None:
+        super().close()
+        if self.envoy:
+            self.envoy.kill()
+            self.envoy.wait()

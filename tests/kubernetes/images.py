@@ -1,0 +1,101 @@
+"""Container images, built without a registry from files on this machine."""
+
+import hashlib
+import io
+import json
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import threading
+import zipfile
+from collections.abc import Iterable
+from pathlib import Path
+
+from shell import run
+
+HERE = Path(__file__).resolve().parent
+CHECKOUT = HERE.parents[1]
+CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
+
+
+def libraries(programs: Iterable[Path]) -> dict[str, Path]:
+    """Returns the system's shared libraries that the programs need, by their path in an image."""
+    listed = subprocess.run(["ldd", *programs], capture_output=True, text=True).stdout
+    return {path: Path(path) for path in re.findall(r"\s(/(?:usr/)?lib\S*) \(", listed)}
+
+
+def layer(files: dict[str, Path]) -> bytes:
+    """Returns a layer with these files and folders, readable by every user, and with a writable /tmp."""
+
+    def readable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        entry.mode |= 0o555
+        return entry
+
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w", dereference=True, format=tarfile.GNU_FORMAT) as tar:
+        temporary = tarfile.TarInfo("tmp")
+        temporary.type, temporary.mode = tarfile.DIRTYPE, 0o1777
+        tar.addfile(temporary)
+        for name, source in files.items():
+            tar.add(source, name.lstrip("/"), filter=readable)
+    return content.getvalue()
+
+
+class Images:
+    """Builds each of pause, quotum, fastapi and litellm on first use, with the tag `local`."""
+
+    def __init__(self, quotum: Path, wheel: Path, installed: Path, state: Path) -> None:
+        self.quotum, self.wheel, self.installed, self.state = quotum, wheel, installed, state
+        self.locks = {name: threading.Lock() for name in ("pause", "quotum", "fastapi", "litellm")}
+
+    def archive(self, name: str) -> Path:
+        path = self.state / f"{name}.tar"
+        with self.locks[name]:
+            if not path.exists():
+                self._write(path, name, *self._content(name))
+        return path
+
+    def _content(self, name: str) -> tuple[list[bytes], dict]:
+        if name == "pause":
+            return [layer({"pause": Path(shutil.which("catatonit"))})], {"Entrypoint": ["/pause", "-P"], "User": "65535"}
+        if name == "quotum":
+            # The released image's top layer and settings, on this machine's libraries.
+            release = runpy.run_path(str(CHECKOUT / "release/image.py"))
+            base = layer(libraries([self.quotum]) | {str(CERTIFICATES): CERTIFICATES})
+            return [base, release["layer_of"](self.quotum)], json.loads(release["settings"]([]))["config"]
+        return self._python(name)
+
+    def _python(self, environment: str) -> tuple[list[bytes], dict]:
+        python, standard = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
+        [packages] = (self.installed / environment).glob("lib/python*/site-packages")
+        app = self.state / f"{environment}-app"
+        with zipfile.ZipFile(self.wheel) as wheel:
+            wheel.extractall(app)
+        shutil.copy(HERE / "workloads/app.py", app)
+        extensions = [path for folder in (standard, packages, app) for path in folder.rglob("*.so")]
+        files = {str(python): python, str(standard): standard, "packages": packages, "app": app}
+        config = {
+            "User": "65532",
+            "WorkingDir": "/tmp",
+            "Entrypoint": [str(python)],
+            "Env": ["PYTHONPATH=/app:/packages", "PYTHONUNBUFFERED=1", "HOME=/tmp", "USER=app"],
+        }
+        return [layer(files | libraries([python, *extensions]))], config
+
+    @staticmethod
+    def _write(path: Path, name: str, layers: list[bytes], config: dict) -> None:
+        files = {f"{number}.tar": content for number, content in enumerate(layers)}
+        digests = [f"sha256:{hashlib.sha256(content).hexdigest()}" for content in layers]
+        rootfs = {"type": "layers", "diff_ids": digests}
+        settings = {"architecture": run("dpkg", "--print-architecture"), "os": "linux", "config": config, "rootfs": rootfs}
+        manifest = [{"Config": "config.json", "RepoTags": [f"{name}:local"], "Layers": list(files)}]
+        files |= {"config.json": json.dumps(settings).encode(), "manifest.json": json.dumps(manifest).encode()}
+        with tarfile.open(path, "w") as tar:
+            for file, content in files.items():
+                entry = tarfile.TarInfo(file)
+                entry.size = len(content)
+                tar.addfile(entry, io.BytesIO(content))

@@ -1,0 +1,97 @@
+"""Verdicts, from the upstream's count of each window."""
+
+import collections
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from shell import sleep_until, wait_for
+from traffic import REQUESTS, Traffic
+
+
+def report(scenario: str, text: str) -> None:
+    print(f"{time.strftime('%T')} [{scenario}] {text}\n", end="", flush=True)
+
+
+@dataclass
+class Step:
+    title: str
+    # With --utilisation, each window that starts after `floor_after` must reach `floor` percent.
+    floor: int = 0
+    floor_after: float = 0
+
+
+class Judge:
+    """Divides a scenario into steps. Every window belongs to at least one step."""
+
+    def __init__(self, name: str, traffic: Traffic, window: int, utilisation: bool) -> None:
+        self.name, self.traffic, self.window, self.utilisation = name, traffic, window, utilisation
+        self.problems: list[str] = []
+        self._first = self._next = self._window_at(time.time())
+        self._pending: list[threading.Thread] = []
+
+    def _window_at(self, instant: float) -> int:
+        return int(instant // self.window)
+
+    def _percent(self, first: int, last: int) -> dict[int, float]:
+        counts = collections.Counter(map(self._window_at, list(self.traffic.arrivals)))
+        return {number: 100 * counts[number] / REQUESTS for number in range(first, last + 1)}
+
+    def _peak(self) -> float:
+        return max(self._percent(self._first, self._window_at(time.time())).values())
+
+    def wait_for_phase(self, fraction: float) -> int:
+        """Waits until this fraction of a window has passed, and returns that in seconds."""
+        second = round(fraction * self.window)
+        time.sleep((second - time.time()) % self.window)
+        return second
+
+    def wait_for_full_window(self) -> None:
+        """Keeps the partial windows of a cold start out of the steps that have a floor."""
+        if self.utilisation:
+            wait_for("a window that reaches 95%", lambda: self._peak() >= 95, 180 + 3 * self.window)
+
+    def wait_for_windows(self, after: float, count: int) -> None:
+        """Waits until the last of `count` windows that start after this instant has begun."""
+        sleep_until((self._window_at(after) + count) * self.window)
+
+    @contextlib.contextmanager
+    def step(self, title: str, floor: int = 0) -> Iterator[Step]:
+        """Ends when the upstream receives a request after the body has run. Its line is printed when that window ends."""
+        step, began = Step(title, floor), time.time()
+        yield step
+        ended = time.time()
+        arrivals = self.traffic.arrivals
+        wait_for(f"traffic after `{title}`", lambda: arrivals and arrivals[-1] > ended, 180 + 3 * self.window, 0.2)
+        first, last = min(self._next, self._window_at(began)), self._window_at(time.time())
+        self._next = last + 1
+        self._pending.append(threading.Thread(target=self._judge, args=[step, first, last, began, ended - began]))
+        self._pending[-1].start()
+
+    def _judge(self, step: Step, first: int, last: int, began: float, took: float) -> None:
+        end = (last + 1) * self.window
+        sleep_until(end + 0.2)
+        used = self._percent(first, last)
+        floored = [number for number in used if step.floor and number * self.window > step.floor_after]
+        problems = ["over the limit"] if max(used.values()) > 100 else []
+        if self.utilisation and step.floor and min((used[number] for number in floored), default=0) < step.floor:
+            problems.append(f"below {step.floor}%")
+        self.problems += [f"{step.title}: {problem}" for problem in problems]
+        figures = " ".join(f"{'| ' * (floored[:1] == [number] != [first])}{percent:.0f}" for number, percent in used.items())
+        results = collections.Counter(result for sent, result in list(self.traffic.results) if began <= sent < end)
+        verdict = ", ".join(problems).upper() or "ok"
+        report(self.name, f"{step.title} ({took:.0f} s): {verdict}; % of the limit: {figures}; responses: {dict(results)}")
+
+    def finish(self) -> None:
+        """Waits for the open steps. A run proves nothing unless requests were both served and limited."""
+        for thread in self._pending:
+            thread.join()
+        if (last := self._window_at(time.time())) >= self._next:
+            used = self._percent(self._next, last).values()
+            self.problems += [f"after the last step: {percent:.0f}% of the limit" for percent in used if percent > 100]
+        if self._peak() < 80:
+            self.problems.append(f"no window reached 80% of the limit; the highest had {self._peak():.0f}%")
+        if not any(result == "429" for _, result in list(self.traffic.results)):
+            self.problems.append("no request was limited")

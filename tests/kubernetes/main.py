@@ -1,0 +1,110 @@
+"""The list of scenarios, and their concurrent execution on one cluster. `run` starts this beside the control plane."""
+
+import argparse
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import scenarios
+from fleets import Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy
+from images import Images
+from judge import Judge, report
+from namespace import Namespace
+from nodes import Cluster
+from shell import Failure
+from traffic import Traffic
+
+Case = tuple[type[Fleet], Callable[..., None], Options]
+
+DEFAULT: dict[str, Case] = {
+    "proxy": (Proxy, scenarios.roll_and_kill, Options(window=20)),
+    # Only a window that is longer than the whole rollout can be spent twice by it.
+    "embedded": (Embedded, scenarios.roll_and_kill, Options(window=60)),
+}
+
+# The slowest come first. Names that end in -api use discovery=kubernetes. `run` installs LiteLLM and Envoy by the prefix.
+LONG: dict[str, Case] = {
+    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options()),
+    "envoy-rollouts": (Envoy, scenarios.rollouts, Options()),
+    "embedded-rollouts": (Embedded, scenarios.rollouts, Options()),
+    "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20)),
+    "lost-node": (Proxy, scenarios.lost_node, Options(window=20, own_node="one")),
+    "lost-node-api": (Proxy, scenarios.lost_node, Options(window=20, own_node="one", discovery="kubernetes")),
+    "absence-rollout": (Proxy, scenarios.rollout_during_absence, Options(window=20, absent_for=150)),
+    "absence-rollout-api": (
+        Proxy,
+        scenarios.rollout_during_absence,
+        Options(window=20, absent_for=150, discovery="kubernetes"),
+    ),
+    "embedded-workers": (Embedded, scenarios.roll_and_kill, Options(workers=2)),
+    "proxy-total-loss": (Proxy, scenarios.total_loss, Options()),
+    "embedded-total-loss": (Embedded, scenarios.total_loss, Options()),
+    "envoy-total-loss": (Envoy, scenarios.total_loss, Options()),
+    "envoy-force-delete-api": (Envoy, scenarios.force_delete, Options(discovery="kubernetes")),
+    "reused-address": (Proxy, scenarios.reused_address, Options(window=20, own_node="all")),
+    "reused-address-api": (Proxy, scenarios.reused_address, Options(window=20, own_node="all", discovery="kubernetes")),
+    "crash-loop": (Proxy, scenarios.crash_loop, Options(window=20)),
+    "crash-loop-api": (Proxy, scenarios.crash_loop, Options(window=20, discovery="kubernetes")),
+    "force-delete": (Proxy, scenarios.force_delete, Options(window=20)),
+    "force-delete-api": (Proxy, scenarios.force_delete, Options(window=20, discovery="kubernetes")),
+    "embedded-force-delete-api": (Embedded, scenarios.force_delete, Options(window=20, discovery="kubernetes")),
+    "helm-keys": (Proxy, scenarios.helm_keys, Options(window=20)),
+    "foreign-key": (Proxy, scenarios.foreign_key, Options(window=20)),
+    "callers-and-tls": (SecuredProxy, scenarios.steady, Options(window=20)),
+}
+
+CASES = DEFAULT | LONG
+GROUPS = {"default": DEFAULT, "long": LONG}
+
+
+def play(name: str, cluster: Cluster, out: Path, utilisation: bool) -> list[str]:
+    """Runs one scenario and returns its problems."""
+    kind, scenario, options = CASES[name]
+    began = time.monotonic()
+    namespace, traffic = Namespace(name, cluster, out / name), Traffic(options.window)
+    fleet, judge = kind(namespace, traffic, options), Judge(name, traffic, options.window, utilisation)
+    try:
+        with judge.step("install"):
+            fleet.install()
+            judge.wait_for_full_window()
+        scenario(fleet, judge)
+    except Exception as error:  # The other scenarios continue.
+        judge.problems.append(str(error) if isinstance(error, Failure) else traceback.format_exc())
+    judge.finish()
+    verdict = f"FAILED: {'; '.join(judge.problems)}" if judge.problems else "passed"
+    report(name, f"{verdict} ({time.monotonic() - began:.0f} s); warnings in the pods' logs: {namespace.warnings()}")
+    fleet.close()
+    namespace.close()
+    return judge.problems
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="tests/kubernetes/run")
+    for path in ("quotum", "wheel", "folder", "state"):
+        parser.add_argument(path, type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--utilisation", action="store_true", help="also require that the limit is used; needs an idle machine")
+    parser.add_argument("--jobs", type=int, default=8, help="scenarios that run at the same time (default: 8)")
+    parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join([*GROUPS, *CASES]))
+    arguments = parser.parse_intermixed_args()
+    names = list(dict.fromkeys(name for given in arguments.names or ["default"] for name in GROUPS.get(given, [given])))
+    if unknown := [name for name in names if name not in CASES]:
+        parser.error(f"There is no scenario {', '.join(unknown)}. Choose from {', '.join([*GROUPS, *CASES])}.")
+
+    out = arguments.folder / "out"
+    cluster = Cluster(arguments.state, Images(arguments.quotum, arguments.wheel, arguments.folder, arguments.state))
+    report("cluster", f"ready; logs go to {out}")
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        problems = dict(zip(names, pool.map(lambda name: play(name, cluster, out, arguments.utilisation), names)))
+    for name in names:
+        for problem in problems[name]:
+            print(f"FAILED {name}: {problem}")
+    failed = sum(map(bool, problems.values()))
+    print(f"{len(names) - failed} of {len(names)} scenarios passed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,100 @@
+"""One scenario's namespace: kubectl, the pods, and a copy of their logs."""
+
+import collections
+import contextlib
+import json
+import os
+import re
+import shutil
+import threading
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from nodes import Cluster, Node
+from shell import run
+
+
+@dataclass
+class Pod:
+    name: str
+    node: str
+    address: str
+    container: str
+    is_ready: bool
+
+
+class Namespace:
+    """Enforces the Pod Security level `restricted`. `folder` receives the manifests, logs and events."""
+
+    def __init__(self, name: str, cluster: Cluster, folder: Path) -> None:
+        self.name, self.cluster, self.folder = name, cluster, folder
+        self.nodes = {node.name: node for node in cluster.shared}
+        self.own_node: Node | None = None
+        shutil.rmtree(folder, ignore_errors=True)
+        (folder / "logs").mkdir(parents=True)
+        metadata = {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        self.kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}))
+        self._closed = threading.Event()
+        threading.Thread(target=self._keep_logs, daemon=True).start()
+
+    def kubectl(self, *arguments: str | Path, stdin: str = "") -> str:
+        return run("kubectl", "--namespace", self.name, *arguments, stdin=stdin)
+
+    def add_node(self) -> None:
+        self.own_node = self.cluster.add_node(self.name)
+        self.nodes[self.own_node.name] = self.own_node
+
+    def pods(self) -> list[Pod]:
+        """Returns the pods that have a container and are not being deleted."""
+        return [
+            Pod(
+                name=pod["metadata"]["name"],
+                node=pod["spec"]["nodeName"],
+                address=pod["status"].get("podIP", ""),
+                container=status["containerID"].split("/")[-1],
+                is_ready=status["ready"],
+            )
+            for pod in json.loads(self.kubectl("get", "pods", "--output=json"))["items"]
+            for status in pod["status"].get("containerStatuses", [])
+            if "containerID" in status and "deletionTimestamp" not in pod["metadata"]
+        ]
+
+    def field(self, resource: str, path: str) -> str:
+        return self.kubectl("get", resource, f"--output=jsonpath={{{path}}}")
+
+    def deletion_time(self, pod: Pod) -> float | None:
+        text = self.field(f"pod/{pod.name}", ".metadata.deletionTimestamp")
+        return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() if text else None
+
+    def kill(self, pod: Pod, signal_name: str = "KILL") -> None:
+        self.nodes[pod.node].kill(pod.container, signal_name)
+
+    def refresh_volumes(self) -> None:
+        """Makes the kubelets deliver changed ConfigMaps and Secrets now. Any change of a pod does that."""
+        self.kubectl("annotate", "pods", "--all", "--overwrite", f"refreshed={datetime.now().isoformat()}")
+
+    def _keep_logs(self) -> None:
+        """The kubelet deletes a log with its pod. A hard link keeps it."""
+        while not self._closed.wait(1):
+            with contextlib.suppress(FileNotFoundError):
+                for log in self.cluster.state.glob(f"n*/log/pods/{self.name}_*/*/*.log"):
+                    kept = self.folder / "logs" / f"{log.parts[-3].split('_')[1]}.{log.name}"
+                    if not kept.exists():
+                        os.link(log, kept)
+
+    def log(self, pod: str = "*") -> str:
+        return "".join(path.read_text(errors="replace") for path in sorted(self.folder.glob(f"logs/{pod}.*.log")))
+
+    def warnings(self) -> dict[str, int]:
+        lines = [line for line in self.log().splitlines() if re.search(r'"level":"(warn|error)"', line, re.IGNORECASE)]
+        return dict(collections.Counter(re.findall(r'"event":"(\w+)"', "\n".join(lines))))
+
+    def close(self) -> None:
+        self._closed.set()
+        (self.folder / "pods.txt").write_text(self.kubectl("get", "pods", "--output=wide"))
+        (self.folder / "events.txt").write_text(self.kubectl("get", "events", "--sort-by=.lastTimestamp"))
+        self.kubectl("delete", "namespace", self.name, "--wait=false")
+        if self.own_node:
+            self.own_node.power_off()
+            self.kubectl("delete", "node", self.own_node.name, "--ignore-not-found")

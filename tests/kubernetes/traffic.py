@@ -1,0 +1,105 @@
+"""Load generator and counting upstream. Neither uses quotum's code."""
+
+import asyncio
+import contextlib
+import json
+import random
+import re
+import ssl
+import threading
+import time
+
+# The control plane's address, which every pod can reach.
+HOST = "10.77.0.1"
+
+# Every request uses TOKENS, and every limit admits REQUESTS per window. Three times as many are offered.
+TOKENS, REQUESTS, OVERLOAD = 200, 100, 3
+
+REQUEST = json.dumps({"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "word " * 90}]})
+RESPONSE = json.dumps(
+    {
+        "id": "a",
+        "object": "chat.completion",
+        "model": "gpt-4o",
+        "choices": [{"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "ok"}}],
+        "usage": {"prompt_tokens": TOKENS - 100, "completion_tokens": 100, "total_tokens": TOKENS},
+    }
+)
+
+
+async def read_message(reader: asyncio.StreamReader) -> str:
+    """Reads one HTTP message and returns its headers in lower case."""
+    headers = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
+    if length := re.search(r"content-length: (\d+)", headers):
+        await reader.readexactly(int(length[1]))
+    elif "transfer-encoding: chunked" in headers:
+        await reader.readuntil(b"0\r\n\r\n")
+    return headers
+
+
+def message(first_lines: str, body: str) -> bytes:
+    return f"{first_lines}\r\ncontent-type: application/json\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
+
+
+class Traffic:
+    """Sends requests to `target` once that is set. Half of them reuse connections, as SDKs do. None is retried."""
+
+    def __init__(self, window: int) -> None:
+        self.rate = OVERLOAD * REQUESTS / window
+        self.target: tuple[str, int] | None = None
+        self.tls: ssl.SSLContext | None = None
+        self.api_key = ""
+        self.arrivals: list[float] = []  # When the upstream received each request.
+        self.upstream_key = ""  # The API key that the upstream received last.
+        self.results: list[tuple[float, str]] = []  # When each request was sent, and its status or error.
+        self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter, float]] = []
+        self._requests: set[asyncio.Task] = set()
+        self._loop = asyncio.new_event_loop()
+        self._server = self._loop.run_until_complete(asyncio.start_server(self._upstream, HOST, 0))
+        self.upstream_port = self._server.sockets[0].getsockname()[1]
+        self.upstream_url = f"http://{HOST}:{self.upstream_port}/v1"
+        threading.Thread(target=self._loop.run_until_complete, args=[self._offer()], daemon=True).start()
+
+    async def _upstream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
+            while True:
+                headers = await read_message(reader)
+                self.arrivals.append(time.time())
+                self.upstream_key = "".join(re.findall(r"bearer (\S+)", headers))
+                await asyncio.sleep(8 if random.random() < 0.1 else 0.3)  # 10% outlast a pod's linger time.
+                writer.write(message("HTTP/1.1 200 OK", RESPONSE))
+
+    async def _offer(self) -> None:
+        due = time.monotonic()
+        while True:
+            due += random.expovariate(self.rate)
+            await asyncio.sleep(due - time.monotonic())
+            if self.target:
+                task = asyncio.create_task(self._request(self.target, keep=random.random() < 0.5))
+                self._requests.add(task)
+                task.add_done_callback(self._requests.discard)
+
+    async def _connect(self, target: tuple[str, int], keep: bool) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        while keep and self._idle:
+            reader, writer, since = self._idle.pop()
+            if not reader.at_eof() and not reader.exception() and time.monotonic() - since < 4:
+                return reader, writer
+            writer.close()
+        return await asyncio.wait_for(asyncio.open_connection(*target, ssl=self.tls), 5)
+
+    async def _request(self, target: tuple[str, int], keep: bool) -> None:
+        sent, writer = time.time(), None
+        try:
+            reader, writer = await self._connect(target, keep)
+            first_lines = f"POST /v1/chat/completions HTTP/1.1\r\nhost: quotum\r\nauthorization: Bearer {self.api_key}"
+            writer.write(message(first_lines, REQUEST))
+            headers = await asyncio.wait_for(read_message(reader), 70)
+            result = headers.split()[1]
+            if keep and "connection: close" not in headers:
+                self._idle.append((reader, writer, time.monotonic()))
+                writer = None
+        except (OSError, EOFError, asyncio.TimeoutError) as error:
+            result = type(error).__name__
+        if writer:
+            writer.close()
+        self.results.append((sent, result))
