@@ -121,3 +121,45 @@ fn who_does_not_know_a_bucket_deals_no_time_of_it_twice_when_its_amount_changes(
         }
     }
 }
+
+/// Returns a fleet in which pods 1 and 2 hold the first minute of a limit for pod 0, which is then killed.
+fn holding_for_a_dead_pod() -> Fleet {
+    let mut fleet = knowing(1, minute(LIMIT));
+    fleet.pods[0].try_take(1);
+    fleet.run(2);
+    fleet.kill(0);
+    fleet
+}
+
+#[test]
+fn a_held_limit_whose_windows_have_ended_does_not_delay_a_new_one() {
+    let per_20s = Quota::tokens(900).per(Duration::from_secs(20));
+    // The new quota, and this pod's third of its first window or slice.
+    for (new, share) in [(per_20s, 300), (per_20s.sliding(), 60), (minute(900).sliding(), 60)] {
+        let mut fleet = holding_for_a_dead_pod();
+        fleet.run_until(START + MINUTE + 1_000);
+        assert_eq!(fleet.pods[1].limiter.status().held, 1, "the ended window is still open for settlements");
+        fleet.deploy(1, DEPLOYMENT, new);
+        assert_eq!(fleet.pods[1].drain(1), share, "{new}");
+    }
+}
+
+#[test]
+fn a_new_limit_has_no_share_of_a_window_that_overlaps_an_ended_held_one() {
+    let mut fleet = holding_for_a_dead_pod();
+    fleet.run_until(START + MINUTE + 1_000);
+    fleet.deploy(1, DEPLOYMENT, Quota::tokens(900).per(Duration::from_secs(120)));
+    assert_eq!(fleet.pods[1].drain(1), 0, "the share of the first minute was available to the dead pod");
+    fleet.run_until(START + 2 * MINUTE + 1_000);
+    assert_eq!(fleet.pods[1].drain(1), 300);
+}
+
+#[test]
+fn a_held_limit_ends_with_its_running_window_when_a_new_one_arrives_just_before_that() {
+    let mut fleet = holding_for_a_dead_pod();
+    fleet.run_until(START + MINUTE - 1_000);
+    fleet.deploy(1, DEPLOYMENT, Quota::tokens(900).per(Duration::from_secs(20)));
+    assert_eq!(fleet.pods[1].drain(1), LIMIT / 3, "the running window is counted as it was held");
+    fleet.run_until(START + MINUTE + 1_000);
+    assert_eq!(fleet.pods[1].drain(1), 300);
+}

@@ -273,7 +273,8 @@ impl Limits {
     /// as long as either of them looks back, so every interval that it speaks of lies within the time of one.
     fn border(&self, old: KeyNo, new: Quota, now: Timestamp) -> (Timestamp, Timestamp) {
         let state = &self.keys[old];
-        let horizon = self.horizon(old, now);
+        // A quota that is held for peers opens no window by itself, so it needs no lead.
+        let horizon = if state.own { self.horizon(old, now) } else { self.last_open(old).max(now) };
         let end_after = |at| {
             let window = state.slices.grid.window_at(at);
             if window.start() == at { at } else { window.end() }
@@ -328,8 +329,15 @@ impl Limits {
         wanted.sort_unstable_by_key(|quota| quota.by_length());
         let mut left = Vec::new();
         for old in lasting {
-            let unit = self.keys[old].key.quota.unit();
+            let state = &self.keys[old];
+            let unit = state.key.quota.unit();
             if let Some(place) = wanted.iter().position(|quota| quota.unit() == unit) {
+                if !state.own && state.open.values().all(|account| account.window.end() <= now) {
+                    // Its windows are only open for settlements. Continuing it would enforce a limit that no replica
+                    // may be configured with any more.
+                    self.run_out(old);
+                    continue;
+                }
                 let quota = wanted.remove(place);
                 let (from, until) = self.border(old, quota, now);
                 self.set_own(old, true);
