@@ -229,7 +229,7 @@ fn forget(seed: u64) -> Plan {
 }
 
 /// Half of the seeds have the default `on_silence` and a healthy network. The others have the swarm's network faults
-/// and skewed clocks, with the settings that promise zero over under them.
+/// and skewed clocks. Their newcomers never give up, because that would allow overshoot.
 fn storm(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "k8s-storm");
     let (workload, window_s) = (rng.pick(&[Workload::Proxy, Workload::Embedded]), rng.pick(&[10, 10, 60]));
@@ -242,7 +242,10 @@ fn storm(seed: u64) -> Plan {
     }
     let has_network_faults = rng.chance(0.5);
     if has_network_faults {
-        plan.settings.on_silence = OnSilence::Closed;
+        match seed % 3 {
+            0 => plan.settings.on_silence = OnSilence::Closed,
+            _ => plan.settings.patience = Duration::from_micros(plan.end),
+        }
         plan.settings.first_window = FirstWindow::Wait;
         plan.clock_range_ms = rng.pick(&[5, 900]);
         let (slots, storm, window, phase) = (2 * plan.slots, plan.storm, plan.window(), plan.phase);
