@@ -14,6 +14,7 @@ use pyo3::types::{PyDict, PyString};
 use quotum::cluster::{Cluster, ClusterConfig, JoinError, Seeds, UdpNet};
 use quotum::pod::file::FileError;
 use quotum::pod::reread::{Files, Reread};
+use quotum::telemetry::Telemetry;
 use quotum::{Claim, Handle, Mode, Policy, Portion, Unit};
 
 use crate::background;
@@ -254,7 +255,7 @@ impl Limiter {
         if config.seeds == Seeds::Alone {
             return Ok(());
         }
-        let joined = background::wait(py, async move { join(&limiter, config, key_file).await })?;
+        let joined = background::wait(py, async move { join(&limiter, config, key_file, None).await })?;
         match joined {
             Ok(cluster) => self.joined(Some(cluster)),
             Err(error @ (JoinError::Bind { .. } | JoinError::Randomness(_))) => {
@@ -368,10 +369,14 @@ pub(crate) async fn join(
     limiter: &quotum::Limiter,
     config: ClusterConfig,
     key_file: Option<PathBuf>,
+    telemetry: Option<&Telemetry>,
 ) -> Result<Arc<Cluster>, JoinError> {
     let cluster = Arc::new(Cluster::join(limiter, config, UdpNet).await?);
     if let Some(path) = key_file {
         let files = Files::new(vec![Reread::key_file(path, &cluster)], report);
+        if let Some(telemetry) = telemetry {
+            files.report_to(telemetry);
+        }
         let joined = Arc::downgrade(&cluster);
         tokio::spawn(files.watch(move || joined.strong_count() > 0));
     }

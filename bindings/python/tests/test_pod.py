@@ -368,6 +368,32 @@ def test_a_worker_that_comes_while_the_gossip_port_is_being_closed_does_not_wait
         worker.close()
 
 
+def test_a_rejected_key_file_shows_in_status_and_metrics_until_it_is_valid(tmp_path):
+    own = f"127.0.0.1:{free_ports(1)[0]}"
+    key_file = tmp_path / "gossip.key"
+    key_file.write_text("5a" * 32)
+    environment = {
+        "QUOTUM_NODE": uuid.uuid4().hex,
+        "QUOTUM_SEEDS": own,
+        "QUOTUM_GOSSIP_LISTEN": own,
+        "QUOTUM_GOSSIP_ADVERTISE": own,
+        "QUOTUM_GOSSIP_KEY_FILE": str(key_file),
+    }
+    worker = Worker(environment)
+    try:
+        until(lambda: worker.say("seat") == "owner")
+        key_file.write_text("SECRET")
+        until(lambda: "not 64 hex digits" in (worker.say("status")["config_refused"] or ""))
+        refused = worker.say("status")["config_refused"]
+        assert str(key_file) in refused and "SECRET" not in refused
+        assert "\nquotum_config_refused 1\n" in worker.say("metrics")
+        key_file.write_text("5a" * 32)
+        until(lambda: worker.say("status")["config_refused"] is None)
+        assert "\nquotum_config_refused 0\n" in worker.say("metrics")
+    finally:
+        worker.close()
+
+
 def test_wrong_settings_are_told_when_the_pod_is_made(monkeypatch):
     monkeypatch.setenv("QUOTUM_SEEDS", "10.0.0.1:7946,10.0.0.2:7946")
     with pytest.raises(ValueError, match="QUOTUM_GOSSIP_ADVERTISE"):

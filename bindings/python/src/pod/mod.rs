@@ -239,7 +239,7 @@ impl Shared {
                 book.forfeit();
             }
         } else {
-            let joined = join(&book.limiter(), self.config.clone(), self.key_file.clone()).await;
+            let joined = join(&book.limiter(), self.config.clone(), self.key_file.clone(), Some(&self.telemetry)).await;
             let cluster = joined.map_err(|error| match error {
                 // The system may still be closing what the owner before had open.
                 JoinError::Bind { .. } if barred.get_or_insert_with(Instant::now).elapsed() < PORT_WITHIN => {
