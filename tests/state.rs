@@ -108,6 +108,60 @@ fn a_damaged_file_gives_nothing() {
     assert_eq!((drain(&limiter, "gpt"), drain(&limiter, "other")), (0, 0), "nobody knows what was left");
 }
 
+/// Returns whether a limiter has logged that its state file is damaged.
+fn warns(limiter: &Limiter) -> bool {
+    let notes: Vec<_> = limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).collect());
+    notes.iter().any(|note| note.to_string().contains("state file is damaged"))
+}
+
+#[test]
+fn no_damage_lets_a_window_be_spent_twice_however_often_the_pod_restarts() {
+    let folder = Folder::new();
+    let path = folder.0.join("quotum.state");
+    let (limiter, _) = alone(&folder.0, START).expect("the directory is made");
+    assert_eq!((drain(&limiter, "gpt"), warns(&limiter)), (LIMIT, false));
+    drop(limiter);
+    let whole = fs::read(&path).expect("it is written");
+    let cut = (0..whole.len()).step_by(32).map(|length| whole[..length].to_vec());
+    let flipped = (0..whole.len()).step_by(8).map(|at| {
+        let mut bytes = whole.clone();
+        bytes[at] ^= 2; // At 8 this is the version.
+        bytes
+    });
+    for (case, bytes) in cut.chain(flipped).chain([vec![0; whole.len()]]).enumerate() {
+        fs::write(&path, bytes).expect("it can be written");
+        for life in 1..4 {
+            let (limiter, _) = alone(&folder.0, START + 1_000 * life).expect("a damaged file is no obstacle");
+            assert_eq!((drain(&limiter, "gpt"), warns(&limiter)), (0, life == 1), "case {case}, life {life}");
+        }
+        let (limiter, _) = alone(&folder.0, START + MINUTE + 50).expect("the directory is free");
+        assert_eq!(drain(&limiter, "gpt"), LIMIT, "case {case}: the next window");
+    }
+}
+
+#[test]
+fn a_file_from_before_a_reboot_or_a_half_created_one_is_no_damage() {
+    let files: [(&str, &[u8], bool); 4] = [
+        ("quotum.state", include_bytes!("state/v1.state"), false), // Its boot id is not this machine's.
+        ("quotum.state", b"", true),
+        ("quotum.state.new", b"", false),
+        ("quotum.state.new", b"quotum", false),
+    ];
+    for (name, bytes, is_old) in files {
+        let folder = Folder::new();
+        fs::create_dir_all(&folder.0).expect("it can be made");
+        fs::write(folder.0.join(name), bytes).expect("it can be written");
+        if is_old {
+            let file = fs::File::options().write(true).open(folder.0.join(name)).expect("it is there");
+            file.set_modified(std::time::UNIX_EPOCH).expect("it is ours");
+        }
+        for left in [LIMIT, 0] {
+            let (limiter, _) = alone(&folder.0, START + 1_000).expect("the directory is free");
+            assert_eq!((drain(&limiter, "gpt"), warns(&limiter)), (left, false), "{name}, {} bytes", bytes.len());
+        }
+    }
+}
+
 /// What version 1 wrote is read by every later release.
 #[test]
 fn a_file_of_version_1_is_read_for_ever() {

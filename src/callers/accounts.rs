@@ -99,7 +99,7 @@ impl Accounts {
             accounts: Book::default(),
             waiting: BTreeMap::new(),
             asked_ahead: Timestamp::ZERO,
-            shares: Shares::of(part, Holders::of(key.quota.window())),
+            shares: Shares::of(key, part),
             outbox: Vec::new(),
             unhurried: Vec::new(),
             decided: Vec::new(),
@@ -274,7 +274,8 @@ impl Accounts {
         match totals.say {
             Say::Ask { need, want } => {
                 // Two that take one another for the home, as one of them leaves, would ask without end.
-                again = account.others[place].need > 0 && fleet.home(name.caller, name.start) != from;
+                let basis = fleet.basis(&self.key, start);
+                again = account.others[place].need > 0 && fleet.home(name.caller, basis) != from;
                 account.wait_for(place, need.saturating_sub(unknown), want.saturating_sub(unknown));
                 if unknown >= need {
                     // A gift was lost, or is on its way: it is told again, and not given again.
@@ -460,7 +461,8 @@ impl Accounts {
             denied.is_some() && queue.parked.is_empty() && account.others.iter().all(|other| other.need == 0);
         let mut waits = false;
         if let Some((need, want)) = account.short(parked).filter(|_| !is_hopeless) {
-            waits = seek(account, name, (need, want), (again, now), (fleet, self.shares.holders), &mut say);
+            let at_basis = Name { start: fleet.basis(&self.key, name.start), ..name };
+            waits = seek(account, at_basis, (need, want), (again, now), (fleet, self.shares.holders), &mut say);
             if !waits {
                 refused |= queue.refuse(account, (1, No::Exhausted), decided, &mut say);
             }
@@ -479,7 +481,7 @@ impl Accounts {
 
     /// Gives the caller's home what is not used here, at most so much.
     fn hand_back(&mut self, name: Name, most: u64, fleet: &Fleet) {
-        let home = fleet.home(name.caller, name.start);
+        let home = fleet.home(name.caller, fleet.basis(&self.key, name.start));
         let Some(account) = self.accounts.get_mut(name) else { return };
         if home == fleet.me() || account.free() == 0 || most == 0 {
             return;
@@ -503,7 +505,7 @@ impl Accounts {
 }
 
 /// Asks the caller's home for what is missing; or, where this is the home, asks back what others may not need.
-/// Returns whether there is an answer to wait for.
+/// Returns whether there is an answer to wait for. `name` has the basis of the window in place of its start.
 fn seek(
     account: &mut Account,
     name: Name,

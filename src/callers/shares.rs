@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use super::account::Account;
 use crate::ledger::{Fleet, Holders, Leaving, ReplicaId, Shared};
-use crate::quota::{CallerId, Timestamp};
+use crate::quota::{CallerId, Key, Timestamp};
 
 /// See the [file's docs](self).
 #[derive(Debug)]
 pub(super) struct Shares {
+    key: Key,
     /// Stands for all callers that can be here.
     pub(super) part: CallerId,
     /// How many replicas have a share.
@@ -44,13 +45,15 @@ pub(super) struct Received {
 }
 
 impl Shares {
-    pub(super) const fn of(part: CallerId, holders: Holders) -> Self {
-        Self { part, holders, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
+    pub(super) fn of(key: Key, part: CallerId) -> Self {
+        let holders = Holders::of(key.quota.window());
+        Self { key, part, holders, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
     }
 
     /// Returns what this replica may have dealt an account, ever.
     pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Fleet) -> u64 {
-        let limit = Shared { caller, start, amount: account.limit, holders: self.holders };
+        let limit =
+            Shared { caller, start: fleet.basis(&self.key, start), amount: account.limit, holders: self.holders };
         if self.is_closed {
             return 0;
         }

@@ -43,6 +43,8 @@ fn name(note: &Note) -> &'static str {
         Note::Roster(RosterNote::Full) => "roster_full",
         Note::Mismatch { .. } => "limit_mismatch",
         Note::StateLost => "state_lost",
+        Note::StateDamaged => "state_damaged",
+        Note::CallersRecounted { .. } => "callers_recounted",
         Note::Uncovered { .. } => "uncovered",
     }
 }

@@ -8,7 +8,7 @@ use super::Ledger;
 use super::message::{Message, ReplicaId, Seat, Target};
 use super::roster::Fleet;
 use super::totals::Totals;
-use crate::quota::{Grid, MAX_LEAD, Timestamp};
+use crate::quota::{Key, MAX_LEAD, Timestamp};
 
 /// Chitchat tells within a second or two. After so long nobody waits for it.
 const LEARNS_WITHIN: Duration = Duration::from_secs(10);
@@ -27,6 +27,8 @@ pub(crate) struct Work {
     pub(crate) hands_over: bool,
     /// It stays, and may ask for rights of windows that are about to start.
     pub(crate) asks_ahead: bool,
+    /// The limiter's copy of the [`Fleet`] is out of date.
+    pub(crate) is_stale: bool,
 }
 
 /// How often an heir says whose it is, for those who have joined since.
@@ -45,6 +47,9 @@ impl Ledger {
         if now.since(self.roster.me().started()) >= LEARNS_WITHIN || !self.post.has_templates() {
             return false;
         }
+        if self.awaits_long_window(now) {
+            return true;
+        }
         let mut peers = self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now));
         peers.any(|id| match self.post.is_read_by(id) {
             None => true,
@@ -56,7 +61,9 @@ impl Ledger {
     pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let now = self.time.advance(now);
         let takes_part = self.post.takes_part();
-        let mut fleet = self.roster.fleet(start.min(now.plus(MAX_LEAD)), takes_part, now);
+        self.review_long_windows(now);
+        let mut fleet = self.freeze_for_callers(start.min(now.plus(MAX_LEAD)), now);
+        fleet.set_bases(self.long.bases());
         fleet.keep(
             |id| match self.post.is_read_by(id) {
                 Some(false) => None,
@@ -65,6 +72,13 @@ impl Ledger {
             self.post.heirs(),
         );
         fleet.inherit(Arc::clone(self.post.seats()), self.post.leaving().cloned());
+        fleet
+    }
+
+    /// Fixes the members of windows that start up to `start`, and stores that before any share of them can be spent.
+    pub(super) fn freeze_for_callers(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
+        let fleet = self.roster.fleet(start, self.post.takes_part(), now);
+        self.store_frozen(fleet.frozen(), now);
         fleet
     }
 
@@ -91,6 +105,7 @@ impl Ledger {
             self.post.note_handed_over(true); // Nor will there be another one.
             return;
         }
+        self.hand_off_long_windows(heir);
         let seats = leaving.seats.iter().map(|given| Arc::clone(&given.seat));
         seats.for_each(|seat| self.sending.send(Target::Replica(heir), Message::Seat(seat)));
         self.post.come_back(Some(now));
@@ -135,8 +150,9 @@ impl Ledger {
     }
 
     /// Counts the windows of a template among those that run when this replica joins.
-    pub(crate) fn count_window(&mut self, window: Grid) {
-        self.post.count_window(window);
+    pub(crate) fn count_window(&mut self, key: Key, name: &str) {
+        self.post.count_window(key.quota.grid());
+        self.long.configure(key, name);
     }
 
     /// Returns what the limiter is to do for callers.
@@ -144,7 +160,8 @@ impl Ledger {
         let is_due = self.post.take_due(now);
         let hands_over = is_due && self.roster.is_leaving() && !self.post.has_handed_over();
         let asks_ahead = self.post.take_tick() && self.attached && !self.roster.is_leaving();
-        Work { heard: self.post.take_heard(), is_due, hands_over, asks_ahead }
+        let is_stale = std::mem::take(&mut self.long.has_changed);
+        Work { heard: self.post.take_heard(), is_due, hands_over, asks_ahead, is_stale }
     }
 
     /// Notes whether all that callers had here was received by the heir. Until then it is told again.

@@ -3,7 +3,7 @@
 //! Rights that are written down are in no wallet, so they cannot be spent or given away at the same time.
 //! A share is written down as taken before any of it can be spent. Where the bytes go is a [`Keep`]'s.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::account::Account;
@@ -42,6 +42,8 @@ pub(super) struct Kept {
     /// Up to which start shares that are not among `found` were never taken: none if parts are
     /// missing.
     untouched: Timestamp,
+    /// The places of a damaged state that [`Kept::begin`] clears, in order.
+    to_clear: Vec<usize>,
 }
 
 /// What the process before left of a window.
@@ -62,10 +64,18 @@ impl Found {
 impl Kept {
     /// Goes on with what the process before has `saved`.
     pub(super) fn new(saved: Option<Saved>, boot: Boot, to: Box<dyn Keep>, now: Timestamp) -> Self {
-        let Saved { frozen, rights, census, is_whole } = saved.unwrap_or_default();
+        let Saved { frozen, rights, mut census, is_whole } = saved.unwrap_or_default();
         let places = rights.iter().map(|(place, _)| *place).chain(census.iter().map(|(place, ..)| *place));
         let parts = places.max().unwrap_or(0) + 1;
-        let mut free = Vec::new();
+        let mut to_clear = Vec::new();
+        if !is_whole {
+            // The member counts go first. If they outlived the damage, a later process would read a whole state and
+            // conclude that the windows whose parts were lost had never been touched.
+            to_clear.extend(census.drain(..).map(|(place, ..)| place));
+            let known: BTreeSet<usize> = rights.iter().map(|(place, _)| *place).chain(to_clear.clone()).collect();
+            to_clear.extend((1..parts).filter(|place| !known.contains(place)));
+        }
+        let mut free = to_clear.clone();
         let mut found = BTreeMap::<_, Vec<Found>>::new();
         for (place, rights) in rights {
             // Requests are charged to a window until an edge after its end.
@@ -78,7 +88,34 @@ impl Kept {
         }
         let census = census.into_iter().map(|(place, start, replicas)| (start, (place, replicas))).collect();
         let untouched = if is_whole { frozen } else { Timestamp::ZERO };
-        Self { to, boot, frozen, census, parts, free, found, untouched }
+        Self { to, boot, frozen, census, parts, free, found, untouched, to_clear }
+    }
+
+    /// Makes the state whole, as that of this process. Returns whether it could be written.
+    pub(super) fn begin(&mut self) -> bool {
+        let mut places = std::mem::take(&mut self.to_clear).into_iter();
+        places.all(|place| self.to.write(place, &saved::blank(place))) && self.put_head()
+    }
+
+    /// Writes down how many replicas count in windows with these starts, and then that shares are taken up to `frozen`.
+    /// Returns whether it did.
+    pub(super) fn freeze(&mut self, frozen: Timestamp, census: BTreeMap<Timestamp, u64>) -> bool {
+        let is_counted = census.into_iter().all(|(start, replicas)| self.count(start, replicas));
+        self.frozen = frozen.max(self.frozen);
+        is_counted && self.put_head()
+    }
+
+    /// Writes down how many replicas count in windows that start then, once. Returns whether it is written.
+    fn count(&mut self, start: Timestamp, replicas: u64) -> bool {
+        if self.census.contains_key(&start) {
+            return true;
+        }
+        if self.census.len() >= STARTS {
+            self.free.extend(self.census.pop_first().map(|(_, (place, _))| place));
+        }
+        let at = self.place();
+        self.census.insert(start, (at, replicas));
+        self.put(at, &saved::census(at, start, replicas))
     }
 
     /// Returns the part of an instalment that the process before was entitled to and never took. It is an
@@ -105,17 +142,9 @@ impl Kept {
         if !account.is_kept() {
             return !is_new || self.put_head();
         }
-        if !self.census.contains_key(&start) {
-            if self.census.len() >= STARTS {
-                self.free.extend(self.census.pop_first().map(|(_, (place, _))| place));
-            }
-            let at = self.place();
-            self.census.insert(start, (at, place.replicas));
-            if !self.put(at, &saved::census(at, start, place.replicas)) {
-                return false;
-            }
-        }
-        self.write(account, instalment.end(), account.kept) && (!is_new || self.put_head())
+        self.count(start, place.replicas)
+            && self.write(account, instalment.end(), account.kept)
+            && (!is_new || self.put_head())
     }
 
     /// Writes down what of a window is in no wallet, and up to where its shares are taken.
@@ -155,7 +184,7 @@ impl Kept {
     }
 
     /// Writes down what concerns no single window. Returns whether it did.
-    pub(super) fn put_head(&mut self) -> bool {
+    fn put_head(&mut self) -> bool {
         self.to.write(0, &saved::head(self.boot, self.frozen, self.parts))
     }
 

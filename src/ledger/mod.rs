@@ -47,6 +47,7 @@ mod hear;
 mod kept;
 mod learned;
 mod limits;
+mod long_windows;
 mod message;
 mod next_process;
 mod note;
@@ -54,6 +55,7 @@ mod outlook;
 mod peers;
 mod post;
 mod random;
+mod recount;
 mod relay;
 mod roll;
 mod roster;
@@ -112,6 +114,7 @@ pub use self::configured::{Configuration, MAX_TOLD};
 use self::kept::Kept;
 use self::limits::Limits;
 pub use self::limits::{Counters, MAX_QUOTAS, Switch};
+use self::long_windows::LongWindows;
 use self::peers::Peers;
 use self::post::Post;
 use self::random::SplitMix64;
@@ -143,6 +146,7 @@ pub struct Ledger {
     waiting: Waiting,
     sending: Sending,
     post: Post,
+    long: LongWindows,
     notes: Notes,
 }
 
@@ -175,6 +179,7 @@ impl Ledger {
             waiting: Waiting::none(),
             sending: Sending::nothing(),
             post: Post::default(),
+            long: LongWindows::default(),
             notes: Notes::default(),
         }
     }
@@ -210,7 +215,7 @@ impl Ledger {
             Message::Shares(shares) => self.hear_shares(from, &shares, now),
             Message::Roster(message) => self.handle_roster(&message, now),
             Message::Digest(digest) => self.roster.handle_digest(from, digest),
-            Message::Totals(totals) => self.post.hear(from, totals),
+            Message::Totals(totals) => self.hear_totals(from, totals, now),
             Message::Seat(seat) => self.hear_seat(from, seat),
             Message::Heir(of) => self.hear_heir(from, &of),
             Message::Pause(..) => {}
@@ -292,6 +297,7 @@ impl Ledger {
         self.waiting.is_driven = true;
         self.time.interval = interval;
         self.actors.rename_me(me);
+        self.long.reset();
         for key in self.limits.active.clone() {
             self.write_off(key);
             let state = &mut self.limits.keys[key];

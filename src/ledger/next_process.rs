@@ -1,5 +1,7 @@
 //! What the ledger leaves to the next process in this one's place.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::Ledger;
 use super::kept::{Keep, Kept};
 use super::limits::KeyState;
@@ -12,9 +14,12 @@ impl Ledger {
     /// leave. To be called before anything is reserved and before the replica joins a fleet.
     pub fn keep(&mut self, saved: Option<Saved>, boot: Boot, to: Box<dyn Keep>, now: Timestamp) {
         let now = self.time.advance(now);
+        if saved.as_ref().is_some_and(|saved| !saved.is_whole) {
+            self.notes.add(Note::StateDamaged);
+        }
         let mut kept = Kept::new(saved, boot, to, now);
         self.roster.go_on_after(kept.frozen());
-        let is_kept = kept.put_head();
+        let is_kept = kept.begin();
         self.kept = Some(kept);
         if !is_kept {
             self.lose_state();
@@ -26,6 +31,32 @@ impl Ledger {
     pub fn close_state(&mut self) {
         self.write_all_down();
         self.kept = None;
+    }
+
+    /// Stores that shares of windows up to `frozen` may be spent, which callers do without a record of their own.
+    ///
+    /// That also bars the next process from the deployments' windows that start by then. So their member counts are
+    /// stored first, which lets it take the shares that this process never touched.
+    pub(super) fn store_frozen(&mut self, frozen: Timestamp, now: Timestamp) {
+        let Some(kept) = self.kept.as_mut().filter(|kept| frozen > kept.frozen()) else { return };
+        let (mut seen, mut census) = (BTreeSet::new(), BTreeMap::new());
+        for key in self.limits.iter().flat_map(|(_, limit)| &limit.keys) {
+            let state = &self.limits.keys[*key];
+            let slices = state.slices;
+            if !seen.insert((slices.grid, slices.instalments)) {
+                continue;
+            }
+            for window in [state.window_at(now), state.window_after(now)] {
+                let instalments = (0..slices.instalments).map(|index| slices.instalment_of(window, index));
+                for instalment in instalments.filter(|it| kept.frozen() < it.start() && it.start() <= frozen) {
+                    let place = self.roster.place(&state.key, instalment, now);
+                    census.extend(place.map(|place| (instalment.start(), place.replicas)));
+                }
+            }
+        }
+        if !kept.freeze(frozen, census) {
+            self.lose_state();
+        }
     }
 
     /// Gives a window that was just opened what the process before left of it.
@@ -79,7 +110,7 @@ impl Ledger {
     }
 
     /// Goes on without writing anything down, and puts what was written back into the wallets. The next
-    /// process will find nothing.
+    /// process will find an empty file.
     pub(super) fn lose_state(&mut self) {
         self.kept = None;
         for key in &self.limits.active {

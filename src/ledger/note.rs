@@ -85,6 +85,18 @@ pub enum Note {
         /// In which window.
         window: Window,
     },
+    /// The state file was damaged. Windows whose remainder it does not show are not allocated again.
+    StateDamaged,
+    /// No running replica had a share of a long window of callers, so it counts from zero.
+    #[non_exhaustive]
+    CallersRecounted {
+        /// The name of the per-caller limit.
+        limit: Arc<str>,
+        /// Its unit.
+        unit: Unit,
+        /// The window.
+        window: Window,
+    },
 }
 
 impl fmt::Display for Note {
@@ -98,7 +110,18 @@ impl fmt::Display for Note {
                 )
             }
             Self::StateLost => f.write_str(
-                "the state could not be written: after a restart this pod finds none; see whether its directory is full",
+                "the state file could not be written, so a restart of this pod loses the rest of the running windows. \
+                Check whether its directory is full",
+            ),
+            Self::StateDamaged => f.write_str(
+                "the state file is damaged or of an unknown version, so this pod takes no new share of the windows \
+                that have begun. Wait for the next windows, or delete quotum.state and restart to count them from zero",
+            ),
+            Self::CallersRecounted { limit, unit, window } => write!(
+                f,
+                "no running pod has a share of the current {} s window of {unit} for each {limit:?}, so it counts \
+                from zero. Callers that used it before a restart can use their limit again in this window",
+                window.length().as_secs()
             ),
             Self::Uncovered { limit, unit, amount, window } => write!(
                 f,

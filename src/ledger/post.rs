@@ -20,6 +20,9 @@ const MAX_HEARD: usize = 1 << 16;
 /// The most replicas whose seats are kept: a fleet of 300 that is replaced 13 times in a day.
 const MAX_LEAVERS: usize = 4_096;
 
+/// The most distinct window lengths and time zones. Peers can add to them.
+const MAX_GRIDS: usize = 4_096;
+
 /// A local day on which clocks are set back, by at most two hours.
 const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
 
@@ -73,7 +76,7 @@ impl Post {
 
     /// Counts the windows of a template from now on.
     pub(super) fn count_window(&mut self, window: Grid) {
-        if !self.windows.contains(&window) {
+        if !self.windows.contains(&window) && self.windows.len() < MAX_GRIDS {
             self.windows.push(window);
         }
     }

@@ -13,7 +13,7 @@
 //! page and is written at once, so a process that is killed leaves it old or new. The check is a hash
 //! of the words before it and of the part's place.
 
-use crate::quota::{LimitId, StableHash, Timestamp, Unit};
+use crate::quota::{LimitId, MAX_LEAD, StableHash, Timestamp, Unit};
 
 /// The bytes of one part.
 pub const PART: usize = 64;
@@ -89,6 +89,23 @@ impl Saved {
         }
         Some(saved)
     }
+
+    /// Returns the bytes of a state in which nothing was taken.
+    pub(crate) fn initial(boot: Boot) -> [u8; PART] {
+        head(boot, Timestamp::ZERO, 1)
+    }
+
+    /// Returns whether bytes begin with an intact first part of a known version, from any start of the machine.
+    pub(crate) fn is_readable(bytes: &[u8]) -> bool {
+        let first = bytes.first_chunk().and_then(|part| opened(0, part));
+        first.is_some_and(|words| words[..2] == [u64::from_le_bytes(MAGIC), VERSION])
+    }
+
+    /// Returns what must be assumed of a state that cannot be read: every window that the process before could have
+    /// taken a share of is spent.
+    pub(crate) fn unreadable(now: Timestamp) -> Self {
+        Self { frozen: now.plus(MAX_LEAD), is_whole: false, ..Self::default() }
+    }
 }
 
 /// Returns the first part of a state with so many parts.
@@ -100,6 +117,11 @@ pub(super) fn head(boot: Boot, frozen: Timestamp, parts: usize) -> [u8; PART] {
 /// Returns the part that says how many replicas counted in windows that start then.
 pub(super) fn census(place: usize, start: Timestamp, replicas: u64) -> [u8; PART] {
     sealed(place, [replicas, 0, start.unix_ms(), 0, 0, 0, CENSUS, 0])
+}
+
+/// Returns a part that holds nothing: no rights, of a window that ended long ago.
+pub(super) fn blank(place: usize) -> [u8; PART] {
+    sealed(place, [0, 0, 0, 0, 0, 0, 1, 0])
 }
 
 fn head_of(boot: Boot) -> [u64; 4] {

@@ -109,6 +109,7 @@ impl Ledger {
                         self.hand_callers_over(now);
                     }
                     self.tell_heir(now);
+                    self.review_long_windows(now);
                     let delayed = self.post.tick();
                     self.send_totals(delayed, None);
                     self.relay(now);

@@ -144,7 +144,7 @@ impl Builder {
         };
         let mut ledger = Ledger::new(ReplicaId::new(now, u128::from(seed)), &node, seed, now);
         if let Some(folder) = state {
-            let (file, saved, boot) = StateFile::open(&folder)?;
+            let (file, saved, boot) = StateFile::open(&folder, now)?;
             ledger.keep(saved, boot, Box::new(file), now);
         }
         let core = Core {

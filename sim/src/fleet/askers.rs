@@ -3,12 +3,14 @@
 //! Knows what each replica's callers wait for and hold, and what all of them reserved. Must not know who holds
 //! whose rights. The invariant it keeps: its counts come from permits alone, and those of a dead replica stay.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+use quotum::ledger::{Grid, Key, LimitId, Message, ReplicaId, Say, Target, Transmit};
 use quotum::{Caller, CallerDenied, CallerPermit, Claim, Limiter, Quota, Timestamp, Unit};
 
 use super::world::World;
@@ -41,18 +43,73 @@ pub(super) struct Reserved {
     rng: Rng,
     /// By caller, quota and start of the window.
     sums: BTreeMap<(usize, Quota, Timestamp), u64>,
+    /// The instants from which a long window was recounted. Each allows its limit once more.
+    recounts: BTreeMap<WindowName, BTreeSet<Timestamp>>,
+    /// The first window start of each replica that has joined.
+    firsts: BTreeMap<usize, Timestamp>,
+    /// The window starts of each seat that a leaving replica has sent, by its number.
+    seats: BTreeMap<(ReplicaId, u8), Range<Timestamp>>,
+    /// The seats that a leaving replica has sent with a window, as bits.
+    handed: BTreeMap<(ReplicaId, WindowName), u64>,
+    /// The handoff target that has confirmed a window of a leaving replica.
+    targets: BTreeMap<(ReplicaId, WindowName), ReplicaId>,
 }
+
+type WindowName = (Unit, Grid, Timestamp);
+
+/// The name of the callers' limits.
+const NAME: &str = "user";
 
 impl Reserved {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: Rng::stream(seed, "callers"), sums: BTreeMap::new() }
+        Self {
+            rng: Rng::stream(seed, "callers"),
+            sums: BTreeMap::new(),
+            recounts: BTreeMap::new(),
+            firsts: BTreeMap::new(),
+            seats: BTreeMap::new(),
+            handed: BTreeMap::new(),
+            targets: BTreeMap::new(),
+        }
+    }
+
+    /// Records the handoffs among what a replica sends. Returns whether it confirms one.
+    pub(super) fn note_handoffs(&mut self, from: ReplicaId, transmits: &[Transmit]) -> bool {
+        let mut confirms = false;
+        for Transmit { to, message } in transmits {
+            match (to, message) {
+                (_, Message::Seat(seat)) => _ = self.seats.insert((from, seat.number), seat.first..seat.end),
+                (Target::Replica(to), Message::Totals(totals)) => {
+                    let window = (totals.key.quota.unit(), totals.key.quota.grid(), totals.window.start());
+                    match totals.say {
+                        Say::HandedOver { seats, .. } => *self.handed.entry((from, window)).or_default() |= seats,
+                        Say::Received { callers } if callers < u64::MAX => {
+                            self.targets.insert((*to, window), from);
+                            confirms = true;
+                        }
+                        _ => {}
+                    }
+                }
+                _ => {}
+            }
+        }
+        confirms
+    }
+
+    /// Returns whether a replica was handed a seat that has a share of a window with this basis.
+    fn has_inherited(&self, id: ReplicaId, window: WindowName, basis: Timestamp) -> bool {
+        self.seats.iter().any(|((from, number), starts)| {
+            starts.contains(&basis)
+                && self.targets.get(&(*from, window)) == Some(&id)
+                && self.handed.get(&(*from, window)).is_some_and(|seats| seats & (1 << number) != 0)
+        })
     }
 }
 
 impl Askers {
     /// Returns the callers of a replica's limiter.
     pub(super) fn new(limiter: &Limiter, quotas: &[Quota]) -> Self {
-        let template = (!quotas.is_empty()).then(|| limiter.callers("user", quotas.iter().copied()));
+        let template = (!quotas.is_empty()).then(|| limiter.callers(NAME, quotas.iter().copied()));
         let template = template.transpose().expect("a plan's limits can be those of callers");
         let callers = template
             .iter()
@@ -68,9 +125,41 @@ impl fmt::Debug for Askers {
 }
 
 impl World {
+    /// Records the long windows that a replica has recounted, and checks that no running replica held them.
+    fn check_recounts(&mut self, replica: usize) {
+        let process = self.replicas[replica].process.as_ref().filter(|_| !self.plan.callers.is_empty());
+        let Some(limiter) = process.map(|process| process.limiter.clone()) else { return };
+        if !self.reserved.firsts.contains_key(&replica) {
+            self.reserved.firsts.extend(limiter.status().joined.map(|first| (replica, first)));
+        }
+        for quota in self.plan.callers.clone() {
+            let start = quota.grid().window_at(limiter.now()).start();
+            let key = Key { limit: LimitId::of(NAME), quota };
+            let Some(basis) = limiter.with_ledger(|ledger, _| ledger.recounted_from(&key, start)) else { continue };
+            let window = (quota.unit(), quota.grid(), start);
+            let recounts = self.reserved.recounts.entry(window).or_default();
+            if !recounts.insert(basis) {
+                continue;
+            }
+            let before = recounts.range(..basis).next_back().copied().unwrap_or(start);
+            self.reach("a long window counts from zero");
+            let holder = self.replicas.iter().position(|other| {
+                let joined = other.process.as_ref().and_then(|process| process.limiter.status().joined);
+                let holds = |first| first <= before || self.reserved.has_inherited(other.id, window, before);
+                other.leaving.is_none() && other.wire >= 3 && joined.is_some_and(holds)
+            });
+            if let Some(holder) = holder {
+                self.oracle.violated(self.at, "never more than a caller's limit", || {
+                    format!("{quota} from {start:?} counts from zero at {basis:?}, while replica {holder} holds it")
+                });
+            }
+        }
+    }
+
     /// The callers of a replica ask, hear answers and settle what has ended: once a tick.
     pub(super) fn serve_callers(&mut self, replica: usize) {
         self.set_clock(replica);
+        self.check_recounts(replica);
         let serves = self.replicas[replica].serves();
         let slot = self.replicas[replica].slot;
         let Some(process) = &mut self.replicas[replica].process else { return };
@@ -79,6 +168,7 @@ impl World {
             return;
         }
         let (at, rng, reserved) = (self.at, &mut self.reserved.rng, &mut self.reserved.sums);
+        let (recounts, firsts) = (&self.reserved.recounts, &self.reserved.firsts);
         let mut reached = Vec::new();
         while let Some(place) = held.iter().position(|(_, _, ends)| *ends <= at) {
             let (caller, mut permit, _) = held.swap_remove(place);
@@ -121,7 +211,9 @@ impl World {
             for (quota, start) in permit.charged() {
                 let sum = reserved.entry((*caller, quota, start)).or_default();
                 *sum += permit.claim().amount(quota.unit());
-                if *sum > quota.amount() {
+                let again = recounts.get(&(quota.unit(), quota.grid(), start)).map_or(0, BTreeSet::len);
+                let times = (again + usize::from(firsts.values().any(|first| *first <= start))).max(1);
+                if *sum > quota.amount() * times as u64 {
                     over = Some(format!("caller {caller}: {sum} reserved of {quota} in the window from {start:?}"));
                 }
             }

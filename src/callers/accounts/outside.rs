@@ -65,7 +65,7 @@ impl Accounts {
     /// Tells the caller's home of what could not be given back here; or, where this is the home, those who were given rights, one after
     /// the other. What comes back from all of them was never charged.
     fn pass_on(&mut self, name: Name, mut rest: u64, from: Option<(usize, u64)>, fleet: &Fleet) {
-        let home = fleet.home(name.caller, name.start);
+        let home = fleet.home(name.caller, fleet.basis(&self.key, name.start));
         let Some(account) = self.accounts.get_mut(name).filter(|_| rest > 0) else { return };
         let mut told = Vec::new();
         if home != fleet.me() {
@@ -79,6 +79,7 @@ impl Accounts {
         } else {
             let asked = from.map_or(0, |(place, asked)| asked & !RETURNED | bit(place));
             let Name { caller, start } = name;
+            let start = fleet.basis(&self.key, start);
             let holders = fleet.holders(Shared { caller, start, amount: account.limit, holders: self.shares.holders });
             holders.iter().for_each(|holder| account.expect_share_at(*holder));
             let share = account.limit.div_ceil(holders.len().max(2) as u64);

@@ -10,7 +10,24 @@ use std::sync::Arc;
 use super::seat::{Given, Leaving, Shared, place, share};
 use super::{Roster, hash_of};
 use crate::ledger::message::{Counted, ReplicaId, Seat};
-use crate::quota::{CallerId, Timestamp};
+use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
+
+/// One window of a per-caller limit, whatever its amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::ledger) struct WindowKey(LimitId, Unit, Grid, Timestamp);
+
+impl WindowKey {
+    pub(in crate::ledger) fn of(key: &Key, start: Timestamp) -> Self {
+        Self(key.limit, key.quota.unit(), key.quota.grid(), start)
+    }
+}
+
+/// The instant whose members share a long window, and whether that is still being decided.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::ledger) struct Basis {
+    pub(in crate::ledger) at: Timestamp,
+    pub(in crate::ledger) is_pending: bool,
+}
 
 /// Who counts and who answers, at one instant.
 #[derive(Clone, Debug)]
@@ -35,6 +52,8 @@ pub(crate) struct Fleet {
     seats: Arc<Seats>,
     /// What it hands over, as it leaves.
     leaving: Option<Arc<Leaving>>,
+    /// The long windows that are pending or were recounted.
+    bases: BTreeMap<WindowKey, Basis>,
 }
 
 /// Seats that replicas have handed over, by who did that and their number.
@@ -53,6 +72,26 @@ struct Peer {
 impl Fleet {
     pub(crate) const fn me(&self) -> ReplicaId {
         self.me
+    }
+
+    /// Returns the latest window start whose members are fixed.
+    pub(in crate::ledger) const fn frozen(&self) -> Timestamp {
+        self.frozen
+    }
+
+    pub(in crate::ledger) fn set_bases(&mut self, bases: BTreeMap<WindowKey, Basis>) {
+        self.bases = bases;
+    }
+
+    /// Returns the instant whose members share a window: its start, unless it was recounted. The other methods take
+    /// this instant for the window's start.
+    pub(crate) fn basis(&self, key: &Key, start: Timestamp) -> Timestamp {
+        self.bases.get(&WindowKey::of(key, start)).map_or(start, |basis| basis.at)
+    }
+
+    /// Returns whether it is still open which replicas hold a window.
+    pub(crate) fn is_pending(&self, key: &Key, start: Timestamp) -> bool {
+        self.bases.get(&WindowKey::of(key, start)).is_some_and(|basis| basis.is_pending)
     }
 
     /// Takes which replicas answer, and the heirs of those that have left. One of which `answers` says nothing takes no share
@@ -168,7 +207,30 @@ impl Roster {
             deals: takes,
             seats: Arc::default(),
             leaving: None,
+            bases: BTreeMap::new(),
         }
+    }
+
+    /// Returns whether this replica has a share of its own in caller windows that start then.
+    pub(in crate::ledger) fn has_seat_at(&self, start: Timestamp) -> bool {
+        self.first.is_some_and(|first| first.max(self.forgotten) <= start) && self.gone_me.is_none_or(|end| start < end)
+    }
+
+    /// Returns the running peers that have joined and count in windows that start then.
+    pub(in crate::ledger) fn peers_seated_at(&self, start: Timestamp) -> impl Iterator<Item = ReplicaId> {
+        let seated = self.members.iter().filter(move |(_, it)| it.joined && it.gone.is_none() && it.counts <= start);
+        seated.map(|(id, _)| *id)
+    }
+
+    /// Returns the instant from which exactly the running replicas count. `None` if this replica takes no shares, or
+    /// may not know all others.
+    pub(in crate::ledger) fn unchanged_from(&self, now: Timestamp) -> Option<Timestamp> {
+        let takes = self.gone_me.is_none() && self.clock_off.is_none() && !self.is_fenced(now);
+        let knows_all = self.silent_ids.is_empty() && self.unresolved().next().is_none();
+        let first = self.first.filter(|_| takes && knows_all)?;
+        let members = self.members.values().map(|entry| entry.gone.unwrap_or(entry.counts));
+        let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
+        members.chain(dismissed).chain([first, self.forgotten, self.ranked_from]).max()
     }
 }
 
@@ -224,6 +286,7 @@ impl Fleet {
             deals: true,
             seats: Arc::default(),
             leaving: None,
+            bases: BTreeMap::new(),
         }
     }
 }

@@ -31,6 +31,7 @@ use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 
 pub(crate) use self::fleet::Fleet;
 pub(crate) use self::fleet::Seats;
+pub(in crate::ledger) use self::fleet::{Basis, WindowKey};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
 pub(crate) use self::seat::{Holders, Leaving, Shared};

@@ -33,7 +33,7 @@ impl Inner {
     }
 
     /// Returns who counts and who answers, for windows that start up to `start`.
-    fn fleet(&self, start: Timestamp, now: Timestamp) -> Arc<Fleet> {
+    pub(super) fn fleet(&self, start: Timestamp, now: Timestamp) -> Arc<Fleet> {
         let seen = self.callers.fleet.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FRESH) {
             return Arc::clone(&seen.fleet);
@@ -131,7 +131,11 @@ impl Inner {
     }
 
     /// Takes what peers said of callers, and does what is due.
-    pub(in crate::limiter) fn work_for_callers(&self, Work { heard, is_due, hands_over, asks_ahead }: Work) {
+    pub(in crate::limiter) fn work_for_callers(&self, work: Work) {
+        let Work { heard, is_due, hands_over, asks_ahead, is_stale } = work;
+        if is_stale {
+            *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
+        }
         if is_due {
             self.on_all(|part, fleet, now| part.accounts.handle_timeout(fleet, now));
         }

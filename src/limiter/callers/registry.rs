@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::task::Waker;
 
 use crate::callers::{Accounts, No, Ticket};
-use crate::ledger::{Fleet, ReplicaId, Totals};
+use crate::ledger::{Fleet, Holders, ReplicaId, Totals};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
 /// How many callers a template has room for unless it is told, in each window.
@@ -23,6 +23,7 @@ const MAX_TABLES: usize = 1_024;
 
 /// The accounts of one template's quota.
 pub(super) struct Table {
+    pub(super) key: Key,
     pub(super) grid: Grid,
     pub(super) parts: Box<[Mutex<Part>]>,
 }
@@ -53,12 +54,17 @@ impl Table {
             let accounts = Accounts::new(key, room(DEFAULT_CALLERS), first_of(part));
             Mutex::new(Part { accounts, waiters: BTreeMap::new() })
         });
-        Self { grid: key.quota.grid(), parts: parts.collect() }
+        Self { key, grid: key.quota.grid(), parts: parts.collect() }
     }
 
     #[inline]
     pub(super) fn part(&self, caller: CallerId) -> MutexGuard<'_, Part> {
         lock(&self.parts[(caller.bits() >> 64) as usize % PARTS])
+    }
+
+    /// Returns whether its windows last longer than a minute.
+    pub(super) fn is_long(&self) -> bool {
+        Holders::of(self.key.quota.window()) == Holders::All
     }
 
     pub(super) fn set_most(&self, callers: usize) {

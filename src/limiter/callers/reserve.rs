@@ -171,10 +171,15 @@ impl Caller {
         let standing = Box::new(self.standing(limited));
         let requested = claim.amount(limited.quota.unit());
         let retry_after = standing.resets_in;
+        let (inner, start) = (&self.of.inner, standing.window_start);
+        // While it is open which replicas hold a long window, the limit is not known to be used up.
+        let is_pending = || {
+            limited.table.is_long() && inner.fleet(start, inner.now_for_callers()).is_pending(&limited.table.key, start)
+        };
         let denied = match no {
             No::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
-            No::Exhausted => Denied::Exhausted { standing, retry_after },
-            No::Unanswered => {
+            No::Exhausted if !is_pending() => Denied::Exhausted { standing, retry_after },
+            No::Exhausted | No::Unanswered => {
                 let retry_after = retry_after.min(RETRY);
                 Denied::Unreachable { standing, retry_after, why: Obstacle::PeersSilent }
             }

@@ -80,7 +80,8 @@ impl Limiter {
     /// Replicas know a template by its name, and each quota by its unit and window. Another amount
     /// holds at once if it is higher, and else from the next window on (docs/algorithm.md section 14 has one
     /// exception); so a caller with limits of its own is one of the same template, asked for again with these. Call it
-    /// before the limiter joins a cluster: else callers may be refused until the next window begins.
+    /// before the limiter joins a cluster: else callers may be refused until the next window begins. A window longer
+    /// than a minute counts from zero if no running replica has a share of it.
     ///
     /// Windows of every kind can be kept, but no long one vests, and a bucket lets half of its burst through at once.
     ///
@@ -112,7 +113,7 @@ impl Limiter {
             Some(Limited { table, quota: *quota, amount: slice.amount(), till: None })
         });
         let limits: Box<[Limited]> = limits.collect();
-        self.with_ledger(|ledger, _| limits.iter().for_each(|limited| ledger.count_window(limited.table.grid)));
+        self.with_ledger(|ledger, _| limits.iter().for_each(|limited| ledger.count_window(limited.table.key, name)));
         Ok(Callers(Arc::new(Template { inner: Arc::clone(&self.inner), name: name.into(), limits })))
     }
 }

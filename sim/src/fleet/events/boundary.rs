@@ -35,9 +35,7 @@ impl World {
         if transmits.iter().any(|transmit| matches!(&transmit.message, Message::Row(row) if !row.given.is_empty())) {
             self.reach("rights given");
         }
-        let is_received =
-            |message: &Message| matches!(message, Message::Totals(told) if matches!(told.say, Say::Received { .. }));
-        if transmits.iter().any(|transmit| is_received(&transmit.message)) {
+        if self.reserved.note_handoffs(self.replicas[replica].id, &transmits) {
             self.reach("an heir receives callers");
         }
         let Some(canary) = self.boundary.canary else { return transmits };
