@@ -29,12 +29,19 @@ class Options:
     # The number of pods on a node that belongs to this scenario alone.
     own_node: Literal["none", "one", "all"] = "none"
     workers: int = 1
+    # Replaces the QUOTUM_FIRST_WINDOW of deploy/embedded or deploy/envoy.
+    first_window: str = ""
 
 
 def replace(text: str, old: str, new: str) -> str:
     if old not in text:
         raise Failure(f"The manifest no longer contains `{old}`. Update tests/kubernetes/fleets.py.")
     return text.replace(old, new)
+
+
+def variables(values: dict[str, object]) -> list[dict[str, str]]:
+    """Returns a container's `env`, without the empty values."""
+    return [{"name": name, "value": str(value)} for name, value in values.items() if value]
 
 
 class Fleet:
@@ -52,7 +59,7 @@ class Fleet:
         """Starts the load as soon as the first pod is ready."""
         if self.options.own_node != "none":
             self.namespace.add_node()
-        for node in self.namespace.nodes.values():
+        for node in [self.namespace.own_node] if self.options.own_node == "all" else self.namespace.nodes.values():
             node.load(self.image)
         self.apply()
         self.kubectl("wait", f"deployment/{self.deployment}", "--for=jsonpath={.status.readyReplicas}", "--timeout=600s")
@@ -61,6 +68,13 @@ class Fleet:
 
     def apply(self) -> None:
         raise NotImplementedError
+
+    def placement(self) -> dict:
+        """Returns the scheduling fields, which have the same names in a pod and in the chart's values."""
+        fields = {"tolerations": [{"key": "owner", "value": self.namespace.name}]}
+        if self.options.own_node == "all":
+            fields["nodeSelector"] = {"kubernetes.io/hostname": self.namespace.own_node.name}
+        return fields
 
     def entrance(self, service: str) -> tuple[str, int]:
         """Returns the address to which callers send their requests."""
@@ -87,10 +101,10 @@ class Fleet:
 
     def kustomize(self, kustomization: dict, container: dict, pod: dict | None = None) -> None:
         """Applies the kustomization, with further fields for the Deployment's container and pod."""
-        absent_for = {"name": "QUOTUM_ABSENT_FOR", "value": f"{self.options.absent_for}s"}
+        env = {"QUOTUM_ABSENT_FOR": f"{self.options.absent_for}s", "QUOTUM_FIRST_WINDOW": self.options.first_window}
         container = container | {"name": self.deployment, "image": f"{self.image}:local"}
-        container["env"] = [*container.get("env", []), absent_for]
-        spec = {"template": {"spec": (pod or {}) | {"containers": [container]}}}
+        container["env"] = container.get("env", []) + variables(env)
+        spec = {"template": {"spec": (pod or {}) | self.placement() | {"containers": [container]}}}
         patch = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": self.deployment}, "spec": spec}
         patches = [*kustomization.get("patches", []), {"patch": json.dumps(patch)}]
         (self.folder / "kustomization.yaml").write_text(json.dumps(kustomization | {"patches": patches}))
@@ -120,11 +134,7 @@ class Proxy(Fleet):
             "drainSeconds": 15,
             "resources": {"requests": {"cpu": "50m"}},  # Many fleets share two small nodes.
         }
-        if self.namespace.own_node:
-            values["tolerations"] = [{"key": "owner", "value": self.namespace.name}]
-            if self.options.own_node == "all":
-                values["nodeSelector"] = {"kubernetes.io/hostname": self.namespace.own_node.name}
-        return values
+        return values | self.placement()
 
     def helm(self, verb: str, values: dict) -> None:
         chart = CHECKOUT / "deploy/chart"
@@ -169,7 +179,7 @@ class Embedded(Fleet):
             server += [f"--workers={self.options.workers}", "--timeout-worker-healthcheck=60"]
         env = {"UPSTREAM": self.traffic.upstream_url, "LIMIT": REQUESTS * TOKENS, "WINDOW": self.options.window}
         env |= {"TOKENS": TOKENS, "EDGE": EDGE_SECONDS}
-        return {"args": server, "env": [{"name": name, "value": str(value)} for name, value in env.items()]}
+        return {"args": server, "env": variables(env)}
 
     def apply(self) -> None:
         self.copy_manifests("embedded")
@@ -202,7 +212,7 @@ class LiteLLM(Embedded):
         env = {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LITELLM_LOG": "ERROR", "DISABLE_ADMIN_UI": "True"}
         return {
             "args": ["-c", "import litellm; litellm.run_server()", "--config=/etc/litellm/config.yaml", f"--port={self.port}"],
-            "env": [{"name": name, "value": value} for name, value in env.items()],
+            "env": variables(env),
             "volumeMounts": [{"name": "config", "mountPath": "/etc/litellm"}],
         }
 

@@ -19,6 +19,7 @@ from shell import run
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
+NAMES = ("pause", "quotum", "fastapi", "litellm")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
@@ -46,11 +47,11 @@ def layer(files: dict[str, Path]) -> bytes:
 
 
 class Images:
-    """Builds each of pause, quotum, fastapi and litellm on first use, with the tag `local`."""
+    """Builds each image on first use, with the tag `local`."""
 
     def __init__(self, quotum: Path, wheel: Path, installed: Path, state: Path) -> None:
         self.quotum, self.wheel, self.installed, self.state = quotum, wheel, installed, state
-        self.locks = {name: threading.Lock() for name in ("pause", "quotum", "fastapi", "litellm")}
+        self.locks = {name: threading.Lock() for name in NAMES}
 
     def archive(self, name: str) -> Path:
         path = self.state / f"{name}.tar"

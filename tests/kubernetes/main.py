@@ -23,13 +23,16 @@ DEFAULT: dict[str, Case] = {
     "proxy": (Proxy, scenarios.roll_and_kill, Options(window=20)),
     # Only a window that is longer than the whole rollout can be spent twice by it.
     "embedded": (Embedded, scenarios.roll_and_kill, Options(window=60)),
+    # The manifests' `wait` would hide a library that loses track of the window in a rollout.
+    "embedded-admit": (Embedded, scenarios.roll_and_kill, Options(window=60, first_window="admit")),
 }
 
 # The slowest come first. Names that end in -api use discovery=kubernetes. `run` installs LiteLLM and Envoy by the prefix.
 LONG: dict[str, Case] = {
-    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options()),
+    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all")),  # Its large image is loaded only once.
     "envoy-rollouts": (Envoy, scenarios.rollouts, Options()),
     "embedded-rollouts": (Embedded, scenarios.rollouts, Options()),
+    "embedded-admit-rollouts": (Embedded, scenarios.rollouts, Options(first_window="admit")),
     "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20)),
     "lost-node": (Proxy, scenarios.lost_node, Options(window=20, own_node="one")),
     "lost-node-api": (Proxy, scenarios.lost_node, Options(window=20, own_node="one", discovery="kubernetes")),
@@ -76,6 +79,7 @@ def play(name: str, cluster: Cluster, out: Path, utilisation: bool) -> list[str]
     judge.finish()
     verdict = f"FAILED: {'; '.join(judge.problems)}" if judge.problems else "passed"
     report(name, f"{verdict} ({time.monotonic() - began:.0f} s); warnings in the pods' logs: {namespace.warnings()}")
+    (out / name / "arrivals.txt").write_text("".join(f"{instant:.3f}\n" for instant in list(traffic.arrivals)))
     fleet.close()
     namespace.close()
     return judge.problems

@@ -87,8 +87,9 @@ class Namespace:
         return "".join(path.read_text(errors="replace") for path in sorted(self.folder.glob(f"logs/{pod}.*.log")))
 
     def warnings(self) -> dict[str, int]:
-        lines = [line for line in self.log().splitlines() if re.search(r'"level":"(warn|error)"', line, re.IGNORECASE)]
-        return dict(collections.Counter(re.findall(r'"event":"(\w+)"', "\n".join(lines))))
+        """Counts warnings by event. The proxy logs JSON, and the Python package logs text."""
+        lines = [line for line in self.log().splitlines() if re.search(r'"level":"(warn|error)"| (WARN|ERROR) ', line, re.I)]
+        return dict(collections.Counter(re.findall(r'event"?[:=]"(\w+)"', "\n".join(lines))))
 
     def close(self) -> None:
         self._closed.set()

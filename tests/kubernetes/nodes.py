@@ -1,4 +1,4 @@
-"""The cluster's nodes: two that all scenarios share, and one more for each scenario that damages a node."""
+"""The cluster's nodes: two that all scenarios share, and one more for each scenario that needs its own."""
 
 import itertools
 import os
@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from images import HERE, Images
+from images import HERE, NAMES, Images
 from shell import run, wait_for
 
 
@@ -17,7 +17,8 @@ class Node:
         self.name = f"n{number}"
         self.folder = state / self.name
         self.pid = int((self.folder / "pid").read_text())
-        self.images, self.loaded, self.lock = images, set(), threading.Lock()
+        self.images, self.loaded = images, set()
+        self.locks = {image: threading.Lock() for image in NAMES}
         self.is_on = True
         self.load("pause")
 
@@ -26,7 +27,7 @@ class Node:
 
     def load(self, image: str) -> None:
         archive = self.images.archive(image)
-        with self.lock:
+        with self.locks[image]:
             if image not in self.loaded:
                 self._ctr("images", "import", archive)
                 self.loaded.add(image)

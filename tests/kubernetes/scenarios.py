@@ -5,6 +5,7 @@ import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import dns
 from fleets import Fleet, Proxy
 from judge import Judge, Step
 from namespace import Pod
@@ -13,11 +14,12 @@ from shell import Failure, sleep_until, wait_for
 # The limit is used up by this fraction of a window. A fleet that forgot it has enough time left to spend it again.
 SPENT = 0.55
 
-DNS_TTL = 30
-
 
 def roll_and_kill(fleet: Fleet, judge: Judge) -> None:
-    with judge.step(f"rollout at second {judge.wait_for_phase(0.25)}", floor=90):
+    """The rollout starts early in a window and with a fresh DNS cache: the old pods can leave before a new one is listed."""
+    judge.wait_for_phase(0.05)
+    dns.wait_for_refresh(f"quotum-headless.{fleet.namespace.name}.svc.cluster.local")
+    with judge.step(f"rollout at second {time.time() % judge.window:.0f}", floor=90):
         fleet.restart()
     pod = fleet.namespace.pods()[0]
     with judge.step(f"kill -9 of one pod at second {judge.wait_for_phase(SPENT)}"):
@@ -108,7 +110,7 @@ def foreign_key(fleet: Proxy, judge: Judge) -> None:
 
 def expect_recovery(fleet: Fleet, judge: Judge, step: Step, absent_since: float) -> None:
     """Requires 95% of the windows that start later than `absent_for` plus 15 s, and waits for three of them."""
-    cache = DNS_TTL if fleet.options.discovery == "dns" else 0
+    cache = dns.TTL if fleet.options.discovery == "dns" else 0
     step.floor, step.floor_after = 95, absent_since + fleet.options.absent_for + 15 + cache
     judge.wait_for_windows(max(step.floor_after, time.time()), 3)
 
