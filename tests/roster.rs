@@ -3,10 +3,12 @@
 mod fleet;
 
 mod roster {
+    mod absence;
     mod condemned;
     mod dying;
     mod joining;
     mod leaving;
+    mod rollout;
 }
 
 use quotum::Quota;

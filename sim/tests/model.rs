@@ -19,8 +19,8 @@
 //!
 //! # What is left out
 //!
-//! Absence as a proof, self-fencing, garbage collection, a static list, a clock judged wrong, and
-//! giving up on somebody alive: tests/roster.rs and the simulator have those. How often a
+//! Absence as a proof and self-fencing have a search of their own, in `absence.rs`. Garbage collection, a static list, a
+//! clock judged wrong, and giving up on somebody alive: tests/roster.rs and the simulator have those. How often a
 //! letter is repeated until it is read is the ledger's business, and the simulator's. Letters are read by
 //! the process they reach, with the frame they came in; relays are not distinguished.
 //!
@@ -42,6 +42,7 @@
 //! | `three_lives_*` | 3 | as each test says; of the searches with `newest`, only the newest letter of each sender is under way | exhausted |
 //! | `four_lives_*` | 4 | two members, two joiners, links cut as H1 and H2 want it | breadth-first, to a number of steps |
 //! | `three_lives_crash_*` | 3 | a crash, a leave, a proof and a newcomer that gives up; `wait` and `admit` | breadth-first, to a number of steps |
+//! | `sponsored_*` | 3-4 | a cached directory that lacks newcomers, while their sponsors leave, crash or restart | exhausted, or to a number of steps |
 //! | `no_history_of_changes_*` | 1 | every history of seven changes of one limit, on the production limiter | exhausted |
 //! | `everything_at_once_*` | 4 | three at once; every bound of [`EVERYTHING`] and every letter ever sent, three transfers | random walks, the same in every run |
 //! | `without_*`, `a_*`, `admit_*` | 2-3 | the rule without one clause: a violation must be found | to the first violation |
@@ -55,6 +56,7 @@
 #![allow(unreachable_pub, reason = "a test binary has no reachable items")]
 
 mod model {
+    mod absence;
     pub mod calm;
     mod changes;
     pub mod facts;
@@ -90,6 +92,7 @@ const TWO: Bounds = Bounds {
     proofs: 1,
     gives_up: true,
     gifts: 0,
+    reuses: true,
     newest: false,
     cut: &[],
     early_letters: true,
@@ -144,11 +147,37 @@ const CROSSED: Bounds = Bounds {
 /// Two have joined, and a third comes while one crashes and one leaves.
 const JOINT: Bounds = Bounds { leaves: 1, newest: true, old_letters: false, ..NEWCOMER };
 
+/// One member runs, and two newcomers start behind a cached directory. No address is used twice.
+const ROLLOUT: Bounds = Bounds {
+    cold: 1,
+    warm: 1,
+    lives: 3,
+    alive: 3,
+    gives_up: false,
+    reuses: false,
+    newest: true,
+    old_letters: false,
+    looks_again: false,
+    instants: &[0, 3],
+    ..TWO
+};
+
+/// The member crashes instead of leaving, and may restart at its address, where the cached response lists it.
+const SPONSOR_RESTARTS: Bounds =
+    Bounds { alive: 2, leaves: 0, proofs: 0, reuses: true, instants: &[0, 2, 3], ..ROLLOUT };
+
+/// Two members, and two unlisted newcomers that each reach only one of them at first.
+const CROSSED_SPONSORS: Bounds = Bounds { early_letters: true, reuses: false, ..CROSSED };
+
 /// All of it at once: three run, of four lives, and every letter ever sent.
 const EVERYTHING: Bounds = Bounds { lives: 4, alive: 3, crashes: 2, leaves: 1, proofs: 3, gifts: 3, ..TWO };
 
 fn rule(first_window: FirstWindow, clocks: [i64; 4]) -> Rule {
-    Rule { first_window, removed: Removed::Nothing, clocks }
+    Rule { first_window, removed: Removed::Nothing, clocks, cached: false }
+}
+
+fn cached(clocks: [i64; 4]) -> Rule {
+    Rule { cached: true, ..rule(Wait, clocks) }
 }
 
 fn is_full() -> bool {
@@ -348,6 +377,39 @@ fn four_lives_two_crashes_and_two_joiners_h2() {
     let bounds = Bounds { crashes: 2, leaves: 0, proofs: 2, reaches: &[Fact::OldAckAndGone], ..CROSSED };
     let steps = if is_full() { 200_000_000 } else { 1_200_000 };
     holds("four lives, two crash", rule(Wait, FAST_FIRST), bounds, Until::Steps(steps));
+}
+
+#[test]
+fn sponsored_newcomers_share_safely_while_their_sponsor_leaves_or_crashes() {
+    let bounds = Bounds { reaches: &[Fact::Sponsored, Fact::OutlivedSponsors], ..ROLLOUT };
+    let steps = if is_full() { 200_000_000 } else { 1_000_000 };
+    holds("sponsored, rollout", cached(FAST_FIRST), bounds, Until::Steps(steps));
+}
+
+#[test]
+fn sponsored_newcomers_share_safely_while_their_sponsor_restarts() {
+    let bounds = Bounds { reaches: &[Fact::Sponsored, Fact::Restarted], ..SPONSOR_RESTARTS };
+    let steps = if is_full() { 200_000_000 } else { 1_000_000 };
+    holds("sponsored, restart", cached(SLOW_FIRST), bounds, Until::Steps(steps));
+}
+
+#[test]
+fn sponsored_newcomers_of_different_members_count_each_other() {
+    let bounds = Bounds { crashes: 2, leaves: 2, proofs: 2, reaches: &[Fact::Sponsored], ..CROSSED_SPONSORS };
+    let steps = if is_full() { 2_000_000 } else { 40_000 };
+    holds_on_walks("sponsored, crossed", cached(FAST_FIRST), bounds, steps);
+    holds_on_walks("sponsored, four lives", cached(SLOW_FIRST), Bounds { cold: 2, cut: &[], ..bounds }, steps);
+}
+
+#[test]
+fn without_the_lease_a_newcomer_shares_with_its_restarted_sponsor() {
+    fails(Removed::Lease, cached(SLOW_FIRST), SPONSOR_RESTARTS);
+}
+
+/// The condition in docs/guarantees.md is needed: the address of a sponsor that left must not be reused meanwhile.
+#[test]
+fn a_stale_response_at_the_address_of_a_sponsor_that_left_is_over() {
+    fails(Removed::Nothing, cached(SLOW_FIRST), Bounds { crashes: 0, leaves: 1, ..SPONSOR_RESTARTS });
 }
 
 #[test]

@@ -31,12 +31,19 @@ pub(crate) struct Lasting {
     /// By who and what resolves it, as the reason may count seconds: since when, and whether
     /// it was said.
     known: BTreeMap<(String, String), (Instant, bool)>,
+    /// Until then a blocked share is normal and logged as information. What still blocks afterwards is a warning.
+    expected_until: Option<Instant>,
 }
 
 impl Lasting {
     /// Returns what has seen nothing yet.
     pub(crate) const fn of(matter: Matter) -> Self {
-        Self { matter, known: BTreeMap::new() }
+        Self { matter, known: BTreeMap::new(), expected_until: None }
+    }
+
+    /// Returns one that logs no warning before `until`.
+    pub(crate) fn expected_until(self, until: Instant) -> Self {
+        Self { expected_until: Some(until), ..self }
     }
 
     /// Logs what has lasted and what is over.
@@ -44,6 +51,9 @@ impl Lasting {
         let (news, over) = self.news(blocked, now);
         for Blocked { who, why, resolve } in news {
             match self.matter {
+                Matter::Share if self.expected_until.is_some() => {
+                    info!(event = "share_blocked", who, why, resolve, "a share is held up by {who}: {why}; {resolve}");
+                }
                 Matter::Share => {
                     warn!(event = "share_blocked", who, why, resolve, "a share is held up by {who}: {why}; {resolve}");
                 }
@@ -62,12 +72,13 @@ impl Lasting {
     fn news(&mut self, blocked: Vec<Blocked>, now: Instant) -> (Vec<Blocked>, Vec<String>) {
         let mut known = BTreeMap::new();
         let mut news = Vec::new();
+        let is_overdue = self.expected_until.take_if(|until| now >= *until).is_some();
         for block in blocked {
             let key = (block.who.clone(), block.resolve.clone());
             let (since, said) = self.known.remove(&key).unwrap_or((now, false));
             let lasts = now.duration_since(since) >= LASTS;
             known.insert(key, (since, said || lasts));
-            if lasts && !said {
+            if lasts && (!said || is_overdue) {
                 news.push(block);
             }
         }
@@ -84,6 +95,17 @@ mod tests {
 
     fn blocked(who: &str, why: &str) -> Blocked {
         Blocked { who: who.into(), why: why.into(), resolve: "do it".into() }
+    }
+
+    #[test]
+    fn a_block_that_outlasts_the_start_is_reported_again_as_a_warning() {
+        let start = Instant::now();
+        let mut lasting = Lasting::of(Matter::Share).expected_until(start + Duration::from_secs(35));
+        let reports = [0, 2, 34, 35, 36].map(|second| {
+            let (news, _) = lasting.news(vec![blocked("a", "")], start + Duration::from_secs(second));
+            (!news.is_empty()).then_some(lasting.expected_until.map_or("warn", |_| "info"))
+        });
+        assert_eq!(reports, [None, Some("info"), None, Some("warn"), None]);
     }
 
     #[test]

@@ -33,8 +33,8 @@ use super::shards::{self, Shards};
 use super::text;
 use super::wire::{self, OLDEST_WIRE_VERSION};
 use crate::ledger::{
-    Configuration, Key, Learned, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Slot, Timestamp, Unit,
-    WindowId,
+    Absence, Configuration, Key, Learned, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Slot, Timestamp,
+    Unit, WindowId,
 };
 
 /// chitchat gossips this many times less often than we do: rows and requests go directly,
@@ -50,6 +50,9 @@ const MAX_PAUSES: usize = 128;
 
 /// The most limits of upstreams that a replica publishes, 9.6 kB; what was learned last comes first.
 const MAX_LEARNED: usize = 128;
+
+/// The most absence timers that a replica publishes, 5.5 kB; the oldest come first.
+const MAX_ABSENCES: usize = 128;
 
 /// The most bytes of a roster in a value, about 230 members; a larger one goes by our own
 /// messages alone.
@@ -90,6 +93,8 @@ pub(crate) struct Membership {
     configured: Configuration,
     /// What upstreams told this replica.
     learned: Vec<Fact>,
+    /// The absence timers that run here.
+    absences: Vec<Absence>,
     /// Takes turns: whom chitchat is told to greet next.
     greeted: usize,
     /// How often chitchat was started. Part of its name for us: a peer that remembers higher
@@ -132,6 +137,8 @@ pub(crate) struct Heard {
     pub(crate) pauses: Vec<(LimitId, Timestamp)>,
     /// What upstreams let through now.
     pub(crate) learned: Vec<Fact>,
+    /// Their absence timers.
+    pub(crate) absences: Vec<Absence>,
     /// What they are configured with.
     pub(crate) configured: Vec<(ReplicaId, Configuration)>,
     /// The newest wire version that each says it reads, of everybody who is known, every time: a
@@ -164,6 +171,7 @@ impl Membership {
             published: Published::default(),
             configured: Configuration::default(),
             learned: Vec::new(),
+            absences: Vec::new(),
             greeted: 0,
             starts: 0,
             live: 0,
@@ -237,6 +245,11 @@ impl Membership {
         self.learned = learned;
     }
 
+    /// Publishes these absence timers from the next exchange on.
+    pub(crate) fn set_absences(&mut self, absences: Vec<Absence>) {
+        self.absences = absences;
+    }
+
     /// Exchanges values: publishes ours, returns what others have published since the last
     /// time, and greets a peer that chitchat may not know.
     ///
@@ -265,6 +278,9 @@ impl Membership {
         publish(&mut chitchat, roster, rows, allowance, &mut self.published);
         chitchat.self_node_state().set(PAUSES, pauses_value(pauses));
         chitchat.self_node_state().set(LEARNED, learned_value(&self.learned));
+        if !self.absences.is_empty() || chitchat.self_node_state().get(ABSENT).is_some() {
+            chitchat.self_node_state().set(ABSENT, absences_value(&self.absences));
+        }
         chitchat.self_node_state().set(LIMITS, limits_value(self.identity.me, &self.configured));
         let heard = collect(&chitchat, &self.identity, &mut self.read);
         self.live = chitchat.live_nodes().count().saturating_sub(1);
@@ -413,6 +429,32 @@ fn learned(value: &str) -> Vec<Fact> {
     known.collect()
 }
 
+/// Returns the value of `absent`: for each timer the two halves of the replica's id, its start and its end, 8 bytes each.
+fn absences_value(absences: &[Absence]) -> String {
+    let mut absences = absences.to_vec();
+    absences.sort_by_key(|absence| (absence.since, absence.replica));
+    absences.truncate(MAX_ABSENCES);
+    let words = absences.iter().flat_map(|Absence { replica, since, until }| {
+        [(replica.bits() >> 64) as u64, replica.bits() as u64, since.unix_ms(), until.unix_ms()]
+    });
+    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+}
+
+/// Returns the absence timers in a value; a malformed one has none.
+fn absences(value: &str) -> Vec<Absence> {
+    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(32) && bytes.len() <= 32 * MAX_ABSENCES);
+    let bytes = bytes.unwrap_or_default();
+    let (words, _) = bytes.as_chunks::<8>();
+    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    let (timers, _) = words.as_chunks::<4>();
+    let timers = timers.iter().map(|[high, low, since, until]| Absence {
+        replica: ReplicaId::from_bits((u128::from(*high) << 64) | u128::from(*low)),
+        since: Timestamp::from_unix_ms(*since),
+        until: Timestamp::from_unix_ms(*until),
+    });
+    timers.collect()
+}
+
 /// Returns the value of `limits`: five bytes for each part and, after a point, a row of no window for each quota.
 fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
     let rows = configured.quotas.iter().map(|key| {
@@ -481,6 +523,8 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
                 heard.pauses.extend(pauses(&value.value));
             } else if key == LEARNED {
                 heard.learned.extend(learned(&value.value));
+            } else if key == ABSENT {
+                heard.absences.extend(absences(&value.value));
             } else if key == LIMITS {
                 heard.configured.extend(limits(from, &value.value).map(|theirs| (from, theirs)));
             }
@@ -573,6 +617,8 @@ const ROSTER: &str = "roster";
 const PAUSES: &str = "pauses";
 
 const LEARNED: &str = "learned";
+
+const ABSENT: &str = "absent";
 
 const LIMITS: &str = "limits";
 

@@ -18,6 +18,17 @@ fn text_is_base64_of_urls_without_padding() {
 }
 
 #[test]
+fn absence_timers_survive_encoding_and_are_bounded() {
+    let at = Timestamp::from_unix_ms;
+    let timer = Absence { replica: ReplicaId::from_bits((1 << 64) + 2), since: at(3), until: at(4) };
+    assert_eq!(absences_value(&[timer]), "AQAAAAAAAAACAAAAAAAAAAMAAAAAAAAABAAAAAAAAAA");
+    assert_eq!(absences(&absences_value(&[timer])), [timer]);
+    let value = absences_value(&[timer; 200]);
+    assert_eq!(absences(&value).len(), MAX_ABSENCES);
+    assert_eq!(absences(&format!("{value}AAAA")), []);
+}
+
+#[test]
 fn a_replica_keeps_its_id_through_chitchat() {
     let me = ReplicaId::from_bits(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
     let id = chitchat_id(me, 7, ([127, 0, 0, 1], 1).into());
@@ -110,6 +121,7 @@ proptest! {
             }
             let _ = pauses(&text);
             let _ = learned(&text);
+            let _ = absences(&text);
             let _ = limits(ReplicaId::from_bits(1), &text);
         }
     }

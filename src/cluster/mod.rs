@@ -83,7 +83,7 @@ pub struct ClusterConfig {
     /// What a newcomer does about a listed pod that never answers. Default
     /// [`OnSilence::FairShare`].
     pub on_silence: OnSilence,
-    /// How long a newcomer waits for it. Default 30 s.
+    /// How long a newcomer waits for it, counted from when it first contacted that pod. Default 30 s.
     pub patience: Duration,
     /// What the first pod takes of the window that runs when it starts. Default
     /// [`FirstWindow::Admit`].
@@ -304,6 +304,19 @@ impl Cluster {
             is_new
         });
         Ok(())
+    }
+
+    /// Tells the peers that this pod will end, so that they stop counting it even if it is killed before it has left.
+    /// The limiter keeps admitting, from the rights it has and from those of its peers.
+    ///
+    /// Call this at SIGTERM if the pod serves for a while before [`Cluster::hand_over`] or [`Cluster::leave`]. It cannot
+    /// be undone.
+    ///
+    /// # Cancel safety
+    /// Dropped before it is ready, it may not have begun.
+    pub async fn retire(&self) {
+        // An error is the end of the task: nothing is admitted any more.
+        let _ = self.commands.send(Command::Retire).await;
     }
 
     /// Begins to leave: the limiter admits nothing more, and hands its rights over at every

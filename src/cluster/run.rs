@@ -29,7 +29,7 @@ use super::outbox::{Outbox, Parcel};
 use super::socket::{Datagrams, Net};
 use super::stats::Shared;
 use super::wire::ADDITIONS;
-use crate::ledger::{Contact, Message, Target, Tick};
+use crate::ledger::{Contact, Directory, Message, Target, Tick};
 use crate::limiter::Limiter;
 
 /// The most datagrams taken before the clock is looked at again: at 10 us each a tick is
@@ -49,9 +49,14 @@ const BETWEEN_PARTS: Duration = Duration::from_millis(1);
 /// After this many ticks in a row in which receiving failed, the socket is lost.
 const LOST_AFTER: u32 = 16;
 
+/// How long after a start DNS may lag without that being a fault: CoreDNS caches for 30 s by default, plus a lookup.
+const DNS_CACHE: Duration = Duration::from_secs(35);
+
 /// What the owner of a cluster asks of its loop.
 #[derive(Debug)]
 pub(crate) enum Command {
+    /// Take no further share, and keep admitting.
+    Retire,
     /// Admit nothing more and hand rights over, until told to leave.
     HandOver,
     /// Leave, then say so.
@@ -111,10 +116,14 @@ enum Wake {
 
 impl<N: Net> Run<N> {
     pub(crate) fn new(parts: Parts<N>) -> Self {
+        let blockers = match parts.asking.discovery().directory() {
+            Directory::Name => Lasting::of(Matter::Share).expected_until(Instant::now() + DNS_CACHE),
+            _ => Lasting::of(Matter::Share),
+        };
         Self {
             parts,
             nonces: Nonces::new(),
-            blockers: Lasting::of(Matter::Share),
+            blockers,
             silences: Lasting::of(Matter::Peer),
             rejected: BTreeMap::new(),
             awaits_share: true,
@@ -140,6 +149,7 @@ impl<N: Net> Run<N> {
                 }
             }
             match self.wake().await {
+                Wake::Command(Some(Command::Retire)) => self.retire(),
                 Wake::Command(Some(Command::HandOver)) => self.hand_over(),
                 Wake::Command(Some(Command::Leave(done))) => self.leave(done),
                 Wake::Command(None) => return,
@@ -245,9 +255,16 @@ impl<N: Net> Run<N> {
     /// Exchanges values with chitchat.
     fn exchange(&mut self) {
         let limiter = &self.parts.limiter;
-        let (roster, rows, peers, configured) = limiter.with_ledger(|ledger, now| {
-            (ledger.roster_for_all(), ledger.own_rows(), ledger.peers(), ledger.configuration(now))
+        let (roster, rows, peers, configured, absences) = limiter.with_ledger(|ledger, now| {
+            (
+                ledger.roster_for_all(),
+                ledger.own_rows(),
+                ledger.peers(),
+                ledger.configuration(now),
+                ledger.absences(now),
+            )
         });
+        self.parts.membership.set_absences(absences);
         self.parts.membership.set_configured(configured);
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
@@ -256,10 +273,11 @@ impl<N: Net> Run<N> {
         self.parts.outbox.set_versions(heard.versions);
         heard.pauses.into_iter().for_each(|(limit, until)| limiter.hear_pause(limit, until));
         heard.learned.into_iter().for_each(|(limit, unit, learned)| limiter.hear_learned(limit, unit, learned));
-        if !heard.messages.is_empty() || !heard.configured.is_empty() {
+        if !heard.messages.is_empty() || !heard.configured.is_empty() || !heard.absences.is_empty() {
             limiter.with_ledger(|ledger, now| {
                 heard.configured.into_iter().for_each(|(from, theirs)| ledger.handle_configured(from, theirs));
                 heard.messages.into_iter().for_each(|(from, message)| ledger.handle_message(from, message, now));
+                ledger.handle_absences(&heard.absences, now);
             });
         }
     }
@@ -275,9 +293,12 @@ impl<N: Net> Run<N> {
             }
         };
         let advertise = self.parts.advertise;
+        let is_fallback = self.parts.asking.discovery().fallback().is_some();
         let settled = self.parts.limiter.with_ledger(|ledger, now| {
-            if let Some(addrs) = &listed {
-                ledger.handle_listing(addrs, now);
+            match &listed {
+                Some(addrs) if is_fallback => ledger.handle_fallback_listing(addrs, now),
+                Some(addrs) => ledger.handle_listing(addrs, now),
+                None => {}
             }
             // What is listed is read first: a replica that is neither listed nor alive is not waited for.
             ledger.handle_gone(&gone, now);
@@ -420,15 +441,15 @@ impl<N: Net> Run<N> {
         self.parts.outbox.set_peers(&peers);
     }
 
-    /// Sends what chitchat wants sent. It greets the dead for ten minutes, and one of them may have had this replica's address.
+    /// Sends what chitchat wants sent.
     async fn send_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) {
-        if to != self.parts.advertise {
-            let parcels = self.parts.outbox.pack_chitchat(to, bytes);
-            self.send(parcels).await;
-        }
+        let parcels = self.parts.outbox.pack_chitchat(to, bytes);
+        self.send(parcels).await;
     }
 
-    async fn send(&mut self, parcels: Vec<Parcel>) {
+    async fn send(&mut self, mut parcels: Vec<Parcel>) {
+        // A dead replica is still written to for a while, and it may have had this replica's address.
+        parcels.retain(|parcel| parcel.to != self.parts.advertise);
         for parcel in parcels {
             let chitchats = fragment::kind(&parcel.payload) == Some(Kind::Chitchat);
             let sent = match self.nonces.next() {
@@ -461,6 +482,11 @@ impl<N: Net> Run<N> {
         info!(event = "key_rotated", ?keys, "the keys of the fleet changed: the first one seals, all of them open");
         self.parts.frames.rekey(keys.clone());
         self.parts.inbox.rekey(keys);
+    }
+
+    fn retire(&mut self) {
+        self.awaits_share = false;
+        self.parts.limiter.with_ledger(|ledger, now| ledger.retire(now));
     }
 
     fn hand_over(&mut self) {

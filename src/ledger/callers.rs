@@ -67,7 +67,10 @@ impl Ledger {
         fleet.keep(
             |id| match self.post.is_read_by(id) {
                 Some(false) => None,
-                reads => Some(takes_part && reads.is_some() && self.is_reachable(id, now)),
+                reads => {
+                    let has_heir = self.roster.is_gone(id) && self.post.heirs().contains_key(&id);
+                    Some(takes_part && reads.is_some() && self.is_reachable(id, now) && !has_heir)
+                }
             },
             self.post.heirs(),
         );

@@ -119,7 +119,7 @@ impl Ledger {
     /// all peers were looked at.
     pub(super) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
-        if !self.attached || self.roster.is_leaving() || !state.own || !state.ring.is_in_force(now) {
+        if !self.attached || self.roster.end().is_some() || !state.own || !state.ring.is_in_force(now) {
             return 0;
         }
         let window = state.window_at(now);
@@ -266,13 +266,16 @@ impl Ledger {
                 account.repeat == 0 && (is_over || account.owned(&state.ring) <= 0)
             })
         });
-        handed_over && self.post.has_handed_over() && self.roster.everybody_knows(|id| self.is_reachable(id, now))
+        handed_over
+            && !self.awaits_last_share(now)
+            && self.post.has_handed_over()
+            && self.roster.everybody_knows(|id| self.is_reachable(id, now))
     }
 
     /// Returns the peers that hear this replica and are heard by it, in the order of their rows.
     pub(super) fn reachable(&self, now: Timestamp) -> Vec<Reachable> {
-        let peers = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now));
-        let mut peers: Vec<_> = peers.filter_map(|(id, _)| Some((self.actors.known(id)?, id))).collect();
+        let peers = self.roster.everybody().filter(|(id, ..)| self.is_reachable(*id, now));
+        let mut peers: Vec<_> = peers.filter_map(|(id, ..)| Some((self.actors.known(id)?, id))).collect();
         peers.sort_unstable();
         peers
     }
@@ -313,7 +316,8 @@ impl Ledger {
         peers.iter().filter(move |_| escrow).filter_map(move |(actor, id)| {
             while rows.next_if(|row| row.peer < *actor).is_some() {}
             let row = rows.next_if(|row| row.peer == *actor);
-            let hint = row.map_or_else(|| *even, |row| row.spendable.max(0) as u64);
+            let hint =
+                row.map_or_else(|| if self.roster.is_gone(*id) { 0 } else { *even }, |row| row.spendable.max(0) as u64);
             let can = stakes.and_then(|stakes| stakes.can_take_at(*actor, class?));
             let hint = can.map_or(hint, |can| can.min(hint));
             let demand = row.map_or(0, |row| u64::from(row.demand));

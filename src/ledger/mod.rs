@@ -93,8 +93,8 @@ pub use self::outlook::Outlook;
 #[cfg(test)]
 pub(crate) use self::roster::Seats;
 pub use self::roster::{
-    Blocked, Directory, FirstWindow, ForgetError, Gone, MAX_MEMBERS, OnSilence, Place, Proof, Roster, RosterNote,
-    RosterSettings,
+    Absence, Blocked, Directory, FirstWindow, ForgetError, Gone, MAX_MEMBERS, OnSilence, Place, Proof, Roster,
+    RosterNote, RosterSettings,
 };
 pub(crate) use self::roster::{Fleet, Holders, Leaving, Shared};
 pub use self::saved::{Boot, PART, Rights, Saved};
@@ -222,13 +222,36 @@ impl Ledger {
         }
     }
 
-    /// Takes all addresses that the directory lists. An answer without this replica's own address does not
-    /// count, because it may be older than the registration.
+    /// Takes all addresses that the directory lists. A response without this replica's own address may be older than
+    /// its registration, and is only used to find a running member to join through.
     pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
+        self.take_listing(addresses, true, now);
+    }
+
+    /// As [`Ledger::handle_listing`], for a response from a fallback, such as DNS while the Kubernetes API is unreachable.
+    /// Peers that still reach the API may count this replica as absent, so the response does not postpone self-fencing.
+    pub fn handle_fallback_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
+        self.take_listing(addresses, false, now);
+    }
+
+    fn take_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         let now = self.time.advance(now);
         let own = self.roster.slot().addr;
         self.trouble = (self.attached && !addresses.contains(&own)).then(|| Blocked::unlisted(own, addresses));
-        self.roster.handle_listing(addresses, now);
+        self.roster.take_listing(addresses, confirms, now);
+        self.roster_moved(now);
+        self.greet(self.roster.strangers(addresses));
+    }
+
+    /// Returns the absence timers that are running here, for [`Ledger::handle_absences`] of every peer.
+    pub fn absences(&self, now: Timestamp) -> Vec<Absence> {
+        self.roster.absences(self.time.now.max(now))
+    }
+
+    /// Takes a peer's absence timers, so that a new replica continues them instead of starting its own.
+    pub fn handle_absences(&mut self, absences: &[Absence], now: Timestamp) {
+        let now = self.time.advance(now);
+        absences.iter().for_each(|absence| self.roster.handle_absence(absence));
         self.roster_moved(now);
     }
 
@@ -240,9 +263,10 @@ impl Ledger {
     }
 
     /// Takes the addresses from which frames came that could not be opened since the last call, and why not.
-    /// It explains why a replica at such an address does not answer, and changes nothing else.
+    /// It explains why a replica at such an address does not answer, and keeps a newcomer from giving up on it.
     pub fn handle_rejected(&mut self, rejected: BTreeMap<SocketAddr, &'static str>, now: Timestamp) {
         let now = self.time.advance(now);
+        rejected.keys().for_each(|address| self.roster.handle_rejected(*address, now));
         self.peers.handle_rejected(rejected, now);
     }
 
@@ -362,9 +386,23 @@ impl Ledger {
         self.limits.take_switched()
     }
 
+    /// Announces that this replica will end, so that peers stop counting it even if it is killed before it leaves. It
+    /// keeps admitting requests, from the rights it has and from those of its peers.
+    ///
+    /// Does nothing if no reachable peer stays, because nobody would take a share of the next window.
+    pub fn retire(&mut self, now: Timestamp) {
+        let now = self.time.advance(now);
+        if self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
+            self.roster.retire(now);
+            self.open_entitled(now);
+            self.announce(now);
+        }
+    }
+
     /// Leaves the fleet for good: admits nothing more, says goodbye and hands its rights over at every tick.
     pub fn leave(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
+        self.roster.retire(now);
         self.open_entitled(now);
         self.roster.leave();
         for limit in self.limits.numbers() {
@@ -449,9 +487,9 @@ impl Ledger {
         actor
     }
 
-    /// Says whether a peer and this replica hear one another, and it is not gone: whom to ask and whom to
-    /// give to.
+    /// Returns whether rights can be exchanged with a peer: the two hear each other, and the peer either is not gone or
+    /// has announced its end itself and still runs.
     fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
-        self.peers.is_heard(id, now, self.time) && !self.roster.is_gone(id)
+        self.peers.is_heard(id, now, self.time) && !self.roster.is_unaware(id)
     }
 }

@@ -50,11 +50,20 @@ impl Ledger {
         for key in keys {
             let state = &self.limits.keys[key];
             for window in [state.window_at(now), state.window_after(now)] {
-                if self.roster.has_frozen(window.start()) {
+                if self.roster.end().is_some_and(|end| window.start() < end) {
                     self.open(key, window, now);
                 }
             }
         }
+    }
+
+    /// Returns whether a share is still to come before this replica's announced end.
+    pub(super) fn awaits_last_share(&self, now: Timestamp) -> bool {
+        let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.own);
+        states.any(|state| {
+            let next = state.slices.latest_instalment(state.window_at(now), now).end();
+            self.roster.end().is_some_and(|end| next < end) && !self.roster.has_frozen(next)
+        })
     }
 
     /// Returns the account of a window, and opens it if this is the first touch. `None` if the window has

@@ -186,7 +186,7 @@ impl Ledger {
                         id,
                         node: slot.node.to_string(),
                         addr: slot.addr,
-                        reachable: self.is_reachable(id, now),
+                        reachable: gone.is_none() && self.is_reachable(id, now),
                         staleness: peer.map(|peer| now.since(peer.heard)),
                         skew_ms: peer.map(|peer| peer.skew_ms),
                         gone,
@@ -297,6 +297,7 @@ impl Ledger {
     pub fn is_ready(&self, now: Timestamp) -> bool {
         !self.roster.is_leaving()
             && !self.roster.is_declared_gone()
+            && !self.roster.is_isolated(now)
             && !self.learns_who_reads_callers(now)
             && (self.roster.first().is_some()
                 || (self.roster.has_looked() && self.roster.peers().any(|(id, _)| self.is_reachable(id, now))))

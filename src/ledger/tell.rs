@@ -102,14 +102,8 @@ impl Ledger {
         if !self.attached {
             return;
         }
-        let unresolved: Vec<SocketAddr> = self.roster.unresolved().collect();
         self.sending.renew_roster_room();
-        if !unresolved.is_empty() {
-            let message = self.roster.message_to(None, false, &mut self.sending.roster_room);
-            for address in unresolved {
-                self.sending.send(Target::Address(address), Message::Roster(Arc::clone(&message)));
-            }
-        }
+        self.greet(self.roster.awaited());
         let owing: Vec<ReplicaId> =
             self.roster.peers().map(|(id, _)| id).filter(|id| self.roster.owes_answer(*id)).collect();
         for id in owing {
@@ -118,6 +112,16 @@ impl Ledger {
             let pause = if tries < EAGER_TRIES { self.time.interval } else { self.time.interval * 10 };
             if now >= sent.plus(pause) {
                 self.send_roster(id, now);
+            }
+        }
+    }
+
+    /// Sends the roster to whichever replicas run at these addresses.
+    pub(super) fn greet(&mut self, addresses: Vec<SocketAddr>) {
+        if self.attached && !addresses.is_empty() {
+            let message = self.roster.message_to(None, false, &mut self.sending.roster_room);
+            for address in addresses {
+                self.sending.send(Target::Address(address), Message::Roster(Arc::clone(&message)));
             }
         }
     }

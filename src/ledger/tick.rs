@@ -105,6 +105,7 @@ impl Ledger {
                 },
                 Left::Others => {
                     if self.roster.is_leaving() {
+                        self.open_entitled(now);
                         self.hand_over(now);
                         self.hand_callers_over(now);
                     }

@@ -133,6 +133,10 @@ impl Serving {
     /// within the time limit, and hands the rights over.
     pub async fn leave(mut self) {
         self.admin.drain();
+        // A forced deletion kills this process 2 s after SIGTERM, long before it has left.
+        if let Some(cluster) = &self.cluster {
+            cluster.retire().await;
+        }
         // Load balancers learn late that this pod ends, so it goes on serving for a while.
         tokio::time::sleep(self.linger).await;
         self.stop.send_replace(true);

@@ -58,7 +58,7 @@ impl Links {
         self.splits.first().map_or(0, |(ways, salt)| component(slot, *ways, *salt))
     }
 
-    fn is_cut(&self, from: usize, to: usize, at: Micros) -> bool {
+    pub(super) fn is_cut(&self, from: usize, to: usize, at: Micros) -> bool {
         self.one_way.contains(&(from, to))
             || self.splits.iter().any(|(ways, salt)| component(from, *ways, *salt) != component(to, *ways, *salt))
             || self.flaps.iter().any(|(slot, period)| {

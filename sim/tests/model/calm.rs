@@ -173,7 +173,8 @@ impl Living {
             }
             for (other, to) in views.iter().enumerate().filter(|(other, _)| *other != place) {
                 let writes = from.knows & !from.gone & (1 << to.life) != 0 || from.unresolved & (1 << to.slot) != 0;
-                if writes {
+                // A member also greets every listed address at which it knows no live replica.
+                if writes || rule.cached && from.first.is_some() && from.knows & (1 << to.life) == 0 {
                     let echoed = heard[place] & (1 << to.life) != 0;
                     self.step(rule, book, other, Event::Deliver { letter: from.letter, echoed });
                     self.heard[other] |= u8::from(from.looked) << from.life;

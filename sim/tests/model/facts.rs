@@ -45,6 +45,10 @@ pub enum Fact {
     GaveUpOnHolder,
     /// J3: a holder died unheard, and a new process at its address answered a newcomer.
     AnsweredForTheDead,
+    /// A newcomer that the directory has not listed yet holds a share.
+    Sponsored,
+    /// The same, after every replica that started before it has ended.
+    OutlivedSponsors,
 }
 
 /// What a search can be asked to reach.
@@ -71,6 +75,8 @@ reachable!(
     OnlyWitnessDied,
     GaveUpOnHolder,
     AnsweredForTheDead,
+    Sponsored,
+    OutlivedSponsors,
 );
 
 impl Fact {
@@ -181,6 +187,9 @@ fn of_process(state: &State, book: &Book, life: u8, held: [u8; 2], facts: &mut F
     facts.add(Fact::GoneAtStart, view.gone_at_start != 0);
     for (window, held) in held.into_iter().enumerate() {
         let holds = |other: u8| held_by_dead(other)[window].is_some();
+        let is_sponsored = !view.looked && held & (1 << life) != 0;
+        facts.add(Fact::Sponsored, is_sponsored);
+        facts.add(Fact::OutlivedSponsors, is_sponsored && (0..life).all(|other| dead(&other)));
         let alone = state.alive() == 1 << life;
         facts.add(Fact::RestartedAlone, alone && barred(window) && before().any(holds));
         facts.add(Fact::NewcomerWithoutEntitlement, barred(window) && view.knows & held & state.alive() != 0);

@@ -43,6 +43,8 @@ pub struct Bounds {
     /// Whether a newcomer may give up waiting for the dead.
     pub gives_up: bool,
     pub gifts: u8,
+    /// Whether a process may start at the address of a dead one, and an operator may forget an address.
+    pub reuses: bool,
     /// Facts of which the search must find an example.
     pub reaches: &'static [Fact],
     /// The instants of true time that are visited, in order.
@@ -81,6 +83,8 @@ pub struct State {
     /// Place in [`Bounds::instants`].
     pub time: u8,
     pub started: u8,
+    /// How many processes had started when the directory's cache was filled; zero without a cache.
+    pub cached: u8,
     pub crashes: u8,
     pub leaves: u8,
     pub proofs: u8,
@@ -97,6 +101,8 @@ pub struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Time,
+    /// The directory's cache expires.
+    Refresh,
     Start {
         slot: u8,
     },
@@ -142,6 +148,7 @@ impl Fleet {
         let mut state = State {
             time: 0,
             started: 0,
+            cached: if self.rule.cached { self.bounds.warm } else { 0 },
             crashes: 0,
             leaves: 0,
             proofs: 0,
@@ -251,7 +258,10 @@ impl Fleet {
     fn events(&self, state: &State, book: &Book, life: u8, events: &mut Vec<Event>) {
         let process = &state.processes[usize::from(life)];
         let view = book.view(process.replica);
-        if view.first.is_none() && (self.bounds.looks_again || !view.looked) {
+        let looks = !view.looked || view.first.is_none() && self.bounds.looks_again;
+        if looks && self.rule.cached && state.cached < state.started {
+            events.push(Event::Look { listed: state.slots((1 << state.cached) - 1) });
+        } else if looks {
             let running = state.slots(state.alive());
             let dead = state.slots(state.ended()) & !running;
             // The list may or may not still hold the dead.
@@ -278,14 +288,16 @@ impl Fleet {
             let from = book.letter(*letter).from;
             let is_cut = state.time == 0 && self.bounds.cut.contains(&(from, life));
             if from != life && !is_cut {
-                events.push(Event::Deliver { letter: *letter, echoed: echoed & (1 << life) != 0 });
+                // Before a look an echo only renews a lease, and it is recent only if its sender is still alive.
+                let renews = self.rule.cached && !view.looked && state.processes[usize::from(from)].alive;
+                events.push(Event::Deliver { letter: *letter, echoed: renews || echoed & (1 << life) != 0 });
             }
         }
         if state.proofs < self.bounds.proofs {
             for dead in bits(view.knows & !view.gone & state.ended()) {
                 events.push(Event::Forget { life: dead });
             }
-            for slot in bits(view.unresolved & !state.slots(state.alive())) {
+            for slot in bits(view.unresolved & !state.slots(state.alive())).filter(|_| self.bounds.reuses) {
                 events.push(Event::ForgetSlot { slot });
             }
         }
@@ -296,6 +308,7 @@ impl Fleet {
         let mut book = self.book();
         match action {
             Action::Time => next.time += 1,
+            Action::Refresh => next.cached = next.started,
             Action::Start { slot } => self.start(&mut next, &mut book, slot),
             Action::Crash { life } => {
                 let process = next.processes[usize::from(life)];
@@ -480,11 +493,15 @@ impl Model for Fleet {
         if usize::from(state.time) + 1 < bounds.instants.len() && may_pass {
             actions.push(Action::Time);
         }
+        if self.rule.cached && state.cached < state.started {
+            actions.push(Action::Refresh);
+        }
         let alive = state.alive();
         if state.started < bounds.lives && alive.count_ones() < u32::from(bounds.alive) {
             let taken = state.slots((1 << state.started) - 1);
             let fresh = (0..).find(|slot| taken & (1 << slot) == 0).expect("a slot is free");
-            for slot in bits(taken & !state.slots(alive) | 1 << fresh) {
+            let vacated = if bounds.reuses { taken & !state.slots(alive) } else { 0 };
+            for slot in bits(vacated | 1 << fresh) {
                 actions.push(Action::Start { slot });
             }
         }

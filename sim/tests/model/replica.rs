@@ -100,6 +100,8 @@ pub enum Removed {
     Forgetting,
     /// No frame echoes another: nobody can tell who runs at an address now.
     Echo,
+    /// A sponsored newcomer's lease is renewed although its sponsor is dead.
+    Lease,
 }
 
 impl Removed {
@@ -116,6 +118,9 @@ pub struct Rule {
     pub removed: Removed,
     /// How far each slot's clock is ahead of true time, in ms; at most epsilon either way.
     pub clocks: [i64; LIVES],
+    /// Whether the directory is read through a cache, so that a running process may be missing from a response.
+    /// Nobody gives up in such a search.
+    pub cached: bool,
 }
 
 /// What may happen to one replica.
@@ -225,7 +230,7 @@ impl Book {
             absent_for: Duration::from_secs(1 << 40),
             on_silence: OnSilence::FairShare,
             // Out at once: when a newcomer gives up is an event of the search.
-            patience: Duration::ZERO,
+            patience: Duration::from_secs(if rule.cached { 1 << 40 } else { 0 }),
             first_window: rule.first_window,
         };
         let roster = Roster::new(id(life, now), place(slot), settings, now);
@@ -337,10 +342,14 @@ impl Replica {
                 self.roster.handle_time(running(now), WindowLength::HOUR.duration(), now);
             }
             Event::Freeze { window } => self.freeze(rule, window, now),
-            Event::Leave => self.roster.leave(),
+            Event::Leave => {
+                self.roster.retire(now);
+                self.roster.leave();
+            }
         }
         // As the ledger does after everything; whether to give up is another event.
-        if self.roster.first().is_none() && self.roster.blocked().iter().all(|blocked| blocked.who == self.me()) {
+        let may_join = || self.roster.blocked().iter().all(|blocked| blocked.who == self.me());
+        if rule.cached || self.roster.first().is_none() && may_join() {
             self.roster.handle_time(running(now), WindowLength::HOUR.duration(), now);
         }
     }
@@ -411,6 +420,12 @@ impl Replica {
         let (key, span) = key_and_window(window);
         if now < span.opens() || now >= span.end() {
             return None;
+        }
+        if rule.removed == Removed::Lease && !self.roster.has_looked() {
+            let peers: Vec<ReplicaId> = self.roster.everybody().map(|(id, ..)| id).collect();
+            for from in peers {
+                self.roster.handle_contact(&Contact { from, sent_at: now, echo: Some(now) }, now);
+            }
         }
         let start = span.start();
         let said = self.roster.clone().message();

@@ -60,7 +60,8 @@ impl<N: Net> Discovery for Dns<N> {
         self.lookup().await.map(Answer::listing).map_err(|error| Unanswered {
             why: format!("the headless name {host} gives no answer: {error}"),
             resolve: format!(
-                "see what this machine is told: getent ahosts {host}; or set gossip.seeds to another name"
+                "A DNS cache can hide a new Service for about 30 s. If it lasts, check gossip.seeds. On Kubernetes, run: \
+                 kubectl get endpointslices. Elsewhere, run: getent ahosts {host}"
             ),
         })
     }

@@ -199,6 +199,11 @@ impl Asking {
         Ok(answer)
     }
 
+    /// Returns the directory that is asked.
+    pub(crate) fn discovery(&self) -> &dyn Discovery {
+        &*self.discovery
+    }
+
     /// Slows down: the answer listed this replica, and every listed address has answered.
     pub(crate) fn settled(&mut self) {
         self.wait(true);

@@ -4,7 +4,6 @@
 //! share. Must not know shares or amounts. The invariant it keeps: `gone` only falls, and
 //! lies after every window that the dead can have frozen. Silence alone proves nothing.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -106,48 +105,6 @@ impl Roster {
         true
     }
 
-    /// Missing from the headless name, for long enough and with nothing new from it, is
-    /// taken as a proof that a replica is gone (docs/algorithm.md section 3 e).
-    pub(super) fn prove_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
-        let fresh = now.minus(self.settings.absent_for);
-        let live_peer_listed = self
-            .members
-            .values()
-            .any(|entry| entry.gone.is_none() && addresses.contains(&entry.slot.addr) && entry.heard > fresh);
-        let all_absent_and_silent = self
-            .members
-            .values()
-            .filter(|entry| entry.gone.is_none())
-            .all(|entry| !addresses.contains(&entry.slot.addr) && entry.heard <= fresh);
-        let may_prove = live_peer_listed || all_absent_and_silent;
-        let mut gone = Vec::new();
-        for (id, entry) in &mut self.members {
-            if entry.gone.is_some() || addresses.contains(&entry.slot.addr) {
-                entry.absent_since = None;
-                continue;
-            }
-            let since = *entry.absent_since.get_or_insert(now);
-            if may_prove && now.since(since.max(entry.heard)) >= self.settings.absent_for {
-                gone.push(*id);
-            }
-        }
-        for id in gone {
-            self.declare_gone(id, safe_floor(now), Proof::Absent);
-        }
-        let absent_for = self.settings.absent_for;
-        let mut absent = Vec::new();
-        for (address, placeholder) in &mut self.placeholders {
-            if addresses.contains(address) {
-                placeholder.absent_since = None;
-            } else if now.since(*placeholder.absent_since.get_or_insert(now)) >= absent_for {
-                absent.push(*address);
-            }
-        }
-        for address in absent {
-            self.dismiss(address, now);
-        }
-    }
-
     /// Notes that the name or a peer knows of this replica as it was at `at`.
     ///
     /// When nobody has for most of `absent_for`, that is not enough any more: a peer that was
@@ -195,7 +152,7 @@ impl Roster {
     /// shares would put the sum over the limit.
     pub(super) fn believe_gone(&mut self, gone: Timestamp) {
         if self.gone_me.is_none_or(|known| gone < known) {
-            if !self.leaving && self.gone_me.is_none() {
+            if self.gone_me.is_none() {
                 self.notes.push(RosterNote::DeclaredGone);
             }
             self.gone_me = Some(gone);

@@ -19,7 +19,11 @@ impl Roster {
     /// states visits this one.
     #[must_use]
     pub fn essence(&self) -> Self {
-        let joined = self.first.is_some() && self.silent_ids.is_empty() && self.placeholders.is_empty();
+        let joined = self.first.is_some()
+            && self.silent_ids.is_empty()
+            && self.placeholders.is_empty()
+            && self.has_looked()
+            && !self.members.values().any(|entry| entry.grants_lease);
         let entry = |entry: &Entry| Entry {
             // An answer is read once, to join or to be counted again.
             ack: if joined { None } else { entry.ack },
@@ -28,13 +32,18 @@ impl Roster {
             ahead: false,
             namesake: false,
             joined: false,
-            aware: false,
+            aware: entry.aware && (entry.grants_lease || (entry.sponsor.is_some() && !self.has_looked())),
             seen: 0,
             seen_of_mine: 0,
             knows: 0,
             news: 0,
             heard: self.started,
             absent_since: None,
+            asked: self.started,
+            // A lease can begin only before the directory lists this replica.
+            echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
+            sponsor: entry.sponsor.filter(|_| !joined),
+            reported_gone: entry.reported_gone && !joined && entry.ack.is_none(),
             ..entry.clone()
         };
         Self {
@@ -42,10 +51,11 @@ impl Roster {
             placeholders: self
                 .placeholders
                 .iter()
-                .map(|(address, silent)| (*address, Placeholder { absent_since: None, ..*silent }))
+                .map(|(address, silent)| (*address, Placeholder { asked: self.started, absent_since: None, ..*silent }))
                 .collect(),
             looked: if joined { Some(self.started) } else { self.looked },
             listed: if self.settings.directory == Directory::Static { self.listed.clone() } else { BTreeSet::new() },
+            stale: self.stale.keys().map(|address| (*address, self.started)).collect(),
             confirmed: self.started,
             future_answers: 0,
             asked: None,

@@ -144,7 +144,9 @@ impl Fleet {
     /// Returns whom to ask for a caller's rights: the first in its order that answers. That is this replica only if it
     /// stays, or if nobody else answers.
     pub(crate) fn home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
-        let answering = self.counted(start).filter_map(|peer| Some((place(peer.hash, caller), peer.id, peer.contact?)));
+        // A replica that has announced its end still returns what it holds, but only its heir is asked for more.
+        let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
+        let answering = staying.filter_map(|peer| Some((place(peer.hash, caller), peer.id, peer.contact?)));
         let me = (self.end == Timestamp::NEVER).then_some((place(self.hash, caller), self.me, self.me));
         answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
     }
@@ -184,6 +186,7 @@ impl Roster {
         // Who counted in a window is known only if nobody of then is forgotten.
         let first = self.first.filter(|_| takes).map_or(Timestamp::NEVER, |first| first.max(self.forgotten));
         let end = self.gone_me.unwrap_or(Timestamp::NEVER);
+        let start = start.min(self.lease());
         if first <= start && start < end {
             self.max_start = self.max_start.max(Some(start));
         }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use super::report::{Blocked, RosterNote};
 use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence};
-use super::{Roster, safe_floor};
+use super::{Placeholder, Roster, safe_floor};
 use crate::ledger::message::ReplicaId;
 use crate::quota::{EPSILON, Timestamp};
 
@@ -28,7 +28,14 @@ impl Roster {
             blocked.push(Blocked {
                 who: address.to_string(),
                 why: "listed, but no replica has ever answered there".into(),
-                resolve: format!("start it, remove it from the list, or: quotum forget {address}"),
+                resolve: match self.settings.directory {
+                    Directory::Name => format!(
+                        "The pod may still be starting, or a DNS cache may still list it. If it runs, allow UDP between \
+                         the pods and give them the same gossip key. If it cannot start, delete it, or run: quotum \
+                         forget {address}"
+                    ),
+                    _ => format!("start it, remove it from the list, or: quotum forget {address}"),
+                },
             });
         }
         for (id, entry) in &self.members {
@@ -85,6 +92,12 @@ impl Roster {
 
     /// Takes an answer of the directory: every listed address, this replica's among them.
     pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
+        self.take_listing(addresses, true, now);
+    }
+
+    /// As [`Roster::handle_listing`]. A response postpones self-fencing only if it `confirms` this replica, which means
+    /// that it comes from the source by which peers judge absence.
+    pub(in crate::ledger) fn take_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         if self.settings.directory == Directory::Alone {
             return;
         }
@@ -93,26 +106,48 @@ impl Roster {
         if !addresses.contains(&self.slot.addr) {
             // Not a look *after* the announcement: it may be older than my registration.
             self.note_once(RosterNote::NotListed);
+            if self.settings.directory == Directory::Name && !self.has_looked() {
+                self.note_stale_listing(addresses, now);
+                self.track_absence(addresses, now);
+            }
             return;
         }
         if addresses.len() == 1 {
             self.go_on(now); // There is nobody else to ask.
-        } else {
+        } else if confirms {
             self.confirm(now, now);
         }
         self.listed = addresses.clone();
         if self.looked.is_none() {
             self.looked = Some(now);
-            self.floor = safe_floor(now);
-            self.changed();
+            if self.first.is_none() {
+                self.floor = safe_floor(now);
+                self.changed();
+            }
         }
         if self.first.is_none() || self.wait_again(addresses, now) {
-            self.expect_listed(addresses);
+            self.expect_listed(addresses, now);
         }
         if self.settings.directory == Directory::Name {
             self.look_again(addresses, now);
             self.prove_absence(addresses, now);
         }
+    }
+
+    /// Restarts `patience` for an address from which undecodable frames arrive. A process runs there and may hold a
+    /// share, so giving up on it would certainly exceed the limit.
+    pub(in crate::ledger) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
+        self.placeholders.entry(address).and_modify(|placeholder| placeholder.asked = now);
+    }
+
+    /// Returns whether this replica gave up on a headless name's addresses without a reply from any of them. It is
+    /// probably cut off or misconfigured, and a rollout should not continue. That holds for `absent_for` only, because
+    /// the other pods may all be broken and the rollout may be the fix.
+    pub(in crate::ledger) fn is_isolated(&self, now: Timestamp) -> bool {
+        self.settings.directory == Directory::Name
+            && now.since(self.started) < self.settings.absent_for
+            && self.unresolved().next().is_some()
+            && self.members.values().all(|entry| entry.ack.is_none())
     }
 
     /// Takes back having joined, if this answer lists somebody that the first did not and the
@@ -122,7 +157,7 @@ impl Roster {
     fn wait_again(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
         let Some(first) = self.first else { return false };
         let has_begun = now >= first || self.max_start >= Some(first);
-        if self.settings.directory != Directory::Name || has_begun || self.leaving {
+        if self.settings.directory != Directory::Name || has_begun || self.retired {
             return false;
         }
         let known: BTreeSet<SocketAddr> = self.members.values().map(|entry| entry.slot.addr).collect();
@@ -139,12 +174,13 @@ impl Roster {
     }
 
     /// Before joining, every listed address is expected to answer.
-    pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>) {
+    pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         let answered = self.members.values().filter(|entry| entry.spoke && entry.alive_after_look);
         let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.slot.addr).collect();
         for address in addresses {
             if *address != self.slot.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
-                self.placeholders.entry(*address).or_default();
+                let asked = self.stale.get(address).copied().unwrap_or(now);
+                self.placeholders.entry(*address).or_insert(Placeholder { asked, ..Placeholder::default() });
             }
         }
     }
@@ -191,47 +227,57 @@ impl Roster {
     }
 
     pub(super) fn join(&mut self, running: Timestamp, now: Timestamp) {
-        if self.first.is_some() || self.leaving || !self.has_looked() {
+        if self.first.is_some() || self.retired {
+            return;
+        }
+        let sponsored = self.sponsored_from();
+        if !self.has_looked() && sponsored.is_none() {
             return;
         }
         let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
-        let mut missing = missing.map(|(id, _)| *id).peekable();
-        let complete = missing.peek().is_none() && self.unresolved().next().is_none() && self.unlisted().is_empty();
-        if complete {
-            // Everybody listed answered for itself and nobody has died: the fleet is
-            // cold, or the answers name windows that start later anyway.
-            let admitted = self.settings.first_window == FirstWindow::Admit
-                && self.placeholders.is_empty()
-                && self.members.values().all(|entry| entry.ack.is_some() && entry.gone.is_none());
-            if admitted {
+        let (missing, asked): (Vec<ReplicaId>, Vec<Timestamp>) = missing.map(|(id, entry)| (*id, entry.asked)).unzip();
+        let is_explained = |address: SocketAddr| sponsored.is_some() && self.explains(address);
+        let silent: Vec<SocketAddr> = self.unresolved().filter(|address| !is_explained(*address)).collect();
+        let is_list_complete = self.unlisted().is_empty();
+        let earliest = if missing.is_empty() && silent.is_empty() && is_list_complete {
+            if self.is_cold_start() {
                 self.floor = running;
             }
+            // The floor guards against holders that this replica has never heard of. A sponsor knows them all.
+            let by_directory = self.has_looked() && self.unresolved().next().is_none();
+            sponsored.into_iter().chain(by_directory.then_some(self.floor)).min().unwrap_or(self.floor)
         } else {
-            let given_up =
-                self.settings.on_silence == OnSilence::FairShare && now.since(self.started) >= self.settings.patience;
-            if !given_up {
+            let asked = asked.into_iter().chain(silent.iter().map(|address| self.placeholders[address].asked));
+            let asked = asked.chain((!is_list_complete).then_some(self.started)).max().unwrap_or(self.started);
+            if self.settings.on_silence != OnSilence::FairShare || now.since(asked) < self.settings.patience {
                 return;
             }
-            let missing: Vec<ReplicaId> = missing.collect();
             // The floor is read now, not at the start: a silent replica may have died
             // at any moment since (J2).
             self.floor = self.floor.max(safe_floor(now));
-            self.notes.push(RosterNote::GaveUp {
-                silent: missing
-                    .iter()
-                    .map(ToString::to_string)
-                    .chain(self.unresolved().map(|address| address.to_string()))
-                    .collect(),
-            });
-            self.silent_ids = missing;
-            self.silent_addresses = self.unresolved().collect();
-        }
+            let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
+            self.notes.push(RosterNote::GaveUp { silent: names.collect() });
+            (self.silent_ids, self.silent_addresses) = (missing, silent.clone());
+            self.floor
+        };
+        self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
         let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
         let known = self.members.values().flat_map(|entry| [entry.ack, entry.gone]).flatten().chain(dismissed);
-        let first = known.fold(self.floor.max(self.unfrozen()).max(self.promised), Timestamp::max);
+        let first = known.fold(earliest.max(self.unfrozen()).max(self.promised), Timestamp::max);
         self.first = Some(first);
+        self.begin_lease();
         self.notes.push(RosterNote::Joined { first });
         self.changed();
+    }
+
+    /// Returns whether `first_window: admit` applies: every address that was ever listed has replied, and nobody has
+    /// ended. Either the fleet is new, or the replies name later windows anyway.
+    fn is_cold_start(&self) -> bool {
+        self.settings.first_window == FirstWindow::Admit
+            && self.has_looked()
+            && self.placeholders.is_empty()
+            && self.unknown_stale().next().is_none()
+            && self.members.values().all(|entry| entry.ack.is_some() && entry.gone.is_none())
     }
 
     /// A replica that I gave up on and that has answered or is gone since no longer costs me my

@@ -11,6 +11,7 @@
 //! Every instant here is a *nominal window start* over all keys, except where a proof of
 //! death turns the local clock into one.
 
+mod absence;
 mod death;
 mod essence;
 mod fleet;
@@ -19,6 +20,7 @@ mod place;
 mod report;
 mod seat;
 mod settings;
+mod sponsor;
 mod tell;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +31,7 @@ use std::time::Duration;
 use super::message::{Contact, Member, ReplicaId, RosterMessage, Slot};
 use crate::quota::{EPSILON, MAX_LEAD, StableHash, Timestamp};
 
+pub use self::absence::Absence;
 pub(crate) use self::fleet::Fleet;
 pub(crate) use self::fleet::Seats;
 pub(in crate::ledger) use self::fleet::{Basis, WindowKey};
@@ -75,11 +78,23 @@ struct Entry {
     heard: Timestamp,
     /// Since when the headless name has lacked it.
     absent_since: Option<Timestamp>,
+    /// Since when it has been waited for: `patience` counts from here.
+    asked: Timestamp,
+    /// When I sent the latest frame that it has echoed. It was alive then.
+    echo: Timestamp,
+    /// Its first window start, if it acknowledged me as a running member before I joined.
+    sponsor: Option<Timestamp>,
+    /// Whether a member reported its end before I joined.
+    reported_gone: bool,
+    /// Whether it is a listed sponsor on which my lease depends.
+    grants_lease: bool,
 }
 
 /// Someone listed at an address where nobody has answered yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Placeholder {
+    /// Since when it has been waited for: `patience` counts from here.
+    asked: Timestamp,
     absent_since: Option<Timestamp>,
     /// From which nominal start on nobody there takes a share: it was forgotten, or the
     /// name lacks it and nobody has answered.
@@ -108,6 +123,8 @@ pub struct Roster {
     looked: Option<Timestamp>,
     /// Addresses of the last answer that counted.
     listed: BTreeSet<SocketAddr>,
+    /// Until I join: the addresses of responses that did not list me, and when each first appeared.
+    stale: BTreeMap<SocketAddr, Timestamp>,
     floor: Timestamp,
     /// From which nominal start on I take shares.
     first: Option<Timestamp>,
@@ -115,6 +132,8 @@ pub struct Roster {
     promised: Timestamp,
     /// Latest nominal start frozen here while entitled.
     max_start: Option<Timestamp>,
+    /// Whether I have announced my end. I may still admit requests until I leave.
+    retired: bool,
     leaving: bool,
     gone_me: Option<Timestamp>,
     /// The replicas that this one gave up waiting for and that still have not answered.
@@ -161,10 +180,12 @@ impl Roster {
             placeholders: BTreeMap::new(),
             looked: (settings.directory == Directory::Alone).then_some(now),
             listed: BTreeSet::new(),
+            stale: BTreeMap::new(),
             floor: safe_floor(now),
             first: None,
             promised: Timestamp::ZERO,
             max_start: None,
+            retired: false,
             leaving: false,
             gone_me: None,
             silent_ids: Vec::new(),
@@ -225,7 +246,12 @@ impl Roster {
 
     /// Returns whether the fleet was told that this replica is dead, which it is not.
     pub const fn is_declared_gone(&self) -> bool {
-        self.gone_me.is_some() && !self.leaving
+        self.gone_me.is_some() && !self.retired
+    }
+
+    /// Returns from which window start on this replica takes no share, once its end is known.
+    pub(in crate::ledger) const fn end(&self) -> Option<Timestamp> {
+        self.gone_me
     }
 
     /// Returns whether the directory has given an answer that counts.
@@ -281,6 +307,7 @@ impl Roster {
         let looked = self.looked;
         let Some(entry) = self.members.get_mut(&contact.from) else { return };
         entry.heard = entry.heard.max(now);
+        entry.echo = entry.echo.max(contact.echo.map_or(Timestamp::ZERO, |echo| echo.min(now)));
         if !entry.alive_after_look && looked.is_some_and(|looked| contact.echo.is_some_and(|echo| echo >= looked)) {
             entry.alive_after_look = true;
             self.resolve_placeholder(contact.from);
@@ -369,6 +396,7 @@ impl Roster {
             let node = Arc::clone(&own.slot.node);
             self.notes.push(RosterNote::DuplicateNode { node, replica: message.from });
         }
+        self.note_sponsor(message, own);
         if let Some(mine) = mine.filter(|_| own.counts > Timestamp::ZERO) {
             self.hear_whether_i_count(mine, now);
         }
@@ -393,15 +421,30 @@ impl Roster {
         self.ask_whether_i_count(now);
         self.digest_from(now);
         self.join(running, now);
+        self.review_lease(now);
     }
 
     // Act.
 
-    /// Leaves: no share from the next unfrozen window on. Once, irrevocable.
+    /// Announces this replica's end without leaving yet. Irrevocable.
+    ///
+    /// The end is the first window that it has not frozen, unless every replica that started after it begins later than
+    /// that. It then keeps taking shares until the first of them does, or the windows in between would go to nobody.
+    pub fn retire(&mut self, now: Timestamp) {
+        let successors = self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none());
+        let succeeded = successors.map(|(_, entry)| entry.counts).min().filter(|_| self.first.is_some());
+        self.end_at(self.unfrozen().max(succeeded.unwrap_or_default().min(safe_floor(now))));
+    }
+
+    /// Leaves: no share from the next unfrozen window on, or from the end that [`Roster::retire`] announced. Once,
+    /// irrevocable.
     pub fn leave(&mut self) {
-        if !self.leaving {
-            self.leaving = true;
-            let gone = self.unfrozen();
+        self.end_at(self.unfrozen());
+        self.leaving = true;
+    }
+
+    fn end_at(&mut self, gone: Timestamp) {
+        if !std::mem::replace(&mut self.retired, true) {
             self.gone_me = Some(self.gone_me.map_or(gone, |known| known.min(gone)));
             self.changed();
         }
@@ -469,6 +512,11 @@ impl Roster {
                 news: 0,
                 heard: now,
                 absent_since: None,
+                asked: now,
+                echo: Timestamp::ZERO,
+                sponsor: None,
+                reported_gone: false,
+                grants_lease: false,
             },
         );
         self.is_news(id);

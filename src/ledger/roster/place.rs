@@ -55,7 +55,7 @@ impl Roster {
         let start = window.start();
         let entitled = self.first.is_some_and(|first| start >= first)
             && self.gone_me.is_none_or(|gone| start < gone)
-            && !self.leaving
+            && start <= self.lease()
             && self.clock_off.is_none()
             && !self.is_fenced(now);
         if !entitled {

@@ -149,18 +149,19 @@ impl Blocked {
             format!("is heard, and has not heard this replica for {} s", unechoed.as_secs())
         };
         let by_itself = match directory {
-            Directory::Name => "it is proven gone when its address has left the name, or by its successor there",
-            _ => "restart it where it ran",
+            Directory::Name => {
+                "If not, its share is released when it restarts, or after its address has been missing from DNS for \
+                 gossip.absent_for. DNS keeps listing a pod on a lost node (run: kubectl delete node) and a pod in \
+                 CrashLoopBackOff (run: kubectl delete pod)"
+            }
+            _ => "If not, restart it at the same address",
         };
         Self {
             who: id.to_string(),
-            why: format!(
-                "{} at {} {what}: what it holds of the running windows, and its share of each that starts, are \
-                out of reach until it answers or is proven gone",
-                slot.node, slot.addr
-            ),
+            why: format!("{} at {} {what}: its share of each window cannot be used", slot.node, slot.addr),
             resolve: format!(
-                "let UDP through if it runs; if not, {by_itself}, or if it has surely ended: quotum forget {id}"
+                "If it is running, allow UDP between the pods. {by_itself}. If you are sure that it is dead, run: quotum \
+                 forget {id}"
             ),
         }
     }
@@ -211,8 +212,9 @@ impl Blocked {
                 listed.len(),
                 shown.join(", ")
             ),
-            resolve: "let gossip.seeds name all pods, ready or not (a headless service with \
-                publishNotReadyAddresses: true), and gossip.advertise be the address they list"
+            resolve: "This is normal while a DNS cache holds an older response, usually for up to 30 s after a pod \
+                starts. If it lasts, check that gossip.seeds lists all pods, ready or not (a headless Service with \
+                publishNotReadyAddresses: true), and that gossip.advertise is the listed address"
                 .into(),
         }
     }

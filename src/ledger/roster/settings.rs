@@ -47,7 +47,7 @@ pub struct RosterSettings {
     pub absent_for: Duration,
     /// What to do about silence.
     pub on_silence: OnSilence,
-    /// How long to wait before giving up, from this replica's start.
+    /// How long to wait for each replica before giving up, from when it was first contacted.
     pub patience: Duration,
     /// What to take of the first window.
     pub first_window: FirstWindow,

@@ -8,6 +8,8 @@ mod discovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quotum::ledger::Ledger;
+
 use self::discovery::Endpoints;
 use super::queue::Event;
 use super::world::World;
@@ -122,6 +124,7 @@ impl World {
                 self.probe();
                 self.reconcile();
                 self.track_dead_addresses();
+                self.share_absence_timers();
                 self.schedule(RECONCILE_EVERY, Action::Reconcile);
             }
             Action::Publish { slot, is_listed } => self.publish(slot, is_listed),
@@ -188,6 +191,22 @@ impl World {
             self.with(replica, |ledger, now| _ = ledger.forget(&id, now));
         }
         self.flush(replica);
+    }
+
+    /// Does what chitchat does in a whole pod: passes the absence timers to every reachable pod that has run for a while.
+    fn share_absence_timers(&mut self) {
+        let running = self.running_pods();
+        for &(from_slot, from) in &running {
+            self.set_clock(from);
+            let Some(process) = &self.replicas[from].process else { continue };
+            let absences = process.limiter.with_ledger(|ledger, now| ledger.absences(now));
+            for &(to_slot, to) in running.iter().filter(|(_, to)| *to != from && !absences.is_empty()) {
+                if self.replicas[to].born + GOSSIP_DELAY <= self.at && !self.links.is_cut(from_slot, to_slot, self.at) {
+                    self.with(to, |ledger, now| ledger.handle_absences(&absences, now));
+                    self.flush(to);
+                }
+            }
+        }
     }
 
     fn probe(&mut self) {
@@ -282,11 +301,16 @@ impl World {
     fn terminate(&mut self, replica: usize) {
         self.line(Some(replica), || "receives SIGTERM".to_owned());
         let linger = self.cluster().spec.linger;
+        self.with(replica, Ledger::retire);
+        self.flush(replica);
         self.schedule(linger, Action::Leave { replica });
     }
 }
 
 const RECONCILE_EVERY: Micros = 200_000;
+
+/// The time from the start of a process until chitchat has brought it the values of its peers.
+const GOSSIP_DELAY: Micros = 2_000_000;
 
 /// The time from the creation of a pod to the start of its process, at least and at most.
 const SCHEDULING: (Micros, Micros) = (1_000_000, 2_000_000);

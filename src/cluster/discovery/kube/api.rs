@@ -68,6 +68,9 @@ pub(super) enum ApiError {
     Away(String),
 }
 
+/// Identifies quotum in the API server's audit log.
+const USER_AGENT: &str = concat!("quotum/", env!("CARGO_PKG_VERSION"));
+
 fn away(error: impl fmt::Display) -> ApiError {
     ApiError::Away(error.to_string())
 }
@@ -157,7 +160,8 @@ impl Api {
         let KubeConfig { api, namespace, selector, token_file, .. } = &self.config;
         let selector = escaped(selector);
         let url = format!("{api}/api/v1/namespaces/{namespace}/pods?labelSelector={selector}{query}");
-        let mut request = Request::get(url).header(header::ACCEPT, "application/json");
+        let mut request =
+            Request::get(url).header(header::ACCEPT, "application/json").header(header::USER_AGENT, USER_AGENT);
         if let Some(path) = token_file {
             request = request.header(header::AUTHORIZATION, bearer(path).await?);
         }

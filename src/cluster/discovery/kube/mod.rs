@@ -105,13 +105,23 @@ impl<N: Net> Kube<N> {
 
     /// Waits for the next thing that is worth an answer, at most as long as a headless name would
     /// be left alone.
-    async fn watched(&self, memory: &mut Memory) -> Result<Answer, ApiError> {
+    async fn watched(&self, memory: &mut Memory, now: Timestamp) -> Result<Answer, ApiError> {
+        let asked = Instant::now();
+        memory.pods.advance(now);
+        self.watch(memory).await?;
+        memory.pods.advance(now.plus(asked.elapsed()));
+        Ok(memory.pods.answer())
+    }
+
+    /// Updates the pods until there is news, a pod's deadline passes, or a lookup is due.
+    async fn watch(&self, memory: &mut Memory) -> Result<(), ApiError> {
         let every = if memory.joined { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
+        let every = memory.pods.until_next_deadline().map_or(every, |deadline| deadline.min(every));
         let Some(version) = memory.version.clone() else {
             let (pods, version) = self.api.list().await?;
             memory.pods.list(pods);
             memory.version = Some(version);
-            return Ok(memory.pods.answer());
+            return Ok(());
         };
         let mut until = Instant::now() + every;
         if memory.watch.is_none() {
@@ -129,9 +139,9 @@ impl<N: Net> Kube<N> {
         }
         let mut news = false;
         loop {
-            let Some(watch) = &mut memory.watch else { return Ok(memory.pods.answer()) };
+            let Some(watch) = &mut memory.watch else { return Ok(()) };
             let Ok(said) = tokio::time::timeout_at(until, watch.next()).await else {
-                return Ok(memory.pods.answer());
+                return Ok(());
             };
             match said {
                 Ok(Said::Event(event, version)) => {
@@ -209,7 +219,7 @@ impl<N: Net> Discovery for Kube<N> {
                 return dns.ask(now).await;
             }
         }
-        match self.watched(memory).await {
+        match self.watched(memory, now).await {
             Ok(answer) => Ok(answer),
             // What broke off is watched on, and what is too old for that is listed anew.
             Err(error) if memory.version.is_some() && !matches!(error, ApiError::Refused { .. }) => {
@@ -217,7 +227,7 @@ impl<N: Net> Discovery for Kube<N> {
                 if matches!(error, ApiError::Expired) {
                     memory.version = None;
                 }
-                match self.watched(memory).await {
+                match self.watched(memory, now).await {
                     Ok(answer) => Ok(answer),
                     Err(error) => self.alone(memory, &error, now).await,
                 }

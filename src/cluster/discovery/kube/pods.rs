@@ -2,10 +2,12 @@
 //!
 //! Knows what a pod object says and what of it is a proof. Must not know how it is asked for. The
 //! invariant it keeps: a proof is a container's end as its kubelet reported it. That an object is
-//! missing, deleted, on a lost node or marked as failed by a controller proves nothing.
+//! missing, deleted, on a lost node or marked as failed by a controller proves nothing. A pod past its
+//! `deletionTimestamp` is no longer listed, which starts its absence timer.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -33,6 +35,8 @@ pub(super) struct Pod {
 pub(super) struct Metadata {
     pub(super) uid: String,
     pub(super) resource_version: String,
+    /// The end of its grace period, once it is being deleted.
+    deletion_timestamp: Option<String>,
 }
 
 /// What its kubelet says of it, or a controller in its place.
@@ -85,12 +89,21 @@ impl Terminated {
         if self.reason.as_deref() == Some(NOT_SEEN) {
             return None;
         }
-        let at: jiff::Timestamp = self.finished_at.as_deref()?.parse().ok()?;
-        u64::try_from(at.as_millisecond()).ok().filter(|ms| *ms > 0).map(Timestamp::from_unix_ms)
+        timestamp(self.finished_at.as_deref()?)
     }
 }
 
+fn timestamp(text: &str) -> Option<Timestamp> {
+    let at: jiff::Timestamp = text.parse().ok()?;
+    u64::try_from(at.as_millisecond()).ok().filter(|ms| *ms > 0).map(Timestamp::from_unix_ms)
+}
+
 impl Pod {
+    /// When its kubelet kills it at the latest. On a lost node the object stays beyond that.
+    fn deadline(&self) -> Option<Timestamp> {
+        timestamp(self.metadata.deletion_timestamp.as_deref()?)
+    }
+
     fn ip(&self) -> Option<IpAddr> {
         self.status.pod_ip.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
     }
@@ -150,12 +163,25 @@ pub(super) struct Pods {
     /// At which address which processes have ended, by uid: told again with every answer, as a
     /// replica may be heard of after its end.
     ended: BTreeMap<String, (SocketAddr, Timestamp)>,
+    /// The time by which deadlines are judged.
+    now: Timestamp,
 }
 
 impl Pods {
     /// Returns none, all of which gossip at this port.
     pub(super) fn new(port: u16) -> Self {
-        Self { port, there: BTreeMap::new(), ended: BTreeMap::new() }
+        Self { port, there: BTreeMap::new(), ended: BTreeMap::new(), now: Timestamp::ZERO }
+    }
+
+    /// Moves the clock forward.
+    pub(super) fn advance(&mut self, now: Timestamp) {
+        self.now = self.now.max(now);
+    }
+
+    /// Returns how long it is until the next pod passes its `deletionTimestamp`.
+    pub(super) fn until_next_deadline(&self) -> Option<Duration> {
+        let deadlines = self.there.values().filter_map(Pod::deadline).filter(|at| *at > self.now);
+        deadlines.min().map(|at| at.since(self.now))
     }
 
     /// Takes the whole list. Who is not on it any more has proven nothing by that.
@@ -192,6 +218,7 @@ impl Pods {
     /// Returns the addresses of all pods in which something may run.
     fn listed(&self) -> Vec<SocketAddr> {
         let running = self.there.values().filter(|pod| pod.ended().is_none() && !pod.is_over());
+        let running = running.filter(|pod| pod.deadline().is_none_or(|at| at > self.now));
         running.filter_map(|pod| Some(SocketAddr::new(pod.ip()?, self.port))).collect()
     }
 
@@ -294,6 +321,20 @@ mod tests {
         pods.take(Event::Was(pod("a", "10.0.0.1", terminated("a while ago", "Error"))));
         pods.take(Event::Was(pod("a", "10.0.0.1", json!([]))));
         assert_eq!(pods.answer().gone, []);
+    }
+
+    #[test]
+    fn a_pod_past_its_deletion_timestamp_is_unlisted_but_not_proven_dead() {
+        let mut terminating = pod("a", "10.0.0.1", running());
+        terminating.metadata = serde_json::from_value(json!({"uid": "a", "deletionTimestamp": AT})).unwrap();
+        let mut pods = Pods::new(7946);
+        pods.list(vec![terminating, pod("b", "10.0.0.2", running())]);
+        pods.advance(at().minus(Duration::from_secs(3)));
+        assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.1"), addr("10.0.0.2")]));
+        assert_eq!(pods.until_next_deadline(), Some(Duration::from_secs(3)));
+        pods.advance(at());
+        assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.2")]));
+        assert_eq!(pods.until_next_deadline(), None);
     }
 
     #[test]

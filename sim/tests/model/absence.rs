@@ -1,0 +1,222 @@
+//! Exhaustive search of the proof by absence, on the production roster (docs/algorithm.md section 3 e).
+//!
+//! A *suspect* is alive throughout. In each round the directory lists it or not, and it reaches its peers or not. The
+//! listing covers every reason for absence, including a pod past its `deletionTimestamp`. A *veteran* observes it from the
+//! start. A *newcomer* starts in any round and may receive the veteran's timers at once, late or never. A *predecessor*
+//! had the suspect's address under another name, and its old frames are replayed.
+//!
+//! Safety: the suspect takes no share of a window in which an observer no longer counts it. Liveness: a newcomer that
+//! receives a current timer continues it.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quotum::ledger::{
+    Absence, Contact, Directory, Key, LimitId, Quota, ReplicaId, Roster, RosterSettings, Slot, Timestamp, WindowLength,
+};
+
+const ROUNDS: u64 = 8;
+const ROUND: Duration = Duration::from_secs(60);
+const ABSENT_FOR: Duration = Duration::from_secs(4 * 60);
+
+const SUSPECT: usize = 0;
+const VETERAN: usize = 1;
+const NEWCOMER: usize = 2;
+
+/// What the veteran's timers do in a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Timers {
+    Lost,
+    Delivered,
+    /// They are held up in the network.
+    Delayed,
+    /// Those that were held up arrive.
+    Late,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Round {
+    listed: bool,
+    connected: bool,
+    starts_newcomer: bool,
+    timers: Timers,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct State {
+    rosters: Vec<Roster>,
+    delayed: Vec<Absence>,
+}
+
+struct Search {
+    /// How far each replica's clock is ahead, in ms.
+    clocks: [i64; 3],
+    /// The planted bug: a late timer is taken for a current one.
+    ignores_age: bool,
+}
+
+#[derive(Debug, Default)]
+struct Found {
+    states: usize,
+    /// States in which the newcomer's timer began before the newcomer did.
+    inherited: usize,
+    unsound: usize,
+    restarted: usize,
+}
+
+fn address(replica: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, replica as u8 + 1], 7_946))
+}
+
+fn roster(replica: usize, node: &str, now: Timestamp) -> Roster {
+    let slot = Slot { node: node.into(), addr: address(replica), exclusive: true };
+    let settings = RosterSettings { directory: Directory::Name, absent_for: ABSENT_FOR, ..RosterSettings::default() };
+    Roster::new(ReplicaId::new(now, replica as u128 + 1), slot, settings, now)
+}
+
+/// Delivers `from`'s roster in a frame that echoes `echo`.
+fn deliver(from: &Roster, to: &mut Roster, echo: Timestamp, now: Timestamp) {
+    to.handle_message(&from.clone().message(), now);
+    to.handle_contact(&Contact { from: from.me(), sent_at: now, echo: Some(echo) }, now);
+    to.handle_time(now, ROUND, now);
+}
+
+fn end_of(suspect: ReplicaId, observer: &Roster) -> Option<Timestamp> {
+    observer.everybody().find(|(id, ..)| *id == suspect)?.2
+}
+
+impl Search {
+    fn now(&self, replica: usize, round: u64) -> Timestamp {
+        Timestamp::from_unix_ms((1_000_000 + round) * 60_000 + 10_000u64.wrapping_add_signed(self.clocks[replica]))
+    }
+
+    /// Returns the suspect and the veteran after they have joined, and the predecessor as it was when it died.
+    fn initial(&self) -> (State, Roster) {
+        let before = self.now(VETERAN, 0).minus(ROUND);
+        let predecessor = roster(SUSPECT, "predecessor", before);
+        let mut veteran = roster(VETERAN, "veteran", before);
+        deliver(&predecessor, &mut veteran, before, before);
+        let rosters = vec![roster(SUSPECT, "suspect", self.now(SUSPECT, 0)), veteran];
+        let mut state = State { rosters, delayed: Vec::new() };
+        let healthy = Round { listed: true, connected: true, starts_newcomer: false, timers: Timers::Lost };
+        (0..2).for_each(|round| self.play(&mut state, &predecessor, round, healthy));
+        assert!(state.rosters.iter().all(|roster| roster.first().is_some()), "both have joined");
+        (state, predecessor)
+    }
+
+    fn play(&self, state: &mut State, predecessor: &Roster, number: u64, round: Round) {
+        let now = |replica| self.now(replica, number);
+        if round.starts_newcomer {
+            state.rosters.push(roster(NEWCOMER, "newcomer", now(NEWCOMER)));
+        }
+        let replicas = 0..state.rosters.len();
+        // Its last frame echoed the veteran's first, before the suspect had started.
+        let last_echo = state.rosters[VETERAN].me().started();
+        deliver(predecessor, &mut state.rosters[VETERAN], last_echo, now(VETERAN));
+        for _ in 0..2 {
+            for (from, to) in replicas.clone().flat_map(|from| replicas.clone().map(move |to| (from, to))) {
+                if from != to && (round.connected || (from != SUSPECT && to != SUSPECT)) {
+                    deliver(&state.rosters[from].clone(), &mut state.rosters[to], now(to), now(to));
+                }
+            }
+            self.look(state, number, round);
+        }
+        let current = state.rosters[VETERAN].absences(now(VETERAN));
+        let mut arriving = match round.timers {
+            Timers::Lost => Vec::new(),
+            Timers::Delivered => current,
+            Timers::Delayed => {
+                state.delayed = current;
+                Vec::new()
+            }
+            Timers::Late => std::mem::take(&mut state.delayed),
+        };
+        for absence in &mut arriving {
+            // Timers are republished twice a second, so a current one soon covers any difference between the clocks.
+            if round.timers == Timers::Delivered || self.ignores_age {
+                absence.until = absence.until.max(now(NEWCOMER));
+            }
+            state.rosters.iter_mut().skip(NEWCOMER).for_each(|newcomer| newcomer.handle_absence(absence));
+        }
+        self.look(state, number, round);
+    }
+
+    fn look(&self, state: &mut State, number: u64, round: Round) {
+        let listed = (0..state.rosters.len()).filter(|replica| *replica != SUSPECT || round.listed);
+        let listed: Vec<SocketAddr> = listed.map(address).collect();
+        for (replica, roster) in state.rosters.iter_mut().enumerate() {
+            roster.handle_listing(&listed, self.now(replica, number));
+            roster.handle_time(self.now(replica, number), ROUND, self.now(replica, number));
+        }
+    }
+
+    /// Returns whether the suspect would take a share of the next window although an observer does not count it there.
+    fn is_unsound(&self, state: &State, round: u64) -> bool {
+        let key = Key { limit: LimitId::of("gpt"), quota: Quota::tokens(4).per_minute() };
+        let now = self.now(SUSPECT, round);
+        let window = WindowLength::MINUTE.window_at(now.plus(ROUND));
+        let mut suspect = state.rosters[SUSPECT].clone();
+        let mut ends = state.rosters[VETERAN..].iter().filter_map(|observer| end_of(suspect.me(), observer));
+        ends.any(|end| end <= window.start()) && suspect.freeze(&key, window, now).is_some()
+    }
+
+    fn run(&self) -> Found {
+        let (initial, predecessor) = self.initial();
+        let suspect = initial.rosters[SUSPECT].me();
+        let mut found = Found::default();
+        let mut states = HashSet::from([initial]);
+        for number in 2..2 + ROUNDS {
+            let mut next = HashSet::new();
+            for state in &states {
+                for round in rounds(state) {
+                    let mut state = state.clone();
+                    self.play(&mut state, &predecessor, number, round);
+                    found.unsound += usize::from(self.is_unsound(&state, number));
+                    if let Some(newcomer) = state.rosters.get(NEWCOMER) {
+                        let now = self.now(NEWCOMER, number);
+                        let since = |roster: &Roster| {
+                            roster.absences(now).iter().find(|timer| timer.replica == suspect).map(|timer| timer.since)
+                        };
+                        let (own, veterans) = (since(newcomer), since(&state.rosters[VETERAN]));
+                        found.inherited += usize::from(own.is_some_and(|own| own < newcomer.me().started()));
+                        let lags = own.zip(veterans).is_some_and(|(own, veterans)| own.since(veterans) >= ROUND / 2);
+                        found.restarted += usize::from(round.timers == Timers::Delivered && lags);
+                    }
+                    next.insert(state);
+                }
+            }
+            found.states += next.len();
+            states = next;
+        }
+        found
+    }
+}
+
+/// Every way in which the next round can go.
+fn rounds(state: &State) -> Vec<Round> {
+    let has_newcomer = state.rosters.len() > NEWCOMER;
+    let mut rounds = Vec::new();
+    for (listed, connected) in [(true, true), (true, false), (false, true), (false, false)] {
+        for starts_newcomer in [false, true].into_iter().filter(|starts| !(*starts && has_newcomer)) {
+            let timers = [Timers::Lost, Timers::Delivered, Timers::Delayed, Timers::Late];
+            rounds.extend(timers.map(|timers| Round { listed, connected, starts_newcomer, timers }));
+        }
+    }
+    rounds
+}
+
+#[test]
+fn a_live_replica_is_fenced_before_an_own_or_inherited_timer_declares_it_gone() {
+    for clocks in [[-2_000, -2_000, 2_000], [2_000, 2_000, -2_000]] {
+        let found = Search { clocks, ignores_age: false }.run();
+        println!("absence: {found:?}");
+        assert_eq!((found.unsound, found.restarted), (0, 0), "{found:?}");
+        assert!(found.inherited > 0, "{found:?}");
+    }
+}
+
+#[test]
+fn a_timer_inherited_across_a_gap_declares_a_live_replica_gone() {
+    assert!(Search { clocks: [0; 3], ignores_age: true }.run().unsound > 0);
+}

@@ -1,0 +1,139 @@
+//! Sponsored joins: joining through a running member instead of waiting for DNS (docs/algorithm.md section 1).
+//!
+//! A DNS cache can hide a new pod from itself for longer than a whole rollout takes. The cached response does list the
+//! older pods, and a member's roster contains every replica that holds a share. So the newcomer may join once that
+//! member, its *sponsor*, and everybody in that roster have acknowledged it.
+//!
+//! Until DNS lists the newcomer, a later replica can only find it through a sponsor. So it holds a lease: it takes a
+//! share of a window only if a listed sponsor was alive late enough to have taken one too.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::report::RosterNote;
+use super::settings::{Directory, MAX_MEMBERS, OnSilence};
+use super::{Entry, Roster};
+use crate::ledger::message::{Member, RosterMessage};
+use crate::quota::{MAX_LEAD, Timestamp};
+
+impl Roster {
+    /// `on_silence: closed` trusts only the directory, and a static list is never stale.
+    fn accepts_sponsors(&self) -> bool {
+        self.settings.directory == Directory::Name && self.settings.on_silence == OnSilence::FairShare
+    }
+
+    /// Records the addresses of a response that does not list this replica yet.
+    pub(super) fn note_stale_listing(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
+        for address in addresses {
+            if self.first.is_none() && self.stale.len() < MAX_MEMBERS {
+                self.stale.entry(*address).or_insert(now);
+            }
+        }
+    }
+
+    /// Returns the addresses of stale responses at which no replica is known.
+    pub(super) fn unknown_stale(&self) -> impl Iterator<Item = SocketAddr> {
+        self.stale.keys().copied().filter(|address| self.members_at(*address).next().is_none())
+    }
+
+    /// Returns the addresses to which the roster is sent at every tick, because a reply from them is needed to join.
+    pub fn awaited(&self) -> Vec<SocketAddr> {
+        let seeks_sponsor = self.accepts_sponsors() && !self.has_looked() && !self.is_leaving();
+        self.unresolved().chain(self.unknown_stale().filter(|_| seeks_sponsor)).collect()
+    }
+
+    /// Returns the listed addresses at which no live replica is known. A member greets them, so that a process there
+    /// learns of it even if that process has a stale response, and notices if the two have different keys.
+    pub(in crate::ledger) fn strangers(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
+        if self.settings.directory != Directory::Name || self.first.is_none() || self.gone_me.is_some() {
+            return Vec::new();
+        }
+        let known = self.peers().map(|(_, slot)| slot.addr).chain([self.slot.addr]).chain(self.unresolved());
+        let known: BTreeSet<SocketAddr> = known.collect();
+        listed.iter().copied().filter(|address| !known.contains(address)).collect()
+    }
+
+    /// Records what a message contributes to a sponsored join. `sender` is its sender's own entry in it.
+    pub(super) fn note_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
+        if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
+            return;
+        }
+        for member in message.members.iter().filter(|member| member.gone.is_some()) {
+            self.members.entry(member.id).and_modify(|entry| entry.reported_gone = true);
+        }
+        // A large roster arrives in parts, and only the last one bears the sender's own revision.
+        let is_complete = message.revision >= sender.seen;
+        let knows_me = message.members.iter().any(|member| member.id == self.me);
+        // Two leavers could each sponsor a newcomer that the other never hears of (H1).
+        if is_complete && knows_me && sender.gone.is_none() {
+            self.members.entry(sender.id).and_modify(|entry| entry.sponsor = Some(sender.counts));
+        }
+    }
+
+    /// Returns the first window start from which a sponsor knows every holder, if this replica can rely on one.
+    pub(super) fn sponsored_from(&self) -> Option<Timestamp> {
+        let from = self.members.values().filter_map(|entry| entry.sponsor).min()?;
+        // A replica that died without acknowledging this one may have sponsored another. Only a member that outlived
+        // it has heard of both (H2).
+        let is_unreported = |entry: &Entry| entry.gone.is_some() && entry.ack.is_none() && !entry.reported_gone;
+        // The sponsor may have given up on a listed address, which its roster does not show.
+        let covers_listing = self.has_looked() || (!self.stale.is_empty() && self.unknown_stale().next().is_none());
+        (covers_listing && !self.members.values().any(is_unreported)).then_some(from)
+    }
+
+    /// Returns whether a sponsor's roster explains a listed address's silence: the replicas there are gone, or are
+    /// waited for by their ids.
+    pub(super) fn explains(&self, address: SocketAddr) -> bool {
+        let mut there = self.members_at(address).peekable();
+        there.peek().is_some() && there.all(|entry| entry.gone.is_some() || entry.ack.is_none())
+    }
+
+    /// Starts the lease when this replica joins without being listed.
+    pub(super) fn begin_lease(&mut self) {
+        let (stale, is_listed) = (std::mem::take(&mut self.stale), self.has_looked());
+        for entry in self.members.values_mut() {
+            entry.grants_lease = !is_listed && entry.sponsor.is_some() && stale.contains_key(&entry.slot.addr);
+        }
+    }
+
+    fn lessors(&self) -> impl Iterator<Item = &Entry> {
+        self.members.values().filter(|entry| entry.grants_lease)
+    }
+
+    /// Returns the latest window start of which the lease allows a share. A replica that starts after a sponsor's death
+    /// has a floor beyond it. Without a lease there is no such bound.
+    pub(super) fn lease(&self) -> Timestamp {
+        self.lessors().map(|entry| entry.echo.plus(MAX_LEAD)).max().unwrap_or(Timestamp::NEVER)
+    }
+
+    /// Ends the lease when a sponsor has outlived this replica's listing, when all sponsors are gone, or when they have
+    /// been silent for `patience`.
+    pub(super) fn review_lease(&mut self, now: Timestamp) {
+        let Some(echo) = self.lessors().map(|entry| entry.echo).max() else { return };
+        if self.lessors().all(|entry| entry.gone.is_some()) {
+            // If they all crashed, their successors may have shared windows among themselves since.
+            if !self.lessors().any(|entry| entry.aware) {
+                self.join_again();
+            }
+        } else if !self.lessors().any(|entry| entry.alive_after_look) {
+            if now.since(echo.max(self.started)) < self.settings.patience {
+                return;
+            }
+            let silent = self.members.iter().filter(|(_, entry)| entry.grants_lease && entry.gone.is_none());
+            self.notes.push(RosterNote::GaveUp { silent: silent.map(|(id, _)| id.to_string()).collect() });
+        }
+        self.members.values_mut().for_each(|entry| entry.grants_lease = false);
+    }
+
+    /// Withdraws a sponsored join, and starts over like a replica that has not read the directory yet.
+    fn join_again(&mut self) {
+        self.promised = self.first.take().unwrap_or(self.promised);
+        self.looked = None;
+        self.members.values_mut().for_each(|entry| (entry.sponsor, entry.alive_after_look) = (None, false));
+        self.changed();
+    }
+
+    pub(super) fn members_at(&self, address: SocketAddr) -> impl Iterator<Item = &Entry> {
+        self.members.values().filter(move |entry| entry.slot.addr == address)
+    }
+}
