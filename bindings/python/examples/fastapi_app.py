@@ -1,7 +1,7 @@
 """A FastAPI service whose processes hold one token limit together.
 
 pip install fastapi uvicorn quotum
-uvicorn fastapi_app:app                        # one process; QUOTUM_SEEDS names the others, if there are any
+uvicorn fastapi_app:app --workers 2            # one pod; QUOTUM_SEEDS names the others, if there are any
 curl -i 127.0.0.1:8000/ask -H 'content-type: application/json' -d '{"question": "What is a token?"}'
 """
 
@@ -24,7 +24,7 @@ ANSWER_AT_MOST = 300
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    # In each worker, after the fork: rights belong to one process.
+    # Runs in each worker. join() makes them share the limit.
     limiter = Limiter({MODEL: {"tpm": 1_000}})
     limiter.join()
     async with limiter:  # its end hands the rights over to the others
@@ -48,7 +48,7 @@ async def refuse(request: Request, denied: Denied) -> JSONResponse:
 
 @app.post("/ask")
 async def ask(asked: Question) -> dict[str, object]:
-    # At most four bytes a token; the longest answer on top.
+    # At most one token per byte, plus the longest response.
     estimate = len(asked.question.encode()) + ANSWER_AT_MOST
     with await app.state.limiter.acquire_async(MODEL, estimate) as permit:
         answer, used = await call_the_model(asked.question)

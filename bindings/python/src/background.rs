@@ -4,7 +4,7 @@
 //! keeps: there is no thread before the first use, and none is believed to have survived a
 //! fork; what a waiter no longer wants is dropped, and so gives itself back.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
 use pyo3::BoundObject;
@@ -13,6 +13,8 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::prelude::*;
 
 /// How long a waiting thread goes without looking for Ctrl-C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(100);
@@ -39,6 +41,24 @@ pub(crate) fn runtime() -> PyResult<Handle> {
     // The runtime of a parent process has no threads here to be joined.
     std::mem::forget(runtime.replace((pid, started)));
     Ok(handle)
+}
+
+/// Sends the library's log to standard error: warnings and errors, or what `RUST_LOG` selects. Only the first call has an
+/// effect.
+pub(crate) fn start_log() {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
+        let selected = quotum::pod::environment("RUST_LOG").and_then(|text| {
+            text.parse::<Targets>().inspect_err(|error| eprintln!("quotum: RUST_LOG is ignored: {error}")).ok()
+        });
+        let mut filter = selected.unwrap_or_default();
+        if filter.default_level().is_none() {
+            // The variable may be set for another library.
+            filter = filter.with_default(LevelFilter::WARN);
+        }
+        let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+        let _ = tracing_subscriber::registry().with(lines).with(filter).try_init();
+    });
 }
 
 /// Ends the runtime, for a process that ends: nothing calls into Python after it.

@@ -1,48 +1,67 @@
-//! Limits for any caller, as Python sees them.
-//!
-//! Knows how a template is asked for and a caller's request reserves. Must not know who callers are. The invariant it
-//! keeps: as with deployments, nothing is spent in a process that the limiter does not belong to.
+//! Per-caller limits in Python.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use quotum::{CallerDenied, CallerPermit, Claim};
 
-use crate::background;
-use crate::denied::denied_caller;
-use crate::limiter::{Limiter, unstarted};
+use crate::limiter::{Limiter, Route};
 use crate::permit::{Permit, claim};
+use crate::pod::direct::{Source, Target, Template};
+use crate::process::{PerProcess, lock};
 use crate::quota::Standing;
+use crate::request::{Place, Request};
 
 /// The limits that each of some callers has.
 #[pyclass(name = "Callers", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Callers {
-    pub(crate) limiter: Py<Limiter>,
-    pub(crate) each: String,
-    pub(crate) callers: quotum::Callers,
+    limiter: Py<Limiter>,
+    template: Template,
+    handle: Cached<quotum::Callers>,
 }
 
 /// One caller.
 #[pyclass(name = "Caller", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Caller {
-    limiter: Py<Limiter>,
-    each: String,
-    caller: Arc<quotum::Caller>,
+    callers: Py<Callers>,
+    values: Vec<String>,
+    handle: Cached<Arc<quotum::Caller>>,
+}
+
+/// A handle with the id of its limiter, which changes at `join()` and when this worker becomes the owner.
+#[derive(Debug)]
+struct Cached<T>(Mutex<Option<PerProcess<(u64, T)>>>);
+
+impl<T: Clone> Cached<T> {
+    fn get(&self, id: u64, find: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
+        let mut cached = lock(&self.0);
+        if let Some((_, handle)) = cached.as_ref().and_then(PerProcess::get).filter(|(of, _)| *of == id) {
+            return Ok(handle.clone());
+        }
+        let handle = find()?;
+        *cached = Some(PerProcess::new((id, handle.clone())));
+        Ok(handle)
+    }
+}
+
+impl Callers {
+    pub(crate) fn new(limiter: Py<Limiter>, template: Template) -> Self {
+        Self { limiter, template, handle: Cached(Mutex::default()) }
+    }
 }
 
 #[pymethods]
 impl Callers {
     /// Returns the caller with these values.
     #[pyo3(signature = (*values))]
-    fn caller(&self, py: Python<'_>, values: Vec<String>) -> Caller {
-        let (limiter, each) = (self.limiter.clone_ref(py), self.each.clone());
-        Caller { limiter, each, caller: Arc::new(self.callers.caller(values)) }
+    fn caller(slf: &Bound<'_, Self>, values: Vec<String>) -> Caller {
+        Caller { callers: slf.clone().unbind(), values, handle: Cached(Mutex::default()) }
     }
 
     fn __repr__(&self) -> String {
-        format!("<quotum.Callers: each {}>", self.each)
+        format!("<quotum.Callers: each {}>", self.template.each)
     }
 }
 
@@ -58,7 +77,7 @@ impl Caller {
         output_tokens: Option<u64>,
         requests: u64,
     ) -> PyResult<Permit> {
-        self.asked(claim(tokens, input_tokens, output_tokens, requests)?)?.at_once(py)
+        self.request(true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, false)
     }
 
     /// Reserves, and waits for the replica that holds this caller's rights.
@@ -71,11 +90,7 @@ impl Caller {
         output_tokens: Option<u64>,
         requests: u64,
     ) -> PyResult<Permit> {
-        let asked = self.asked(claim(tokens, input_tokens, output_tokens, requests)?)?;
-        match self.limiter.get().is_alone()? {
-            true => asked.at_once(py),
-            false => background::wait(py, asked.soon())?.map(Permit::from),
-        }
+        self.request(true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, true)
     }
 
     /// As `acquire`, awaited in asyncio.
@@ -88,70 +103,30 @@ impl Caller {
         output_tokens: Option<u64>,
         requests: u64,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let asked = self.asked(claim(tokens, input_tokens, output_tokens, requests)?)?;
-        match self.limiter.get().is_alone()? {
-            true => background::ready(py, asked.at_once(py)),
-            false => background::awaitable(py, asked.soon()),
-        }
+        self.request(true)?.acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
     }
 
     /// Returns where each of the caller's limits stands in the running window.
     fn standing(&self, py: Python<'_>) -> PyResult<Vec<Standing>> {
-        self.limiter.get().limiter()?;
-        Ok(py.detach(|| self.caller.standings()).into_iter().map(Standing::from).collect())
+        self.request(false)?.standings(py)
     }
 
     fn __repr__(&self) -> String {
-        format!("<quotum.Caller of each {}>", self.each)
+        format!("<quotum.Caller of each {}>", self.callers.get().template.each)
     }
 }
 
 impl Caller {
-    fn asked(&self, claim: Claim) -> PyResult<Asked> {
-        // Refused in another process than that of the limiter.
-        self.limiter.get().limiter()?;
-        Ok(Asked { each: self.each.clone(), caller: Arc::clone(&self.caller), claim })
-    }
-}
-
-/// A request for a reservation.
-struct Asked {
-    each: String,
-    caller: Arc<quotum::Caller>,
-    claim: Claim,
-}
-
-impl Asked {
-    fn at_once(self, py: Python<'_>) -> PyResult<Permit> {
-        let decision = py.detach(|| self.caller.try_acquire(self.claim));
-        decision.map(|permit| Permit::of_caller(permit, self.each)).map_err(|refused| denied_caller(py, &refused))
-    }
-
-    async fn soon(self) -> PyResult<Reserved> {
-        let refused =
-            |refused: CallerDenied| Python::try_attach(|py| denied_caller(py, &refused)).unwrap_or_else(unstarted);
-        self.caller.acquire(self.claim).await.map(|permit| Reserved { permit, each: self.each }).map_err(refused)
-    }
-}
-
-/// A reservation on its way to Python: dropped before it arrives, it gives itself back.
-struct Reserved {
-    permit: CallerPermit,
-    each: String,
-}
-
-impl From<Reserved> for Permit {
-    fn from(Reserved { permit, each }: Reserved) -> Self {
-        Self::of_caller(permit, each)
-    }
-}
-
-impl<'py> IntoPyObject<'py> for Reserved {
-    type Target = Permit;
-    type Output = Bound<'py, Permit>;
-    type Error = PyErr;
-
-    fn into_pyobject(self, py: Python<'py>) -> PyResult<Bound<'py, Permit>> {
-        Bound::new(py, Permit::from(self))
+    fn request(&self, reserves: bool) -> PyResult<Request> {
+        let Callers { limiter, template, handle } = self.callers.get();
+        let (route, has_peers) = limiter.get().route(reserves)?;
+        let place = match route {
+            Route::Local(limiter, id) => {
+                let callers = || handle.get(id, || template.find(&limiter).map_err(PyValueError::new_err));
+                Place::Local(Source::Caller(self.handle.get(id, || Ok(Arc::new(callers()?.caller(&self.values))))?))
+            }
+            Route::Remote(member) => Place::Remote(member, Target::Caller(template.clone(), self.values.clone())),
+        };
+        Ok(Request { name: format!("each {}", template.each), place, has_peers })
     }
 }

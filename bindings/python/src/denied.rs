@@ -1,31 +1,26 @@
-//! Refusals as Python's exception.
-//!
-//! Knows which attributes `quotum.Denied` has. Must not know why something is refused.
-//! The invariant it keeps: `retry_after` is `None` exactly where "later" is a lie.
+//! Conversion of a refusal to `quotum.Denied`. `retry_after` is `None` exactly if the request can never be admitted.
 
+use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-/// Returns the exception of a refusal.
-pub(crate) fn denied(py: Python<'_>, deployment: &str, denied: &quotum::Denied) -> PyErr {
-    exception(py, deployment, &denied.to_string(), denied)
-}
+use crate::pod::Refusal;
 
-/// Returns the exception of a caller's refusal. It names the kind of callers, and not which one it was.
-pub(crate) fn denied_caller(py: Python<'_>, refused: &quotum::CallerDenied) -> PyErr {
-    exception(py, &format!("each {}", refused.template), &refused.to_string(), &refused.denied)
-}
-
-fn exception(py: Python<'_>, deployment: &str, message: &str, denied: &quotum::Denied) -> PyErr {
-    let build = || -> PyResult<Bound<'_, PyAny>> {
+/// Returns the exception for a refusal. It can be called from any thread.
+pub(crate) fn denied(refusal: Refusal) -> PyErr {
+    let build = |py: Python<'_>| -> PyResult<PyErr> {
         let attributes = PyDict::new(py);
-        attributes.set_item("deployment", deployment)?;
-        attributes.set_item("reason", denied.reason())?;
-        attributes.set_item("retry_after", denied.retry_after().map(|after| after.as_secs_f64()))?;
-        attributes.set_item("limit", denied.by().to_string())?;
-        attributes.set_item("unit", denied.by().unit().name())?;
-        attributes.set_item("remaining", denied.standing().remaining())?;
-        py.import("quotum._denied")?.getattr("Denied")?.call((message,), Some(&attributes))
+        attributes.set_item("deployment", refusal.deployment)?;
+        attributes.set_item("reason", refusal.reason)?;
+        attributes.set_item("retry_after", refusal.retry_after)?;
+        attributes.set_item("limit", refusal.limit)?;
+        attributes.set_item("unit", refusal.unit)?;
+        attributes.set_item("remaining", refusal.remaining)?;
+        py.import("quotum._denied")?
+            .getattr("Denied")?
+            .call((refusal.message,), Some(&attributes))
+            .map(PyErr::from_value)
     };
-    build().map_or_else(|error| error, PyErr::from_value)
+    let error = Python::try_attach(|py| build(py).unwrap_or_else(|error| error));
+    error.unwrap_or_else(|| PyRuntimeError::new_err("the interpreter has ended"))
 }

@@ -10,7 +10,9 @@ mod denied;
 mod limiter;
 mod permit;
 mod pod;
+mod process;
 mod quota;
+mod request;
 mod settings;
 
 use pyo3::prelude::*;
@@ -26,5 +28,6 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<quota::Quota>()?;
     module.add_class::<quota::Standing>()?;
     module.add_function(wrap_pyfunction!(background::stop, module)?)?;
+    module.add_function(wrap_pyfunction!(pod::leave_all, module)?)?;
     Ok(())
 }

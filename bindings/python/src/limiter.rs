@@ -1,28 +1,27 @@
-//! The limiter as Python sees it.
+//! Python's `Limiter`.
 //!
-//! Knows which arguments make a limiter and how it starts, joins and leaves. Must not know
-//! LiteLLM. The invariant it keeps: rights belong to the process that first used the limiter;
-//! after a fork the child is told so, and spends nothing twice.
+//! Before `join()` its rights belong to the process that first reserved, and a forked child cannot spend them. After it
+//! they belong to the pod, and every worker, forked or not, reserves through the pod's owner.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyo3::exceptions::{PyKeyError, PyOSError, PyRuntimeError, PyTypeError, PyValueError};
+use pyo3::exceptions::{PyKeyError, PyRuntimeError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
-use quotum::cluster::{Cluster, ClusterConfig, JoinError, Seeds, UdpNet};
-use quotum::pod::file::FileError;
-use quotum::pod::reread::{Files, Reread};
-use quotum::telemetry::Telemetry;
-use quotum::{Claim, Handle, Mode, Policy, Portion, Unit};
+use quotum::Unit;
+use quotum::pod::environment;
 
 use crate::background;
 use crate::callers::Callers;
-use crate::denied::denied;
 use crate::permit::{Permit, claim};
+use crate::pod::direct::{Deployment, Limits, Source, Target, Template};
+use crate::pod::{LEAVE_WITHIN, Member, Membership, Mode};
+use crate::process::{PerProcess, lock};
 use crate::quota::{Quota, Standing, seconds};
-use crate::settings::{self, Passed};
+use crate::request::{Place, Request};
+use crate::settings::{self, Passed, Settings};
 
 /// LiteLLM's names of limits, all of them per minute.
 pub(crate) const LIMITS: [(&str, Unit); 4] =
@@ -32,84 +31,140 @@ pub(crate) const LIMITS: [(&str, Unit); 4] =
 #[pyclass(name = "Limiter", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Limiter {
-    deployments: Vec<(String, Vec<quotum::Quota>, Policy)>,
-    started: Mutex<Option<Started>>,
+    /// Locked only by a thread that holds the interpreter, so never during a fork.
+    state: Mutex<State>,
 }
 
 #[derive(Debug)]
-struct Started {
-    pid: u32,
-    limiter: quotum::Limiter,
-    cluster: Option<Arc<Cluster>>,
+struct State {
+    limits: Limits,
+    /// The limiter that is used without `join()`.
+    local: Option<PerProcess<quotum::Limiter>>,
+    /// Whether a reservation was requested from `local`.
+    has_reserved: bool,
+    joined: Option<Joined>,
+}
+
+#[derive(Debug)]
+struct Joined {
+    membership: Membership,
+    member: PerProcess<Arc<Member>>,
+}
+
+/// The way to the limiter that decides.
+pub(crate) enum Route {
+    /// It is in this process. The id changes when the limiter is replaced.
+    Local(quotum::Limiter, u64),
+    Remote(Arc<Member>),
+}
+
+impl State {
+    fn local(&mut self) -> PyResult<quotum::Limiter> {
+        self.check_process()?;
+        if let Some(limiter) = self.local.as_ref().and_then(PerProcess::get) {
+            return Ok(limiter.clone());
+        }
+        let limiter = build(&self.limits)?;
+        self.local = Some(PerProcess::new(limiter.clone()));
+        Ok(limiter)
+    }
+
+    fn check_process(&self) -> PyResult<()> {
+        match &self.local {
+            Some(local) if self.has_reserved && local.get().is_none() => Err(PyRuntimeError::new_err(format!(
+                "this limiter was first used in process {}, which its rights belong to. Call join() before the first \
+                 reservation to share it between processes",
+                local.pid()
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Joined {
+    /// Returns this process's membership. A forked child starts its own here.
+    fn member(&mut self, limits: &Limits) -> PyResult<Arc<Member>> {
+        if let Some(member) = self.member.get() {
+            return Ok(member.clone());
+        }
+        let member = Member::start(&self.membership, limits.clone())?;
+        self.member = PerProcess::new(member.clone());
+        Ok(member)
+    }
+}
+
+fn build(limits: &Limits) -> PyResult<quotum::Limiter> {
+    settings::builder().and_then(|builder| limits.build(builder)).map_err(PyValueError::new_err)
 }
 
 impl Limiter {
-    fn started(&self) -> PyResult<MutexGuard<'_, Option<Started>>> {
-        let mut started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
-        let pid = std::process::id();
-        match &*started {
-            Some(running) if running.pid != pid => {
-                return Err(PyRuntimeError::new_err(format!(
-                    "this limiter was first used in process {}, which its rights belong to; make one in each process, \
-                     or use it only after the fork",
-                    running.pid
-                )));
+    /// Returns where to decide, and whether there are other pods. `reserves` is false for a query.
+    pub(crate) fn route(&self, reserves: bool) -> PyResult<(Route, bool)> {
+        let state = &mut *lock(&self.state);
+        if let Some(joined) = &mut state.joined {
+            let member = joined.member(&state.limits)?;
+            let route = member.owned().map_or_else(|| Route::Remote(member), |(limiter, id)| Route::Local(limiter, id));
+            return Ok((route, !joined.membership.settings.is_alone()));
+        }
+        let limiter = state.local()?;
+        if reserves && !std::mem::replace(&mut state.has_reserved, true) && environment("QUOTUM_STATE_DIR").is_some() {
+            eprintln!(
+                "quotum: QUOTUM_STATE_DIR is not used by this limiter. Call join() before the first reservation."
+            );
+        }
+        Ok((Route::Local(limiter, 0), false))
+    }
+
+    fn request(&self, deployment: &str, reserves: bool) -> PyResult<Request> {
+        let handle = |limiter: &quotum::Limiter| {
+            limiter.handle(deployment).map_err(|error| PyKeyError::new_err(error.to_string()))
+        };
+        let (route, has_peers) = self.route(reserves)?;
+        let place = match route {
+            Route::Local(limiter, _) => Place::Local(Source::Deployment(deployment.to_owned(), handle(&limiter)?)),
+            Route::Remote(member) => {
+                let limits = &lock(&self.state).limits;
+                if !limits.deployments.contains_key(deployment) {
+                    // For the same error as in the owner.
+                    handle(&build(limits)?)?;
+                }
+                Place::Remote(member, Target::Deployment(deployment.to_owned()))
             }
-            Some(_) => {}
-            None => {
-                let builder = settings::builder().map_err(|wrong| PyValueError::new_err(wrong.to_string()))?;
-                let deployments = self.deployments.iter().cloned();
-                let limiter = deployments
-                    .fold(builder, |builder, (id, quotas, policy)| builder.deployment_with(id, quotas, policy))
-                    .build()
-                    .map_err(|error| PyValueError::new_err(error.to_string()))?;
-                *started = Some(Started { pid, limiter, cluster: None });
+        };
+        Ok(Request { name: deployment.to_owned(), place, has_peers })
+    }
+
+    /// Starts to join. Returns `None` if there is nothing to do.
+    fn start(&self, py: Python<'_>, settings: Settings) -> PyResult<Option<Joined>> {
+        let is_spawned = !py.import("multiprocessing")?.call_method0("parent_process")?.is_none();
+        let state = lock(&self.state);
+        state.check_process()?;
+        match &state.joined {
+            // It was joined before a fork, and this child follows at its first use.
+            Some(joined) if joined.member.get().is_none() && joined.membership.settings.has_successor() => {
+                return Ok(None);
             }
+            Some(_) if !settings.has_successor() => return Ok(None),
+            Some(joined) if joined.membership.settings.has_successor() => {
+                return Err(PyRuntimeError::new_err(
+                    "this limiter has joined already, and a limiter joins once; make another one to join again",
+                ));
+            }
+            // Without peers, a new limiter would only forget what this one has counted.
+            None if state.has_reserved && settings.is_alone() => return Ok(None),
+            _ => {}
         }
-        Ok(started)
+        let membership = Membership::new(settings, &state.limits, is_spawned);
+        let member = PerProcess::new(Member::start(&membership, state.limits.clone())?);
+        Ok(Some(Joined { membership, member }))
     }
 
-    pub(crate) fn limiter(&self) -> PyResult<quotum::Limiter> {
-        let started = self.started()?;
-        started.as_ref().map(|started| started.limiter.clone()).ok_or_else(unstarted)
+    /// Starts to leave, if this process has anything to pass on.
+    fn leaving(&self, timeout: Duration) -> Option<impl Future<Output = bool> + use<>> {
+        let state = lock(&self.state);
+        let joined = state.joined.as_ref().filter(|joined| joined.membership.settings.has_successor())?;
+        Some(joined.member.get()?.leave(timeout))
     }
-
-    fn handle(&self, deployment: &str) -> PyResult<Handle> {
-        self.limiter()?.handle(deployment).map_err(|error| PyKeyError::new_err(error.to_string()))
-    }
-
-    fn asked(&self, deployment: &str, claim: Claim) -> PyResult<Asked> {
-        Ok(Asked { deployment: deployment.to_owned(), handle: self.handle(deployment)?, claim })
-    }
-
-    /// Returns whether there is nobody to wait for.
-    pub(crate) fn is_alone(&self) -> PyResult<bool> {
-        Ok(self.cluster()?.is_none())
-    }
-
-    fn cluster(&self) -> PyResult<Option<Arc<Cluster>>> {
-        Ok(self.started()?.as_ref().and_then(|started| started.cluster.clone()))
-    }
-
-    fn joined(&self, cluster: Option<Arc<Cluster>>) -> PyResult<()> {
-        if let Some(started) = self.started()?.as_mut() {
-            started.cluster = cluster;
-        }
-        Ok(())
-    }
-
-    fn settings(&self, passed: Passed) -> PyResult<(ClusterConfig, Option<PathBuf>)> {
-        if self.cluster()?.is_some() {
-            return Err(PyRuntimeError::new_err(
-                "this limiter has joined already, and a limiter joins once; make another one to join again",
-            ));
-        }
-        settings::settle(passed).map_err(|wrong| PyValueError::new_err(wrong.to_string()))
-    }
-}
-
-pub(crate) fn unstarted() -> PyErr {
-    PyRuntimeError::new_err("this limiter did not start")
 }
 
 #[pymethods]
@@ -118,18 +173,16 @@ impl Limiter {
     #[pyo3(signature = (deployments, *, mode = None, wait = 0.02, edge = 0.05))]
     fn new(deployments: &Bound<'_, PyDict>, mode: Option<&Bound<'_, PyAny>>, wait: f64, edge: f64) -> PyResult<Self> {
         let mode = mode.map_or(Ok(Mode::Strict), mode_of)?;
-        let policy = Policy { mode, wait: seconds("wait", wait)?, edge: seconds("edge", edge)?, limit_id: None };
-        let mut written = Vec::new();
+        let (wait, edge) = (seconds("wait", wait)?, seconds("edge", edge)?);
+        let mut limits = Limits::default();
         for (id, quotas) in deployments {
             let id: String = id.extract()?;
             let quotas = quotas_of(&id, &quotas)?;
-            written.push((id, quotas, policy.clone()));
+            limits.deployments.insert(id, Deployment { quotas, mode, wait, edge });
         }
-        let limiter = Self { deployments: written, started: Mutex::default() };
-        // Wrong input is told here; what was built for it is not kept: nothing starts yet.
-        drop(limiter.limiter()?);
-        *limiter.started.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        Ok(limiter)
+        // Only to report wrong input now.
+        build(&limits)?;
+        Ok(Self { state: Mutex::new(State { limits, local: None, has_reserved: false, joined: None }) })
     }
 
     /// Reserves if this replica's own rights cover it; never waits.
@@ -143,7 +196,7 @@ impl Limiter {
         output_tokens: Option<u64>,
         requests: u64,
     ) -> PyResult<Permit> {
-        self.asked(deployment, claim(tokens, input_tokens, output_tokens, requests)?)?.at_once(py)
+        self.request(deployment, true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, false)
     }
 
     /// Reserves, and waits a few milliseconds for rights from peers.
@@ -157,9 +210,7 @@ impl Limiter {
         output_tokens: Option<u64>,
         requests: u64,
     ) -> PyResult<Permit> {
-        let asked = self.asked(deployment, claim(tokens, input_tokens, output_tokens, requests)?)?;
-        // Alone there is nobody to wait for.
-        if self.is_alone()? { asked.at_once(py) } else { background::wait(py, asked.soon())?.map(Permit::from) }
+        self.request(deployment, true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, true)
     }
 
     /// As `acquire`, awaited in asyncio.
@@ -173,11 +224,7 @@ impl Limiter {
         output_tokens: Option<u64>,
         requests: u64,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let asked = self.asked(deployment, claim(tokens, input_tokens, output_tokens, requests)?)?;
-        if self.is_alone()? {
-            return background::ready(py, asked.at_once(py));
-        }
-        background::awaitable(py, asked.soon())
+        self.request(deployment, true)?.acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
     }
 
     /// Returns the template with this name: each of its callers has these limits, over all replicas.
@@ -188,36 +235,47 @@ impl Limiter {
         limits: &Bound<'_, PyAny>,
         at_most: Option<usize>,
     ) -> PyResult<Callers> {
-        let quotas = quotas_of(&each, limits)?;
-        let callers = slf.get().limiter()?.callers(&each, quotas);
-        let callers = callers.map_err(|error| PyValueError::new_err(error.to_string()))?;
-        let callers = at_most.map_or(callers.clone(), |most| callers.at_most(most));
-        Ok(Callers { limiter: slf.clone().unbind(), each, callers })
+        let template = Template { quotas: quotas_of(&each, limits)?, each, at_most };
+        let state = &mut *lock(&slf.get().state);
+        let member = state.joined.as_ref().and_then(|joined| joined.member.get());
+        let running = member.and_then(|member| member.owned()).map(|(limiter, _)| limiter);
+        let running = running.or_else(|| state.local.as_ref()?.get().cloned());
+        // Where no limiter runs, an empty one validates the template.
+        let limiter = running.map_or_else(|| build(&Limits::default()), Ok)?;
+        template.find(&limiter).map_err(PyValueError::new_err)?;
+        if state.limits.add_template(&template)
+            && let Some(member) = member
+        {
+            member.declare(state.limits.clone());
+        }
+        Ok(Callers::new(slf.clone().unbind(), template))
     }
 
     /// Returns where each quota of a deployment stands in the running window.
     fn standing(&self, py: Python<'_>, deployment: &str) -> PyResult<Vec<Standing>> {
-        let handle = self.handle(deployment)?;
-        Ok(py.detach(|| handle.standings()).into_iter().map(Standing::from).collect())
+        self.request(deployment, false)?.standings(py)
     }
 
     /// Returns the ids of all deployments, in order.
     #[getter]
-    fn deployments(&self) -> PyResult<Vec<String>> {
-        Ok(self.limiter()?.deployments().map(str::to_owned).collect())
+    fn deployments(&self) -> Vec<String> {
+        lock(&self.state).limits.deployments.keys().cloned().collect()
     }
 
     /// Returns whether this replica may take traffic: it is alone, or knows its peers.
     #[getter]
     fn ready(&self, py: Python<'_>) -> PyResult<bool> {
-        let limiter = self.limiter()?;
-        Ok(py.detach(|| limiter.status().ready))
+        match self.route(false)?.0 {
+            Route::Local(limiter, _) => Ok(py.detach(|| limiter.status().ready)),
+            Route::Remote(member) => background::wait(py, member.is_ready()),
+        }
     }
 
     /// Joins the fleet. What is not passed is taken from the environment, else the default.
     #[pyo3(signature = (
         *, seeds = None, listen = None, advertise = None, cluster = None, node = None, key_file = None,
-        insecure = false, interval = None, patience = None, on_silence = None, first_window = None
+        insecure = false, interval = None, patience = None, on_silence = None, first_window = None,
+        state_dir = None
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn join(
@@ -234,6 +292,7 @@ impl Limiter {
         patience: Option<f64>,
         on_silence: Option<String>,
         first_window: Option<String>,
+        state_dir: Option<PathBuf>,
     ) -> PyResult<()> {
         let interval = interval.map(|value| seconds("interval", value)).transpose()?;
         let patience = patience.map(|value| seconds("patience", value)).transpose()?;
@@ -249,41 +308,34 @@ impl Limiter {
             patience,
             on_silence,
             first_window,
+            state_dir,
         };
-        let (config, key_file) = self.settings(passed)?;
-        let limiter = self.limiter()?;
-        if config.seeds == Seeds::Alone {
+        let Some(joined) = self.start(py, Settings::read(&passed).map_err(PyValueError::new_err)?)? else {
             return Ok(());
+        };
+        if let Some(member) = joined.member.get() {
+            background::wait(py, member.joined())??;
         }
-        let joined = background::wait(py, async move { join(&limiter, config, key_file, None).await })?;
-        match joined {
-            Ok(cluster) => self.joined(Some(cluster)),
-            Err(error @ (JoinError::Bind { .. } | JoinError::Randomness(_))) => {
-                Err(PyOSError::new_err(settings::explain(&error)))
-            }
-            Err(error @ JoinError::JoinedBefore(_)) => Err(PyRuntimeError::new_err(error.to_string())),
-            Err(error) => Err(PyValueError::new_err(settings::explain(&error))),
+        if joined.membership.settings.has_successor() {
+            py.import("quotum._shutdown")?.call_method0("install")?;
         }
+        let mut state = lock(&self.state);
+        (state.local, state.joined) = (None, Some(joined));
+        Ok(())
     }
 
     /// Leaves the fleet: hands the rights over to peers. Returns whether all of them had
     /// answered in time.
     #[pyo3(signature = (timeout = 10.0))]
     fn leave(&self, py: Python<'_>, timeout: f64) -> PyResult<bool> {
-        let timeout = seconds("timeout", timeout)?;
-        let Some(cluster) = self.cluster()? else { return Ok(true) };
-        let left = background::wait(py, leave(cluster, timeout))?;
-        self.joined(None)?;
-        Ok(left)
+        self.leaving(seconds("timeout", timeout)?).map_or(Ok(true), |left| background::wait(py, left))
     }
 
     /// As `leave`, awaited in asyncio.
     #[pyo3(signature = (timeout = 10.0))]
     fn leave_async<'py>(&self, py: Python<'py>, timeout: f64) -> PyResult<Bound<'py, PyAny>> {
-        let timeout = seconds("timeout", timeout)?;
-        let Some(cluster) = self.cluster()? else { return background::ready(py, Ok(true)) };
-        self.joined(None)?;
-        background::awaitable(py, async move { Ok(leave(cluster, timeout).await) })
+        let Some(left) = self.leaving(seconds("timeout", timeout)?) else { return background::ready(py, Ok(true)) };
+        background::awaitable(py, async move { Ok(left.await) })
     }
 
     fn __enter__(slf: PyRef<'_, Self>) -> PyRef<'_, Self> {
@@ -292,7 +344,7 @@ impl Limiter {
 
     #[pyo3(signature = (*_error))]
     fn __exit__(&self, py: Python<'_>, _error: &Bound<'_, pyo3::types::PyTuple>) -> PyResult<()> {
-        self.leave(py, 10.0).map(drop)
+        self.leave(py, LEAVE_WITHIN.as_secs_f64()).map(drop)
     }
 
     fn __aenter__<'py>(slf: Bound<'py, Self>, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -302,98 +354,19 @@ impl Limiter {
     #[pyo3(signature = (*_error))]
     fn __aexit__<'py>(&self, py: Python<'py>, _error: &Bound<'_, pyo3::types::PyTuple>) -> PyResult<Bound<'py, PyAny>> {
         // Awaited, it must not be true: that would swallow what went wrong inside.
-        let Some(cluster) = self.cluster()? else { return background::ready(py, Ok(())) };
-        self.joined(None)?;
+        let Some(left) = self.leaving(LEAVE_WITHIN) else { return background::ready(py, Ok(())) };
         background::awaitable(py, async move {
-            leave(cluster, Duration::from_secs(10)).await;
+            left.await;
             Ok(())
         })
     }
 
     fn __repr__(&self) -> String {
-        let ids: Vec<&str> = self.deployments.iter().map(|(id, ..)| id.as_str()).collect();
-        format!("<quotum.Limiter of {ids:?}>")
+        format!("<quotum.Limiter of {:?}>", self.deployments())
     }
 }
 
-/// A request for a reservation.
-struct Asked {
-    deployment: String,
-    handle: Handle,
-    claim: Claim,
-}
-
-impl Asked {
-    /// Decides now.
-    fn at_once(self, py: Python<'_>) -> PyResult<Permit> {
-        let decision = py.detach(|| self.handle.try_acquire(self.claim).map(quotum::Permit::into_owned));
-        match decision {
-            Ok(permit) => Ok(Permit::new(permit, self.deployment)),
-            Err(no) => Err(denied(py, &self.deployment, &no)),
-        }
-    }
-
-    /// Decides once peers have given what they can.
-    async fn soon(self) -> PyResult<Reserved> {
-        match self.handle.acquire(self.claim).await {
-            Ok(permit) => Ok(Reserved { permit: permit.into_owned(), deployment: self.deployment }),
-            Err(no) => Err(Python::try_attach(|py| denied(py, &self.deployment, &no)).unwrap_or_else(unstarted)),
-        }
-    }
-}
-
-/// A reservation on its way to Python: dropped before it arrives, it gives itself back.
-struct Reserved {
-    permit: quotum::Permit<'static>,
-    deployment: String,
-}
-
-impl From<Reserved> for Permit {
-    fn from(Reserved { permit, deployment }: Reserved) -> Self {
-        Self::new(permit, deployment)
-    }
-}
-
-impl<'py> IntoPyObject<'py> for Reserved {
-    type Target = Permit;
-    type Output = Bound<'py, Permit>;
-    type Error = PyErr;
-
-    fn into_pyobject(self, py: Python<'py>) -> PyResult<Bound<'py, Permit>> {
-        Bound::new(py, Permit::from(self))
-    }
-}
-
-/// Joins a fleet, and reads the key file again for as long as the replica takes part.
-pub(crate) async fn join(
-    limiter: &quotum::Limiter,
-    config: ClusterConfig,
-    key_file: Option<PathBuf>,
-    telemetry: Option<&Telemetry>,
-) -> Result<Arc<Cluster>, JoinError> {
-    let cluster = Arc::new(Cluster::join(limiter, config, UdpNet).await?);
-    if let Some(path) = key_file {
-        let files = Files::new(vec![Reread::key_file(path, &cluster)], report);
-        if let Some(telemetry) = telemetry {
-            files.report_to(telemetry);
-        }
-        let joined = Arc::downgrade(&cluster);
-        tokio::spawn(files.watch(move || joined.strong_count() > 0));
-    }
-    Ok(cluster)
-}
-
-fn report(what: &'static str, applied: Result<(), FileError>) {
-    if let Err(error) = applied {
-        eprintln!("quotum: the {what} changed and cannot be used, the old one is in force: {error}");
-    }
-}
-
-async fn leave(cluster: Arc<Cluster>, timeout: Duration) -> bool {
-    tokio::time::timeout(timeout, cluster.leave()).await.is_ok()
-}
-
-fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<quotum::Quota>> {
+fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
     if let Ok(limits) = written.cast::<PyDict>() {
         let mut quotas = Vec::new();
         for (name, amount) in limits {
@@ -402,7 +375,8 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<quotum::Quota
                 PyValueError::new_err(format!("{name:?} of {id:?} is not a limit; use tpm, rpm, itpm, otpm, or Quotas"))
             })?;
             let quota = quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60));
-            quotas.push(quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?);
+            let quota = quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?;
+            quotas.push(Quota { quota });
         }
         return Ok(quotas);
     }
@@ -410,9 +384,9 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<quotum::Quota
         return Err(PyTypeError::new_err(format!("the limits of {id:?} are text; write {{\"tpm\": 100_000}}")));
     }
     if let Ok(quota) = written.cast::<Quota>() {
-        return Ok(vec![quota.get().quota]);
+        return Ok(vec![*quota.get()]);
     }
-    let quotas = written.try_iter()?.map(|quota| Ok(quota?.cast::<Quota>().map_err(PyErr::from)?.get().quota));
+    let quotas = written.try_iter()?.map(|quota| Ok(*quota?.cast::<Quota>().map_err(PyErr::from)?.get()));
     quotas.collect()
 }
 
@@ -427,6 +401,7 @@ fn mode_of(written: &Bound<'_, PyAny>) -> PyResult<Mode> {
         };
     }
     let beta: f64 = written.get_item("elastic").and_then(|beta| beta.extract()).map_err(|_| wrong())?;
-    let beta = Portion::new(beta).map_err(|error| PyValueError::new_err(error.to_string()))?;
-    Ok(Mode::Elastic { beta })
+    let mode = Mode::Elastic { beta };
+    mode.parse().map_err(PyValueError::new_err)?;
+    Ok(mode)
 }

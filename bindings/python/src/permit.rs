@@ -4,64 +4,84 @@
 //! invariant it keeps: unlike in Rust, what is forgotten stays charged, because Python says
 //! at no certain time that something was dropped, and a request may long have been sent.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use quotum::{Claim, Unit};
 
+use crate::pod::Remote;
+use crate::pod::direct::{End, Held};
+use crate::process::{PerProcess, lock};
+
 /// A reservation: settle it with what was used, or refund it. Unsettled it stays charged.
 #[pyclass(name = "Permit", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Permit {
-    held: Mutex<Option<Held>>,
+    held: Mutex<Option<PerProcess<Reservation>>>,
     deployment: String,
     claim: Claim,
     waited: f64,
 }
 
-/// In whose limits something is reserved.
 #[derive(Debug)]
-enum Held {
-    Deployment(quotum::Permit<'static>),
-    Caller(quotum::CallerPermit),
+pub(crate) enum Reservation {
+    Local(Held),
+    Remote(Remote),
 }
 
-impl Held {
-    fn settle(self, actual: Claim) {
-        match self {
-            Self::Deployment(permit) => permit.settle_claim(actual),
-            Self::Caller(permit) => permit.settle_claim(actual),
-        }
-    }
+/// A reservation on its way to Python. It is refunded if it is dropped before it arrives.
+pub(crate) struct Reserved {
+    pub(crate) reservation: Reservation,
+    pub(crate) name: String,
+    pub(crate) claim: Claim,
+}
 
-    fn refund(self) {
-        match self {
-            Self::Deployment(permit) => permit.refund(),
-            Self::Caller(permit) => permit.refund(),
-        }
+impl From<Reserved> for Permit {
+    fn from(Reserved { mut reservation, name, claim }: Reserved) -> Self {
+        let waited = match &mut reservation {
+            Reservation::Local(held) => {
+                held.start();
+                held.waited()
+            }
+            Reservation::Remote(remote) => {
+                remote.end = End::Keep;
+                remote.waited
+            }
+        };
+        let held = Mutex::new(Some(PerProcess::new(reservation)));
+        Self { held, deployment: name, claim, waited: waited.as_secs_f64() }
+    }
+}
+
+impl<'py> IntoPyObject<'py> for Reserved {
+    type Target = Permit;
+    type Output = Bound<'py, Permit>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Bound<'py, Permit>> {
+        Bound::new(py, Permit::from(self))
     }
 }
 
 impl Permit {
-    /// Hands a reservation over to Python.
-    pub(crate) fn new(mut permit: quotum::Permit<'static>, deployment: String) -> Self {
-        permit.start();
-        let claim = permit.claim();
-        let waited = permit.waited().as_secs_f64();
-        Self { held: Mutex::new(Some(Held::Deployment(permit))), deployment, claim, waited }
-    }
-
-    /// Hands a reservation in a caller's limits over to Python.
-    pub(crate) fn of_caller(mut permit: quotum::CallerPermit, each: String) -> Self {
-        permit.start();
-        let claim = permit.claim();
-        Self { held: Mutex::new(Some(Held::Caller(permit))), deployment: format!("each {each}"), claim, waited: 0.0 }
-    }
-
-    fn take(&self) -> PyResult<Held> {
-        let permit = self.held.lock().unwrap_or_else(PoisonError::into_inner).take();
+    fn take(&self) -> PyResult<PerProcess<Reservation>> {
+        let permit = lock(&self.held).take();
         permit.ok_or_else(|| PyRuntimeError::new_err("this permit is settled already; nothing was changed"))
+    }
+
+    fn end(&self, py: Python<'_>, end: End) -> PyResult<()> {
+        match self.take()?.into_inner() {
+            // The ledger's lock may be held by a thread that wants the interpreter.
+            Some(Reservation::Local(held)) => py.detach(|| held.end(end)),
+            Some(Reservation::Remote(mut remote)) => {
+                remote.end = end;
+                py.detach(|| drop(remote));
+            }
+            // This is a copy in a forked child. The parent still holds the reservation.
+            None => {}
+        }
+        Ok(())
     }
 }
 
@@ -78,17 +98,12 @@ impl Permit {
     ) -> PyResult<()> {
         let requests = self.claim.amount(Unit::Requests);
         let actual = claim(tokens, input_tokens, output_tokens, requests)?;
-        let permit = self.take()?;
-        // The ledger's lock may be held by a thread that wants the interpreter.
-        py.detach(|| permit.settle(actual));
-        Ok(())
+        self.end(py, End::Settle(actual.into()))
     }
 
     /// Gives everything back: the request never reached the upstream.
     fn refund(&self, py: Python<'_>) -> PyResult<()> {
-        let permit = self.take()?;
-        py.detach(|| permit.refund());
-        Ok(())
+        self.end(py, End::Refund)
     }
 
     #[getter]
@@ -108,7 +123,7 @@ impl Permit {
 
     #[getter]
     fn settled(&self) -> bool {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+        lock(&self.held).is_none()
     }
 
     fn __enter__(slf: PyRef<'_, Self>) -> PyRef<'_, Self> {

@@ -10,12 +10,51 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use quotum::Unit;
 use quotum::ledger::WindowKind;
+use serde::{Deserialize, Serialize};
 
 /// An amount of a unit per window.
 #[pyclass(name = "Quota", module = "quotum", frozen, eq)]
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(into = "Arguments", try_from = "Arguments")]
 pub(crate) struct Quota {
     pub(crate) quota: quotum::Quota,
+}
+
+/// The arguments that make a quota. Workers send quotas to one another in this form.
+#[derive(Serialize, Deserialize)]
+struct Arguments {
+    unit: String,
+    amount: u64,
+    window: Duration,
+    kind: String,
+    parts: Option<u8>,
+    burst: Option<u64>,
+}
+
+impl TryFrom<Arguments> for Quota {
+    type Error = String;
+
+    fn try_from(Arguments { unit, amount, window, kind, parts, burst }: Arguments) -> Result<Self, String> {
+        let names = || Unit::ALL.map(Unit::name).join(", ");
+        let unit = Unit::from_name(&unit).ok_or_else(|| format!("{unit:?} is not a unit; use one of: {}", names()))?;
+        let kind = kind_of(&kind, parts, burst)?;
+        let quota = quotum::Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind));
+        Ok(Self { quota: quota.map_err(|error| error.to_string())? })
+    }
+}
+
+impl From<Quota> for Arguments {
+    fn from(Quota { quota }: Quota) -> Self {
+        let (kind, parts, burst) = match quota.kind() {
+            WindowKind::Fixed => ("fixed", None, None),
+            WindowKind::Sliding { parts } => ("sliding", Some(parts), None),
+            WindowKind::Bucket { burst } => ("bucket", None, Some(burst.get())),
+            // `kind_of` creates no other kind, and rejects this name.
+            _ => ("unsupported", None, None),
+        };
+        let (unit, window) = (quota.unit().name().to_owned(), quota.window().duration());
+        Self { unit, amount: quota.amount(), window, kind: kind.to_owned(), parts, burst }
+    }
 }
 
 #[pymethods]
@@ -23,13 +62,9 @@ impl Quota {
     #[new]
     #[pyo3(signature = (unit, amount, window = 60.0, kind = "fixed", *, parts = None, burst = None))]
     fn new(unit: &str, amount: u64, window: f64, kind: &str, parts: Option<u8>, burst: Option<u64>) -> PyResult<Self> {
-        let names = || Unit::ALL.map(Unit::name).join(", ");
-        let unit = Unit::from_name(unit)
-            .ok_or_else(|| PyValueError::new_err(format!("{unit:?} is not a unit; use one of: {}", names())))?;
         let window = seconds("window", window)?;
-        let kind = kind_of(kind, parts, burst).map_err(PyValueError::new_err)?;
-        let quota = quotum::Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind));
-        Ok(Self { quota: quota.map_err(|error| PyValueError::new_err(error.to_string()))? })
+        let arguments = Arguments { unit: unit.to_owned(), amount, window, kind: kind.to_owned(), parts, burst };
+        arguments.try_into().map_err(PyValueError::new_err)
     }
 
     #[getter]
@@ -78,64 +113,49 @@ pub(crate) fn seconds(name: &str, value: f64) -> PyResult<Duration> {
 
 /// Where one quota stands in the running window, as this replica knows it.
 #[pyclass(name = "Standing", module = "quotum", frozen)]
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Standing {
-    standing: quotum::Standing,
+    #[pyo3(get)]
+    quota: Quota,
+    #[pyo3(get)]
+    limit: u64,
+    #[pyo3(get)]
+    used: u64,
+    #[pyo3(get)]
+    remaining: u64,
+    #[pyo3(get)]
+    margin: u64,
+    #[pyo3(get)]
+    spendable: u64,
+    #[pyo3(get)]
+    vested: u64,
+    resets_in: Duration,
 }
 
 impl From<quotum::Standing> for Standing {
     fn from(standing: quotum::Standing) -> Self {
-        Self { standing }
+        Self {
+            quota: Quota { quota: standing.quota },
+            limit: standing.limit,
+            used: standing.used,
+            remaining: standing.remaining(),
+            margin: standing.margin_reachable + standing.margin_unreachable,
+            spendable: standing.spendable,
+            vested: standing.vested,
+            resets_in: standing.resets_in,
+        }
     }
 }
 
 #[pymethods]
 impl Standing {
     #[getter]
-    fn quota(&self) -> Quota {
-        Quota { quota: self.standing.quota }
-    }
-
-    #[getter]
-    fn limit(&self) -> u64 {
-        self.standing.limit
-    }
-
-    #[getter]
-    fn used(&self) -> u64 {
-        self.standing.used
-    }
-
-    #[getter]
-    fn remaining(&self) -> u64 {
-        self.standing.remaining()
-    }
-
-    #[getter]
-    fn margin(&self) -> u64 {
-        self.standing.margin_reachable + self.standing.margin_unreachable
-    }
-
-    #[getter]
-    fn spendable(&self) -> u64 {
-        self.standing.spendable
-    }
-
-    #[getter]
-    fn vested(&self) -> u64 {
-        self.standing.vested
-    }
-
-    #[getter]
     fn resets_in(&self) -> f64 {
-        self.standing.resets_in.as_secs_f64()
+        self.resets_in.as_secs_f64()
     }
 
     fn __repr__(&self) -> String {
-        let Self { standing } = self;
-        format!(
-            "<quotum.Standing {}: {} used, {} spendable here, resets in {:?}>",
-            standing.quota, standing.used, standing.spendable, standing.resets_in
-        )
+        let Self { quota: Quota { quota }, used, spendable, resets_in, .. } = self;
+        format!("<quotum.Standing {quota}: {used} used, {spendable} spendable here, resets in {resets_in:?}>")
     }
 }

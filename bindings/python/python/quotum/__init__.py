@@ -13,3 +13,5 @@ __version__ = _version("quotum")
 
 # An interpreter that ends must not be called by a thread that goes on.
 _atexit.register(_quotum.stop)
+# Registered last, so that it runs first.
+_atexit.register(_quotum.leave_all)

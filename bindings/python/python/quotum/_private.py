@@ -18,6 +18,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from litellm.integrations.custom_logger import CustomLogger
 
+from ._shutdown import let_uvicorn_return
+
 __all__ = [
     "carried",
     "carry",
@@ -258,15 +260,7 @@ def end_in_order() -> None:
     if inspect.isfunction(outer):
         # 1.108 to 1.111 put a function of their own around uvicorn's.
         handler = inspect.getclosurevars(outer).nonlocals.get("previous")
-    captured = getattr(getattr(handler, "__self__", None), "_captured_signals", None)
-    if not callable(outer) or not isinstance(captured, list):
-        return  # Another server: what it does at its end is its own.
-
-    def told(number: int, frame: Any) -> None:
-        outer(number, frame)
-        captured[:] = [other for other in captured if other != number]
-
-    signal.signal(signal.SIGTERM, told)
+    let_uvicorn_return(handler)
 
 
 def try_all(router: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Iterable, Mapping
+from os import PathLike
 from types import TracebackType
 from typing import Literal, TypedDict, final
 
@@ -122,7 +123,7 @@ class Caller:
         output_tokens: int | None = None,
         requests: int = 1,
     ) -> Permit:
-        """Reserve if this replica has the caller's rights; never waits. Raises Denied."""
+        """Reserve if this replica has the caller's rights; never waits for other pods. Raises Denied."""
     def acquire(
         self,
         tokens: int | None = None,
@@ -153,7 +154,8 @@ class Limiter:
     long `acquire` waits for rights from peers, `edge` how close to a border between two windows a reservation must fit
     into both, in seconds. Raises ValueError for limits that cannot be kept.
 
-    Nothing starts before the first use, which must come after a fork: rights belong to one process.
+    After `join()` all workers of a pod share it, also forked ones. Without `join()` its rights belong to the process that
+    reserves first.
     """
 
     def __init__(
@@ -173,7 +175,7 @@ class Limiter:
         output_tokens: int | None = None,
         requests: int = 1,
     ) -> Permit:
-        """Reserve from this replica's own rights; never waits. Raises Denied."""
+        """Reserve from this pod's own rights; never waits for other pods. Raises Denied."""
     def acquire(
         self,
         deployment: str,
@@ -222,15 +224,21 @@ class Limiter:
         patience: float | None = None,
         on_silence: Literal["fair_share", "closed"] | None = None,
         first_window: Literal["admit", "wait"] | None = None,
+        state_dir: str | PathLike[str] | None = None,
     ) -> None:
-        """Join the fleet, before the first reservation.
+        """Join the other workers of this pod, and the fleet. Call it before the first reservation.
 
-        What is not passed is taken from QUOTUM_SEEDS, QUOTUM_GOSSIP_LISTEN, QUOTUM_GOSSIP_ADVERTISE,
-        QUOTUM_CLUSTER, QUOTUM_NODE and QUOTUM_GOSSIP_KEY_FILE. Without seeds this limiter stays alone.
-        Raises ValueError for settings that cannot be used, OSError for a port in use.
+        What is not passed is taken from QUOTUM_SEEDS, QUOTUM_GOSSIP_LISTEN, QUOTUM_GOSSIP_ADVERTISE, QUOTUM_CLUSTER,
+        QUOTUM_NODE, QUOTUM_GOSSIP_KEY_FILE, QUOTUM_PATIENCE, QUOTUM_ON_SILENCE, QUOTUM_FIRST_WINDOW and QUOTUM_STATE_DIR.
+        QUOTUM_PODS, QUOTUM_ABSENT_FOR and QUOTUM_ADMIN_LISTEN are read too. Without seeds there are no other pods.
+        With `state_dir` a process that starts after a crash continues with what was left of the running windows.
+        Raises ValueError for settings that cannot be used, OSError for a port that another program has.
         """
     def leave(self, timeout: float = 10.0) -> bool:
-        """Hand the rights over and leave; False if peers did not answer within `timeout` seconds."""
+        """Hand the rights over and leave; False if peers did not answer within `timeout` seconds.
+
+        The pod's other workers continue. A process that exits or gets SIGTERM leaves by itself.
+        """
     def leave_async(self, timeout: float = 10.0) -> Awaitable[bool]: ...
     def __enter__(self) -> Limiter: ...
     def __exit__(
@@ -240,6 +248,9 @@ class Limiter:
     def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Awaitable[None]: ...
+
+def leave_all() -> None:
+    """Make every limiter of this process leave, for a process that ends."""
 
 def stop() -> None:
     """End the background thread, for a process that ends."""

@@ -15,12 +15,12 @@ use quotum::layer::parts::{self, Charge, Meters};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{Mark, WindowLength};
 use quotum::pod::choose::{Step, Steps};
-use quotum::{Claim, Denied, Handle, Limiter, Permit, Unit};
+use quotum::{Builder, Claim, Denied, Handle, Limiter, Permit, Unit};
 
 use super::OWN;
 use super::asked::{Asked, Deployment};
+use super::direct::{Limits, Permits};
 use super::message::{Declared, Outcome, Payer, Refusal, Reply, Request};
-use crate::settings;
 
 /// How long a reservation is kept for a settlement: longer than any request takes.
 const KEEP: Duration = Duration::from_secs(3_600);
@@ -34,6 +34,9 @@ const MAX_TOKENS: u64 = 1 << 28;
 /// The reservations that are open, and where new ones are made.
 #[derive(Debug)]
 pub(crate) struct Book {
+    /// Random, and not zero.
+    id: u64,
+    permits: Permits,
     served: RwLock<Served>,
     open: Mutex<AllOpen>,
     next: AtomicU64,
@@ -70,24 +73,41 @@ struct Open {
 }
 
 impl Book {
-    /// Returns an empty book of these deployments.
+    /// Returns an empty book of LiteLLM's deployments.
     ///
     /// # Errors
     /// Says which deployment cannot be limited as it is declared.
-    pub(crate) fn new(declared: &[Declared], observer: Arc<dyn Observer>) -> Result<Self, String> {
-        let builder = settings::builder().map_err(|wrong| wrong.to_string())?;
+    pub(crate) fn new(builder: Builder, declared: &[Declared], observer: Arc<dyn Observer>) -> Result<Self, String> {
         let builder = declared.iter().try_fold(builder, |builder, one| one.add_to(builder))?;
         let limiter = builder.build().map_err(|error| error.to_string())?;
         // So that the running minute is known when this pod joins. Which callers have limits is known once they ask.
         let minute = [quotum::Quota::requests(1).per_minute()];
         limiter.callers("key", minute).map_err(|error| error.to_string())?;
+        let book = Self::empty(limiter, observer)?;
+        book.declare(declared)?;
+        Ok(book)
+    }
+
+    /// Returns an empty book of a `Limiter`'s limits.
+    ///
+    /// # Errors
+    /// If a limit is invalid, or the builder's state directory cannot be opened.
+    pub(super) fn direct(builder: Builder, limits: Limits, observer: Arc<dyn Observer>) -> Result<Self, String> {
+        let book = Self::empty(limits.build(builder)?, observer)?;
+        book.declare_direct(limits)?;
+        Ok(book)
+    }
+
+    fn empty(limiter: Limiter, observer: Arc<dyn Observer>) -> Result<Self, String> {
         let served = Served { limiter, deployments: BTreeMap::new() };
         // No number of an earlier owner's may mean a reservation of this one.
         let first = getrandom::u64().map_err(|error| error.to_string())? >> 12;
         let all_open = AllOpen { workers: BTreeSet::from([OWN]), ..AllOpen::default() };
         let open = Mutex::new(all_open);
         let next = AtomicU64::new(first | 1);
-        let book = Self {
+        Ok(Self {
+            id: first | 1,
+            permits: Permits::new(first),
             served: RwLock::new(served),
             open,
             next,
@@ -95,9 +115,27 @@ impl Book {
             observer,
             meters: Meters::default(),
             no_callers_before: AtomicU64::new(0),
-        };
-        book.declare(declared)?;
-        Ok(book)
+        })
+    }
+
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn permits(&self) -> &Permits {
+        &self.permits
+    }
+
+    /// Applies the limits of a worker's `Limiter`.
+    pub(super) fn declare_direct(&self, limits: Limits) -> Result<(), String> {
+        let mut served = self.served.write().unwrap_or_else(PoisonError::into_inner);
+        served.limiter = self.permits.declare(&served.limiter, limits)?;
+        Ok(())
+    }
+
+    /// Saves the remaining rights and releases the state directory for the next owner.
+    pub(super) fn close(&self) {
+        self.limiter().with_ledger(|ledger, _| ledger.close_state());
     }
 
     pub(crate) fn limiter(&self) -> Limiter {
@@ -142,8 +180,8 @@ impl Book {
     /// it is dead, may have spent it.
     pub(crate) fn forfeit(&self) {
         let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
-        for deployment in served.deployments.values() {
-            while charge_what_stands(&deployment.handle) {}
+        for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
+            while charge_what_stands(&handle) {}
         }
         let running = WindowLength::MINUTE.window_at(served.limiter.now());
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);
@@ -198,13 +236,19 @@ impl Book {
         }
     }
 
+    /// Returns the refusal that all callers get after [`Book::forfeit`], until the minute ends.
+    pub(super) fn callers_barred(&self) -> Option<Refusal> {
+        let until = Some(self.no_callers_before.load(Ordering::Relaxed)).filter(|until| *until > 0)?;
+        let barred = until.saturating_sub(self.limiter().now().unix_ms());
+        let why = "the worker that owned this pod's rights has died, and what callers had used is unknown";
+        (barred > 0).then(|| Refusal::barred(why, Duration::from_millis(barred)))
+    }
+
     /// Reserves in the limits of who asks.
     pub(crate) async fn pay(&self, request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
         let limiter = self.limiter();
-        let barred = self.no_callers_before.load(Ordering::Relaxed).saturating_sub(limiter.now().unix_ms());
-        if barred > 0 {
-            let why = "the worker that owned this pod's rights has died, and what callers had used is unknown";
-            return Reply::Refused(Refusal::barred(why, Duration::from_millis(barred)));
+        if let Some(refusal) = self.callers_barred() {
+            return Reply::Refused(refusal);
         }
         let found = payers.iter().map(|payer| payer.find(&limiter, &self.meters)).collect::<Result<Vec<_>, _>>();
         let payers = match found {
@@ -339,7 +383,7 @@ impl Book {
 
     /// Returns how many reservations are open.
     pub(crate) fn open(&self) -> usize {
-        self.all_open().reservations.len()
+        self.all_open().reservations.len() + self.permits.open()
     }
 }
 
@@ -432,7 +476,9 @@ mod tests {
         assert_eq!(kinds(of("azure")), kinds(declared(Terms::default())));
         let bedrock = of("bedrock");
         assert_eq!(bedrock.metering(bedrock.profile().expect("it is known")).cached_input, Some(Portion::ZERO));
-        let unknown = Book::new(&[of("acme")], Arc::new(())).map(drop).expect_err("there is no such provider");
+        let unknown = Book::new(Limiter::builder(), &[of("acme")], Arc::new(()))
+            .map(drop)
+            .expect_err("there is no such provider");
         assert!(unknown.contains("deployment \"gpt\": provider: `acme` is not one of: none, openai,"), "{unknown}");
     }
 
@@ -442,7 +488,7 @@ mod tests {
         let elastic = Terms { mode: Some(Mode::Elastic { beta: 0.1 }), ..bucket.clone() };
         let sliding = Terms { kind: Some("sliding".into()), ..Terms::default() };
         for terms in [bucket, elastic, sliding, Terms::default()] {
-            let book = Book::new(&[declared(terms.clone())], Arc::new(())).expect("it can be kept");
+            let book = Book::new(Limiter::builder(), &[declared(terms.clone())], Arc::new(())).expect("it can be kept");
             book.forfeit();
             let handle = book.limiter().handle("gpt").expect("it was declared");
             // A window of a minute may have ended meanwhile, and the next one is the new owner's.

@@ -9,7 +9,7 @@ use quotum::layer::parts::Profile;
 use quotum::layer::{Metering, Tokenizer};
 use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::choose::{BURST_WAIT, WAIT};
-use quotum::{Policy, Portion, Unit};
+use quotum::{Policy, Unit};
 
 use super::message::{Declared, Mode};
 use crate::limiter::LIMITS;
@@ -79,14 +79,7 @@ impl Declared {
     }
 
     pub(super) fn policy(&self) -> Result<Policy, String> {
-        let mode = match self.terms.mode {
-            None | Some(Mode::Strict) => quotum::Mode::Strict,
-            Some(Mode::Observe) => quotum::Mode::Observe,
-            Some(Mode::Elastic { beta }) => {
-                let beta = Portion::new(beta).map_err(|error| self.wrong("mode", &error.to_string()))?;
-                quotum::Mode::Elastic { beta }
-            }
-        };
+        let mode = self.terms.mode.unwrap_or(Mode::Strict).parse().map_err(|why| self.wrong("mode", &why))?;
         Ok(Policy {
             mode,
             wait: self.duration("wait", self.terms.wait)?.unwrap_or(WAIT),

@@ -11,8 +11,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::book::Book;
+use super::direct::Call;
 use super::message::{Ask, Numbered, Reply};
 use super::{AGAIN, Shared};
 
@@ -24,8 +26,9 @@ pub(super) fn is_ours(stream: &UnixStream) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::getuid().as_raw())
 }
 
-/// Lets the pod's other workers in, for as long as it is polled.
-pub(super) async fn serve(listener: UnixListener, shared: Arc<Shared>, book: Arc<Book>) {
+/// Serves the pod's other workers. Dropping the future closes all connections.
+pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Arc<Book>) {
+    let mut connections = JoinSet::new();
     // The owner itself is worker 0.
     for worker in 1.. {
         let stream = loop {
@@ -35,11 +38,12 @@ pub(super) async fn serve(listener: UnixListener, shared: Arc<Shared>, book: Arc
                 Err(_) => tokio::time::sleep(AGAIN).await,
             }
         };
+        while connections.try_join_next().is_some() {}
         if is_ours(&stream) {
             let (reader, writer) = stream.into_split();
             let (replies, unwritten) = mpsc::channel(UNWRITTEN);
-            tokio::spawn(write(writer, unwritten));
-            tokio::spawn(hear(reader, shared.clone(), book.clone(), worker, replies));
+            connections.spawn(write(writer, unwritten));
+            connections.spawn(hear(reader, shared.clone(), book.clone(), worker, replies));
         }
     }
 }
@@ -54,11 +58,20 @@ async fn hear(
     shared.workers.fetch_add(1, Ordering::Relaxed);
     book.enter(worker);
     let mut lines = BufReader::new(reader).lines();
+    let mut waiting = JoinSet::new();
     while let Ok(Some(line)) = lines.next_line().await {
+        while waiting.try_join_next().is_some() {}
         // What cannot be understood comes from another version: that worker must not believe
         // that it was heard.
         let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<Ask>>(&line) else { break };
-        let may_wait = matches!(body, Ask::Reserve(_) | Ask::Pay { .. } | Ask::Room(_) | Ask::Late { .. });
+        let may_wait = matches!(
+            body,
+            Ask::Reserve(_)
+                | Ask::Pay { .. }
+                | Ask::Room(_)
+                | Ask::Late { .. }
+                | Ask::Direct(Call::Reserve { waits: true, .. })
+        );
         let shared = shared.clone();
         let book = book.clone();
         let replies = replies.clone();
@@ -68,7 +81,7 @@ async fn hear(
             let _ = replies.send(Numbered { number, body }).await;
         };
         if may_wait {
-            tokio::spawn(answer);
+            waiting.spawn(answer);
         } else {
             // In order: what is declared before a reservation is known when that is decided.
             answer.await;
@@ -76,6 +89,8 @@ async fn hear(
     }
     book.abandon(worker);
     shared.workers.fetch_sub(1, Ordering::Relaxed);
+    while waiting.join_next().await.is_some() {}
+    book.permits().abandon(worker);
 }
 
 async fn write(mut writer: OwnedWriteHalf, mut replies: mpsc::Receiver<Numbered<Reply>>) {

@@ -5,11 +5,15 @@
 //! asked within its process are the same.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quotum::layer::parts::Prompts;
 use quotum::layer::{Reserve, Tokenizer, Unreported};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use super::direct::{Call, End};
+use crate::quota::Standing;
 
 /// A deployment and its limits, as LiteLLM has them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -84,6 +88,19 @@ pub(crate) enum Mode {
     Strict,
     Observe,
     Elastic { beta: f64 },
+}
+
+impl Mode {
+    /// Returns the library's mode.
+    pub(crate) fn parse(self) -> Result<quotum::Mode, String> {
+        Ok(match self {
+            Self::Strict => quotum::Mode::Strict,
+            Self::Observe => quotum::Mode::Observe,
+            Self::Elastic { beta } => {
+                quotum::Mode::Elastic { beta: quotum::Portion::new(beta).map_err(|error| error.to_string())? }
+            }
+        })
+    }
 }
 
 /// One request, as far as it decides what is reserved, and who may take it.
@@ -168,6 +185,9 @@ pub(crate) enum Ask {
     },
     Metrics,
     Status,
+    Ready,
+    /// A request of a `Limiter`.
+    Direct(Call),
 }
 
 /// What it is told.
@@ -185,6 +205,13 @@ pub(crate) enum Reply {
     Paid {
         id: u64,
     },
+    /// Reserved for a `Limiter`.
+    Reserved {
+        id: u64,
+        waited: Duration,
+    },
+    Standings(Vec<Standing>),
+    Ready(bool),
     Refused(Refusal),
     Room(Vec<String>),
     Text(String),
@@ -196,8 +223,13 @@ pub(crate) enum Reply {
 impl Reply {
     /// Returns what gives back what this grants, if it grants anything.
     pub(crate) fn undone(&self) -> Option<Ask> {
-        let (Self::Granted { id, .. } | Self::Paid { id }) = self else { return None };
-        (*id != 0).then_some(Ask::Settle { id: *id, outcome: Outcome::Unsent })
+        match *self {
+            Self::Granted { id, .. } | Self::Paid { id } if id != 0 => {
+                Some(Ask::Settle { id, outcome: Outcome::Unsent })
+            }
+            Self::Reserved { id, .. } => Some(Ask::Direct(Call::End { id, end: End::Refund })),
+            _ => None,
+        }
     }
 }
 
@@ -234,7 +266,7 @@ impl Refusal {
     }
 
     /// Nobody knows what is left, for so long.
-    pub(crate) fn barred(why: &str, wait: std::time::Duration) -> Self {
+    pub(crate) fn barred(why: &str, wait: Duration) -> Self {
         Self { message: why.to_owned(), retry_after: Some(wait.as_secs_f64()), ..Self::unowned("") }
     }
 

@@ -11,25 +11,28 @@ use std::time::Duration;
 
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyInt, PyTuple};
+use pyo3::types::{PyInt, PyTuple};
 use quotum::layer::parts::Prompts;
 use quotum::layer::{
     AnthropicMessages, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, ReadUsage, Report,
     Tokenizer,
 };
-use tokio::task::JoinHandle;
 
-use super::message::{self, Ask, Outcome, Payer, Refusal, Reply, Request};
-use super::{Seat, Shared};
+use super::book::Book;
+use super::message::{self, Ask, Outcome, Payer, Reply, Request};
+use super::{LEFT, Seat, Shared, fleet_identity};
 use crate::background;
-use crate::settings::{self, Passed};
+use crate::denied::denied;
+use crate::process::lock;
+use crate::settings::{self, Passed, Settings};
 
 /// This process's part in its pod.
 #[pyclass(name = "Pod", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Pod {
     shared: Arc<Shared>,
-    task: Mutex<Option<(u32, JoinHandle<()>)>>,
+    /// The process that started it.
+    started: Mutex<Option<u32>>,
 }
 
 #[pymethods]
@@ -37,10 +40,9 @@ impl Pod {
     /// Reads the environment; nothing starts.
     #[new]
     fn new() -> PyResult<Self> {
-        let settled = settings::settle(Passed::default()).map_err(|wrong| PyValueError::new_err(wrong.to_string()));
-        let (config, key_file) = settled?;
-        let admin = settings::admin().map_err(|wrong| PyValueError::new_err(wrong.to_string()))?;
-        Ok(Self { shared: Shared::new(config, key_file, admin), task: Mutex::default() })
+        let settings = Settings::read(&Passed::default()).map_err(PyValueError::new_err)?;
+        let identity = fleet_identity(&settings.config);
+        Ok(Self { shared: Shared::new(settings, &identity, None), started: Mutex::default() })
     }
 
     /// Says which deployments there are: a JSON list. The first time, takes a seat.
@@ -48,34 +50,36 @@ impl Pod {
         let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
         let shared = &self.shared;
         *shared.declared.lock().unwrap_or_else(PoisonError::into_inner) = declared.clone();
-        let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
+        let validate = || {
+            let book = settings::builder().and_then(|builder| Book::new(builder, &declared, Arc::new(())));
+            book.map(drop).map_err(PyValueError::new_err)
+        };
+        let mut started = lock(&self.started);
         let pid = std::process::id();
-        match &*task {
-            Some((of, _)) if *of == pid => match shared.seat() {
+        match *started {
+            Some(of) if of == pid => match shared.seat() {
                 Seat::Owner(book) => return book.declare(&declared).map_err(PyValueError::new_err),
                 Seat::Guest(link) => {
                     // Nobody waits for the owner's answer.
-                    super::book::Book::new(&declared, Arc::new(())).map_err(PyValueError::new_err)?;
+                    validate()?;
                     link.tell(Ask::Declare(declared));
                 }
                 // It will be declared with all of them once there is an owner.
                 Seat::Standing(_) => {}
             },
-            Some((of, _)) => {
+            Some(of) => {
                 return Err(PyRuntimeError::new_err(format!("this pod was started in process {of}, before a fork")));
             }
             None => {
-                super::book::Book::new(&declared, Arc::new(())).map_err(PyValueError::new_err)?;
+                validate()?;
                 let runtime = background::runtime()?;
-                // What blocks this pod is said in the log, unless the program that embeds it logs already.
-                let log = tracing_subscriber::fmt().with_max_level(tracing_subscriber::filter::LevelFilter::WARN);
-                let _ = log.with_writer(std::io::stderr).with_ansi(false).try_init();
                 // Reading a table takes longer than a request should wait.
                 shared
                     .tokenizers()
                     .into_iter()
                     .for_each(|tokenizer| drop(runtime.spawn_blocking(move || tokenizer.load())));
-                *task = Some((pid, runtime.spawn(shared.clone().run())));
+                shared.start(None)?;
+                *started = Some(pid);
             }
         }
         Ok(())
@@ -191,18 +195,10 @@ impl Pod {
     /// Hands the rights over to peers, if this worker owns them, and gives the seat up.
     #[pyo3(signature = (timeout = 5.0))]
     fn leave(&self, py: Python<'_>, timeout: f64) -> PyResult<()> {
-        let task = self.task.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some((pid, task)) = task else { return Ok(()) };
-        if pid != std::process::id() {
-            return Ok(());
+        if *lock(&self.started) == Some(std::process::id()) {
+            background::wait(py, self.shared.leave(Duration::try_from_secs_f64(timeout).unwrap_or_default()))?;
+            self.shared.stand(LEFT);
         }
-        let cluster = self.shared.cluster.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(cluster) = cluster {
-            let timeout = Duration::try_from_secs_f64(timeout).unwrap_or_default();
-            background::wait(py, async move { drop(tokio::time::timeout(timeout, cluster.leave()).await) })?;
-        }
-        task.abort();
-        self.shared.stand("this worker has ended");
         Ok(())
     }
 
@@ -330,27 +326,10 @@ fn answer(shared: &Arc<Shared>, reply: Reply) -> PyResult<Answer> {
             Ok(Answer::Paid(Paid(granted)))
         }
         Reply::Room(room) => Ok(Answer::Room(room)),
-        Reply::Refused(refusal) => {
-            let error = Python::try_attach(|py| denied(py, refusal));
-            Err(error.unwrap_or_else(|| PyRuntimeError::new_err("the interpreter has ended")))
-        }
+        Reply::Refused(refusal) => Err(denied(refusal)),
         Reply::Wrong(why) => Err(PyRuntimeError::new_err(why)),
         other => Err(PyRuntimeError::new_err(format!("{other:?} is no answer to that"))),
     }
-}
-
-fn denied(py: Python<'_>, refusal: Refusal) -> PyErr {
-    let build = || -> PyResult<Bound<'_, PyAny>> {
-        let attributes = PyDict::new(py);
-        attributes.set_item("deployment", refusal.deployment)?;
-        attributes.set_item("reason", refusal.reason)?;
-        attributes.set_item("retry_after", refusal.retry_after)?;
-        attributes.set_item("limit", refusal.limit)?;
-        attributes.set_item("unit", refusal.unit)?;
-        attributes.set_item("remaining", refusal.remaining)?;
-        py.import("quotum._denied")?.getattr("Denied")?.call((refusal.message,), Some(&attributes))
-    };
-    build().map_or_else(|error| error, PyErr::from_value)
 }
 
 fn dialect(api: &str) -> Arc<dyn Dialect> {

@@ -1,0 +1,287 @@
+//! Reservations of Python's `Limiter`, which passes amounts directly where the LiteLLM callback passes requests.
+//!
+//! The owner reserves for other workers with the same code as for itself. A reservation that is not settled, because its
+//! worker died or forgot it, stays charged.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quotum::{Builder, Claim, Handle, Limiter, Policy, Unit};
+use serde::{Deserialize, Serialize};
+
+use super::message::{Mode, Refusal, Reply};
+use crate::process::lock;
+use crate::quota::{Quota, Standing};
+
+/// The limits of a `Limiter`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) deployments: BTreeMap<String, Deployment>,
+    /// One for each name and set of windows. A replica must know their windows before it joins.
+    pub(crate) templates: Vec<Template>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Deployment {
+    pub(crate) quotas: Vec<Quota>,
+    pub(crate) mode: Mode,
+    pub(crate) wait: Duration,
+    pub(crate) edge: Duration,
+}
+
+/// A per-caller limit.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Template {
+    pub(crate) each: String,
+    pub(crate) quotas: Vec<Quota>,
+    pub(crate) at_most: Option<usize>,
+}
+
+impl Limits {
+    /// Builds a limiter with these limits.
+    pub(crate) fn build(&self, builder: Builder) -> Result<Limiter, String> {
+        let limiter = self.add_to(builder)?.build().map_err(|error| error.to_string())?;
+        self.register(&limiter)?;
+        Ok(limiter)
+    }
+
+    fn add_to(&self, builder: Builder) -> Result<Builder, String> {
+        self.deployments.iter().try_fold(builder, |builder, (id, Deployment { quotas, mode, wait, edge })| {
+            let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
+            Ok(builder.deployment_with(id, quotas.iter().map(|quota| quota.quota), policy))
+        })
+    }
+
+    fn register(&self, limiter: &Limiter) -> Result<(), String> {
+        self.templates.iter().try_for_each(|template| template.find(limiter).map(drop))
+    }
+
+    /// Adds a template, unless one differs from it only in its amounts. Returns whether it was added.
+    pub(crate) fn add_template(&mut self, template: &Template) -> bool {
+        let shape = |Quota { quota }: &Quota| (quota.unit(), quota.window(), quota.kind());
+        let is_same = |known: &Template| {
+            known.each == template.each && known.quotas.iter().map(shape).eq(template.quotas.iter().map(shape))
+        };
+        let is_new = !self.templates.iter().any(is_same);
+        self.templates.extend(is_new.then(|| template.clone()));
+        is_new
+    }
+
+    /// Returns the longest that a reservation waits for rights.
+    pub(super) fn longest_wait(&self) -> Duration {
+        self.deployments.values().map(|deployment| deployment.wait).max().unwrap_or_default()
+    }
+}
+
+impl Template {
+    pub(crate) fn find(&self, limiter: &Limiter) -> Result<quotum::Callers, String> {
+        let callers = limiter.callers(&self.each, self.quotas.iter().map(|quota| quota.quota));
+        Ok(self.at_most.into_iter().fold(callers.map_err(|error| error.to_string())?, quotum::Callers::at_most))
+    }
+}
+
+/// The name of a limit, as it is sent to the owner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Target {
+    Deployment(String),
+    Caller(Template, Vec<String>),
+}
+
+/// A limit in this process.
+#[derive(Debug)]
+pub(crate) enum Source {
+    Deployment(String, Handle),
+    Caller(Arc<quotum::Caller>),
+}
+
+impl Target {
+    fn find(self, limiter: &Limiter) -> Result<Source, String> {
+        match self {
+            Self::Deployment(id) => {
+                let handle = limiter.handle(&id).map_err(|error| error.to_string())?;
+                Ok(Source::Deployment(id, handle))
+            }
+            Self::Caller(template, values) => Ok(Source::Caller(Arc::new(template.find(limiter)?.caller(values)))),
+        }
+    }
+}
+
+impl Source {
+    pub(crate) fn try_acquire(&self, claim: Claim) -> Result<Held, Box<Refusal>> {
+        match self {
+            Self::Deployment(id, handle) => Held::of_deployment(id, handle.try_acquire(claim)),
+            Self::Caller(caller) => Held::of_caller(caller.try_acquire(claim)),
+        }
+    }
+
+    pub(crate) async fn acquire(&self, claim: Claim) -> Result<Held, Box<Refusal>> {
+        match self {
+            Self::Deployment(id, handle) => Held::of_deployment(id, handle.acquire(claim).await),
+            Self::Caller(caller) => Held::of_caller(caller.acquire(claim).await),
+        }
+    }
+
+    pub(crate) fn standings(&self) -> Vec<Standing> {
+        let standings = match self {
+            Self::Deployment(_, handle) => handle.standings(),
+            Self::Caller(caller) => caller.standings(),
+        };
+        standings.into_iter().map(Standing::from).collect()
+    }
+}
+
+/// A reservation in this process. Dropping it refunds it before `start`, and leaves it charged afterwards.
+#[derive(Debug)]
+pub(crate) enum Held {
+    Deployment(quotum::Permit<'static>),
+    Caller(quotum::CallerPermit),
+}
+
+impl Held {
+    fn of_deployment(id: &str, decision: Result<quotum::Permit<'_>, quotum::Denied>) -> Result<Self, Box<Refusal>> {
+        decision.map(|permit| Self::Deployment(permit.into_owned())).map_err(|denied| Refusal::of(id, &denied).into())
+    }
+
+    fn of_caller(decision: Result<quotum::CallerPermit, quotum::CallerDenied>) -> Result<Self, Box<Refusal>> {
+        decision.map(Self::Caller).map_err(|denied| Refusal::of_caller(&denied).into())
+    }
+
+    pub(crate) fn start(&mut self) {
+        match self {
+            Self::Deployment(permit) => permit.start(),
+            Self::Caller(permit) => permit.start(),
+        }
+    }
+
+    pub(crate) fn waited(&self) -> Duration {
+        match self {
+            Self::Deployment(permit) => permit.waited(),
+            Self::Caller(_) => Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn end(self, end: End) {
+        match (self, end) {
+            (Self::Deployment(permit), End::Settle(actual)) => permit.settle_claim(actual.into()),
+            (Self::Caller(permit), End::Settle(actual)) => permit.settle_claim(actual.into()),
+            (Self::Deployment(permit), End::Refund) => permit.refund(),
+            (Self::Caller(permit), End::Refund) => permit.refund(),
+            (mut held, End::Keep) => held.start(),
+        }
+    }
+}
+
+/// A claim as it is sent to the owner, in the order of [`Unit::ALL`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Amounts([u64; 4]);
+
+impl From<Claim> for Amounts {
+    fn from(claim: Claim) -> Self {
+        Self(Unit::ALL.map(|unit| claim.amount(unit)))
+    }
+}
+
+impl From<Amounts> for Claim {
+    fn from(Amounts(amounts): Amounts) -> Self {
+        Unit::ALL.into_iter().zip(amounts).fold(Self::tokens(0), |claim, (unit, amount)| claim.with(unit, amount))
+    }
+}
+
+/// The end of a reservation.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum End {
+    Settle(Amounts),
+    Refund,
+    /// It stays charged as reserved.
+    Keep,
+}
+
+/// A request of a `Limiter` to the owner.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Call {
+    /// Adds these limits. A deployment that the owner already has gets the new values.
+    Declare(Limits),
+    Reserve {
+        target: Target,
+        claim: Amounts,
+        waits: bool,
+    },
+    End {
+        id: u64,
+        end: End,
+    },
+    Standings(Target),
+}
+
+/// The owner's record of the declared deployments, and of the reservations that it holds for workers.
+#[derive(Debug)]
+pub(super) struct Permits {
+    declared: Mutex<Limits>,
+    /// Each reservation, with the number of its worker.
+    open: Mutex<BTreeMap<u64, (Held, u64)>>,
+    next: AtomicU64,
+}
+
+impl Permits {
+    /// `first` is the first id. It is random, so that an id from an earlier owner matches nothing.
+    pub(super) fn new(first: u64) -> Self {
+        Self { declared: Mutex::default(), open: Mutex::default(), next: AtomicU64::new(first) }
+    }
+
+    /// Applies a worker's limits, and returns the limiter that has them.
+    pub(super) fn declare(&self, limiter: &Limiter, mut limits: Limits) -> Result<Limiter, String> {
+        let mut declared = lock(&self.declared);
+        for (id, deployment) in &declared.deployments {
+            limits.deployments.entry(id.clone()).or_insert_with(|| deployment.clone());
+        }
+        limits.register(limiter)?;
+        let limiter = limiter.reconfigure(limits.add_to(Limiter::builder())?).map_err(|error| error.to_string())?;
+        *declared = limits;
+        Ok(limiter)
+    }
+
+    pub(super) async fn reserve(
+        &self,
+        limiter: Limiter,
+        target: Target,
+        claim: Claim,
+        waits: bool,
+        worker: u64,
+    ) -> Reply {
+        let decision = match target.find(&limiter) {
+            Ok(source) if waits => source.acquire(claim).await,
+            Ok(source) => source.try_acquire(claim),
+            Err(why) => return Reply::Wrong(why),
+        };
+        match decision {
+            Ok(mut held) => {
+                // From here on the worker may send its request.
+                held.start();
+                let (id, waited) = (self.next.fetch_add(1, Ordering::Relaxed), held.waited());
+                lock(&self.open).insert(id, (held, worker));
+                Reply::Reserved { id, waited }
+            }
+            Err(refusal) => Reply::Refused(*refusal),
+        }
+    }
+
+    pub(super) fn end(&self, id: u64, end: End) {
+        let open = lock(&self.open).remove(&id);
+        open.into_iter().for_each(|(held, _)| held.end(end));
+    }
+
+    /// Forgets the reservations of a worker that has disconnected. They stay charged.
+    pub(super) fn abandon(&self, worker: u64) {
+        lock(&self.open).retain(|_, (_, of)| *of != worker);
+    }
+
+    pub(super) fn open(&self) -> usize {
+        lock(&self.open).len()
+    }
+}
+
+pub(super) fn standings(limiter: &Limiter, target: Target) -> Reply {
+    target.find(limiter).map_or_else(Reply::Wrong, |source| Reply::Standings(source.standings()))
+}

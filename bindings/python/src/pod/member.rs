@@ -1,0 +1,169 @@
+//! A `Limiter`'s membership in its pod (docs/decisions/0050).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pyo3::exceptions::{PyOSError, PyRuntimeError, PyValueError};
+use pyo3::prelude::*;
+use quotum::ledger::LimitId;
+use quotum::{Claim, Limiter};
+
+use super::direct::{Call, End, Limits, Target};
+use super::message::{Ask, Reply};
+use super::scratch::Server;
+use super::{Failure, Seat, Shared, fleet_identity};
+use crate::denied::denied;
+use crate::process::lock;
+use crate::quota::Standing;
+use crate::settings::Settings;
+
+/// How long a limiter that is dropped, or used in `with`, may take to leave.
+pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long `join()` waits for an owner, which may itself wait 30 s for the headless name to resolve.
+const JOIN_WITHIN: Duration = Duration::from_secs(45);
+
+/// How many limiters this process has joined with each identity.
+static JOINED: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
+
+/// The pod that a limiter has joined. A forked child uses it to join the same one.
+#[derive(Clone, Debug)]
+pub(crate) struct Membership {
+    pub(crate) settings: Settings,
+    identity: String,
+    server: Option<Server>,
+}
+
+impl Membership {
+    /// `is_spawned` is whether `multiprocessing` started this process.
+    pub(crate) fn new(settings: Settings, limits: &Limits, is_spawned: bool) -> Self {
+        let fleet = fleet_identity(&settings.config);
+        let identity = match (settings.is_alone(), &settings.state_dir) {
+            (false, _) if settings.config.listen.port() != 0 => fleet,
+            // With any free port, each limiter is a pod of its own.
+            (false, _) => numbered(&format!("{fleet}\0process {}", std::process::id())),
+            (true, Some(state_dir)) => format!("{fleet}\0{state_dir:?}"),
+            // No setting names the pod. The workers of one server have the same parent and the same limits.
+            (true, None) => {
+                let deployments = serde_json::to_string(&limits.deployments).unwrap_or_default();
+                numbered(&format!("{fleet}\0parent {}\0{deployments}", std::os::unix::process::parent_id()))
+            }
+        };
+        Self { settings, identity: format!("limiter\0{identity}"), server: Server::of_this_process(is_spawned) }
+    }
+}
+
+/// Keeps the limiters of one process apart: the second one of each worker shares only with the others' second.
+fn numbered(identity: &str) -> String {
+    let mut joined = lock(&JOINED);
+    let count = joined.entry(LimitId::of(identity).bits()).or_default();
+    *count += 1;
+    format!("{identity}\0{count}")
+}
+
+/// One worker of a pod. It leaves when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Member {
+    shared: Arc<Shared>,
+}
+
+impl Member {
+    /// Starts to become the owner or to connect to it, in the background.
+    pub(crate) fn start(membership: &Membership, limits: Limits) -> PyResult<Arc<Self>> {
+        let shared = Shared::new(membership.settings.clone(), &membership.identity, Some(limits));
+        shared.start(membership.server.clone())?;
+        Ok(Arc::new(Self { shared }))
+    }
+
+    /// Waits until this worker is the owner or connected to it.
+    pub(crate) fn joined(&self) -> impl Future<Output = PyResult<()>> + use<> {
+        let mut first = self.shared.first.subscribe();
+        async move {
+            let outcome = tokio::time::timeout(JOIN_WITHIN, first.wait_for(Option::is_some)).await;
+            match outcome.ok().and_then(Result::ok).and_then(|outcome| outcome.clone()) {
+                Some(Ok(())) => Ok(()),
+                Some(Err(Failure::Setting(why))) => Err(PyValueError::new_err(why)),
+                Some(Err(Failure::System(why))) => Err(PyOSError::new_err(why)),
+                None => Err(PyOSError::new_err(
+                    "the worker that owns this pod's rights does not respond. Stop it, and any process that it forked",
+                )),
+            }
+        }
+    }
+
+    /// Returns the limiter and a nonzero id of it, if this worker is the owner.
+    pub(crate) fn owned(&self) -> Option<(Limiter, u64)> {
+        let Seat::Owner(book) = self.shared.seat() else { return None };
+        // While callers are barred, requests take the path that checks this.
+        book.callers_barred().is_none().then(|| (book.limiter(), book.id()))
+    }
+
+    /// Replaces the limits that this worker declares.
+    pub(crate) fn declare(&self, limits: Limits) {
+        self.shared.direct.iter().for_each(|known| *lock(known) = limits.clone());
+        if let Seat::Guest(link) = self.shared.seat() {
+            link.tell(Ask::Direct(Call::Declare(limits)));
+        }
+    }
+
+    pub(crate) async fn reserve(self: Arc<Self>, target: Target, claim: Claim, waits: bool) -> PyResult<Remote> {
+        match self.shared.ask(Ask::Direct(Call::Reserve { target, claim: claim.into(), waits })).await {
+            Reply::Reserved { id, waited } => Ok(Remote { member: self, id, waited, end: End::Refund }),
+            Reply::Refused(refusal) => Err(denied(refusal)),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    pub(crate) async fn standings(self: Arc<Self>, target: Target) -> PyResult<Vec<Standing>> {
+        match self.shared.ask(Ask::Direct(Call::Standings(target))).await {
+            Reply::Standings(standings) => Ok(standings),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    pub(crate) async fn is_ready(self: Arc<Self>) -> bool {
+        matches!(self.shared.ask(Ask::Ready).await, Reply::Ready(true))
+    }
+
+    /// Starts to leave. The future returns whether the peers responded in time.
+    pub(crate) fn leave(&self, timeout: Duration) -> impl Future<Output = bool> + use<> {
+        self.shared.leave(timeout)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.shared.request_stop(LEAVE_WITHIN);
+    }
+}
+
+/// A reservation that the owner holds for this worker.
+#[derive(Debug)]
+pub(crate) struct Remote {
+    member: Arc<Member>,
+    id: u64,
+    pub(crate) waited: Duration,
+    /// What is sent to the owner when this is dropped.
+    pub(crate) end: End,
+}
+
+impl Drop for Remote {
+    fn drop(&mut self) {
+        let (id, end) = (self.id, self.end);
+        match self.member.shared.seat() {
+            Seat::Owner(book) => book.permits().end(id, end),
+            Seat::Guest(link) => link.tell(Ask::Direct(Call::End { id, end })),
+            // The owner is gone, and the reservation stays charged.
+            Seat::Standing(_) => {}
+        }
+    }
+}
+
+fn unexpected(reply: Reply) -> PyErr {
+    PyRuntimeError::new_err(match reply {
+        Reply::Wrong(why) => why,
+        Reply::Refused(refusal) => refusal.message,
+        other => format!("unexpected reply from the worker that owns this pod's rights: {other:?}"),
+    })
+}

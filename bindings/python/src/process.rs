@@ -1,0 +1,48 @@
+//! Values that belong to one process, in a program that may fork.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// A value that only the process that created it can use.
+///
+/// In a forked child it is leaked instead of dropped: its locks may be held by threads that do not exist there, and its
+/// files are shared with the parent.
+#[derive(Debug)]
+pub(crate) struct PerProcess<T> {
+    pid: u32,
+    value: Option<T>,
+}
+
+impl<T> PerProcess<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self { pid: std::process::id(), value: Some(value) }
+    }
+
+    /// Returns the id of the process that created it.
+    pub(crate) fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// Returns the value, or `None` in another process.
+    pub(crate) fn get(&self) -> Option<&T> {
+        self.value.as_ref().filter(|_| self.pid == std::process::id())
+    }
+
+    /// Returns the value, or `None` in another process.
+    pub(crate) fn into_inner(mut self) -> Option<T> {
+        self.get()?;
+        self.value.take()
+    }
+}
+
+impl<T> Drop for PerProcess<T> {
+    fn drop(&mut self) {
+        if self.value.is_some() && self.get().is_none() {
+            std::mem::forget(self.value.take());
+        }
+    }
+}
+
+/// Locks a mutex, also after a panic: every value here is valid between two statements.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

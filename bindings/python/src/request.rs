@@ -1,0 +1,67 @@
+//! A request for a reservation, for a deployment or a caller, in this process or through the pod's owner.
+
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use quotum::Claim;
+
+use crate::background;
+use crate::denied::denied;
+use crate::permit::{Permit, Reservation, Reserved};
+use crate::pod::Member;
+use crate::pod::direct::{Source, Target};
+use crate::quota::Standing;
+
+/// The place where a limit is kept.
+pub(crate) enum Place {
+    Local(Source),
+    Remote(Arc<Member>, Target),
+}
+
+pub(crate) struct Request {
+    /// The value of `Permit.deployment`.
+    pub(crate) name: String,
+    pub(crate) place: Place,
+    /// Whether there are other pods whose rights could be waited for.
+    pub(crate) has_peers: bool,
+}
+
+impl Request {
+    /// Reserves. With `waits` it waits for rights from peers.
+    pub(crate) fn acquire(self, py: Python<'_>, claim: Claim, waits: bool) -> PyResult<Permit> {
+        let waits = waits && self.has_peers;
+        let reserved = match &self.place {
+            Place::Local(source) if !waits => {
+                let held = py.detach(|| source.try_acquire(claim)).map_err(|refusal| denied(*refusal))?;
+                Reserved { reservation: Reservation::Local(held), name: self.name, claim }
+            }
+            _ => background::wait(py, self.reserve(claim, waits))??,
+        };
+        Ok(reserved.into())
+    }
+
+    pub(crate) fn acquire_async(self, py: Python<'_>, claim: Claim) -> PyResult<Bound<'_, PyAny>> {
+        let waits = self.has_peers;
+        match self.place {
+            Place::Local(_) if !waits => background::ready(py, self.acquire(py, claim, false)),
+            _ => background::awaitable(py, self.reserve(claim, waits)),
+        }
+    }
+
+    pub(crate) fn standings(self, py: Python<'_>) -> PyResult<Vec<Standing>> {
+        match self.place {
+            Place::Local(source) => Ok(py.detach(|| source.standings())),
+            Place::Remote(member, target) => background::wait(py, member.standings(target))?,
+        }
+    }
+
+    async fn reserve(self, claim: Claim, waits: bool) -> PyResult<Reserved> {
+        let reservation = match self.place {
+            Place::Local(source) => {
+                Reservation::Local(source.acquire(claim).await.map_err(|refusal| denied(*refusal))?)
+            }
+            Place::Remote(member, target) => Reservation::Remote(member.reserve(target, claim, waits).await?),
+        };
+        Ok(Reserved { reservation, name: self.name, claim })
+    }
+}
