@@ -10,7 +10,6 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
-import threading
 import zipfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -47,18 +46,16 @@ def layer(files: dict[str, Path]) -> bytes:
 
 
 class Images:
-    """Builds each image on first use, with the tag `local`."""
+    """Archives of the images in NAMES, each with the tag `local`."""
 
     def __init__(self, quotum: Path, wheel: Path, installed: Path, state: Path) -> None:
         self.quotum, self.wheel, self.installed, self.state = quotum, wheel, installed, state
-        self.locks = {name: threading.Lock() for name in NAMES}
 
     def archive(self, name: str) -> Path:
-        path = self.state / f"{name}.tar"
-        with self.locks[name]:
-            if not path.exists():
-                self._write(path, name, *self._content(name))
-        return path
+        return self.state / f"{name}.tar"
+
+    def build(self, name: str) -> None:
+        self._write(self.archive(name), name, *self._content(name))
 
     def _content(self, name: str) -> tuple[list[bytes], dict]:
         if name == "pause":

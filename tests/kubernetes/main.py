@@ -98,7 +98,11 @@ def main() -> int:
         parser.error(f"There is no scenario {', '.join(unknown)}. Choose from {', '.join([*GROUPS, *CASES])}.")
 
     out = arguments.folder / "out"
-    cluster = Cluster(arguments.state, Images(arguments.quotum, arguments.wheel, arguments.folder, arguments.state))
+    images = Images(arguments.quotum, arguments.wheel, arguments.folder, arguments.state)
+    # Before any traffic starts, because building holds the GIL and would delay the load and the upstream's timestamps.
+    for image in {"pause", *(CASES[name][0].image for name in names)}:
+        images.build(image)
+    cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")
     with ThreadPoolExecutor(arguments.jobs) as pool:
         problems = dict(zip(names, pool.map(lambda name: play(name, cluster, out, arguments.utilisation), names)))

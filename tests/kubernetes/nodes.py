@@ -26,10 +26,9 @@ class Node:
         run("nsenter", "--target", str(self.pid), "--net", "--mount", "--pid", "ctr", "--namespace", "k8s.io", *arguments)
 
     def load(self, image: str) -> None:
-        archive = self.images.archive(image)
         with self.locks[image]:
             if image not in self.loaded:
-                self._ctr("images", "import", archive)
+                self._ctr("images", "import", self.images.archive(image))
                 self.loaded.add(image)
 
     def kill(self, container: str, signal_name: str) -> None:

@@ -64,6 +64,9 @@ class Traffic:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             while True:
                 headers = await read_message(reader)
+                if headers.startswith("get /v1/models "):  # Each LiteLLM pod sends this at startup. It uses no tokens.
+                    writer.write(message("HTTP/1.1 200 OK", '{"object": "list", "data": []}'))
+                    continue
                 self.arrivals.append(time.time())
                 self.upstream_key = "".join(re.findall(r"bearer (\S+)", headers))
                 await asyncio.sleep(8 if random.random() < 0.1 else 0.3)  # 10% outlast a pod's linger time.
