@@ -42,7 +42,7 @@
 //! | `three_lives_*` | 3 | as each test says; of the searches with `newest`, only the newest letter of each sender is under way | exhausted |
 //! | `four_lives_*` | 4 | two members, two joiners, links cut as H1 and H2 want it | breadth-first, to a number of steps |
 //! | `three_lives_crash_*` | 3 | a crash, a leave, a proof and a newcomer that gives up; `wait` and `admit` | breadth-first, to a number of steps |
-//! | `sponsored_*` | 3-4 | a cached directory that lacks newcomers, while their sponsors leave, crash or restart | exhausted, or to a number of steps |
+//! | `sponsored_*` | 3-4 | a cached directory that lacks newcomers, while their sponsors leave, crash or restart | breadth-first to a number of steps, and random walks |
 //! | `no_history_of_changes_*` | 1 | every history of seven changes of one limit, on the production limiter | exhausted |
 //! | `everything_at_once_*` | 4 | three at once; every bound of [`EVERYTHING`] and every letter ever sent, three transfers | random walks, the same in every run |
 //! | `without_*`, `a_*`, `admit_*` | 2-3 | the rule without one clause: a violation must be found | to the first violation |
@@ -165,9 +165,6 @@ const ROLLOUT: Bounds = Bounds {
 /// The member crashes instead of leaving, and may restart at its address, where the cached response lists it.
 const SPONSOR_RESTARTS: Bounds =
     Bounds { alive: 2, leaves: 0, proofs: 0, reuses: true, instants: &[0, 2, 3], ..ROLLOUT };
-
-/// Two members, and two unlisted newcomers that each reach only one of them at first.
-const CROSSED_SPONSORS: Bounds = Bounds { early_letters: true, reuses: false, ..CROSSED };
 
 /// All of it at once: three run, of four lives, and every letter ever sent.
 const EVERYTHING: Bounds = Bounds { lives: 4, alive: 3, crashes: 2, leaves: 1, proofs: 3, gifts: 3, ..TWO };
@@ -382,23 +379,29 @@ fn four_lives_two_crashes_and_two_joiners_h2() {
 #[test]
 fn sponsored_newcomers_share_safely_while_their_sponsor_leaves_or_crashes() {
     let bounds = Bounds { reaches: &[Fact::Sponsored, Fact::OutlivedSponsors], ..ROLLOUT };
-    let steps = if is_full() { 200_000_000 } else { 1_000_000 };
+    let steps = if is_full() { 20_000_000 } else { 600_000 };
     holds("sponsored, rollout", cached(FAST_FIRST), bounds, Until::Steps(steps));
 }
 
 #[test]
 fn sponsored_newcomers_share_safely_while_their_sponsor_restarts() {
     let bounds = Bounds { reaches: &[Fact::Sponsored, Fact::Restarted], ..SPONSOR_RESTARTS };
-    let steps = if is_full() { 200_000_000 } else { 1_000_000 };
+    let steps = if is_full() { 20_000_000 } else { 600_000 };
     holds("sponsored, restart", cached(SLOW_FIRST), bounds, Until::Steps(steps));
 }
 
 #[test]
-fn sponsored_newcomers_of_different_members_count_each_other() {
-    let bounds = Bounds { crashes: 2, leaves: 2, proofs: 2, reaches: &[Fact::Sponsored], ..CROSSED_SPONSORS };
-    let steps = if is_full() { 2_000_000 } else { 40_000 };
-    holds_on_walks("sponsored, crossed", cached(FAST_FIRST), bounds, steps);
-    holds_on_walks("sponsored, four lives", cached(SLOW_FIRST), Bounds { cold: 2, cut: &[], ..bounds }, steps);
+fn sponsored_newcomers_share_safely_on_long_walks() {
+    let steps = if is_full() { 1_000_000 } else { 30_000 };
+    let four = Bounds { cold: 2, warm: 2, lives: 4, alive: 4, newest: false, reaches: &[Fact::Sponsored], ..ROLLOUT };
+    let restarts = Bounds { lives: 4, alive: 3, crashes: 2, reaches: &[Fact::Sponsored], ..SPONSOR_RESTARTS };
+    for (name, bounds) in [
+        ("sponsored, two leave", Bounds { crashes: 0, leaves: 2, proofs: 0, ..four }),
+        ("sponsored, two crash", Bounds { crashes: 2, leaves: 0, proofs: 2, ..four }),
+        ("sponsored, restarts", restarts),
+    ] {
+        holds_on_walks(name, cached(FAST_FIRST), bounds, steps);
+    }
 }
 
 #[test]

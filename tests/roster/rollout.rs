@@ -106,6 +106,36 @@ fn an_unlisted_newcomer_takes_no_share_after_its_sponsor_crashed_and_restarted()
     assert_eq!(fleet.pods[restarted].drain(1), LIMIT / 2);
 }
 
+/// Each member sponsors one newcomer and crashes. Neither newcomer has heard of the other.
+#[test]
+fn a_death_that_no_member_reported_does_not_complete_a_sponsored_join_h2() {
+    let mut fleet = running(2, settings());
+    fleet.cut.extend([(0, 1), (1, 0), (1, 2), (2, 1), (0, 3), (3, 0), (2, 3), (3, 2)]);
+    for slot in [2, 3] {
+        fleet.start(slot, Directory::Name, settings());
+        fleet.list(slot, &[address(0), address(1)]);
+    }
+    fleet.run(5);
+    (0..2).for_each(|member| fleet.kill(member));
+    for (newcomer, unheard) in [(2, 1), (3, 0)] {
+        fleet.pods[newcomer].limiter.forget(&fleet.pods[unheard].id.to_string()).expect("its sponsor named it");
+    }
+    fleet.run(5);
+    assert_eq!([fleet.pods[2].joined(), fleet.pods[3].joined()], [None, None]);
+}
+
+#[test]
+fn a_pod_that_stops_between_a_peers_tick_and_its_own_hands_the_next_window_over() {
+    let mut fleet = running(2, settings());
+    fleet.run_until(START + 57_900);
+    fleet.pass(500);
+    fleet.pods[1].limiter.with_ledger(Ledger::handle_tick);
+    fleet.heartbeat();
+    stop(&mut fleet, 0);
+    fleet.run_until(START + MINUTE + 1_000);
+    assert_eq!(fleet.drain_all(1), LIMIT);
+}
+
 #[test]
 fn restarts_in_place_just_before_a_window_do_not_lose_it() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 3);

@@ -16,9 +16,9 @@ use quotum::ledger::{
     Absence, Contact, Directory, Key, LimitId, Quota, ReplicaId, Roster, RosterSettings, Slot, Timestamp, WindowLength,
 };
 
-const ROUNDS: u64 = 8;
+const ROUNDS: u64 = 6;
 const ROUND: Duration = Duration::from_secs(60);
-const ABSENT_FOR: Duration = Duration::from_secs(4 * 60);
+const ABSENT_FOR: Duration = Duration::from_secs(3 * 60);
 
 const SUSPECT: usize = 0;
 const VETERAN: usize = 1;

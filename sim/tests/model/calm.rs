@@ -122,7 +122,10 @@ impl Calm {
         fleet.proven |= dead;
         for (place, view) in views.iter().enumerate() {
             for slot in bits(view.unresolved & !fleet.slots) {
-                fleet.step(rule, book, place, Event::ForgetSlot { slot });
+                // A sponsored join in between may have dropped the address.
+                if book.view(fleet.replicas[place]).unresolved & (1 << slot) != 0 {
+                    fleet.step(rule, book, place, Event::ForgetSlot { slot });
+                }
             }
         }
     }
