@@ -393,8 +393,7 @@ impl Ledger {
     pub fn retire(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         if self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
-            self.roster.retire(now);
-            self.open_entitled(now);
+            self.fix_end(now);
             self.announce(now);
         }
     }
@@ -402,8 +401,7 @@ impl Ledger {
     /// Leaves the fleet for good: admits nothing more, says goodbye and hands its rights over at every tick.
     pub fn leave(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
-        self.roster.retire(now);
-        self.open_entitled(now);
+        self.fix_end(now);
         self.roster.leave();
         for limit in self.limits.numbers() {
             self.expire_all(limit, now);

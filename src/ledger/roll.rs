@@ -43,6 +43,18 @@ impl Ledger {
         usize::from(opens) + dealt
     }
 
+    /// Decides from which window on this replica takes no share, and opens the windows before that.
+    ///
+    /// It first takes the shares that its next tick would take. A peer that ticked earlier has already counted this
+    /// replica in those windows, so nobody else could use that part of them.
+    pub(super) fn fix_end(&mut self, now: Timestamp) {
+        for key in self.limits.active.clone() {
+            self.roll(key, now);
+        }
+        self.roster.retire(now);
+        self.open_entitled(now);
+    }
+
     /// Opens every window in which peers may count this replica, whether or not it was used. A replica that
     /// leaves hands over its share of them, which nobody else could ever take.
     pub(super) fn open_entitled(&mut self, now: Timestamp) {
