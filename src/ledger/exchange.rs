@@ -119,7 +119,8 @@ impl Ledger {
     /// all peers were looked at.
     pub(super) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
-        if !self.attached || self.roster.end().is_some() || !state.own || !state.ring.is_in_force(now) {
+        let is_out = self.roster.is_leaving() || self.roster.is_declared_gone();
+        if !self.attached || is_out || !state.own || !state.ring.is_in_force(now) {
             return 0;
         }
         let window = state.window_at(now);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::report::{Blocked, RosterNote};
-use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence};
+use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
 use super::{Placeholder, Roster, safe_floor};
 use crate::ledger::message::ReplicaId;
 use crate::quota::{EPSILON, Timestamp};
@@ -230,15 +230,25 @@ impl Roster {
         if self.first.is_some() || self.retired {
             return;
         }
+        let RosterSettings { on_silence, patience, .. } = self.settings;
+        let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
+        let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
+        if missing.clone().any(|(_, entry)| waits(entry.asked)) {
+            return;
+        }
         let sponsored = self.sponsored_from();
         if !self.has_looked() && sponsored.is_none() {
             return;
         }
-        let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
-        let (missing, asked): (Vec<ReplicaId>, Vec<Timestamp>) = missing.map(|(id, entry)| (*id, entry.asked)).unzip();
-        let is_explained = |address: SocketAddr| sponsored.is_some() && self.explains(address);
-        let silent: Vec<SocketAddr> = self.unresolved().filter(|address| !is_explained(*address)).collect();
+        let silent = || self.unresolved().filter(|address| sponsored.is_none() || !self.explains(*address));
         let is_list_complete = self.unlisted().is_empty();
+        if silent().any(|address| waits(self.placeholders[&address].asked))
+            || (!is_list_complete && waits(self.started))
+        {
+            return;
+        }
+        let missing: Vec<ReplicaId> = missing.map(|(id, _)| *id).collect();
+        let silent: Vec<SocketAddr> = silent().collect();
         let earliest = if missing.is_empty() && silent.is_empty() && is_list_complete {
             if self.is_cold_start() {
                 self.floor = running;
@@ -247,11 +257,6 @@ impl Roster {
             let by_directory = self.has_looked() && self.unresolved().next().is_none();
             sponsored.into_iter().chain(by_directory.then_some(self.floor)).min().unwrap_or(self.floor)
         } else {
-            let asked = asked.into_iter().chain(silent.iter().map(|address| self.placeholders[address].asked));
-            let asked = asked.chain((!is_list_complete).then_some(self.started)).max().unwrap_or(self.started);
-            if self.settings.on_silence != OnSilence::FairShare || now.since(asked) < self.settings.patience {
-                return;
-            }
             // The floor is read now, not at the start: a silent replica may have died
             // at any moment since (J2).
             self.floor = self.floor.max(safe_floor(now));

@@ -7,6 +7,7 @@
 //! Until DNS lists the newcomer, a later replica can only find it through a sponsor. So it holds a lease: it takes a
 //! share of a window only if a listed sponsor was alive late enough to have taken one too.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
@@ -33,7 +34,8 @@ impl Roster {
 
     /// Returns the addresses of stale responses at which no replica is known.
     pub(super) fn unknown_stale(&self) -> impl Iterator<Item = SocketAddr> {
-        self.stale.keys().copied().filter(|address| self.members_at(*address).next().is_none())
+        let known = LazyCell::new(|| self.members.values().map(|entry| entry.slot.addr).collect::<BTreeSet<_>>());
+        self.stale.keys().copied().filter(move |address| !known.contains(address))
     }
 
     /// Returns the addresses to which the roster is sent at every tick, because a reply from them is needed to join.
@@ -84,7 +86,7 @@ impl Roster {
     /// Returns whether a sponsor's roster explains a listed address's silence: the replicas there are gone, or are
     /// waited for by their ids.
     pub(super) fn explains(&self, address: SocketAddr) -> bool {
-        let mut there = self.members_at(address).peekable();
+        let mut there = self.members.values().filter(|entry| entry.slot.addr == address).peekable();
         there.peek().is_some() && there.all(|entry| entry.gone.is_some() || entry.ack.is_none())
     }
 
@@ -131,9 +133,5 @@ impl Roster {
         self.looked = None;
         self.members.values_mut().for_each(|entry| (entry.sponsor, entry.alive_after_look) = (None, false));
         self.changed();
-    }
-
-    pub(super) fn members_at(&self, address: SocketAddr) -> impl Iterator<Item = &Entry> {
-        self.members.values().filter(move |entry| entry.slot.addr == address)
     }
 }
