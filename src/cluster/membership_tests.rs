@@ -2,8 +2,10 @@
 
 use proptest::prelude::*;
 
+use super::super::values::{MAX_ABSENCES, MAX_LEARNED, MAX_PAUSES};
 use super::super::wire::WIRE_VERSION;
 use super::*;
+use crate::ledger::{Learned, Unit};
 
 #[test]
 fn text_is_base64_of_urls_without_padding() {

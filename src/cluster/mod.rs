@@ -23,6 +23,7 @@ mod shards;
 pub mod socket;
 mod stats;
 mod text;
+mod values;
 pub mod wire;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,88 @@
+//! Encodings of the chitchat values that are lists of 64-bit words: pauses, provider limits and absence timers.
+
+use super::text;
+use crate::ledger::{Absence, Learned, LimitId, ReplicaId, Timestamp, Unit};
+
+/// The most pauses that a replica publishes, 2.7 kB; those that last longest come first. One for each limit whose upstream refuses.
+pub(super) const MAX_PAUSES: usize = 128;
+
+/// The most limits of upstreams that a replica publishes, 9.6 kB; what was learned last comes first.
+pub(super) const MAX_LEARNED: usize = 128;
+
+/// The most absence timers that a replica publishes, 5.5 kB; the oldest come first.
+pub(super) const MAX_ABSENCES: usize = 128;
+
+/// What is known of one unit of a limit's upstream.
+pub(crate) type Fact = (LimitId, Unit, Learned);
+
+/// Returns the value of `pauses`: for each limit its id and the end, 8 bytes each.
+pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
+    let mut pauses = pauses.to_vec();
+    pauses.sort_by_key(|(limit, until)| (std::cmp::Reverse(*until), *limit));
+    pauses.truncate(MAX_PAUSES);
+    let words = pauses.iter().flat_map(|(limit, until)| [limit.bits(), until.unix_ms()]);
+    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+}
+
+/// Returns the pauses of a value; one that is not whole has none.
+pub(super) fn pauses(value: &str) -> Vec<(LimitId, Timestamp)> {
+    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(16) && bytes.len() <= 16 * MAX_PAUSES);
+    let bytes = bytes.unwrap_or_default();
+    let (words, _) = bytes.as_chunks::<8>();
+    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    words.chunks_exact(2).map(|pair| (LimitId::from_bits(pair[0]), Timestamp::from_unix_ms(pair[1]))).collect()
+}
+
+/// Returns the value of `learned`: for each fact the limit's id, the unit, its amounts and the time, 8 bytes each.
+pub(super) fn learned_value(learned: &[Fact]) -> String {
+    let mut learned = learned.to_vec();
+    learned.sort_by_key(|(limit, unit, learned)| (std::cmp::Reverse(learned.at), *limit, *unit));
+    learned.truncate(MAX_LEARNED);
+    let words = learned.iter().flat_map(|(limit, unit, learned)| {
+        let (used, left) = learned.seen.unwrap_or((u64::MAX, 0));
+        [limit.bits(), *unit as u64, learned.limit, learned.others, used, left, learned.at.unix_ms()]
+    });
+    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+}
+
+/// Returns the facts of a value; one that is not whole has none. Units of later releases are skipped.
+pub(super) fn learned(value: &str) -> Vec<Fact> {
+    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(56) && bytes.len() <= 56 * MAX_LEARNED);
+    let bytes = bytes.unwrap_or_default();
+    let (words, _) = bytes.as_chunks::<8>();
+    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    let (facts, _) = words.as_chunks::<7>();
+    let known = facts.iter().filter_map(|[limit, unit, amount, others, used, left, at]| {
+        let unit = Unit::ALL.into_iter().find(|known| *known as u64 == *unit)?;
+        let seen = (*used != u64::MAX).then_some((*used, *left));
+        let learned = Learned { limit: *amount, others: *others, seen, at: Timestamp::from_unix_ms(*at) };
+        Some((LimitId::from_bits(*limit), unit, learned))
+    });
+    known.collect()
+}
+
+/// Returns the value of `absent`: for each timer the two halves of the replica's id, its start and its end, 8 bytes each.
+pub(super) fn absences_value(absences: &[Absence]) -> String {
+    let mut absences = absences.to_vec();
+    absences.sort_by_key(|absence| (absence.since, absence.replica));
+    absences.truncate(MAX_ABSENCES);
+    let words = absences.iter().flat_map(|Absence { replica, since, until }| {
+        [(replica.bits() >> 64) as u64, replica.bits() as u64, since.unix_ms(), until.unix_ms()]
+    });
+    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+}
+
+/// Returns the absence timers in a value; a malformed one has none.
+pub(super) fn absences(value: &str) -> Vec<Absence> {
+    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(32) && bytes.len() <= 32 * MAX_ABSENCES);
+    let bytes = bytes.unwrap_or_default();
+    let (words, _) = bytes.as_chunks::<8>();
+    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    let (timers, _) = words.as_chunks::<4>();
+    let timers = timers.iter().map(|[high, low, since, until]| Absence {
+        replica: ReplicaId::from_bits((u128::from(*high) << 64) | u128::from(*low)),
+        since: Timestamp::from_unix_ms(*since),
+        until: Timestamp::from_unix_ms(*until),
+    });
+    timers.collect()
+}
