@@ -43,4 +43,4 @@ def test_a_proxy_with_workers_logs_warnings_and_leaves_on_sigterm(monkeypatch):
         until(lambda: status(peer_admin).get("peers"), what="the proxy as a peer")
         proxy.process.terminate()
         proxy.process.wait(120)
-        until(lambda: status(peer_admin)["peers"] == [], 10.0, "the goodbye")
+        until(lambda: all(one["gone_from_unix_ms"] is not None for one in status(peer_admin)["peers"]), 10.0, "the goodbye")
