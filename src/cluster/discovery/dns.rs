@@ -60,7 +60,7 @@ impl<N: Net> Discovery for Dns<N> {
         self.lookup().await.map(Answer::listing).map_err(|error| Unanswered {
             why: format!("the headless name {host} gives no answer: {error}"),
             resolve: format!(
-                "A DNS cache can hide a new Service for about 30 s. If it lasts, check gossip.seeds. On Kubernetes, run: \
+                "a DNS cache can hide a new Service for about 30 s. If it lasts, check gossip.seeds. On Kubernetes, run: \
                  kubectl get endpointslices. Elsewhere, run: getent ahosts {host}"
             ),
         })

@@ -30,7 +30,7 @@ impl Roster {
                 why: "listed, but no replica has ever answered there".into(),
                 resolve: match self.settings.directory {
                     Directory::Name => format!(
-                        "The pod may still be starting, or a DNS cache may still list it. If it runs, allow UDP between \
+                        "the pod may still be starting, or a DNS cache may still list it. If it runs, allow UDP between \
                          the pods and give them the same gossip key. If it cannot start, delete it, or run: quotum \
                          forget {address}"
                     ),

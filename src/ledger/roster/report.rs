@@ -160,7 +160,7 @@ impl Blocked {
             who: id.to_string(),
             why: format!("{} at {} {what}: its share of each window cannot be used", slot.node, slot.addr),
             resolve: format!(
-                "If it is running, allow UDP between the pods. {by_itself}. If you are sure that it is dead, run: quotum \
+                "if it is running, allow UDP between the pods. {by_itself}. If you are sure that it is dead, run: quotum \
                  forget {id}"
             ),
         }
@@ -212,7 +212,7 @@ impl Blocked {
                 listed.len(),
                 shown.join(", ")
             ),
-            resolve: "This is normal while a DNS cache holds an older response, usually for up to 30 s after a pod \
+            resolve: "this is normal while a DNS cache holds an older response, usually for up to 30 s after a pod \
                 starts. If it lasts, check that gossip.seeds lists all pods, ready or not (a headless Service with \
                 publishNotReadyAddresses: true), and that gossip.advertise is the listed address"
                 .into(),
