@@ -21,16 +21,13 @@ pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
     pauses.sort_by_key(|(limit, until)| (std::cmp::Reverse(*until), *limit));
     pauses.truncate(MAX_PAUSES);
     let words = pauses.iter().flat_map(|(limit, until)| [limit.bits(), until.unix_ms()]);
-    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+    encode(words)
 }
 
-/// Returns the pauses of a value; one that is not whole has none.
+/// Returns the pauses of a value; a malformed one has none.
 pub(super) fn pauses(value: &str) -> Vec<(LimitId, Timestamp)> {
-    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(16) && bytes.len() <= 16 * MAX_PAUSES);
-    let bytes = bytes.unwrap_or_default();
-    let (words, _) = bytes.as_chunks::<8>();
-    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    words.chunks_exact(2).map(|pair| (LimitId::from_bits(pair[0]), Timestamp::from_unix_ms(pair[1]))).collect()
+    let records = decode(value, MAX_PAUSES).into_iter();
+    records.map(|[limit, until]| (LimitId::from_bits(limit), Timestamp::from_unix_ms(until))).collect()
 }
 
 /// Returns the value of `learned`: for each fact the limit's id, the unit, its amounts and the time, 8 bytes each.
@@ -42,16 +39,12 @@ pub(super) fn learned_value(learned: &[Fact]) -> String {
         let (used, left) = learned.seen.unwrap_or((u64::MAX, 0));
         [limit.bits(), *unit as u64, learned.limit, learned.others, used, left, learned.at.unix_ms()]
     });
-    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+    encode(words)
 }
 
-/// Returns the facts of a value; one that is not whole has none. Units of later releases are skipped.
+/// Returns the facts of a value; a malformed one has none. Units of later releases are skipped.
 pub(super) fn learned(value: &str) -> Vec<Fact> {
-    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(56) && bytes.len() <= 56 * MAX_LEARNED);
-    let bytes = bytes.unwrap_or_default();
-    let (words, _) = bytes.as_chunks::<8>();
-    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let (facts, _) = words.as_chunks::<7>();
+    let facts = decode::<7>(value, MAX_LEARNED);
     let known = facts.iter().filter_map(|[limit, unit, amount, others, used, left, at]| {
         let unit = Unit::ALL.into_iter().find(|known| *known as u64 == *unit)?;
         let seen = (*used != u64::MAX).then_some((*used, *left));
@@ -69,20 +62,28 @@ pub(super) fn absences_value(absences: &[Absence]) -> String {
     let words = absences.iter().flat_map(|Absence { replica, since, until }| {
         [(replica.bits() >> 64) as u64, replica.bits() as u64, since.unix_ms(), until.unix_ms()]
     });
-    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+    encode(words)
 }
 
 /// Returns the absence timers in a value; a malformed one has none.
 pub(super) fn absences(value: &str) -> Vec<Absence> {
-    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(32) && bytes.len() <= 32 * MAX_ABSENCES);
-    let bytes = bytes.unwrap_or_default();
-    let (words, _) = bytes.as_chunks::<8>();
-    let words: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let (timers, _) = words.as_chunks::<4>();
+    let timers = decode::<4>(value, MAX_ABSENCES);
     let timers = timers.iter().map(|[high, low, since, until]| Absence {
         replica: ReplicaId::from_bits((u128::from(*high) << 64) | u128::from(*low)),
         since: Timestamp::from_unix_ms(*since),
         until: Timestamp::from_unix_ms(*until),
     });
     timers.collect()
+}
+
+fn encode(words: impl Iterator<Item = u64>) -> String {
+    text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
+}
+
+/// Returns the records of `N` words in a value, or none if it is malformed or has more than `most`.
+fn decode<const N: usize>(value: &str, most: usize) -> Vec<[u64; N]> {
+    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(8 * N) && bytes.len() <= 8 * N * most);
+    let bytes = bytes.unwrap_or_default();
+    let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
+    words.as_chunks::<N>().0.to_vec()
 }
