@@ -19,10 +19,9 @@
 //!
 //! # What is left out
 //!
-//! Absence as a proof and self-fencing have a search of their own, in `absence.rs`. Garbage collection, a static list, a
-//! clock judged wrong, and giving up on somebody alive: tests/roster.rs and the simulator have those. How often a
-//! letter is repeated until it is read is the ledger's business, and the simulator's. Letters are read by
-//! the process they reach, with the frame they came in; relays are not distinguished.
+//! `absence.rs` searches the proof by absence and self-fencing. tests/roster.rs and the simulator cover garbage
+//! collection, static lists, misjudged clocks, giving up on a live replica, and retransmission. A message is read by the
+//! process that it reaches, with the frame that it came in; relays are not distinguished.
 //!
 //! # Why it is small
 //!

@@ -24,7 +24,7 @@ const SUSPECT: usize = 0;
 const VETERAN: usize = 1;
 const NEWCOMER: usize = 2;
 
-/// What the veteran's timers do in a round.
+/// The delivery of the veteran's timers to the newcomer in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timers {
     Lost,

@@ -144,7 +144,7 @@ pub(crate) struct Remote {
     member: Arc<Member>,
     id: u64,
     pub(crate) waited: Duration,
-    /// What is sent to the owner when this is dropped.
+    /// The outcome that is sent to the owner when this is dropped.
     pub(crate) end: End,
 }
 
