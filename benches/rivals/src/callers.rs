@@ -80,6 +80,11 @@ impl Callers {
         Ok(Response::from_parts(head, body))
     }
 
+    /// Keeps a response's connection for the next request. The response must have been read to its end.
+    pub fn reuse(&self, begun: Begun) {
+        self.idle().push(begun.connection);
+    }
+
     /// Closes the connections that are not in use.
     pub fn close(&self) {
         self.idle().clear();

@@ -10,8 +10,8 @@
 //! of the ratios *within* a round, so that a slow moment hits both sides of it.
 
 //!
-//! Whole servers are raced as processes instead, in turns of a second, in wall-clock time:
-//! `benches/proxy.rs`.
+//! Whole servers are raced as processes instead, in turns of about a second:
+//! `benches/proxy/`.
 
 mod callers;
 #[cfg(feature = "rivals")]
@@ -23,4 +23,4 @@ pub use callers::{Ask, Begun, Callers, Failure, open_loop};
 #[cfg(feature = "rivals")]
 pub use contender::contenders;
 pub use measure::{Contender, Figures, Times, median, race};
-pub use process::{Folder, Process, Signal, free_addrs, quotum};
+pub use process::{CpuTimes, Folder, Process, Signal, free_addrs, quotum};

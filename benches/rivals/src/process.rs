@@ -4,6 +4,8 @@
 //! what is asked of it. The invariant it keeps: every child ends with the value that stands
 //! for it.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io::{BufRead, BufReader, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -32,6 +34,19 @@ pub struct Process {
     /// The one line it printed, if it prints one.
     line: Value,
     ends_by: Signal,
+}
+
+/// A snapshot of the CPU time, user and kernel, that each thread has used.
+#[derive(Debug, Default)]
+pub struct CpuTimes(BTreeMap<OsString, Duration>);
+
+impl CpuTimes {
+    /// Returns the CPU time used since an earlier snapshot. It compares thread by thread, because a total would drop
+    /// when an idle thread of a pool exits.
+    pub fn since(&self, earlier: &Self) -> Duration {
+        let before = |thread| earlier.0.get(thread).copied().unwrap_or_default();
+        self.0.iter().map(|(thread, used)| used.saturating_sub(before(thread))).sum()
+    }
 }
 
 impl Process {
@@ -125,15 +140,30 @@ impl Process {
     /// # Errors
     /// If it has ended.
     pub fn cpu(&self) -> Result<Duration> {
-        let mut ns = 0;
+        Ok(self.cpu_times()?.since(&CpuTimes::default()))
+    }
+
+    /// Returns the CPU time of each thread of the process and its children.
+    ///
+    /// # Errors
+    /// If it has ended.
+    pub fn cpu_times(&self) -> Result<CpuTimes> {
+        let mut threads = BTreeMap::new();
         for id in self.ids() {
             for thread in fs::read_dir(format!("/proc/{id}/task"))? {
+                let thread = thread?;
                 // A thread that has just ended takes what it used with it.
-                let times = fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
-                ns += times.split(' ').next().and_then(|ns| ns.parse::<u64>().ok()).unwrap_or(0);
+                let times = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
+                let ns = times.split(' ').next().and_then(|ns| ns.parse().ok());
+                threads.extend(ns.map(|ns| (thread.file_name(), Duration::from_nanos(ns))));
             }
         }
-        Ok(Duration::from_nanos(ns))
+        Ok(CpuTimes(threads))
+    }
+
+    /// Returns the process id.
+    pub fn id(&self) -> u32 {
+        self.child.id()
     }
 
     fn ids(&self) -> Vec<u32> {
