@@ -130,8 +130,3 @@ fn any_state_of_an_earlier_process_gives_a_limit_at_most() {
 fn whatever_a_provider_says_of_its_limit_no_more_than_the_configured_one_is_used() {
     attack("provider", decoders::provider);
 }
-
-#[test]
-fn any_bytes_of_an_upstream_are_the_same_answer_however_they_are_cut() {
-    attack("answer", decoders::answer);
-}

@@ -19,7 +19,6 @@ use quotum::layer::{
 use quotum::ledger::{
     Contact, Directory, Gone, Keep, Message, PART, ReplicaId, RosterSettings, Saved, Slot, Timestamp,
 };
-use quotum::server::http1;
 use quotum::{Claim, Clock, Limiter, Quota};
 
 const NOW: Timestamp = Timestamp::from_unix_ms(1_763_856_065_000);
@@ -249,25 +248,4 @@ pub fn state(bytes: &[u8]) {
         }
     }
     assert!(taken <= LIMIT, "{taken}");
-}
-
-/// The bytes of a connection to an upstream. They are the same answer in one piece and in many, and its body is no longer than they are.
-pub fn answer(bytes: &[u8]) {
-    let in_pieces = |length: usize| {
-        let (mut asked, mut came) = (axum::http::Request::new(()).into_parts().0, Bytes::new());
-        let (mut head, mut body) = (None, Vec::new());
-        let broken = bytes.chunks(length).try_for_each(|piece| {
-            came = [&came, piece].concat().into();
-            if head.is_none() {
-                head = http1::answer(&mut came, &mut asked)?;
-            }
-            let Some(head) = &mut head else { return Ok(()) };
-            // An error is told by the second reading.
-            (0..2).try_for_each(|_| head.body_mut().read(&mut came).map(|piece| body.extend(piece)))
-        });
-        assert!(body.len() <= bytes.len());
-        (head.map(|head| (head.status(), head.headers().clone(), *head.body())), body, broken.is_err())
-    };
-    let whole = in_pieces(usize::MAX);
-    assert_eq!([in_pieces(1), in_pieces(7)], [whole.clone(), whole]);
 }

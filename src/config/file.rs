@@ -173,6 +173,7 @@ pub(super) struct Timeouts {
     pub(super) connect: Text,
     pub(super) first_byte: Text,
     pub(super) idle: Text,
+    pub(super) keep_alive: Text,
 }
 
 #[derive(Debug, Default, Deserialize)]

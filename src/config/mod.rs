@@ -274,13 +274,17 @@ pub struct Timeouts {
     pub first_byte: Duration,
     /// Between two pieces of the response's body.
     pub idle: Duration,
+    /// How long an idle HTTP/1 connection is reused, unless the upstream announces its own timeout.
+    pub keep_alive: Duration,
 }
 
 impl Default for Timeouts {
     fn default() -> Self {
         let seconds = Duration::from_secs;
         // As long as SDKs wait: a caller that is cut off asks again, and the upstream works twice.
-        Self { connect: seconds(5), first_byte: seconds(600), idle: seconds(600) }
+        let (first_byte, idle) = (seconds(600), seconds(600));
+        // uvicorn, and therefore vLLM, closes idle connections after 5 s without announcing that.
+        Self { connect: seconds(5), first_byte, idle, keep_alive: seconds(4) }
     }
 }
 

@@ -4,6 +4,7 @@
 //! has made was paid for then.
 
 use std::borrow::Cow;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -67,7 +68,10 @@ impl Proxy {
         let is_alone = asked.len() == 1;
         let mut told: Option<(u8, Result<Response<Body>, Failure>)> = None;
         for served in asked {
-            let sending = served.upstream.send(to, &head.headers, body.clone(), Default::default());
+            let sending = async {
+                let prepared = served.upstream.prepare(to, &head.headers, body.clone()).await?;
+                served.upstream.send(prepared, &AtomicBool::default()).await
+            };
             // The account that is sure to have it may take the time it needs.
             let is_sure = is_alone || known.as_ref() == Some(&served.configured.id);
             let within = if is_sure { Duration::MAX } else { WITHIN };

@@ -74,11 +74,14 @@ impl Proxy {
             let asked = granted.permit.claim();
             let mut charge =
                 Charge::new(granted.permit, served.meter.clone(), self.telemetry.clone(), (sent_call, &prompts));
-            charge.pay_for_callers(std::mem::take(&mut held.paid));
-            let written = charge.written();
-            let mark = served.mark();
             let body = sent_call.body_for(served.model_for(call).as_deref());
-            let sent = served.upstream.send(to, &head.parts.headers, body, written).await;
+            let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
+            charge.pay_for_callers(std::mem::take(&mut held.paid));
+            let mark = served.mark();
+            let sent = match prepared {
+                Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
+                Err(failure) => Err(failure),
+            };
             // A caller pays for one answer, however many attempts there are.
             held.paid = charge.take_callers();
             let (sent, text) = match sent {

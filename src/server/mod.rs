@@ -13,18 +13,13 @@ mod connection;
 mod credentials;
 mod descriptors;
 mod exchange;
-mod gathered;
 mod health;
-#[doc(hidden)]
-pub mod http1;
 mod intake;
 mod kept;
 pub mod listen;
 mod models;
-mod outbound;
 mod outcome;
 pub mod pod;
-mod pool;
 mod proxy;
 mod pursuit;
 mod reason;
@@ -43,7 +38,6 @@ mod tests;
 mod threads;
 mod tls;
 mod token;
-mod turns;
 mod upstream;
 mod vertex;
 
@@ -119,7 +113,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let certified = config.proxy.tls.as_ref().map(|tls| tls.certified.clone());
     let tls = certified.map(tls::Tls::new).transpose()?.map(Arc::new);
     let upstream_tls = tls::client(&config.proxy.upstream_ca)?;
-    let client = move |timeouts| Client::tcp(timeouts, upstream_tls.clone());
+    let client = move |timeouts| Client::new(client::Connector::new(timeouts, upstream_tls.clone()), timeouts);
     let pod = Pod::new(&config, limiter, cluster, &client)?;
     let cluster = pod.cluster.clone();
     let admin = pod.admin.clone();

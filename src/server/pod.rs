@@ -89,7 +89,7 @@ impl Pod {
     pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, threads: Threads) -> Serving {
         let mut serving = self.begin();
         let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone(), threads };
-        serving.open(listener, self.proxy.clone().endpoints(), door);
+        serving.open(listener, self.proxy.clone().router(), door);
         serving
     }
 

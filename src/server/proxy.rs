@@ -22,7 +22,6 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 use super::address::{Address, BASES};
 use super::callers::Callers;
 use super::client::Client;
-use super::connection::Endpoints;
 use super::credentials::Credentials;
 use super::intake::Intake;
 use super::kept::{Holders, Kept, is_uncharged};
@@ -136,29 +135,6 @@ impl Proxy {
 
     pub(super) fn models(&self) -> Arc<Models> {
         Arc::clone(&self.models.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Returns the proxy's endpoints. Requests in a dialect are nearly all, and pass the router by unless it has to add CORS:
-    /// it takes a twentieth of their processor time.
-    pub(super) fn endpoints(self: Arc<Self>) -> Endpoints {
-        let others = Endpoints::from(Arc::clone(&self).router());
-        if !self.cors_origins.is_empty() {
-            return others;
-        }
-        let dialects = dialects();
-        Endpoints::new(move |request, from| {
-            let Address { below, model } = Address::of(request.uri().path());
-            match dialects.iter().find(|(path, _)| *path == below) {
-                Some((_, dialect)) if request.method() == Method::POST && model.is_none() => {
-                    // Allocated first, so that the future is built in place: `Box::pin` copies its kilobytes from the stack.
-                    let room = Box::new_uninit();
-                    let answer =
-                        Box::write(room, Arc::clone(&self).answer(Arc::clone(dialect), Some(from.ip()), request));
-                    Box::into_pin(answer)
-                }
-                _ => others.answer(request, from),
-            }
-        })
     }
 
     /// Returns all routes. Each is served below every base that clients write.

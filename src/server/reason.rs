@@ -13,7 +13,7 @@ use rustls::{CertificateError, Error as Tls};
 pub(crate) enum Failure {
     /// No connection could be made.
     Unreachable(String),
-    /// The upstream says that it did not look at the request.
+    /// The request was certainly not processed: the upstream said so, or the connection closed before it was written.
     Unprocessed,
     /// The answer did not begin in time.
     Slow,

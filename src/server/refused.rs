@@ -14,7 +14,7 @@ use bytes::BytesMut;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use super::client::Coming;
+use super::client::ResponseBody;
 use super::reason::Failure;
 use crate::layer::Call;
 
@@ -63,7 +63,7 @@ impl Why {
 /// The body of an upstream's answer. Its beginning was read if the proxy had to look into it.
 pub(super) struct Seen {
     begun: Option<Bytes>,
-    rest: Coming,
+    rest: ResponseBody,
 }
 
 impl HttpBody for Seen {
@@ -92,12 +92,15 @@ impl HttpBody for Seen {
 const MAX_REFUSAL: usize = 256 << 10;
 
 /// Returns an answer of which nothing was read.
-pub(super) fn unread(answer: Response<Coming>) -> Response<Seen> {
+pub(super) fn unread(answer: Response<ResponseBody>) -> Response<Seen> {
     answer.map(|rest| Seen { begun: None, rest })
 }
 
 /// Reads a refusal, or the beginning of a long one. Returns it with its text.
-pub(super) async fn read(answer: Response<Coming>, within: Duration) -> (Result<Response<Seen>, Failure>, String) {
+pub(super) async fn read(
+    answer: Response<ResponseBody>,
+    within: Duration,
+) -> (Result<Response<Seen>, Failure>, String) {
     let (head, mut rest) = answer.into_parts();
     let mut begun = BytesMut::new();
     let reading = async {

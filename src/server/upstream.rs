@@ -15,8 +15,9 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, Version, header};
 use jiff::Timestamp;
 use thread_local::ThreadLocal;
+use tokio::time::{Instant, timeout_at};
 
-use super::client::{Client, Coming};
+use super::client::{Client, ResponseBody, Slot};
 use super::reason::Failure;
 use super::token::Token;
 use super::{signature, vertex};
@@ -51,6 +52,14 @@ pub(crate) struct Upstream {
     token: Option<Token>,
     /// The path that each thread last asked for without a query, and its address: most requests have the same.
     latest: ThreadLocal<RefCell<Option<(String, Uri)>>>,
+}
+
+/// A request with its credentials and a connection that has room for it.
+pub(super) struct Prepared {
+    slot: Slot,
+    request: Request<Bytes>,
+    /// When `timeouts.first_byte` ends.
+    deadline: Instant,
 }
 
 impl Upstream {
@@ -92,22 +101,11 @@ impl Upstream {
         self.configured.timeouts.idle
     }
 
-    /// Sends a request and returns the head of the answer, its body still to come.
-    ///
-    /// `written` is set as soon as bytes may have left.
+    /// Builds a request and does all the waiting that comes before sending it: for credentials and for a connection.
     ///
     /// # Errors
-    /// Says why there is no answer; what became of the request is in `written`.
-    ///
-    /// # Cancel safety
-    /// Dropping the future closes the connection; the request may have been executed.
-    pub(crate) async fn send(
-        &self,
-        to: Target<'_>,
-        headers: &HeaderMap,
-        body: Bytes,
-        written: Arc<AtomicBool>,
-    ) -> Result<Response<Coming>, Failure> {
+    /// Why the request cannot be sent. Nothing was written.
+    pub(super) async fn prepare(&self, to: Target<'_>, headers: &HeaderMap, body: Bytes) -> Result<Prepared, Failure> {
         let body = self.beside_deployment(to.path, self.configured.access.completed(to.path, body));
         let (path, query, body) = match self.on_vertex(to.path, &body) {
             Some((path, body)) => (Cow::from(path), None, body),
@@ -126,11 +124,25 @@ impl Upstream {
             let signed = signature::sign(&mut request, &body, keys, Timestamp::now());
             signed.ok_or_else(|| Failure::Unreachable("AWS's keys hold what no header can carry".into()))?;
         }
-        // Lent, because each of the futures that it passes would have room for it twice.
-        let (mut head, ()) = request.into_parts();
-        let answer =
-            tokio::time::timeout(self.configured.timeouts.first_byte, self.client.send(&mut head, body, written));
-        answer.await.unwrap_or(Err(Failure::Slow))
+        let deadline = Instant::now() + self.configured.timeouts.first_byte;
+        let slot = timeout_at(deadline, self.client.connect(request.uri())).await.unwrap_or(Err(Failure::Slow))?;
+        Ok(Prepared { slot, request: request.map(|()| body), deadline })
+    }
+
+    /// Sends a request at once and returns the response's headers. Sets `written` if bytes may have left.
+    ///
+    /// # Errors
+    /// Why there is no response.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request, but the upstream may have executed it.
+    pub(super) async fn send(
+        &self,
+        prepared: Prepared,
+        written: &AtomicBool,
+    ) -> Result<Response<ResponseBody>, Failure> {
+        let Prepared { slot, request, deadline } = prepared;
+        timeout_at(deadline, slot.send(request, written)).await.unwrap_or(Err(Failure::Slow))
     }
 
     /// Returns whether the base with this path and query is short enough.
@@ -254,7 +266,9 @@ fn is_withheld(name: &str) -> bool {
         // Azure's API Management and Google's APIs read a key here, too.
         "ocp-apim-subscription-key" | "x-goog-api-key" => true,
         // A key may belong to several organizations or projects, each with limits and bills of its own.
-        "openai-organization" | "openai-project" | "x-goog-user-project" => true,
+        "openai-organization" | "openai-project" | "x-goog-user-project" | "anthropic-workspace-id" => true,
+        // Azure would serve the request from another deployment, with its own limits and price.
+        "x-ms-spillover-deployment" => true,
         // Anthropic and Ollama refuse what comes from a web page, and here it comes from the proxy.
         "origin" => true,
         "accept-encoding" | "host" | "content-length" => true,

@@ -22,8 +22,8 @@ import tomllib
 RELEASE = "df80a07"
 ROOT = Path(__file__).resolve().parents[2]
 EXCEPTIONS = Path(__file__).with_name("exceptions.toml")
-# It reads the source code, so it is no black-box test.
-NOT_BLACK_BOX = {"architecture"}
+# One reads the source code. The other fuzzes internal parsers, which a later release may remove.
+NOT_BLACK_BOX = {"architecture", "corpus"}
 # Keeps the released binaries apart from today's in the target folder.
 PREFIX = "released_"
 # Bounds a test binary that hangs.

@@ -350,6 +350,12 @@ fn timeouts(check: &mut Check<'_>, written: file::Timeouts, field: &str) -> Time
             range,
         ),
         idle: check.duration(written.idle, &format!("{field}.timeouts.idle"), usual.idle, range),
+        keep_alive: check.duration(
+            written.keep_alive,
+            &format!("{field}.timeouts.keep_alive"),
+            usual.keep_alive,
+            range,
+        ),
     }
 }
 

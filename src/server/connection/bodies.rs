@@ -15,8 +15,8 @@ use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
+use super::grace::Grace;
 use super::pulse::InFlight;
-use crate::server::turns::AfterWrites;
 
 /// A caller did not send its request's body in time.
 #[derive(Clone, Copy, Debug)]
@@ -98,8 +98,8 @@ impl http_body::Body for Arriving {
 /// An answer's body. As long as it exists, its request counts as in flight.
 pub(super) struct Answering {
     body: Body,
-    /// Its error, which comes behind the pieces before it.
-    broken: Option<(AfterWrites, axum::Error)>,
+    /// Its error, held back until the chunks before it are written.
+    broken: Option<(Grace, axum::Error)>,
     _in_flight: InFlight,
 }
 
@@ -118,7 +118,7 @@ impl http_body::Body for Answering {
         let (after, _) = match &mut this.broken {
             Some(broken) => broken,
             None => match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-                Some(Err(error)) => this.broken.insert((AfterWrites::default(), error)),
+                Some(Err(error)) => this.broken.insert((Grace::start(), error)),
                 frame => return Poll::Ready(frame),
             },
         };

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
+use super::grace::Grace;
 use super::pulse::{HTTP2, Pulse};
-use crate::server::turns::AfterWrites;
 
 /// The answer to a request whose head did not end in time. It has OpenAI's form, which most callers read, because the
 /// path that would tell the caller's API is not known yet.
@@ -26,8 +26,8 @@ pub(super) struct Watched<I> {
     io: I,
     pulse: Arc<Pulse>,
     ahead: Ahead,
-    /// Once the caller has closed its side. It may still read, as `nc` does.
-    closed: Option<AfterWrites>,
+    /// Set if the caller closed its side during a request. It may still read the response, as `nc` does.
+    closed: Option<Grace>,
 }
 
 /// The first bytes of a connection: they were read to tell HTTP/2 from HTTP/1, and are still to be passed on.
@@ -97,8 +97,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<I> {
             read => ready!(read)?,
         }
         let came = &buf.filled()[before..];
-        if came.is_empty() && buf.remaining() > 0 {
-            return this.closed.get_or_insert_default().poll(cx).map(Ok);
+        if came.is_empty() && buf.remaining() > 0 && !this.pulse.is_idle() {
+            return this.closed.insert(Grace::start()).poll(cx).map(Ok);
         }
         if !came.is_empty() && this.pulse.is_idle() {
             this.pulse.heard(came);

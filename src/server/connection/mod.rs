@@ -7,10 +7,10 @@
 mod bodies;
 mod bytes;
 mod endpoints;
+mod grace;
 mod pulse;
 
 use std::convert::Infallible;
-use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -37,11 +37,9 @@ use self::bodies::{Answering, Arriving};
 use self::bytes::Watched;
 use self::endpoints::Answer;
 use self::pulse::{InFlight, Pulse, Verdict};
-use super::gathered::Gathered;
 use super::stream::Stream;
 use super::threads::{Thread, Threads};
 use super::tls::Tls;
-use super::turns::Turns;
 use crate::config::Bounds;
 use crate::telemetry::Telemetry;
 
@@ -147,7 +145,7 @@ pub(super) async fn converse<I>(
         let answer = endpoints.answer(request.map(|body| Body::new(Arriving::new(body, whole, pause))), from);
         counted(answer, in_flight)
     });
-    let io = Gathered::new(TokioIo::new(io));
+    let io = TokioIo::new(io);
     // Errors are ignored: they only say that the caller hung up or does not speak HTTP.
     if pulse.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));
@@ -202,8 +200,6 @@ async fn attend<C: GracefulConnection>(
     bounds: &Bounds,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), C::Error> {
-    // Each has its own turns, so that a request polls no timer.
-    let [mut turns, mut alarms] = [Turns::default(), Turns::default()];
     // When the connection was told to end.
     let mut ending: Option<Instant> = None;
     loop {
@@ -224,23 +220,14 @@ async fn attend<C: GracefulConnection>(
             (_, Some(_)) => UNASKED,
             (Verdict::Wait(again), None) => again,
         };
-        let may_stop = ending.is_none();
-        let mut alarm = pin!(async {
-            tokio::select! {
-                biased;
-                () = stopped(&mut stop), if may_stop => true,
-                () = tokio::time::sleep(again) => false,
-            }
-        });
-        // It may have been told to end.
-        turns.wake();
         tokio::select! {
             biased;
-            ended = poll_fn(|cx| turns.poll(connection.as_mut(), cx)) => return ended,
-            is_stopped = poll_fn(|cx| alarms.poll(alarm.as_mut(), cx)) => if is_stopped {
+            ended = connection.as_mut() => return ended,
+            () = stopped(&mut stop), if ending.is_none() => {
                 ending = Some(Instant::now());
                 connection.as_mut().graceful_shutdown();
             }
+            () = tokio::time::sleep(again) => {}
         }
     }
 }

@@ -30,7 +30,7 @@ impl Bench {
         let (ours, theirs) = tokio::io::duplex(pipe);
         let (stop, stopped) = watch::channel(false);
         let from = ([127, 0, 0, 1], 1).into();
-        tokio::spawn(converse(theirs, from, self.proxy.clone().endpoints(), Arc::new(self.door()), stopped));
+        tokio::spawn(converse(theirs, from, self.router.clone().into(), Arc::new(self.door()), stopped));
         (ours, stop)
     }
 

@@ -9,13 +9,14 @@ mod clients;
 mod dialects;
 mod failures;
 mod guardrails;
+mod http1_upstreams;
+mod http2_upstreams;
 mod input;
 mod kept;
 mod keys;
 mod media;
 mod others;
 mod passage;
-mod pool;
 mod prompts;
 mod provisioned;
 mod refusals;
@@ -42,7 +43,7 @@ use tokio::net::TcpStream;
 use tower::ServiceExt;
 
 use super::admin::Admin;
-use super::client::Client;
+use super::client::{Client, Connector};
 use super::credentials::Credentials;
 use super::proxy::Proxy;
 use crate::config::{Bounds, Deployment, Flags, Tokenizer, parse};
@@ -119,7 +120,9 @@ impl Bench {
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
         let tls = super::tls::client(&config.proxy.upstream_ca).unwrap();
-        let client = |deployment: &Deployment| Client::tcp(deployment.timeouts, tls.clone());
+        let client = |deployment: &Deployment| {
+            Client::new(Connector::new(deployment.timeouts, tls.clone()), deployment.timeouts)
+        };
         let proxy =
             Proxy::new(&config.deployments, &limiter, credentials.clone(), &config.proxy, telemetry.clone(), client);
         let admin = Admin::new(limiter.clone(), None, credentials, telemetry.clone());

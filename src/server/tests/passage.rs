@@ -121,6 +121,8 @@ async fn a_caller_chooses_neither_the_key_nor_what_our_key_is_billed_to() {
             "openai-organization",
             "openai-project",
             "x-goog-user-project",
+            "anthropic-workspace-id",
+            "x-ms-spillover-deployment",
         ];
         let sent: Vec<_> = withheld.iter().map(|name| (*name, "theirs")).collect();
         let known = [("openai-beta", "assistants=v2"), ("anthropic-beta", "x"), ("anthropic-version", "2023-06-01")];

@@ -1,4 +1,4 @@
-//! What is written to and read from an upstream with plain HTTP, which connections are used again, and which are closed.
+//! The client on HTTP/1: request framing, and which connections are reused or closed.
 
 use std::time::Duration;
 
@@ -8,8 +8,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::super::client::Coming;
-use super::super::pool::KEEP_IDLE;
+use super::super::client::{MAX_AGE, ResponseBody};
 use super::super::reason::Failure;
 use super::*;
 
@@ -32,17 +31,17 @@ impl Ends {
         Self { client, accepted }
     }
 
-    fn send(&self, address: &str) -> JoinHandle<Result<Response<Coming>, Failure>> {
+    fn send(&self, address: &str) -> JoinHandle<Result<Response<ResponseBody>, Failure>> {
         self.ask(Request::post(address).body("{}".into()).unwrap())
     }
 
-    fn ask(&self, request: Request<Bytes>) -> JoinHandle<Result<Response<Coming>, Failure>> {
-        let (client, (mut head, body)) = (self.client.clone(), request.into_parts());
-        tokio::spawn(async move { client.send(&mut head, body, Arc::default()).await })
+    fn ask(&self, request: Request<Bytes>) -> JoinHandle<Result<Response<ResponseBody>, Failure>> {
+        let client = self.client.clone();
+        tokio::spawn(async move { client.send(request).await })
     }
 
     /// Sends a request that must open a connection, and answers it there.
-    async fn anew(&mut self, answer: &str) -> (DuplexStream, Coming) {
+    async fn anew(&mut self, answer: &str) -> (DuplexStream, ResponseBody) {
         let sent = self.send("http://a/v1");
         let mut upstream = soon(self.accepted.recv()).await.unwrap();
         reply(&mut upstream, answer).await;
@@ -51,7 +50,7 @@ impl Ends {
 }
 
 /// Fails where a test would wait for ever. The clock is paused, so that takes no time.
-async fn soon<F: Future>(future: F) -> F::Output {
+pub(super) async fn soon<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(3_600), future).await.unwrap()
 }
 
@@ -65,7 +64,7 @@ async fn reply(upstream: &mut DuplexStream, answer: &str) -> String {
     request
 }
 
-async fn text(body: Coming) -> Bytes {
+async fn text(body: ResponseBody) -> Bytes {
     soon(body.collect()).await.unwrap().to_bytes()
 }
 
@@ -131,18 +130,71 @@ async fn a_request_that_was_written_is_not_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_connections_are_dropped_when_they_are_old_or_closed() {
-    let mut ends = Ends::new();
-    for (closes, after) in [(false, KEEP_IDLE), (true, Duration::from_secs(1))] {
-        let (mut upstream, body) = ends.anew(WHOLE).await;
+async fn an_idle_connection_is_closed_before_the_server_would_close_it() {
+    for (header, seconds) in [
+        ("", 4),
+        ("keep-alive: timeout=3\r\n", 2),
+        ("Keep-Alive: max=100, Timeout = 30\r\n", 29),
+        ("keep-alive: timeout=4294967295\r\n", MAX_AGE.as_secs()),
+        ("keep-alive: timeout=soon\r\n", 4),
+    ] {
+        let mut ends = Ends::new();
+        let (mut upstream, body) = ends.anew(&WHOLE.replacen("content", &format!("{header}content"), 1)).await;
         text(body).await;
         let idle = Instant::now();
-        if closes {
-            upstream.shutdown().await.unwrap();
-        }
         assert!(soon(upstream.read_u8()).await.is_err());
-        assert_eq!(idle.elapsed().as_secs(), after.as_secs());
+        assert_eq!(idle.elapsed().as_secs(), seconds, "{header}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_avoids_a_connection_that_the_server_is_about_to_close() {
+    let mut ends = Ends::new();
+    let (_open, body) = ends.anew("HTTP/1.1 200 OK\r\nkeep-alive: timeout=1\r\ncontent-length: 0\r\n\r\n").await;
+    text(body).await;
+    tokio::time::sleep(Duration::from_millis(900)).await;
+    assert_eq!(text(ends.anew(WHOLE).await.1).await, "hi");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_is_replaced_at_its_maximum_age() {
+    let mut ends = Ends::new();
+    let (mut upstream, body) = ends.anew(WHOLE).await;
+    text(body).await;
+    for _ in 1..MAX_AGE.as_secs() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let sent = ends.send("http://a/v1");
+        reply(&mut upstream, WHOLE).await;
+        text(sent.await.unwrap().unwrap().into_body()).await;
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(text(ends.anew(WHOLE).await.1).await, "hi");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unused_slot_serves_the_next_request() {
+    let mut ends = Ends::new();
+    drop(ends.client.connect(&"http://a/v1".parse().unwrap()).await.unwrap());
+    let mut upstream = ends.accepted.recv().await.unwrap();
+    let sent = ends.send("http://a/v1");
+    reply(&mut upstream, WHOLE).await;
+    assert_eq!(text(sent.await.unwrap().unwrap().into_body()).await, "hi");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_whose_connection_closed_before_the_write_is_reported_as_unwritten() {
+    let mut ends = Ends::new();
+    let slot = ends.client.connect(&"http://a/v1".parse().unwrap()).await.unwrap();
+    drop(ends.accepted.recv().await);
+    let written = std::sync::atomic::AtomicBool::default();
+    let sent = soon(slot.send(Request::post("http://a/v1").body("{}".into()).unwrap(), &written)).await;
+    assert_eq!((sent.err(), written.into_inner()), (Some(Failure::Unprocessed), false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn whitespace_after_a_header_name_is_accepted() {
+    let (_open, body) = Ends::new().anew("HTTP/1.1 200 OK\r\ncontent-length : 2\r\n\r\nhi").await;
+    assert_eq!(text(body).await, "hi");
 }
 
 #[tokio::test(start_paused = true)]
@@ -153,7 +205,8 @@ async fn each_host_has_its_own_connections_and_is_named_in_the_request() {
         let sent = ends.send(&format!("http://{authority}/v1?x=1"));
         let mut upstream = soon(ends.accepted.recv()).await.unwrap();
         let request = reply(&mut upstream, WHOLE).await;
-        assert!(request.starts_with(&format!("POST /v1?x=1 HTTP/1.1\r\nhost: {host}\r\n")), "{request}");
+        assert!(request.starts_with("POST /v1?x=1 HTTP/1.1\r\n"), "{request}");
+        assert!(request.contains(&format!("\r\nhost: {host}\r\n")), "{request}");
         text(sent.await.unwrap().unwrap().into_body()).await;
         open.push(upstream);
     }
@@ -169,63 +222,6 @@ async fn heard<B: HttpBody<Data = Bytes> + Unpin>(answer: Option<Response<B>>) -
         match soon(body.frame()).await {
             Some(Ok(frame)) => text.push_str(&String::from_utf8_lossy(&frame.into_data().unwrap_or_default())),
             end => return Some((head.status.as_u16(), text, end.is_none())),
-        }
-    }
-}
-
-/// Answers a request with these bytes, in pieces of this length, and closes the connection.
-fn answer_with(mut upstream: DuplexStream, bytes: String, piece: usize) {
-    tokio::spawn(async move {
-        reply(&mut upstream, "").await;
-        for piece in bytes.as_bytes().chunks(piece) {
-            let _ = upstream.write_all(piece).await;
-            tokio::task::yield_now().await;
-        }
-    });
-}
-
-#[tokio::test(start_paused = true)]
-async fn every_answer_and_every_beginning_of_one_is_read_as_hyper_reads_it() {
-    let firsts =
-        ["HTTP/1.1 200 OK", "HTTP/1.0 200 OK", "HTTP/1.1 204", "HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 429 ", "SSH-2.0"];
-    let headers = [
-        "server: x",
-        "Content-Length: 2",
-        "content-length: 0",
-        "content-length: 2, 2",
-        "content-length: 2\r\ncontent-length: 3",
-        "content-length: +2",
-        "content-length: 18446744073709551616",
-        "content-length : 2",
-        "Transfer-Encoding: Chunked",
-        "transfer-encoding: gzip, chunked\r\ncontent-length: 2",
-        "transfer-encoding: chunked\r\ntransfer-encoding: gzip",
-    ];
-    let bodies = [
-        "hi",
-        "2\r\nhi\r\n0\r\n\r\n",
-        "A;a-long-extension=\"of this chunk\"\r\n0123456789\r\n01 \r\n!\r\n0\r\ntrailer: 1\r\n\r\n",
-        "2\r\nhi\r\n2\r\nhi!\r\n0\r\n\r\n",
-        "2\r\nhi\r\n\r\n\r\n",
-        "2\nhi\n0\n\n",
-        "+2\r\nhi\r\n0\r\n\r\n",
-        "10000000000000002\r\nhi\r\n0\r\n\r\n",
-    ];
-    let heads = firsts.iter().flat_map(|first| headers.map(|headers| format!("{first}\r\n{headers}\r\n\r\n")));
-    let mut answers: Vec<String> = heads.flat_map(|head| bodies.map(|body| format!("{head}{body}"))).collect();
-    let long = format!("{BEGUN}{}", bodies[2]);
-    answers.extend([WHOLE, &long].iter().flat_map(|whole| (0..whole.len()).map(|end| whole[..end].to_owned())));
-    for answer in answers {
-        let (ours, upstream) = tokio::io::duplex(1 << 16);
-        answer_with(upstream, answer.clone(), usize::MAX);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(ours)).await.unwrap();
-        tokio::spawn(connection);
-        let expected = heard(sender.send_request(Request::post("/").body("{}".to_owned()).unwrap()).await.ok()).await;
-        for piece in [1, 5, usize::MAX] {
-            let mut ends = Ends::new();
-            let sent = ends.send("http://a/v1");
-            answer_with(ends.accepted.recv().await.unwrap(), answer.clone(), piece);
-            assert_eq!(heard(soon(sent).await.unwrap().ok()).await, expected, "{answer:?} in pieces of {piece}");
         }
     }
 }
