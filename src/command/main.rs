@@ -80,7 +80,7 @@ enum Command {
     /// Print the help of a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
-        /// A command, or one of: quickstart, configuration, litellm-config, envoy, operating, performance.
+        /// A command, or one of: quickstart, configuration, litellm-config, envoy, networks, operating, performance.
         topic: Option<String>,
     },
     /// Declare a replica dead that will not come back.
@@ -95,11 +95,12 @@ enum Command {
 }
 
 /// Pages of the manual that are part of the command, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 6] = [
+const PAGES: [(&str, &str); 7] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),
     ("envoy", include_str!("../../docs/envoy.md")),
+    ("networks", include_str!("../../docs/networks.md")),
     ("operating", include_str!("../../docs/operating.md")),
     ("performance", include_str!("../../docs/performance.md")),
 ];
@@ -118,6 +119,7 @@ A flag wins over its variable, and a variable over the file; an empty variable i
   QUOTUM_PATIENCE      as gossip.patience in the file [default: 30s]
   QUOTUM_PODS          as gossip.pods in the file [default: the API server is not asked]
   QUOTUM_NAMESPACE     the namespace of these pods [default: the service account's]
+  QUOTUM_FORWARD_PROXY as proxy.forward_proxy in the file; none ignores HTTPS_PROXY and the like [default: environment]
   RUST_LOG             what is logged [default: info,chitchat=warn]
 
 Exit codes: 0 drained and left; 64 bad flags or configuration; 69 a port is in use or a file that the configuration

@@ -26,6 +26,7 @@ pub(super) mod deployment;
 mod envoy;
 mod kind;
 mod mode;
+mod network;
 mod proxy;
 pub(super) mod rules;
 
@@ -34,7 +35,7 @@ pub(super) mod rules;
 /// `litellm` is what LiteLLM's file says, if that was given in the place of our own. Without an environment only the
 /// text is checked, and the result must not be served.
 pub(super) fn check(
-    file: File,
+    mut file: File,
     litellm: Option<litellm::Read>,
     name: &str,
     env: Option<Environment<'_>>,
@@ -64,7 +65,8 @@ pub(super) fn check(
     let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
     let gossip = check.gossip(file.gossip, flags);
     let is_open = file.proxy.open;
-    let proxy = check.proxy(file.proxy, litellm.credentials, flags);
+    let (network, warnings) = check.network(file.proxy.forward_proxy.take(), &litellm.variables, litellm.is_direct);
+    let proxy = check.proxy(file.proxy, litellm.credentials, network, flags);
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
@@ -74,6 +76,9 @@ pub(super) fn check(
         return Err(ConfigError { problems: check.problems });
     }
     let mut remarks = litellm.remarks;
+    remarks.extend(litellm.network_warnings);
+    remarks.extend(warnings.into_iter().filter(|_| !deployments.is_empty()));
+    remarks.extend(proxy.network.blocked(deployments.iter().map(|deployment| &deployment.upstream)));
     if is_open && (proxy.callers_file.is_some() || proxy.credentials_file.is_some()) {
         remarks.push(format!(
             "{name}: proxy.open has no effect, because proxy.callers_file or proxy.credentials_file is set. \
@@ -90,7 +95,7 @@ pub(super) fn check(
     let mut deployments: Vec<_> = deployments.into_iter().map(Arc::new).collect();
     // It has taken the memory of whole deployments, and is kept.
     deployments.shrink_to_fit();
-    let files = litellm.files;
+    let files = [litellm.files, check.files].concat();
     Ok(Config { node, state_dir, clock_ahead, gossip, proxy, admin, rls, deployments, embedded_stub, remarks, files })
 }
 

@@ -74,6 +74,7 @@ pub(super) struct Proxy {
     pub(super) open: bool,
     pub(super) tls: Option<Spanned<Tls>>,
     pub(super) upstream_ca: Text,
+    pub(super) forward_proxy: Text,
     pub(super) cors_origins: Option<Spanned<Vec<Spanned<String>>>>,
     #[serde(deserialize_with = "or_default")]
     pub(super) uncharged: bool,
@@ -92,6 +93,14 @@ pub(super) struct Proxy {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Tls {
+    pub(super) certificate: Text,
+    pub(super) key: Text,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct UpstreamTls {
+    pub(super) ca: Text,
     pub(super) certificate: Text,
     pub(super) key: Text,
 }
@@ -142,6 +151,7 @@ pub(super) struct Deployment {
     #[serde(deserialize_with = "or_default")]
     pub(super) timeouts: Timeouts,
     pub(super) limits: Option<Spanned<Vec<Spanned<Limit>>>>,
+    pub(super) tls: Option<Spanned<UpstreamTls>>,
     pub(super) limit_id: Text,
     pub(super) classes: Option<Spanned<BTreeMap<String, Spanned<i64>>>>,
     pub(super) class_from: Text,

@@ -12,6 +12,7 @@ mod ignored;
 mod include;
 mod limits;
 mod names;
+mod network;
 mod own;
 mod priority;
 pub(super) mod provider;
@@ -30,6 +31,7 @@ use serde_saphyr::{Location, Spanned};
 use self::section::{Map, text_of};
 use super::access::{CLAUDE_ON_VERTEX, is_parameter};
 use super::check::deployment::{Shared, default_id, tokenizer_of};
+use super::network::TlsFiles;
 use super::tree::Tree;
 use super::{Counting, Deployment, Environment, Problem, Profile, Reserve, Secret, TokenSource, Tokenizer, Unreported};
 
@@ -83,6 +85,11 @@ pub(super) struct Read {
     /// What it includes, each with the stamp of what stood in it.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
     pub(super) problems: Vec<Problem>,
+    /// The section `environment_variables`.
+    pub(super) variables: BTreeMap<String, Secret>,
+    /// Whether LiteLLM would ignore the proxy variables.
+    pub(super) is_direct: bool,
+    pub(super) network_warnings: Vec<String>,
 }
 
 /// Sections that stand in LiteLLM's file alone.
@@ -145,8 +152,11 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
         tokens: Vec::new(),
         refuses_guardrails: false,
         ignored: BTreeSet::new(),
+        tls_files: TlsFiles::default(),
     };
     reader.file();
+    reader.read.is_direct = reader.ignores_proxy_variables();
+    reader.read.variables = variables.iter().map(|(name, value)| (name.clone(), Secret::new(value))).collect();
     reader.read
 }
 
@@ -184,6 +194,7 @@ struct Reader<'a> {
     /// Whether requests that ask for guardrails are refused.
     refuses_guardrails: bool,
     ignored: BTreeSet<String>,
+    tls_files: TlsFiles,
 }
 
 impl<'a> Reader<'a> {
@@ -331,6 +342,7 @@ impl<'a> Reader<'a> {
             api_key: way.api_key,
             access: way.access.into(),
             timeouts,
+            tls: self.upstream_tls(entry),
             classes: self.classes(&quotas),
             quotas,
             limit_id: None,

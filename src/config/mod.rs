@@ -9,8 +9,10 @@ pub mod callers;
 mod check;
 pub mod envoy;
 mod file;
+pub(crate) mod forward;
 mod litellm;
 pub(crate) mod named;
+mod network;
 pub mod pattern;
 mod place;
 mod profile;
@@ -27,11 +29,10 @@ pub(crate) mod zone;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt;
-use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::{KeyRing, Seeds};
@@ -46,6 +47,8 @@ use rustls::sign::CertifiedKey;
 pub use crate::pod::kubernetes::Pods;
 pub use crate::pod::{Environment, environment};
 pub use access::{Access, AwsKeys, CLAUDE_ON_VERTEX, TokenSource};
+pub(crate) use named::stamp_of;
+pub use network::{Network, UpstreamTls};
 pub use scalar::Secret;
 
 /// The default port of the proxy.
@@ -125,6 +128,8 @@ pub struct Proxy {
     pub tls: Option<Tls>,
     /// Certificate authorities for upstreams, in addition to the public ones.
     pub upstream_ca: Vec<CertificateDer<'static>>,
+    /// Forward proxies, and the certificate authorities that the environment names.
+    pub network: Network,
     pub max_body: usize,
     /// The most bytes of all request bodies that are held at a time.
     pub max_bodies: usize,
@@ -204,6 +209,8 @@ pub struct Deployment {
     pub upstream: axum::http::Uri,
     pub api_key: Option<Secret>,
     pub access: Arc<Access>,
+    /// Its own certificate authorities and client certificate.
+    pub tls: Option<Arc<UpstreamTls>>,
     pub timeouts: Timeouts,
     pub quotas: Vec<Quota>,
     pub limit_id: Option<String>,
@@ -325,16 +332,6 @@ impl Source {
     }
 }
 
-/// Returns a hash of a file's content, which is comparable only within this process; `None` if the file cannot be read,
-/// or only once, as a pipe.
-pub(crate) fn stamp_of(path: &Path) -> Option<u64> {
-    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    if std::fs::metadata(path).is_ok_and(|about| !about.is_file()) {
-        return None;
-    }
-    std::fs::read(path).ok().map(|bytes| KEY.hash_one(bytes))
-}
-
 /// One mistake in the configuration, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
@@ -434,6 +431,8 @@ fn checked(config: Config) -> Checked {
     let understood = config.deployments.iter().map(|deployment| told::understood(deployment));
     let missing = profile::missing(config.deployments.iter().map(|deployment| &**deployment));
     let understood = understood.chain(missing).collect();
+    let egress = config.proxy.network.describe(config.deployments.iter().map(|deployment| &deployment.upstream));
+    let understood = [understood, Vec::from_iter(egress)].concat();
     Checked { deployments: config.deployments.len(), understood, remarks: config.remarks }
 }
 

@@ -4,16 +4,33 @@
 //! are read again. The invariant it keeps: everything that it returns can be used, and an error names the file and
 //! never shows what is in it.
 
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use rustls::InconsistentKeys;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, InconsistentKeys};
 
 use super::Secret;
 pub(crate) use crate::pod::file::{FileError, keys, read, text};
+
+/// Returns a hash of a file's content, which is comparable only within this process; `None` if the file cannot be read,
+/// or only once, as a pipe.
+pub(crate) fn stamp_of(path: &Path) -> Option<u64> {
+    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    if std::fs::metadata(path).is_ok_and(|about| !about.is_file()) {
+        return None;
+    }
+    std::fs::read(path).ok().map(|bytes| KEY.hash_one(bytes))
+}
+
+/// Returns whether a TLS error wraps this error of webpki, for which rustls has no variant.
+pub(crate) fn is_webpki(error: &rustls::Error, expected: &webpki::Error) -> bool {
+    let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error else { return false };
+    other.0.downcast_ref() == Some(expected)
+}
 
 /// The files of a certificate chain, the server's own first, and of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +74,21 @@ impl Pair {
         })?;
         Ok(Arc::new(certified))
     }
+
+    /// As [`Pair::parse`], for a client certificate.
+    ///
+    /// `openssl x509 -req` makes X.509 version 1 certificates, which most servers accept from clients. webpki cannot
+    /// parse those, so their key is not compared with them.
+    pub(crate) fn parse_client(&self, files: &[Vec<u8>; 2]) -> Result<Arc<CertifiedKey>, FileError> {
+        let version_1 = || {
+            let chain = certificates(&self.certificate, &files[0]).ok()?;
+            let error = rustls::server::ParsedCertificate::try_from(chain.first()?).err()?;
+            let key = rustls::crypto::ring::sign::any_supported_type(&PrivateKeyDer::from_pem_slice(&files[1]).ok()?);
+            let key = key.ok().filter(|_| is_webpki(&error, &webpki::Error::UnsupportedCertVersion))?;
+            Some(Arc::new(CertifiedKey::new(chain, key)))
+        };
+        self.parse(files).or_else(|error| version_1().ok_or(error))
+    }
 }
 
 /// Returns the certificates of a file, at least one.
@@ -64,6 +96,7 @@ impl Pair {
 /// # Errors
 /// If there is none, or one of them is not PEM.
 pub(crate) fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, FileError> {
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
     match certificates {
         Ok(certificates) if certificates.is_empty() => Err(FileError::unusable(path, "holds no certificate in PEM")),

@@ -3,13 +3,14 @@
 //! Knows where a setting stands, and that a flag wins over a variable, and a variable over the file. Must not know what a
 //! setting is for. The invariant it keeps: every mistake is noted and checking goes on, so that one run shows all of them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_saphyr::{Location, Spanned};
 
 use super::file::Text;
 use super::named::{self, FileError};
+use super::network::TlsFiles;
 use super::scalar::address;
 use super::{Environment, Listen, Problem};
 use crate::cluster::KeyRing;
@@ -35,11 +36,14 @@ pub(super) struct Check<'a> {
     /// The settings that could not be checked for this reason.
     pub(super) unseen: Vec<String>,
     pub(super) problems: Vec<Problem>,
+    pub(super) tls_files: TlsFiles,
+    /// The files whose change reloads the configuration.
+    pub(super) files: Vec<(PathBuf, Option<u64>)>,
 }
 
 impl<'a> Check<'a> {
     pub(super) fn new(name: &'a str, env: Option<Environment<'a>>) -> Self {
-        Self { name, env, unseen: Vec::new(), problems: Vec::new() }
+        Self { name, env, unseen: Vec::new(), problems: Vec::new(), tls_files: TlsFiles::default(), files: Vec::new() }
     }
 }
 

@@ -60,7 +60,7 @@ fn cause(problem: &Problem) -> &str {
     match CAUSES.iter().find(|(part, _)| problem.message.contains(part)) {
         Some((_, cause)) => cause,
         None if field == "(the file)" => "not a valid YAML mapping",
-        None if field.ends_with("_file") || field.starts_with("proxy.tls.") || field == "rls.rules" => {
+        None if field.ends_with("_file") || field.contains(".tls.") || field == "rls.rules" => {
             "names a file that cannot be used"
         }
         None => "invalid value",

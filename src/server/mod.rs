@@ -9,6 +9,7 @@ mod address;
 mod admin;
 mod callers;
 mod client;
+mod clients;
 mod connection;
 mod credentials;
 mod descriptors;
@@ -38,6 +39,7 @@ mod tests;
 mod threads;
 mod tls;
 mod token;
+mod trust;
 mod upstream;
 mod vertex;
 
@@ -112,9 +114,9 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let cluster = join(&config, &limiter).await?;
     let certified = config.proxy.tls.as_ref().map(|tls| tls.certified.clone());
     let tls = certified.map(tls::Tls::new).transpose()?.map(Arc::new);
-    let upstream_tls = tls::client(&config.proxy.upstream_ca)?;
-    let client = move |timeouts| Client::new(client::Connector::new(timeouts, upstream_tls.clone()), timeouts);
-    let pod = Pod::new(&config, limiter, cluster, &client)?;
+    let client = clients::factory(&config.proxy)?;
+    clients::log_egress(&config.proxy, &[], &config.deployments);
+    let pod = Pod::with_clients(&config, limiter, cluster, &client)?;
     let cluster = pod.cluster.clone();
     let admin = pod.admin.clone();
     let rls = match &config.rls {
@@ -242,6 +244,7 @@ fn embedded(stub: SocketAddr) -> Deployment {
         upstream: upstream.build().unwrap_or_default(),
         api_key: None,
         access: Arc::default(),
+        tls: None,
         timeouts: Timeouts::default(),
         quotas: vec![Quota::tokens(60_000).per_minute(), Quota::requests(600).per_minute()],
         limit_id: None,

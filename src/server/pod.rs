@@ -14,6 +14,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::admin::Admin;
 use super::client::Client;
+use super::clients::Clients;
 use super::connection::{Door, Endpoints};
 use super::credentials::Credentials;
 use super::listen::{self, Listener};
@@ -38,8 +39,7 @@ pub struct Pod {
     pub(super) credentials: Arc<Credentials>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) admin: Arc<Admin>,
-    /// One client for each set of timeouts.
-    pub(super) clients: Vec<(Timeouts, Client)>,
+    pub(super) clients: Clients,
     bounds: Bounds,
     linger: Duration,
     drain: Duration,
@@ -62,16 +62,26 @@ impl Pod {
         cluster: Option<Arc<Cluster>>,
         client: &dyn Fn(Timeouts) -> Client,
     ) -> Result<Self, StartError> {
+        Self::with_clients(config, limiter, cluster, &|deployment| client(deployment.timeouts))
+    }
+
+    /// As [`Pod::new`], with clients that may depend on a deployment's TLS settings too.
+    pub(super) fn with_clients(
+        config: &Config,
+        limiter: Limiter,
+        cluster: Option<Arc<Cluster>>,
+        client: &dyn Fn(&Deployment) -> Client,
+    ) -> Result<Self, StartError> {
         let telemetry = Arc::new(Telemetry::new());
         let credentials = Arc::new(Credentials::new(&config.proxy.credentials));
-        let mut clients = Vec::new();
+        let mut clients = Clients::default();
         let proxy = Proxy::new(
             &config.deployments,
             &limiter,
             credentials.clone(),
             &config.proxy,
             telemetry.clone(),
-            |deployment| client_for(deployment.timeouts, &mut clients, client),
+            |deployment| clients.get(deployment, client),
         )?;
         let admin = Admin::new(limiter.clone(), cluster.clone(), credentials.clone(), telemetry.clone());
         let bounds = config.proxy.bounds;
@@ -184,18 +194,4 @@ pub(super) fn policy(deployment: &Deployment) -> Policy {
         edge: deployment.edge,
         limit_id: deployment.limit_id.clone(),
     }
-}
-
-/// Returns the client with these timeouts. An existing one is used again, with its connections.
-pub(super) fn client_for(
-    timeouts: Timeouts,
-    clients: &mut Vec<(Timeouts, Client)>,
-    make: &dyn Fn(Timeouts) -> Client,
-) -> Client {
-    if let Some((_, client)) = clients.iter().find(|(known, _)| *known == timeouts) {
-        return client.clone();
-    }
-    let client = make(timeouts);
-    clients.push((timeouts, client.clone()));
-    client
 }

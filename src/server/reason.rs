@@ -6,7 +6,20 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
-use rustls::{CertificateError, Error as Tls};
+use rustls::{AlertDescription, CertificateError, Error as Tls};
+
+use crate::config::named::is_webpki;
+
+pub(super) const NO_CLIENT_CERTIFICATE: &str = "client certificate: the server requires one, and none is configured. \
+    Set tls.certificate in the deployment, or ssl_certificate in a LiteLLM file.";
+
+/// The command that makes a self-signed certificate which rustls accepts.
+const REISSUE: &str = "Issue one that has it, for example with `openssl req -x509 -addext subjectAltName=DNS:HOST`.";
+
+/// An error whose text is already a complete reason.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Explained(pub(super) String);
 
 /// Why there is no answer. The texts are for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,8 +82,17 @@ fn of_io(error: &io::Error) -> Option<String> {
 fn of_tls(error: &Tls) -> String {
     match error {
         Tls::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "certificate: its authority is not known here; name it in proxy.upstream_ca".to_owned()
+            "certificate: its issuer is not trusted. Add the CA's certificate, or the server's if it is self-signed, \
+             to tls.ca in the deployment, proxy.upstream_ca or SSL_CERT_FILE."
+                .to_owned()
         }
+        Tls::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) if presented.is_empty() => {
+            format!("certificate: it has no subjectAltName. {REISSUE}")
+        }
+        error if is_webpki(error, &webpki::Error::UnsupportedCertVersion) => {
+            format!("certificate: it is X.509 version 1, which has no subjectAltName. {REISSUE}")
+        }
+        Tls::AlertReceived(AlertDescription::CertificateRequired) => NO_CLIENT_CERTIFICATE.to_owned(),
         Tls::InvalidCertificate(error) => format!("certificate: {error}"),
         // The answer is not TLS. Mostly it is plain HTTP.
         Tls::InvalidMessage(_) => "TLS: not a TLS server".to_owned(),

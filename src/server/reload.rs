@@ -15,15 +15,19 @@ use tokio::signal::unix::Signal;
 
 use super::admin::Admin;
 use super::client::Client;
-use super::pod::{builder, client_for};
+use super::clients::{self, Clients};
+use super::pod::builder;
 use super::proxy::Proxy;
-use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of, summary};
+use crate::config::named::FileError;
+use crate::config::{Config, ConfigError, Deployment, Source, stamp_of, summary};
 use crate::pod::reread::Files;
 use crate::telemetry::{ReloadState, Telemetry};
 
 /// How often to look at the file. Kubernetes itself takes up to a minute to bring a changed ConfigMap. The content is
 /// compared and not the file's time, because a ConfigMap changes by a link.
 const EVERY: Duration = Duration::from_secs(5);
+
+type MakeClient = dyn Fn(&Deployment) -> Client + Send + Sync;
 
 /// Everything that a changed configuration reaches.
 pub(crate) struct Reload {
@@ -33,7 +37,7 @@ pub(crate) struct Reload {
     pub(super) admin: Arc<Admin>,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) result: ReloadState,
-    pub(super) client: Box<dyn Fn(Timeouts) -> Client + Send + Sync>,
+    pub(super) client: Box<MakeClient>,
     pub(super) state: Mutex<State>,
 }
 
@@ -46,15 +50,14 @@ pub(super) struct State {
     /// Why the configuration was refused, if it was. It is read again each time, because the mistake may stand in a
     /// file that is not in `seen`.
     refused: Option<String>,
-    /// One client for each set of timeouts, so that connections stay open if something else changes.
-    clients: Vec<(Timeouts, Client)>,
+    clients: Clients,
 }
 
 /// Why nothing was changed.
 type Refused = Box<dyn std::error::Error + Send + Sync>;
 
 impl State {
-    pub(super) fn new(running: Config, clients: Vec<(Timeouts, Client)>) -> Mutex<Self> {
+    pub(super) fn new(running: Config, clients: Clients) -> Mutex<Self> {
         Mutex::new(Self { seen: running.files.clone(), running, refused: None, clients })
     }
 }
@@ -136,12 +139,20 @@ impl Reload {
     /// Puts the files' configuration into force, and returns what that changed.
     fn apply(&self, state: &mut State) -> Result<Option<String>, Refused> {
         let config = self.source.load()?;
+        // A certificate that is half rotated must not replace the one that works.
+        let known = tls_errors(&state.running);
+        if let Some(error) = tls_errors(&config).into_iter().find(|error| !known.contains(error)) {
+            return Err(error.clone().into());
+        }
         let limiter = self.limiter.reconfigure(builder(&config.deployments))?;
         let State { running, seen, clients, .. } = state;
-        self.proxy.serve_these(&config.deployments, &limiter, |deployment| {
-            client_for(deployment.timeouts, clients, &self.client)
-        })?;
-        clients.retain(|(timeouts, _)| config.deployments.iter().any(|deployment| deployment.timeouts == *timeouts));
+        self.proxy.serve_these(&config.deployments, &limiter, |deployment| clients.get(deployment, &self.client))?;
+        clients.retain(&config.deployments);
+        clients::log_egress(&running.proxy, &running.deployments, &config.deployments);
+        for remark in config.remarks.iter().filter(|remark| !running.remarks.contains(remark)) {
+            tracing::warn!(event = "config_remark", "{remark}");
+        }
+        running.remarks.clone_from(&config.remarks);
         let fixed = fixed(running, &config);
         if !fixed.is_empty() {
             tracing::warn!(
@@ -156,6 +167,12 @@ impl Reload {
         *seen = config.files;
         Ok(changes)
     }
+}
+
+/// Returns the errors of the certificate files that a LiteLLM configuration names.
+fn tls_errors(config: &Config) -> Vec<&FileError> {
+    let all = config.deployments.iter().filter_map(|deployment| deployment.tls.as_ref());
+    all.flat_map(|tls| &tls.errors).collect()
 }
 
 /// Names what changed among the deployments, and when.
@@ -214,6 +231,7 @@ fn fixed(running: &Config, read: &Config) -> Vec<&'static str> {
         ("proxy.callers_file", p.callers_file != q.callers_file),
         ("proxy.tls", p.tls.as_ref().map(|tls| &tls.pair) != q.tls.as_ref().map(|tls| &tls.pair)),
         ("proxy.upstream_ca", p.upstream_ca != q.upstream_ca),
+        ("proxy.forward_proxy", p.network.is_direct != q.network.is_direct),
         ("proxy.cors_origins", p.cors_origins != q.cors_origins),
         ("proxy.uncharged", p.uncharged != q.uncharged),
         ("proxy.max_body", p.max_body != q.max_body),
@@ -228,7 +246,8 @@ fn fixed(running: &Config, read: &Config) -> Vec<&'static str> {
         ("rls.domains", e.map(|rls| &rls.answers) != f.map(|rls| &rls.answers)),
         ("general_settings.master_key", p.fixed_credentials != q.fixed_credentials),
     ];
-    parts.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()
+    let variables = ("the proxy variables, SSL_CERT_FILE or SSL_CERT_DIR", !p.network.has_same_variables(&q.network));
+    parts.into_iter().chain([variables]).filter(|(_, differs)| *differs).map(|(name, _)| name).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! TLS, on the proxy port and to upstreams.
+//! TLS, on the listening ports and to an xDS server. Upstreams are in `trust`.
 //!
 //! Knows rustls, with ring. Must not know what is spoken inside, or in which files certificates are. The invariant it
 //! keeps: a new certificate counts for new connections, and the others go on.
@@ -119,7 +119,7 @@ fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, Error
 /// shows its certificate, if it has one.
 ///
 /// # Errors
-/// As [`client`].
+/// If rustls cannot offer its default protocol versions with ring, or one of these cannot be an authority.
 pub(super) fn mutual(
     authorities: &[CertificateDer<'static>],
     own: Option<Arc<CertifiedKey>>,
@@ -135,19 +135,4 @@ pub(super) fn mutual(
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => builder.with_no_client_auth(),
     })
-}
-
-/// Returns the TLS settings for upstreams. Their certificates must come from a public authority or one of these.
-///
-/// # Errors
-/// If rustls cannot offer its default protocol versions with ring, or one of these cannot
-/// be an authority.
-pub(super) fn client(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, Error> {
-    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-    for authority in authorities {
-        roots.add(authority.clone())?;
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }

@@ -145,6 +145,7 @@ pub(in crate::config) fn deployment(
     let limit_id = written.limit_id.map(|id| check.written(id, format!("{field}.limit_id")));
     let limit_id = check.parsed(limit_id, name);
     let api_key = written.api_key.and_then(|key| api_key(check, &key, field));
+    let tls = check.upstream_tls(written.tls, upstream.as_ref(), field);
     let timeouts = timeouts(check, written.timeouts, field);
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
     let profile = check.choice(written.provider, &format!("{field}.provider"), &profiles);
@@ -241,6 +242,7 @@ pub(in crate::config) fn deployment(
         upstream,
         api_key,
         timeouts,
+        tls,
         quotas,
         limit_id,
         classes,

@@ -16,10 +16,16 @@ use crate::config::callers::Callers;
 use crate::config::named::{self, Pair};
 use crate::config::scalar::size;
 use crate::config::setting::{Check, Setting};
-use crate::config::{Bounds, Flags, Listen, PROXY_PORT, Proxy, Secret, Tls, file};
+use crate::config::{Bounds, Flags, Listen, Network, PROXY_PORT, Proxy, Secret, Tls, file};
 
 impl Check<'_> {
-    pub(super) fn proxy(&mut self, file: file::Proxy, fixed_credentials: Vec<Secret>, flags: &Flags) -> Proxy {
+    pub(super) fn proxy(
+        &mut self,
+        file: file::Proxy,
+        fixed_credentials: Vec<Secret>,
+        network: Network,
+        flags: &Flags,
+    ) -> Proxy {
         let credentials = file.credentials_file.map(|text| self.written(text, "proxy.credentials_file"));
         let credentials_file = credentials.as_ref().map(|setting| PathBuf::from(&setting.text));
         let mut credentials = credentials.map(|setting| self.credentials(&setting)).unwrap_or_default();
@@ -85,6 +91,7 @@ impl Check<'_> {
             callers_file,
             tls,
             upstream_ca: upstream_ca.unwrap_or_default(),
+            network,
             cors_origins,
             uncharged: file.uncharged,
             max_body,

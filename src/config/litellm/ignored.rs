@@ -15,7 +15,7 @@ impl<'a> Reader<'a> {
             }
         }
         for (name, _) in entry.params.entries().chain(entry.defaults.entries()) {
-            if !is_read(name) {
+            if !is_read(name) && name != "ssl_verify" {
                 self.ignored.insert(unread("litellm_params", name));
             }
         }
@@ -43,6 +43,10 @@ impl<'a> Reader<'a> {
                     "vertex_location",
                     "priority_reservation",
                     "priority_reservation_settings",
+                    "ssl_verify",
+                    "ssl_certificate",
+                    "aiohttp_trust_env",
+                    "disable_aiohttp_trust_env",
                 ],
             ),
             ("general_settings", &["master_key"]),

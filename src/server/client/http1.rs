@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::BoxError;
 use axum::body::Bytes;
 use axum::http::uri::Scheme;
-use axum::http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -97,6 +97,12 @@ impl Slot {
             Some(_) => Failure::Unprocessed,
             None => Failure::Broken(reason::of(error.error())),
         })?;
+        if let Some(proxy) = &connection.forward_proxy
+            && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        {
+            // The status is the proxy's, which has not forwarded the request.
+            return Err(Failure::Unreachable(proxy.if_unauthorized.clone()));
+        }
         self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(self.pool.timeouts.keep_alive));
         Ok(response.map(|body| ResponseBody { body, _slot: self }))
     }

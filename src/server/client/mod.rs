@@ -125,7 +125,7 @@ impl Slot {
             Self::Http1(slot) => slot.send(request).await.map(|response| response.map(Either::Left)),
             Self::Http2(slot) => slot.send(request).await.map(|response| response.map(Either::Right)),
         };
-        if matches!(sent, Err(Failure::Unprocessed)) {
+        if matches!(sent, Err(Failure::Unprocessed | Failure::Unreachable(_))) {
             written.store(false, Ordering::Release);
         }
         sent

@@ -43,10 +43,10 @@ use tokio::net::TcpStream;
 use tower::ServiceExt;
 
 use super::admin::Admin;
-use super::client::{Client, Connector};
+use super::client::Client;
 use super::credentials::Credentials;
 use super::proxy::Proxy;
-use crate::config::{Bounds, Deployment, Flags, Tokenizer, parse};
+use crate::config::{Bounds, Flags, Tokenizer, parse};
 use crate::stub::{Behaviour, Stub};
 use crate::telemetry::Telemetry;
 
@@ -119,10 +119,7 @@ impl Bench {
         let telemetry = Arc::new(Telemetry::new());
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
-        let tls = super::tls::client(&config.proxy.upstream_ca).unwrap();
-        let client = |deployment: &Deployment| {
-            Client::new(Connector::new(deployment.timeouts, tls.clone()), deployment.timeouts)
-        };
+        let client = super::clients::factory(&config.proxy).unwrap();
         let proxy =
             Proxy::new(&config.deployments, &limiter, credentials.clone(), &config.proxy, telemetry.clone(), client);
         let admin = Admin::new(limiter.clone(), None, credentials, telemetry.clone());

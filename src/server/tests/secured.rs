@@ -116,7 +116,7 @@ impl Port {
         certificate: &CertificateDer<'static>,
         protocol: &str,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        let mut config = tls::client(std::slice::from_ref(certificate)).unwrap();
+        let mut config = tls::mutual(std::slice::from_ref(certificate), None).unwrap();
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         let io = TcpStream::connect(self.at).await.unwrap();
         TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("localhost").unwrap(), io).await
