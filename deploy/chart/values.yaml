@@ -87,6 +87,11 @@ embedded:
   # With discovery: kubernetes, your pods' service account. Default: the chart creates one, named after the release.
   serviceAccountName: ""
 
+# For a cloud identity instead of upstream keys: docs/cloud-identity.md. Not used with embedded.enabled.
+serviceAccount:
+  annotations: {}
+podLabels: {}
+
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

@@ -223,6 +223,15 @@ def main():
     created = [name for kind, name in map(identity, theirs) if kind == "Secret"]
     check(created == ["quotum-gossip"], f"existing Secrets are replaced: {created}")
 
+    client = {"azure.workload.identity/client-id": "a-client"}
+    use = {"azure.workload.identity/use": "true"}
+    labels = use | {"app.kubernetes.io/name": "other"}
+    with_identity = render(NEEDED | {"serviceAccount": {"annotations": client}, "podLabels": labels})
+    (account,) = (each for each in with_identity if each["kind"] == "ServiceAccount")
+    check(account["metadata"]["annotations"] == client, "serviceAccount.annotations are not applied")
+    usual = pod(render(NEEDED))["metadata"]["labels"]
+    check(pod(with_identity)["metadata"]["labels"] == usual | use, "podLabels are not added to the chart's own")
+
     embedded = {"enabled": True, "serviceAccountName": "ours", "podLabels": {"app": "ours"}}
     by_kind = {each["kind"]: each for each in render(CASES["embedded"] | {"discovery": "kubernetes", "embedded": embedded})}
     check("ServiceAccount" not in by_kind and by_kind["RoleBinding"]["subjects"][0]["name"] == "ours", "serviceAccountName")

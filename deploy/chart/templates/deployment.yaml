@@ -5,6 +5,10 @@ metadata:
   name: {{ include "quotum.name" . }}
   labels:
     {{- include "quotum.labels" . | nindent 4 }}
+  {{- with (.Values.serviceAccount | default dict).annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 automountServiceAccountToken: false
 ---
 apiVersion: apps/v1
@@ -29,7 +33,8 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "quotum.labels" . | nindent 8 }}
+        {{- /* The chart's own labels win, because selectors depend on them. */}}
+        {{- merge (include "quotum.labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       {{- $annotations := .Values.podAnnotations | default dict }}
       {{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
       {{- /* Variables are read only at startup, so a change must replace the pods. */}}
