@@ -51,6 +51,7 @@ pub struct Telemetry {
     unreported: Family<Labels, Counter>,
     reloads: Family<Labels, Counter>,
     reload_states: ReloadStates,
+    credential_states: ReloadStates,
     turned_away: Family<Labels, Counter>,
     ignored_names: Counter,
     answered: Family<Answered, Counter>,
@@ -104,6 +105,7 @@ impl Default for Telemetry {
             unreported: Family::default(),
             reloads,
             reload_states: ReloadStates::default(),
+            credential_states: ReloadStates::default(),
             turned_away: Family::default(),
             ignored_names: Counter::default(),
             answered: Family::default(),
@@ -147,6 +149,11 @@ impl Telemetry {
     /// Returns the results of the latest reloads of all files.
     pub fn reload_states(&self) -> &ReloadStates {
         &self.reload_states
+    }
+
+    /// Returns the results of the latest refreshes of upstream credentials that do not come from a file.
+    pub fn credential_states(&self) -> &ReloadStates {
+        &self.credential_states
     }
 
     /// Notes what gossip has carried since the start. If this is never called, these metrics are missing.
@@ -253,6 +260,7 @@ impl Telemetry {
         );
         registry.register("config_reloads", "Times the configuration was read again", self.reloads.clone());
         rejected_files(&mut registry, &self.reload_states);
+        failing_credentials(&mut registry, &self.credential_states);
         let help = "Connections over max_connections and requests with too large a head, refused before any limit";
         registry.register("callers_turned_away", help, self.turned_away.clone());
         let help = "Requests that name their caller in a header, without the credential of a gateway that may do so";
@@ -359,6 +367,12 @@ fn rejected_files(registry: &mut Registry, states: &ReloadStates) {
     for rejection in &rejections {
         files.get_or_create(&labels(&[("file", &rejection.file)])).set(1);
     }
+}
+
+fn failing_credentials(registry: &mut Registry, states: &ReloadStates) {
+    let failing: Gauge = Gauge::default();
+    failing.set(states.rejections().len() as i64);
+    registry.register("credentials_failing", "Upstream identities whose latest credential refresh failed", failing);
 }
 
 fn labels(pairs: &[(&str, &str)]) -> Labels {

@@ -80,7 +80,8 @@ enum Command {
     /// Print the help of a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
-        /// A command, or one of: quickstart, configuration, litellm-config, envoy, networks, operating, performance.
+        /// A command, or one of: quickstart, configuration, litellm-config, cloud-identity, envoy, networks, operating,
+        /// performance.
         topic: Option<String>,
     },
     /// Declare a replica dead that will not come back.
@@ -95,10 +96,11 @@ enum Command {
 }
 
 /// Pages of the manual that are part of the command, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 7] = [
+const PAGES: [(&str, &str); 8] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),
+    ("cloud-identity", include_str!("../../docs/cloud-identity.md")),
     ("envoy", include_str!("../../docs/envoy.md")),
     ("networks", include_str!("../../docs/networks.md")),
     ("operating", include_str!("../../docs/operating.md")),

@@ -92,6 +92,9 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
     for upstream in &status.upstreams {
         writeln!(lines, "upstream of {upstream}")?;
     }
+    for problem in status.credentials_failing.iter().flat_map(|problems| problems.lines()) {
+        writeln!(lines, "credential refresh failed: {problem}")?;
+    }
     if let Some(refused) = &status.config_refused {
         for problem in refused.lines() {
             writeln!(lines, "config refused, the old one is in force: {problem}")?;

@@ -3,37 +3,64 @@
 //! Knows headers, parameters and tokens that a deployment adds. Must not know which file says so, or how a request is
 //! sent. The invariant it keeps: a parameter that a caller sets is never changed.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
 use axum::http::{HeaderName, HeaderValue, Uri};
 use bytes::Bytes;
 
+use super::identity::aws::Credentials;
+use super::identity::{AwsIdentity, AwsKeys, AzureIdentity};
 use super::pattern::Wildcard;
 use super::scalar::Secret;
+use super::tree::Tree;
 use crate::layer::parts::with_unset;
 
 /// With what a base ends that has Claude on Vertex AI.
 pub const CLAUDE_ON_VERTEX: &str = "/publishers/anthropic/models";
 
-/// Where to read a token that expires, again and again.
+/// The source of credentials that expire and are refreshed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenSource {
     File(PathBuf),
-    /// A command that prints it, with its arguments.
+    /// A command that prints the token, with its arguments.
     Command(Vec<String>),
-    /// Google's sign-in: with credentials or the path to them, and without as its own libraries find them.
+    /// Google credentials as JSON or the path to them. Without any, the machine's default credentials.
     Google(Option<Secret>),
+    Azure(Box<AzureIdentity>),
+    Aws(Box<AwsIdentity>),
 }
 
-/// The keys with which requests to AWS are signed.
-#[derive(Clone, Debug, PartialEq)]
-pub struct AwsKeys {
-    pub id: String,
-    pub secret: Secret,
-    /// What comes with keys that expire.
-    pub session: Option<Secret>,
-    pub region: String,
+impl TokenSource {
+    /// Reads a command: a list of words, or a line for the shell.
+    pub(super) fn command(written: &Tree) -> Option<Self> {
+        let word = |word: &Tree| match word {
+            Tree::Text(text) => Some(text.clone()),
+            Tree::Number(number) => Some(number.to_string()),
+            _ => None,
+        };
+        let words: Vec<String> = match written {
+            Tree::List(words) => words.iter().map(|written| word(&written.value)).collect::<Option<_>>()?,
+            Tree::Text(line) => ["sh", "-c", line].map(str::to_owned).to_vec(),
+            _ => return None,
+        };
+        (!words.is_empty()).then_some(Self::Command(words))
+    }
+}
+
+/// Names the identity without any secret. A command's arguments may hold one.
+impl fmt::Display for TokenSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "token file {}", path.display()),
+            Self::Command(words) => write!(f, "token command `{}`", words.first().map_or("", String::as_str)),
+            Self::Google(Some(_)) => f.write_str("Google credentials JSON"),
+            Self::Google(None) => f.write_str("Google default credentials"),
+            Self::Azure(identity) => identity.fmt(f),
+            Self::Aws(identity) => identity.fmt(f),
+        }
+    }
 }
 
 /// What a deployment adds to its callers' requests.
@@ -51,9 +78,9 @@ pub struct Access {
     pub deployment: Option<String>,
     /// Parameters for requests that do not set them, each with its JSON.
     pub parameters: Vec<(String, String)>,
-    /// Where to read the token that is sent in the place of a key.
+    /// The source of expiring credentials that are used instead of a key.
     pub token: Option<TokenSource>,
-    /// What signs requests in the place of a key.
+    /// Static AWS keys that sign requests instead of a key.
     pub aws: Option<AwsKeys>,
     /// The models that are served, if the deployment's name is a pattern.
     pub wildcard: Option<Wildcard>,
@@ -132,6 +159,21 @@ impl Access {
             upstream.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("api-version="));
         let responses = azure_responses(resource, version.unwrap_or("v1")).parse().ok();
         Arc::new(Self { responses, deployment: rest.split(['/', '?']).next().map(str::to_owned), ..Self::default() })
+    }
+
+    pub(super) fn sign_with(&mut self, credentials: Credentials) {
+        match credentials {
+            Credentials::Static(keys) => self.aws = Some(keys),
+            Credentials::Temporary(identity) => self.token = Some(TokenSource::Aws(identity)),
+        }
+    }
+
+    /// Returns whether both are configured with the same identity. The temporary credentials in use do not matter.
+    pub(crate) fn has_same_identity(&self, other: &Self) -> bool {
+        match (&self.token, &other.token) {
+            (Some(TokenSource::Aws(own)), Some(TokenSource::Aws(others))) => own.is_same_principal(others),
+            (own, others) => own == others && self.aws == other.aws,
+        }
     }
 
     /// Returns the body of a request to a path below the base, with the deployment's defaults for parameters that the

@@ -20,6 +20,7 @@ use super::scalar::address;
 use super::setting::{Check, Setting, name};
 use super::{ADMIN_PORT, Config, ConfigError, Environment, Flags, Gossip, Listen, Pods, Secret, litellm};
 
+mod auth;
 pub(super) mod callers;
 mod classes;
 pub(super) mod deployment;

@@ -148,6 +148,7 @@ pub(super) struct Deployment {
     pub(super) upstream_model: Text,
     pub(super) provider: Text,
     pub(super) api_key: Option<Spanned<Secret>>,
+    pub(super) auth: Option<Spanned<Tree>>,
     #[serde(deserialize_with = "or_default")]
     pub(super) timeouts: Timeouts,
     pub(super) limits: Option<Spanned<Vec<Spanned<Limit>>>>,

@@ -8,6 +8,7 @@
 mod azure;
 mod bedrock;
 mod failing;
+mod identity;
 mod ignored;
 mod include;
 mod limits;

@@ -10,6 +10,7 @@ mod check;
 pub mod envoy;
 mod file;
 pub(crate) mod forward;
+pub mod identity;
 mod litellm;
 pub(crate) mod named;
 mod network;
@@ -46,7 +47,8 @@ use rustls::sign::CertifiedKey;
 
 pub use crate::pod::kubernetes::Pods;
 pub use crate::pod::{Environment, environment};
-pub use access::{Access, AwsKeys, CLAUDE_ON_VERTEX, TokenSource};
+pub use access::{Access, CLAUDE_ON_VERTEX, TokenSource};
+pub use identity::AwsKeys;
 pub(crate) use named::stamp_of;
 pub use network::{Network, UpstreamTls};
 pub use scalar::Secret;

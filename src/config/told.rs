@@ -168,6 +168,11 @@ pub(super) fn understood(deployment: &Deployment) -> String {
     let limits: Vec<String> =
         quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string).collect();
     let limits = if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") };
-    let key = if api_key.is_some() || access.token.is_some() || access.aws.is_some() { "" } else { ", no key" };
+    let key = match (&access.token, &access.aws, api_key) {
+        (Some(source), ..) => format!(", {source}"),
+        (None, Some(_), _) => ", AWS access keys".to_owned(),
+        (None, None, Some(_)) => String::new(),
+        (None, None, None) => ", no key".to_owned(),
+    };
     format!("  {model}: {address}{provider}{name}{key}, {limits} [{id}]")
 }

@@ -115,6 +115,7 @@ pub fn status(pod: &dyn Shown) -> PodStatus {
         shown.gossip = Some(cluster.stats().into());
     }
     shown.config_refused = pod.telemetry().reload_states().summary();
+    shown.credentials_failing = pod.telemetry().credential_states().summary();
     shown.upstreams = pod.telemetry().failing().list();
     shown.callers = pod.telemetry().callers().list();
     shown.decision_ns = Some(pod.telemetry().decisions());

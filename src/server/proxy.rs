@@ -23,6 +23,7 @@ use super::address::{Address, BASES};
 use super::callers::Callers;
 use super::client::Client;
 use super::credentials::Credentials;
+use super::identity::Tokens;
 use super::intake::Intake;
 use super::kept::{Holders, Kept, is_uncharged};
 use super::models::Models;
@@ -30,7 +31,6 @@ use super::outcome::Outcomes;
 use super::routing::Place;
 use super::served::Served;
 use super::start_error::StartError;
-use super::token::Tokens;
 use super::upstream::{Target, Upstream};
 use crate::config::{self, Bounds, Deployment};
 use crate::layer::parts::refusal::Refusal;
@@ -114,17 +114,15 @@ impl Proxy {
         let before = self.models();
         let meters: BTreeMap<&str, &Meter> =
             before.all().map(|served| (served.configured.id.as_str(), &*served.meter)).collect();
-        let mut tokens = Tokens::of(before.all().filter_map(|served| served.upstream.token().cloned()));
+        let mut tokens = Tokens::after(before.all().filter_map(|served| served.upstream.token().cloned()));
         let mut all = Vec::new();
         for deployment in deployments {
             let place = Place { order: deployment.order, weight: deployment.weight };
-            let token = deployment.access.token.as_ref().map(|source| tokens.get(source));
-            if let Some(token) = &token {
-                self.telemetry.reload_states().track(token.reload_state());
-            }
+            let client = client(deployment);
+            let token = deployment.access.token.as_ref().map(|source| tokens.get(source, &client, &self.telemetry));
             let handle = limiter.handle(&deployment.id)?;
             let meter = meter(deployment).after(meters.get(deployment.id.as_str()).copied());
-            let upstream = Upstream::new(deployment.clone(), client(deployment), token);
+            let upstream = Upstream::new(deployment.clone(), client, token);
             let served = Served::new(deployment.clone(), handle, Arc::new(meter), upstream);
             all.push((Box::new(served), place));
         }

@@ -16,10 +16,21 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_')
 const DATE: &str = "x-amz-date";
 const SESSION: &str = "x-amz-security-token";
 
-/// Signs a request with this body, for the next five minutes. Returns `None` if a key holds what no header can carry.
+/// Signs a request to Bedrock, for the next five minutes. Returns `None` if a key is not a valid header value.
 pub(super) fn sign<B>(request: &mut Request<B>, body: &[u8], keys: &AwsKeys, now: Timestamp) -> Option<()> {
+    sign_for("bedrock", request, body, keys, now)
+}
+
+/// Signs a request to any AWS service.
+pub(super) fn sign_for<B>(
+    service: &str,
+    request: &mut Request<B>,
+    body: &[u8],
+    keys: &AwsKeys,
+    now: Timestamp,
+) -> Option<()> {
     let date = now.strftime("%Y%m%dT%H%M%SZ").to_string();
-    let scope = format!("{}/{}/bedrock/aws4_request", &date[..8], keys.region);
+    let scope = format!("{}/{}/{service}/aws4_request", &date[..8], keys.region);
     let uri = request.uri();
     let is_usual = uri.port_u16() == Some(if uri.scheme_str() == Some("http") { 80 } else { 443 });
     let host = if is_usual { uri.host()? } else { uri.authority()?.as_str() };

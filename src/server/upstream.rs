@@ -18,8 +18,8 @@ use thread_local::ThreadLocal;
 use tokio::time::{Instant, timeout_at};
 
 use super::client::{Client, ResponseBody, Slot};
+use super::identity::{Lease, Token};
 use super::reason::Failure;
-use super::token::Token;
 use super::{signature, vertex};
 use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
@@ -48,7 +48,7 @@ pub(crate) struct Upstream {
     configured: Arc<Deployment>,
     /// The key as a bearer, and as it is.
     api_key: Option<[HeaderValue; 2]>,
-    /// Sent in the place of a key.
+    /// An expiring credential that is used instead of a key.
     token: Option<Token>,
     /// The path that each thread last asked for without a query, and its address: most requests have the same.
     latest: ThreadLocal<RefCell<Option<(String, Uri)>>>,
@@ -58,6 +58,8 @@ pub(crate) struct Upstream {
 pub(super) struct Prepared {
     slot: Slot,
     request: Request<Bytes>,
+    /// The expiring credential in the request, if it has one.
+    lease: Option<Arc<Lease>>,
     /// When `timeouts.first_byte` ends.
     deadline: Instant,
 }
@@ -84,9 +86,8 @@ impl Upstream {
         // One account may have a base for each of its models, and one beside them.
         let own = self.base(OF_ACCOUNTS[0]);
         let others = other.base(OF_ACCOUNTS[0]);
-        let [own_access, others_access] = [self, other].map(|upstream| &*upstream.configured.access);
         (own, &self.api_key) == (others, &other.api_key)
-            && (&own_access.token, &own_access.aws) == (&others_access.token, &others_access.aws)
+            && self.configured.access.has_same_identity(&other.configured.access)
     }
 
     /// Returns whose API it is, as far as its configuration says.
@@ -116,9 +117,11 @@ impl Upstream {
         *request.uri_mut() =
             self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the address is too long".into()))?;
         *request.headers_mut() = self.headers(headers, to);
+        let mut lease = None;
         if let Some(token) = &self.token {
-            let bearer = Box::pin(token.bearer()).await.map_err(Failure::Unreachable)?;
-            request.headers_mut().insert(header::AUTHORIZATION, bearer);
+            let current = lease.insert(Box::pin(token.lease()).await.map_err(Failure::Unreachable)?);
+            let authorized = current.authorize(&mut request, &body);
+            authorized.ok_or_else(|| Failure::Unreachable("token: not a valid header value".into()))?;
         }
         if let Some(keys) = &self.configured.access.aws {
             let signed = signature::sign(&mut request, &body, keys, Timestamp::now());
@@ -126,7 +129,7 @@ impl Upstream {
         }
         let deadline = Instant::now() + self.configured.timeouts.first_byte;
         let slot = timeout_at(deadline, self.client.connect(request.uri())).await.unwrap_or(Err(Failure::Slow))?;
-        Ok(Prepared { slot, request: request.map(|()| body), deadline })
+        Ok(Prepared { slot, request: request.map(|()| body), lease, deadline })
     }
 
     /// Sends a request at once and returns the response's headers. Sets `written` if bytes may have left.
@@ -141,8 +144,12 @@ impl Upstream {
         prepared: Prepared,
         written: &AtomicBool,
     ) -> Result<Response<ResponseBody>, Failure> {
-        let Prepared { slot, request, deadline } = prepared;
-        timeout_at(deadline, slot.send(request, written)).await.unwrap_or(Err(Failure::Slow))
+        let Prepared { slot, request, lease, deadline } = prepared;
+        let response = timeout_at(deadline, slot.send(request, written)).await.unwrap_or(Err(Failure::Slow))?;
+        if let Some(lease) = lease {
+            lease.observe(&response);
+        }
+        Ok(response)
     }
 
     /// Returns whether the base with this path and query is short enough.

@@ -53,6 +53,8 @@ pub struct PodStatus {
     pub ignored: Ignored,
     /// The configuration files that were rejected on reload, one line with file and cause for each problem.
     pub config_refused: Option<String>,
+    /// The upstream identities whose latest credential refresh failed, one line with the cause for each.
+    pub credentials_failing: Option<String>,
     /// How it finds its peers while the configured way does not work.
     pub discovery_fallback: Option<Fallback>,
     /// What gossip has carried since the start.
@@ -356,6 +358,7 @@ impl From<&Status> for PodStatus {
                 impossible_gift: ignored.impossible_gift,
             },
             config_refused: None,
+            credentials_failing: None,
             discovery_fallback: None,
             gossip: None,
             upstreams: Vec::new(),

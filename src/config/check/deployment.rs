@@ -18,7 +18,7 @@ use super::kind::kind;
 use crate::config::file;
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
-use crate::config::{Access, Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported};
+use crate::config::{Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported};
 
 /// The largest output cap that may be written. Every model's is far lower.
 const MAX_TOKENS: i64 = i32::MAX as i64;
@@ -144,6 +144,8 @@ pub(in crate::config) fn deployment(
     let id = check.parsed(id, name);
     let limit_id = written.limit_id.map(|id| check.written(id, format!("{field}.limit_id")));
     let limit_id = check.parsed(limit_id, name);
+    let has_api_key = written.api_key.is_some();
+    let access = upstream.as_ref().map(|base| super::auth::access(check, written.auth, has_api_key, base, field));
     let api_key = written.api_key.and_then(|key| api_key(check, &key, field));
     let tls = check.upstream_tls(written.tls, upstream.as_ref(), field);
     let timeouts = timeouts(check, written.timeouts, field);
@@ -238,7 +240,7 @@ pub(in crate::config) fn deployment(
         id: id.unwrap_or_else(|| default_id(&model, upstream_model.as_deref().unwrap_or(&model), &upstream)),
         model,
         upstream_model,
-        access: Access::of_address(&upstream),
+        access: access?,
         upstream,
         api_key,
         timeouts,

@@ -3,7 +3,7 @@
 //! Knows the names of all settings that have a meaning here. Must not know what they mean.
 
 use super::section::Map;
-use super::{Entry, Reader, failing, is_read, limits, own, unread};
+use super::{Entry, Reader, failing, identity, is_read, limits, own, unread};
 
 impl<'a> Reader<'a> {
     /// Notes what of an entry is not read.
@@ -15,7 +15,7 @@ impl<'a> Reader<'a> {
             }
         }
         for (name, _) in entry.params.entries().chain(entry.defaults.entries()) {
-            if !is_read(name) && name != "ssl_verify" {
+            if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) {
                 self.ignored.insert(unread("litellm_params", name));
             }
         }
@@ -41,6 +41,8 @@ impl<'a> Reader<'a> {
                     "model_alias_map",
                     "vertex_project",
                     "vertex_location",
+                    "vertex_credentials",
+                    "enable_azure_ad_token_refresh",
                     "priority_reservation",
                     "priority_reservation_settings",
                     "ssl_verify",

@@ -71,11 +71,7 @@ impl<'a> Reader<'a> {
         let [(name, value)] = Map::of(written).entries else { return None };
         match (name.as_str(), &value.value) {
             ("file", _) => Some(TokenSource::File(self.text(Some(value), field)?.into())),
-            ("command", Tree::List(words)) => {
-                let words: Option<Vec<String>> = words.iter().map(|word| text_of(&word.value)).collect();
-                words.filter(|words| !words.is_empty()).map(TokenSource::Command)
-            }
-            ("command", Tree::Text(line)) => Some(TokenSource::Command(["sh", "-c", line].map(str::to_owned).to_vec())),
+            ("command", command) => TokenSource::command(command),
             _ => None,
         }
     }

@@ -7,13 +7,14 @@ use axum::http::{HeaderName, HeaderValue, Uri};
 use serde_saphyr::Spanned;
 
 use super::section::{Map, json_of, text_of};
-use super::{Entry, Reader, azure, bedrock, provider};
+use super::{Entry, Reader, azure, bedrock, identity, provider};
+use crate::config::Secret;
 use crate::config::access::{Access, CLAUDE_ON_VERTEX, is_parameter};
 use crate::config::check::deployment::upstream_base;
+use crate::config::identity::aws;
 use crate::config::pattern::Wildcard;
 use crate::config::scalar::placeholder;
 use crate::config::tree::Tree;
-use crate::config::{AwsKeys, Secret, TokenSource};
 
 /// Parameters that change where a request goes, or as whom, and are not read: what they stand beside is not served.
 const ELSEWHERE: [&str; 20] = [
@@ -50,9 +51,6 @@ const DEFAULTS_FIRST: [&str; 7] =
 /// Parameters by which an entry of Azure's signs in without a key.
 const ENTRA: [&str; 4] = ["azure_ad_token", "tenant_id", "client_id", "azure_username"];
 
-/// Parameters by which an entry of Bedrock's signs in as somebody else than its keys.
-const AWS_ROLES: [&str; 3] = ["aws_role_name", "aws_profile_name", "aws_web_identity_token"];
-
 /// How a model's provider is reached.
 pub(super) struct Way {
     pub(super) base: Uri,
@@ -72,7 +70,7 @@ struct Found {
     settings: Vec<String>,
     variables: Vec<&'static str>,
     /// What signs requests if there is no key.
-    aws: Option<AwsKeys>,
+    aws: Option<aws::Credentials>,
 }
 
 impl<'a> Entry<'a> {
@@ -167,7 +165,10 @@ impl<'a> Reader<'a> {
             (Ok(base), Ok(responses)) => {
                 access.responses = responses;
                 access.provider = Some(provider);
-                access.aws = found.aws;
+                if let Some(credentials) = found.aws {
+                    access.sign_with(credentials);
+                }
+                self.note_unused_identity(entry, &access);
                 Ok(Way { base, upstream_model: found.model, api_key, access })
             }
             // An address of Azure's holds the model's name, too.
@@ -341,7 +342,7 @@ impl<'a> Reader<'a> {
         let variables = vec!["AWS_BEARER_TOKEN_BEDROCK"];
         let has_key = entry.param("api_key").is_some() || self.token("bedrock").is_some();
         let has_key = has_key || self.variable(&variables).is_some();
-        let aws = if has_key { None } else { self.aws_keys(entry, region)? };
+        let aws = if has_key { None } else { self.aws_credentials(entry, region)? };
         Ok(Found {
             base: bedrock::base(&endpoint, path),
             needs_key: false,
@@ -351,45 +352,6 @@ impl<'a> Reader<'a> {
             variables,
             aws,
         })
-    }
-
-    /// Returns the keys that sign an entry's requests; `None` if only the machine that serves it has them.
-    fn aws_keys(&mut self, entry: &Entry<'a>, region: String) -> Result<Option<AwsKeys>, Option<String>> {
-        if let Some(role) = AWS_ROLES.into_iter().find(|name| entry.param(name).is_some()) {
-            return Err(Some(format!(
-                "signs in to AWS with its `{role}`, which is not done here; set AWS_BEARER_TOKEN_BEDROCK to a Bedrock API \
-                 key, or say where a token is: `quotum: {{ tokens: {{ bedrock: {{ file: /run/token }} }} }}`"
-            )));
-        }
-        let [id, secret, session] = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"]
-            .map(|name| self.text(entry.param(name), &entry.field(&format!(".litellm_params.{name}"))));
-        // A session belongs to its keys.
-        let (id, secret, session) = match (id, secret) {
-            (None, None) => (
-                self.variable(&["AWS_ACCESS_KEY_ID"]),
-                self.variable(&["AWS_SECRET_ACCESS_KEY"]),
-                self.variable(&["AWS_SESSION_TOKEN"]),
-            ),
-            (id, secret) => (id, secret, session),
-        };
-        match (id, secret) {
-            (Some(id), Some(secret)) => {
-                let id = id.trim().to_owned();
-                let secret = Secret::new(secret.trim());
-                let session = session.map(|session| Secret::new(session.trim()));
-                let keys = [Some(id.as_str()), session.as_ref().map(Secret::reveal)];
-                if keys.into_iter().flatten().any(|key| HeaderValue::from_str(key).is_err()) {
-                    return Err(Some("its AWS keys hold characters that a header cannot carry".into()));
-                }
-                Ok(Some(AwsKeys { id, secret, session, region }))
-            }
-            _ if self.is_offline => Ok(None),
-            _ => Err(Some(
-                "has no key; write aws_access_key_id and aws_secret_access_key (or set AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY), or set AWS_BEARER_TOKEN_BEDROCK"
-                    .into(),
-            )),
-        }
     }
 
     /// Vertex's endpoint for OpenAI's API, which has Google's own models and some of others, or for Anthropic's.
@@ -470,15 +432,25 @@ impl<'a> Reader<'a> {
         if key.is_none() && provider.starts_with("azure") {
             key = self.text(entry.param("azure_ad_token"), &entry.field(".litellm_params.azure_ad_token"));
             key = key.or_else(|| self.variable(&["AZURE_AD_TOKEN"]));
-            access.is_token = key.is_some();
-            if key.as_ref().map_or(signs_in, |token| token.starts_with("oidc/")) {
-                return Err(Some("signs in with Entra ID; give it an api_key, or say where its token is: `quotum: { tokens: { azure: { command: \"az account get-access-token --resource https://cognitiveservices.azure.com\" } } }`".into()));
+            if key.as_ref().is_none_or(|token| token.starts_with("oidc/")) {
+                access.token = self.azure_identity(entry, key.take().as_deref())?;
+                if access.token.is_some() {
+                    return Ok(None);
+                }
+                if signs_in && !self.is_offline {
+                    let advice = identity::AZURE_ADVICE;
+                    return Err(Some(format!("signs in with Entra ID but has no client_secret or token. {advice}")));
+                }
             }
+            access.is_token = key.is_some();
         }
         let Some(key) = key.map(|key| key.trim().to_owned()) else {
             // Its own headers may hold one.
             let needs_one = found.needs_key && found.base.starts_with("https://") && access.headers.is_empty();
             return match found.variables.first().filter(|_| needs_one && !self.is_offline) {
+                Some(variable) if provider.starts_with("azure") => {
+                    Err(Some(format!("has no key; write api_key, or set {variable}. {}", identity::AZURE_ADVICE)))
+                }
                 Some(variable) => Err(Some(format!("has no key; write api_key, or set {variable}"))),
                 None => Ok(None),
             };
@@ -492,22 +464,6 @@ impl<'a> Reader<'a> {
             return Err(Some(format!("its api_key {message}")));
         }
         Ok(Some(Secret::new(key)))
-    }
-
-    /// Returns how an entry of Vertex signs in by itself, as LiteLLM does with Google's library.
-    fn google(&mut self, entry: &Entry<'a>, provider: &str) -> Option<TokenSource> {
-        if !provider.starts_with("vertex_ai") {
-            return None;
-        }
-        let settings = self.file.map("litellm_settings");
-        let names = ["vertex_credentials", "vertex_ai_credentials"];
-        let written = names.iter().find_map(|name| entry.param(name)).or_else(|| settings.get(names[0]));
-        let written = match written.map(|written| &written.value) {
-            Some(json @ Tree::Map(_)) => Some(json_of(json).to_string()),
-            _ => self.text(written, &entry.field(".litellm_params.vertex_credentials")),
-        };
-        let credentials = written.or_else(|| self.variable(&["VERTEXAI_CREDENTIALS"]));
-        Some(TokenSource::Google(credentials.map(Secret::new)))
     }
 
     /// Returns the headers and parameters that every request of an entry gets.

@@ -88,10 +88,7 @@ fn who_says_more_of_the_way_than_is_read_is_not_served() {
         ("model: azure/d, api_base: 'https://h.invalid', api_version: 21.10.2024", "api_version `21.10.2024` is none"),
         ("model: gpt-4-internal", "names no provider"),
         ("model: gpt-oss-120b", "names no provider"),
-        (
-            "model: azure/d, api_base: 'https://h.invalid', tenant_id: t, client_id: c, client_secret: s",
-            "signs in with Entra",
-        ),
+        ("model: azure/d, api_base: 'https://h.invalid', client_id: c, azure_username: u", "signs in with Entra"),
         ("model: vertex_ai/mistral-large, vertex_project: p", "by another API than OpenAI's"),
         ("model: vertex_ai/claude-sonnet-4-5", "names no vertex_project"),
         (

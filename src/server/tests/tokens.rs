@@ -1,8 +1,7 @@
 //! Upstreams that are asked with tokens which end.
 
 use super::*;
-use crate::config::{AwsKeys, Secret, TokenSource};
-use crate::server::token::Tokens;
+use crate::config::{AwsKeys, Secret};
 use axum::routing::post;
 use std::collections::BTreeMap;
 
@@ -43,15 +42,20 @@ async fn google_is_signed_in_to_with_a_service_accounts_key() {
         json!({"access_token": token, "expires_in": 3600, "token_type": "Bearer"}).to_string()
     };
     let google = upstream(Router::new().route("/token", post(grant))).await;
-    let account = |key: &str| {
+    let base = mirror().await;
+    let config = |key: &str| {
         let account =
             json!({"client_email": "pod@p.invalid", "private_key": key, "token_uri": format!("{google}/token")});
-        Tokens::of(std::iter::empty()).get(&TokenSource::Google(Some(Secret::new(account.to_string()))))
+        let limits = json!([{"unit": "requests", "amount": 100, "window": "60s"}]);
+        let auth = json!({"google": {"credentials": account.to_string()}});
+        json!({"deployments": [{"model": "m", "upstream": base, "auth": auth, "limits": limits}]}).to_string()
     };
     // Made for this test, and known to nobody's account.
-    let key = include_str!("service_account.pem");
-    assert_eq!(account(key).bearer().await.unwrap(), "Bearer t-g");
-    let why = account("no key").bearer().await.unwrap_err();
+    let bench = Bench::of(&config(include_str!("service_account.pem"))).await;
+    assert_eq!(bench.chat(hello(), &[]).await.json()["authorization"], "Bearer t-g");
+    let bench = Bench::of(&config("no key")).await;
+    assert_eq!(bench.chat(hello(), &[]).await.status, StatusCode::BAD_GATEWAY);
+    let why = bench.telemetry.failing().list().remove(0).why.unwrap();
     assert!(why.starts_with("token: Google: ") && !why.contains("no key"), "{why}");
 }
 
