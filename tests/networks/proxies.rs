@@ -39,6 +39,25 @@ fn https_is_tunnelled_with_http2_inside() {
 }
 
 #[test]
+fn a_token_endpoint_has_the_proxy_and_the_ca_of_its_deployment() {
+    let (folder, ca) = (Folder::new(), Authority::new("ca"));
+    folder.write("ca.pem", &ca.pem);
+    let port = upstream(Some(Tls::new(ca.issue())));
+    let proxy = Proxy::start(None, Ok(port));
+    let config = config(&[("m", &format!("https://127.0.0.1:{port}/v1"), "auth: azure, tls: { ca: ca.pem }")]);
+    let variables = [
+        ("HTTPS_PROXY", &*proxy.address()),
+        ("AZURE_AUTHORITY_HOST", &format!("https://{HOST}:8443/")),
+        ("AZURE_TENANT_ID", "tenant"),
+        ("AZURE_CLIENT_ID", "client"),
+        ("AZURE_CLIENT_SECRET", "secret"),
+    ];
+    let response = Pod::start(&folder, &config, &variables).succeeds("m");
+    assert_eq!(header(&response, "x-seen-token"), "Bearer t");
+    assert_contains(&proxy.seen(), &format!("CONNECT {HOST}:8443 "));
+}
+
+#[test]
 fn http_is_sent_in_absolute_form() {
     let folder = Folder::new();
     let proxy = Proxy::start(None, Ok(upstream(None)));

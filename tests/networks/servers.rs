@@ -148,18 +148,20 @@ where
     port
 }
 
-/// Starts an upstream and returns its port. The headers of its responses describe the request.
+/// Starts an upstream and returns its port. The headers of its responses describe the request, and their body
+/// also serves as that of a token endpoint.
 pub(crate) fn upstream(tls: Option<Tls<'_>>) -> u16 {
     listen(tls, |io, is_http2, client| async move {
         let service = service_fn(move |request: Request<Incoming>| {
             let response = Response::builder()
                 .header("content-type", "application/json")
                 .header("x-seen-client", &client)
+                .header("x-seen-token", request.headers().get("authorization").map_or(&b""[..], |value| value.as_ref()))
                 .header("x-seen-version", format!("{:?}", request.version()))
                 .header("x-seen-proxy-credentials", request.headers().contains_key("proxy-authorization").to_string());
             async move {
                 let _ = request.into_body().collect().await;
-                let body = r#"{"choices": [], "usage": {"prompt_tokens": 1, "completion_tokens": 1}}"#;
+                let body = r#"{"access_token": "t", "expires_in": 3600, "usage": {"prompt_tokens": 1, "completion_tokens": 1}}"#;
                 Ok::<_, Infallible>(response.body(Full::new(Bytes::from(body))).unwrap())
             }
         });
