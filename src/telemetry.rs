@@ -54,6 +54,7 @@ pub struct Telemetry {
     credential_states: ReloadStates,
     turned_away: Family<Labels, Counter>,
     ignored_names: Counter,
+    late: Counter,
     answered: Family<Answered, Counter>,
     /// Requests that were not sent because the upstream wants none or cannot be reached, by deployment and reason.
     refused: Mutex<BTreeMap<(String, &'static str), u64>>,
@@ -108,6 +109,7 @@ impl Default for Telemetry {
             credential_states: ReloadStates::default(),
             turned_away: Family::default(),
             ignored_names: Counter::default(),
+            late: Counter::default(),
             answered: Family::default(),
             refused: Mutex::default(),
             decisions: AtomicU64::new(0),
@@ -181,6 +183,11 @@ impl Telemetry {
     /// Notes a request that names its caller in a header, which only a gateway may do.
     pub fn ignored_name(&self) {
         self.ignored_names.inc();
+    }
+
+    /// Counts a request that reserves again because its window ended before it could be sent.
+    pub fn late(&self) {
+        self.late.inc();
     }
 
     /// Notes what became of a request that an upstream got: a word from the table in docs/operating.md.
@@ -265,6 +272,8 @@ impl Telemetry {
         registry.register("callers_turned_away", help, self.turned_away.clone());
         let help = "Requests that name their caller in a header, without the credential of a gateway that may do so";
         registry.register("caller_names_ignored", help, self.ignored_names.clone());
+        let help = "Times a request reserved again because its window ended before it could be sent";
+        registry.register("late_requests", help, self.late.clone());
         let help = "Requests that an upstream got, by what became of them";
         registry.register("upstream_responses", help, self.answered.clone());
         let refused = limits(&mut registry, status);

@@ -243,6 +243,9 @@ pub(crate) struct Http {
     pub(crate) drain: Duration,
     pub(crate) first_byte: Duration,
     pub(crate) idle: Duration,
+    /// How much longer than the network's round trip it takes to connect to an upstream. If it is not zero, upstreams
+    /// close each connection after one response, so that every request is delayed.
+    pub(crate) connect_delay: Duration,
     /// From here on nobody asks.
     pub(crate) quiet_from: Micros,
     /// Whether upstreams fail, so that answers may.

@@ -116,6 +116,12 @@ impl Charge {
         std::mem::take(&mut self.callers)
     }
 
+    /// Returns whether a request that leaves now arrives in the windows that the deployment was charged for.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_current(&self) -> bool {
+        self.is_settled || self.permit.as_ref().is_none_or(Permit::is_current)
+    }
+
     /// Returns whether it is settled only now.
     fn ends(&mut self) -> bool {
         let ends = !std::mem::replace(&mut self.is_settled, true);
@@ -136,7 +142,7 @@ impl Charge {
         self.callers.drain(..).for_each(|caller| caller.settle(actual, &*self.observer));
     }
 
-    /// Returns the flag that the request's body sets when it is first read for sending.
+    /// Returns the flag that is set when the request is handed to a connection.
     pub fn written(&self) -> Arc<AtomicBool> {
         self.written.clone()
     }

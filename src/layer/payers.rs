@@ -95,6 +95,12 @@ impl Paid {
         self.permit.claim()
     }
 
+    /// Returns whether none of the windows that it was charged to has ended.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_current(&self) -> bool {
+        self.permit.is_current()
+    }
+
     /// Leaves charged all that was reserved.
     pub(super) fn keep(mut self, observer: &dyn Observer) {
         observer.used_by(&self.shown.each, &self.shown.who, self.permit.claim());

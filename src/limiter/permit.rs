@@ -79,6 +79,16 @@ impl Permit<'_> {
         self.at
     }
 
+    /// Returns whether a request that leaves now arrives in a window that this permit was charged to.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_current(&self) -> bool {
+        let (deployment, now) = (&self.handle.deployment, self.handle.now());
+        deployment.counters.iter().all(|counter| {
+            let last_window = |at| counter.windows(at, deployment.edge).last();
+            last_window(now) <= last_window(self.at)
+        })
+    }
+
     /// Returns how long the request was parked.
     pub const fn waited(&self) -> Duration {
         Duration::from_millis(self.waited_ms as u64)

@@ -142,12 +142,32 @@ impl Callers {
         Ok(Held { asker, payers, paid })
     }
 
+    /// Refunds a reservation whose window has ended, and reserves again in the current one.
+    ///
+    /// # Errors
+    /// As [`Callers::reserve`].
+    pub(super) async fn renew(
+        &self,
+        held: &mut Held,
+        call: &Call,
+        prompts: &Prompts,
+    ) -> Result<(), (CallerDenied, Claim)> {
+        held.paid.clear();
+        held.paid = parts::reserve(&held.payers, (call, prompts), &*self.telemetry).await?;
+        Ok(())
+    }
+
     fn known(&self) -> Arc<Known> {
         Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Held {
+    /// Returns whether none of the windows that the caller was charged for has ended.
+    pub(super) fn is_current(&self) -> bool {
+        self.paid.iter().all(Paid::is_current)
+    }
+
     /// Returns where the caller's limits stand.
     pub(super) fn standings(&self) -> Vec<Standing> {
         self.payers.iter().flat_map(|payer| payer.caller.standings()).collect()

@@ -2,7 +2,7 @@
 //!
 //! Knows the steps of an attempt: reserve, send, judge the answer, settle, and pass it on or try again. Must not know
 //! how a request was read or which deployment is next. The invariant it keeps: every attempt has a reservation of its
-//! own, and gives back what the upstream cannot have used.
+//! own, leaves in the window of that reservation, and gives back what the upstream cannot have used.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +33,9 @@ type Answer = Response<Seen>;
 /// LiteLLM's default.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
+/// How often a request reserves again because it was late. The connection is open by then, so once is usually enough.
+const MAX_RENEWALS: u32 = 8;
+
 /// Headers that clients remember for the host that sent them, which would be this proxy's and not the upstream's.
 /// Cookies are of no use either: callers' cookies are withheld from upstreams.
 static OF_THEIR_HOST: [HeaderName; 3] = [header::SET_COOKIE, header::STRICT_TRANSPORT_SECURITY, header::ALT_SVC];
@@ -54,7 +57,8 @@ impl Proxy {
         let prompts = Prompts::count(dialect, (call, prompt), tokenizers).await;
         // Before any deployment is asked: a caller's own limits refuse most often, and at once.
         let held = self.callers.reserve(&head.parts.headers, call, &prompts).await;
-        let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
+        let deny_caller = |(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family);
+        let mut held = held.map_err(deny_caller)?;
         let asker = std::mem::take(&mut held.asker);
         let asked = Asked { call, prompts: &prompts, headers: &head.parts.headers, asker: &asker };
         let mut pursuit = Pursuit::new(models, routes, asked, &self.limiter, &self.telemetry);
@@ -65,6 +69,7 @@ impl Proxy {
         // that the proxy had added.
         let mut was_unprocessed = false;
         let mut without_options = false;
+        let mut renewals = 0;
         loop {
             let route = granted.route;
             let served = &route.to;
@@ -76,6 +81,27 @@ impl Proxy {
                 Charge::new(granted.permit, served.meter.clone(), self.telemetry.clone(), (sent_call, &prompts));
             let body = sent_call.body_for(served.model_for(call).as_deref());
             let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
+            // All waiting is over. A reservation whose window ended meanwhile does not cover the request any more.
+            if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
+                self.telemetry.late();
+                if !held.is_current() {
+                    Box::pin(self.callers.renew(&mut held, call, &prompts)).await.map_err(deny_caller)?;
+                }
+                if !(charge.is_current() && held.is_current()) {
+                    // The connection returns to the pool, where the next attempt finds it.
+                    drop((prepared, charge));
+                    renewals += 1;
+                    if renewals > MAX_RENEWALS {
+                        return Err(failed(&Failure::Slow));
+                    }
+                    let Some(next) = Box::pin(pursuit.once_more(route)).await else {
+                        return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)));
+                    };
+                    without_options &= std::ptr::eq(next.route, route);
+                    granted = next;
+                    continue;
+                }
+            }
             charge.pay_for_callers(std::mem::take(&mut held.paid));
             let mark = served.mark();
             let sent = match prepared {

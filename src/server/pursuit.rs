@@ -138,7 +138,8 @@ impl<'a> Pursuit<'a> {
         self.search.again(route).await
     }
 
-    /// The same for a request that was refused for what the proxy had added. Without room it goes elsewhere, or waits as a new one does.
+    /// The same for a request that was late, or was rejected for a field that the proxy had added. Without room it goes
+    /// to another deployment, or waits as a new request does.
     pub(super) async fn once_more(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
         if let Some(granted) = self.search.again(route).await {
             return Some(granted);

@@ -52,6 +52,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         requires: Requires { sometimes: &[("the upstream was too slow", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
+        name: "pods-http-connect",
+        about: "connecting takes up to 0.9 s, so requests are ready to leave only in the window after their reservation",
+        most_seeds: 40,
+        twice_every: 6,
+        draw: slow_connect,
+        requires: Requires { sometimes: &[("answered", 1.0), ("settled to the token", 0.5)], ..Requires::NOTHING },
+    },
+    Scenario {
         name: "pods-http-drain",
         about: "every pod is told to end under load and another takes its place: every request that it took in is answered, the parked too",
         most_seeds: 40,
@@ -140,6 +148,7 @@ fn fleet(seed: u64, rng: &mut Rng) -> Plan {
         drain: Duration::from_secs(5),
         first_byte: Duration::from_secs(2),
         idle: Duration::from_secs(1),
+        connect_delay: Duration::ZERO,
         quiet_from: edge - WINDOW + 3 * SECOND / 2,
         upstream_fails: false,
         provider: None,
@@ -192,6 +201,19 @@ fn slow(seed: u64) -> Plan {
         http.idle = Duration::from_millis(800);
         http.upstream_fails = true;
         http.quiet_from -= WINDOW;
+    });
+    plan
+}
+
+fn slow_connect(seed: u64) -> Plan {
+    let mut rng = Rng::stream(seed, "pods-http-connect");
+    let mut plan = fleet(seed, &mut rng);
+    // Below the limit, so that requests are still admitted at the end of a window.
+    size(&mut plan, 20.0, 0.6);
+    around(&mut plan, |http| {
+        http.connect_delay = Duration::from_millis(rng.pick(&[300, 600, 900]));
+        http.first_byte = Duration::from_secs(4);
+        http.quiet_from -= SECOND;
     });
     plan
 }

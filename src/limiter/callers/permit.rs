@@ -73,6 +73,14 @@ impl CallerPermit {
         self.claim
     }
 
+    /// Returns whether none of the windows that it was charged to has ended.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_current(&self) -> bool {
+        let Some(of) = &self.of else { return true };
+        let now = of.inner.now_for_callers();
+        of.limits.iter().zip(self.starts).all(|(limited, start)| limited.table.grid.window_at(now).start() <= start)
+    }
+
     /// Returns in which window each limit was charged, by its start.
     pub fn charged(&self) -> impl Iterator<Item = (Quota, Timestamp)> + '_ {
         let limits = self.of.iter().flat_map(|of| &of.limits);

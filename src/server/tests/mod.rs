@@ -14,6 +14,7 @@ mod http2_upstreams;
 mod input;
 mod kept;
 mod keys;
+mod late;
 mod media;
 mod others;
 mod passage;
@@ -44,6 +45,7 @@ use tower::ServiceExt;
 
 use super::admin::Admin;
 use super::client::Client;
+use super::client::Client;
 use super::credentials::Credentials;
 use super::proxy::Proxy;
 use crate::config::{Bounds, Flags, Tokenizer, parse};
@@ -73,6 +75,8 @@ struct Extra<'a> {
     credentials: &'a [&'a str],
     /// Whether `proxy.callers_file` is set. The test supplies the contents.
     has_callers_file: bool,
+    /// Instead of the client that the configuration describes.
+    client: Option<&'a Client>,
 }
 
 /// A proxy before a stub, with a limit of 1,000 tokens and 10 requests.
@@ -111,15 +115,20 @@ impl Bench {
     }
 
     fn before(stub: String, text: &str, extra: Extra<'_>) -> Self {
+        Self::with_clock(stub, text, extra, Still)
+    }
+
+    fn with_clock(stub: String, text: &str, extra: Extra<'_>, clock: impl Clock + 'static) -> Self {
         let mut config = parse(&text.replace("STUB", &stub), "test.yaml", &|_| None, &Flags::default()).unwrap();
         if extra.has_callers_file {
             config.proxy.callers_file = Some("callers.yaml".into());
         }
-        let limiter = super::pod::builder(&config.deployments).clock(Still).build().unwrap();
+        let limiter = super::pod::builder(&config.deployments).clock(clock).build().unwrap();
         let telemetry = Arc::new(Telemetry::new());
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
         let client = super::clients::factory(&config.proxy).unwrap();
+        let client = |deployment: &Deployment| extra.client.cloned().unwrap_or_else(|| client(deployment));
         let proxy =
             Proxy::new(&config.deployments, &limiter, credentials.clone(), &config.proxy, telemetry.clone(), client);
         let admin = Admin::new(limiter.clone(), None, credentials, telemetry.clone());

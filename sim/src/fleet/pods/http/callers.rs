@@ -48,7 +48,7 @@ pub(super) type Told = Rc<RefCell<Vec<(u64, Heard)>>>;
 
 /// Sends what comes, for ever.
 pub(super) async fn run(mut asks: mpsc::UnboundedReceiver<Ask>, told: Told) -> turmoil::Result {
-    let dial = Dial { within: Duration::from_secs(1), canary: None };
+    let dial = Dial { within: Duration::from_secs(1), delay: Duration::ZERO, canary: None };
     let client = |idle: usize| {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_max_idle_per_host(idle);

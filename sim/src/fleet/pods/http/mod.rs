@@ -62,14 +62,15 @@ impl fmt::Debug for Web {
 #[derive(Clone, Debug)]
 pub(super) struct Site {
     config: Arc<Config>,
+    connect_delay: std::time::Duration,
     canary: Option<Canary>,
 }
 
 impl Site {
     /// Serves callers from now on: `quotum serve` without its files and signals.
     pub(super) async fn serve(&self, limiter: &Limiter, cluster: &Arc<Cluster>) -> Result<Serving, String> {
-        let canary = self.canary;
-        let client = |timeouts: config::Timeouts| Client::over(Dial { within: timeouts.connect, canary });
+        let (delay, canary) = (self.connect_delay, self.canary);
+        let client = |timeouts: config::Timeouts| Client::over(Dial { within: timeouts.connect, delay, canary });
         let pod = Pod::new(&self.config, limiter.clone(), Some(Arc::clone(cluster)), &client);
         let pod = pod.map_err(|error| error.to_string())?;
         let port = Port::bind().await.map_err(|error| error.to_string())?;
@@ -94,10 +95,16 @@ impl Web {
                 stub.limit(Limit { provider: provider.name, tokens, stranger: provider.stranger, lowered });
             }
             upstreams.push(Arc::clone(&stub));
+            let mut router = stub.router();
+            if !http.connect_delay.is_zero() {
+                let close =
+                    async |response: axum::response::Response| ([(http::header::CONNECTION, "close")], response);
+                router = router.layer(axum::middleware::map_response(close));
+            }
             sim.host(upstream(number), move || {
-                let stub = Arc::clone(&stub);
+                let router = router.clone();
                 async move {
-                    axum::serve(Port::bind().await?, stub.router()).await?;
+                    axum::serve(Port::bind().await?, router).await?;
                     Ok(())
                 }
             });
@@ -136,7 +143,7 @@ impl Web {
 
     /// What a process that starts now serves with.
     pub(super) fn site(&self) -> Site {
-        Site { config: Arc::clone(&self.config), canary: self.canary }
+        Site { config: Arc::clone(&self.config), connect_delay: self.plan.connect_delay, canary: self.canary }
     }
 
     /// What limiters are built of.

@@ -127,6 +127,8 @@ impl Connection for Line {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dial {
     pub(super) within: Duration,
+    /// Extra time that connecting takes, as a slow DNS server would add.
+    pub(super) delay: Duration,
     pub(super) canary: Option<Canary>,
 }
 
@@ -140,10 +142,13 @@ impl Service<Uri> for Dial {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let Self { within, canary } = *self;
+        let Self { within, delay, canary } = *self;
         Box::pin(async move {
             let host = to.host().ok_or(io::ErrorKind::InvalidInput)?;
             let addr = SocketAddr::new(host.parse().map_err(io::Error::other)?, to.port_u16().unwrap_or(PORT));
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             // In a network that is cut nobody refuses a connection, so it ends by its timeout. turmoil refuses it at
             // once.
             let stream = tokio::time::timeout(within, TcpStream::connect(addr)).await??;
