@@ -264,6 +264,16 @@ fn an_id_holds_no_secret_and_is_nobody_elses() {
 }
 
 #[test]
+fn the_keep_alive_timeout_comes_from_the_environment_or_is_reported() {
+    for (value, seconds, is_reported) in [("50", 50, false), ("", 4, false), ("long", 4, true)] {
+        let text = format!("{}environment_variables: {{ AIOHTTP_KEEPALIVE_TIMEOUT: '{value}' }}\n", one(""));
+        let config = read(&text).unwrap();
+        assert_eq!(config.deployments[0].timeouts.keep_alive.as_secs(), seconds);
+        assert_eq!(config.remarks.iter().any(|remark| remark.contains("AIOHTTP_KEEPALIVE_TIMEOUT")), is_reported);
+    }
+}
+
+#[test]
 fn a_timeout_of_streams_alone_is_named_with_its_reason() {
     let text =
         format!("{}router_settings: {{ stream_timeout: 20 }}\n", one("      timeout: 300\n      stream_timeout: 30\n"));

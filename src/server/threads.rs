@@ -1,7 +1,7 @@
 //! The threads that serve the proxy's callers, each with a runtime of its own.
 //!
 //! Knows that a request which stays on one thread wakes no other, and that its thread's other connections wait while it runs. Must not
-//! know what is asked. The invariant it keeps: a thread runs for as long as it has a connection (docs/decisions/0045).
+//! know what is asked. The invariant it keeps: a thread runs for as long as it has a connection (docs/decisions/0051).
 
 use std::io;
 use std::sync::Arc;

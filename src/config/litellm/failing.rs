@@ -43,13 +43,23 @@ impl<'a> Reader<'a> {
             (router.get("timeout"), "router_settings.timeout".into()),
             (module.get("request_timeout"), "litellm_settings.request_timeout".into()),
         ];
-        let Some((written, field)) = places.into_iter().find(|(written, _)| written.is_some()) else {
-            return Timeouts::default();
-        };
+        let usual = Timeouts { keep_alive: self.keep_alive(), ..Timeouts::default() };
+        let Some((written, field)) = places.into_iter().find(|(written, _)| written.is_some()) else { return usual };
         let seconds = self.number(written, &field, (0.001, 86_400.0));
         let timeout = seconds.map(Duration::from_secs_f64);
-        let usual = Timeouts::default();
         Timeouts { first_byte: timeout.unwrap_or(usual.first_byte), idle: timeout.unwrap_or(usual.idle), ..usual }
+    }
+
+    /// Returns how long an idle connection is reused, which LiteLLM reads from its environment.
+    fn keep_alive(&mut self) -> Duration {
+        const VARIABLE: &str = "AIOHTTP_KEEPALIVE_TIMEOUT";
+        let usual = Timeouts::default().keep_alive;
+        let Some(text) = (self.env)(VARIABLE).filter(|text| !text.is_empty()) else { return usual };
+        let Ok(seconds) = text.trim().parse::<u32>() else {
+            self.ignored.insert(format!("{VARIABLE} (not a whole number of seconds)"));
+            return usual;
+        };
+        Duration::from_secs(seconds.into())
     }
 
     /// Returns what becomes of an entry's requests that fail.

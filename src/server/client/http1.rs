@@ -18,7 +18,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::connector::{ForwardProxy, Transport};
-use super::pool::Pool;
 use crate::config::Timeouts;
 use crate::server::reason::{self, Failure};
 
@@ -74,17 +73,26 @@ impl Connection {
     }
 }
 
+/// The store for connections between two requests.
+pub(super) trait IdlePool: Send + Sync {
+    /// Stores a connection that is ready for its next request.
+    fn put(self: Arc<Self>, connection: Connection);
+
+    /// Returns how long a connection may be idle if the server announces no timeout.
+    fn keep_alive(&self) -> Duration;
+}
+
 /// Exclusive use of a connection for one request and its response.
 pub(in crate::server) struct Slot {
     /// `None` only while the slot is dropped.
     connection: Option<Connection>,
-    pool: Arc<Pool>,
+    pool: Arc<dyn IdlePool>,
     /// How long the connection may be idle after the response. `None` until there is one.
     keep_alive: Option<Duration>,
 }
 
 impl Slot {
-    pub(super) const fn new(connection: Connection, pool: Arc<Pool>) -> Self {
+    pub(super) fn new(connection: Connection, pool: Arc<dyn IdlePool>) -> Self {
         Self { connection: Some(connection), pool, keep_alive: None }
     }
 
@@ -103,7 +111,7 @@ impl Slot {
             // The status is the proxy's, which has not forwarded the request.
             return Err(Failure::Unreachable(proxy.if_unauthorized.clone()));
         }
-        self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(self.pool.timeouts.keep_alive));
+        self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(self.pool.keep_alive()));
         Ok(response.map(|body| ResponseBody { body, _slot: self }))
     }
 }
@@ -120,7 +128,7 @@ impl Drop for Slot {
             connection.idle_until = now + keep_alive;
         }
         if connection.is_usable(now) {
-            self.pool.put_idle(connection);
+            Arc::clone(&self.pool).put(connection);
         }
     }
 }

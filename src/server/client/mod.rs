@@ -7,18 +7,18 @@ mod connector;
 mod http1;
 mod http2;
 mod pool;
+mod slot;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use axum::BoxError;
 use axum::body::Bytes;
 use axum::http::uri::{Authority, Scheme};
-use axum::http::{HeaderValue, Method, Request, Response, Uri, header};
-use http_body_util::Either;
+use axum::http::{Request, Response, Uri};
 use hyper::rt::{Read, Write};
 use hyper_util::rt::TokioIo;
 use thread_local::ThreadLocal;
@@ -27,14 +27,12 @@ use tower::{Service, ServiceExt};
 pub(super) use self::connector::Connector;
 #[cfg(test)]
 pub(super) use self::pool::MAX_AGE;
+pub(super) use self::slot::{ResponseBody, Slot};
 
 use self::connector::Transport;
 use self::pool::{Dial, Pool};
 use super::reason::Failure;
 use crate::config::Timeouts;
-
-/// The body of an upstream's response. Dropping it before its end cancels the request.
-pub(crate) type ResponseBody = Either<http1::ResponseBody, http2::ResponseBody>;
 
 /// An HTTP client. Cheap to clone.
 #[derive(Clone)]
@@ -102,46 +100,6 @@ impl Client {
     pub(super) async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Failure> {
         self.connect(request.uri()).await?.send(request, &AtomicBool::default()).await
     }
-}
-
-/// Room for one request on an open connection. Dropping it unused returns the room to the pool.
-pub(super) enum Slot {
-    Http1(http1::Slot),
-    Http2(http2::Slot),
-}
-
-impl Slot {
-    /// Sends a request with an absolute URI and returns the response's headers. Sets `written` if bytes may have left.
-    ///
-    /// The request is never sent twice. Dropping the future cancels it, but the upstream may have executed it.
-    pub(super) async fn send(
-        self,
-        mut request: Request<Bytes>,
-        written: &AtomicBool,
-    ) -> Result<Response<ResponseBody>, Failure> {
-        set_length(&mut request);
-        written.store(true, Ordering::Release);
-        let sent = match self {
-            Self::Http1(slot) => slot.send(request).await.map(|response| response.map(Either::Left)),
-            Self::Http2(slot) => slot.send(request).await.map(|response| response.map(Either::Right)),
-        };
-        if matches!(sent, Err(Failure::Unprocessed | Failure::Unreachable(_))) {
-            written.store(false, Ordering::Release);
-        }
-        sent
-    }
-}
-
-/// Replaces any framing headers with the body's length. Some servers reject an empty POST without one.
-fn set_length(request: &mut Request<Bytes>) {
-    let length = request.body().len();
-    let has_body = length > 0 || matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
-    let headers = request.headers_mut();
-    headers.remove(header::TRANSFER_ENCODING);
-    match has_body {
-        true => headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length)),
-        false => headers.remove(header::CONTENT_LENGTH),
-    };
 }
 
 #[cfg(test)]

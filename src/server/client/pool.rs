@@ -15,7 +15,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::connector::Transport;
-use super::{Slot, http1, http2};
+use super::slot::Slot;
+use super::{http1, http2};
 use crate::config::Timeouts;
 use crate::server::reason::{self, Failure};
 
@@ -38,7 +39,7 @@ type Waiter = oneshot::Sender<Result<Slot, Failure>>;
 pub(super) struct Pool {
     origin: Uri,
     dial: Dial,
-    pub(super) timeouts: Timeouts,
+    timeouts: Timeouts,
     state: Mutex<State>,
 }
 
@@ -84,7 +85,7 @@ impl Pool {
             return Some(Slot::Http2(slot));
         }
         let connection = std::iter::from_fn(|| state.idle.pop()).find(|connection| connection.is_usable(now))?;
-        Some(Slot::Http1(http1::Slot::new(connection, Arc::clone(self))))
+        Some(Slot::Http1(http1::Slot::new(connection, self.clone())))
     }
 
     /// Joins the queue of the connection being opened, or opens another one if that queue is full.
@@ -127,7 +128,7 @@ impl Pool {
         if !transport.is_http2 {
             let connection = http1::Connection::open(transport, &self.origin, retires_at).await?;
             self.state().expected_slots = 1;
-            return Ok(vec![Slot::Http1(http1::Slot::new(connection, Arc::clone(self)))]);
+            return Ok(vec![Slot::Http1(http1::Slot::new(connection, self.clone()))]);
         }
         let connection = http2::Connection::open(transport.io, retires_at).await?;
         let capacity = connection.capacity().max(1);
@@ -139,11 +140,6 @@ impl Pool {
         Ok(slots)
     }
 
-    /// Stores an HTTP/1 connection that is ready for its next request.
-    pub(super) fn put_idle(self: &Arc<Self>, connection: http1::Connection) {
-        self.add(|state| state.idle.push(connection));
-    }
-
     /// Adds a connection, and starts the sweeper if it is not running.
     fn add(self: &Arc<Self>, insert: impl FnOnce(&mut State)) {
         // A slot may be dropped while its runtime shuts down.
@@ -153,6 +149,16 @@ impl Pool {
         if !std::mem::replace(&mut state.has_sweeper, true) {
             runtime.spawn(sweep(Arc::downgrade(self)));
         }
+    }
+}
+
+impl http1::IdlePool for Pool {
+    fn put(self: Arc<Self>, connection: http1::Connection) {
+        self.add(|state| state.idle.push(connection));
+    }
+
+    fn keep_alive(&self) -> Duration {
+        self.timeouts.keep_alive
     }
 }
 

@@ -45,7 +45,6 @@ use tower::ServiceExt;
 
 use super::admin::Admin;
 use super::client::Client;
-use super::client::Client;
 use super::credentials::Credentials;
 use super::proxy::Proxy;
 use crate::config::{Bounds, Flags, Tokenizer, parse};
@@ -128,7 +127,8 @@ impl Bench {
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
         let client = super::clients::factory(&config.proxy).unwrap();
-        let client = |deployment: &Deployment| extra.client.cloned().unwrap_or_else(|| client(deployment));
+        let client =
+            |deployment: &crate::config::Deployment| extra.client.cloned().unwrap_or_else(|| client(deployment));
         let proxy =
             Proxy::new(&config.deployments, &limiter, credentials.clone(), &config.proxy, telemetry.clone(), client);
         let admin = Admin::new(limiter.clone(), None, credentials, telemetry.clone());
