@@ -32,6 +32,7 @@ pub use self::reloads::{ReloadState, ReloadStates};
 pub use self::status::*;
 pub use self::upstreams::{FailingUpstream, FailingUpstreams};
 use crate::layer::Observer;
+use crate::layer::parts::is_paired_bucket;
 use crate::{Claim, Status, Unit};
 
 /// One in four decisions is timed.
@@ -428,6 +429,10 @@ fn limits(registry: &mut Registry, status: &Status) -> Family<Labels, Counter> {
     for status in &status.limits {
         let name = status.name.as_str();
         for (standing, counts, over) in &status.quotas {
+            // It has the labels of its fixed limit, and would double the counters.
+            if is_paired_bucket(standing.quota, status.quotas.iter().map(|(other, ..)| other.quota)) {
+                continue;
+            }
             let window = format!("{:?}", standing.quota.window());
             let unit = standing.quota.unit().name();
             let set = labels(&[("deployment", name), ("unit", unit), ("window", &window)]);

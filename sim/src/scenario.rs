@@ -259,6 +259,8 @@ pub(crate) struct Http {
 pub(crate) struct Provider {
     /// As a configuration names it.
     pub(crate) name: &'static str,
+    /// The stub's rule for counting.
+    pub(crate) rule: &'static str,
     /// The part of it that a stranger uses.
     pub(crate) stranger: f64,
     /// From when on it is only so much of it.

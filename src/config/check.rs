@@ -57,6 +57,7 @@ pub(super) fn check(
     }
     weights.extend(litellm.weights);
     deployment::weigh(&mut deployments, &weights);
+    deployment::share_paired_buckets(&mut deployments);
     let rls = check.envoy(file.rls, flags.is_ratelimit);
     let embedded_stub = deployments.is_empty() && rls.is_none();
     let node = check.node(file.node.name, flags);

@@ -331,8 +331,8 @@ impl<'a> Reader<'a> {
         }
         let id = id.unwrap_or_else(|| default_id(&model, &named, &way.base));
         // What LiteLLM itself counts a deployment as whose name says nothing.
-        let tokenizer = match base_model {
-            Some(base) => Tokenizer::of_model(base.split_once('/').map_or(&*base, |(_, model)| model)),
+        let tokenizer = match &base_model {
+            Some(base) => Tokenizer::of_model(base.split_once('/').map_or(&**base, |(_, model)| model)),
             None => tokenizer_of(&way.upstream_model, &way.base),
         };
         let deployment = Deployment {
@@ -357,6 +357,7 @@ impl<'a> Reader<'a> {
             unreported: Unreported::Reserved,
             cached_input: None,
             counting: Counting::default(),
+            is_output_weight_assumed: false,
             provider: Profile::none(),
             stream_options: true,
             weight: 1,
@@ -364,7 +365,7 @@ impl<'a> Reader<'a> {
             order: order.map_or(i32::MAX, |order| order as i32),
             failing,
         };
-        let mut deployment = self.with_terms(entry, deployment);
+        let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
         let daily = self.daily(entry);
         if !daily.is_empty() {
             deployment.quotas.retain(|quota| *quota != limits::no_limit());

@@ -231,6 +231,8 @@ pub struct Deployment {
     pub cached_input: Option<Portion>,
     /// What of a request counts against its provider's token limit.
     pub counting: Counting,
+    /// Whether the weight of output tokens depends on the model, and neither the model nor a weight is known.
+    pub is_output_weight_assumed: bool,
     /// Whose way to count it has.
     pub provider: &'static Profile,
     /// Whether its streams are asked for their usage. That ends when the upstream refuses it.

@@ -30,9 +30,8 @@ fn is_at(host: &str, known: &str) -> bool {
 }
 
 /// Says what a profile changes.
-fn changes(profile: &Profile) -> String {
-    let Counting { counted, output } = profile.counting;
-    let counts = match counted {
+fn changes(profile: &Profile, output: u64) -> String {
+    let counts = match profile.counting.counted {
         Counted::Used => None,
         Counted::Held => Some("a request's cap is reserved until it has ended"),
         Counted::Asked => Some("a request counts its prompt and its cap, whatever it uses"),
@@ -41,7 +40,9 @@ fn changes(profile: &Profile) -> String {
     let refills = profile.refills.then_some("limits without a `kind` refill continuously");
     let cached = profile.cached_input.map(|_| "tokens read from the cache are free");
     let output = (output > 1).then(|| format!("a token of output counts {output}"));
-    let changes = [refills, counts, cached].into_iter().flatten().map(str::to_owned);
+    let paired =
+        profile.pairs_buckets().then_some("per-minute limits without a `kind` are also enforced as token buckets");
+    let changes = [refills, paired, counts, cached].into_iter().flatten().map(str::to_owned);
     changes.chain(output).collect::<Vec<_>>().join("; ")
 }
 
@@ -51,10 +52,12 @@ pub(super) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> 
     for deployment in deployments {
         if let Some(profile) = fitting(deployment) {
             let is_litellms = deployment.access.provider.is_some();
-            missing.entry((is_litellms, profile.name)).or_insert((profile, Vec::new())).1.push(&deployment.id);
+            let model = deployment.upstream_model.as_deref().unwrap_or(&deployment.model);
+            let output = profile.output_weight([model]).unwrap_or(profile.counting.output);
+            missing.entry((is_litellms, profile.name, output)).or_insert((profile, Vec::new())).1.push(&deployment.id);
         }
     }
-    let lines = missing.into_iter().map(|((is_litellms, name), (profile, ids))| {
+    let lines = missing.into_iter().map(|((is_litellms, name, output), (profile, ids))| {
         let more = ids.len().saturating_sub(NAMED);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         let ids = ids[..ids.len().min(NAMED)].join(", ");
@@ -62,7 +65,7 @@ pub(super) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> 
             true => format!("model_info: {{ quotum: {{ provider: {name} }} }}"),
             false => format!("provider: {name}"),
         };
-        format!("  `{field}` would count as the provider does, at {ids}{more}: {}", changes(profile))
+        format!("  `{field}` would count as the provider does, at {ids}{more}: {}", changes(profile, output))
     });
     lines.collect()
 }

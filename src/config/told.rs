@@ -174,5 +174,13 @@ pub(super) fn understood(deployment: &Deployment) -> String {
         (None, None, Some(_)) => String::new(),
         (None, None, None) => ", no key".to_owned(),
     };
-    format!("  {model}: {address}{provider}{name}{key}, {limits} [{id}]")
+    let output = deployment.counting.output;
+    let weight = if deployment.is_output_weight_assumed {
+        format!(", output tokens count {output}x (assumed for an unknown model; set `weights.output`)")
+    } else if output != 1 || deployment.provider.weighs_by_model() {
+        format!(", output tokens count {output}x")
+    } else {
+        String::new()
+    };
+    format!("  {model}: {address}{provider}{name}{key}, {limits}{weight} [{id}]")
 }

@@ -1,6 +1,33 @@
-//! Dates as the APIs write them.
+//! Dates and durations as the APIs write them.
 //!
 //! Knows the calendar. Must not read a clock.
+
+use std::time::Duration;
+
+/// Reads a duration as Go writes it, such as `6m0s`.
+pub fn parse_go_duration(text: &str) -> Option<Duration> {
+    let mut rest = text;
+    let mut sum = Duration::ZERO;
+    while !rest.is_empty() {
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, unit_on) = rest.split_at(digits);
+        let (unit, after) = unit_on.split_at(unit_on.find(|c: char| c.is_ascii_digit()).unwrap_or(unit_on.len()));
+        let seconds = match unit {
+            "d" => 86_400.0,
+            "h" => 3_600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 1e-3,
+            "us" | "µs" => 1e-6,
+            "ns" => 1e-9,
+            _ => return None,
+        };
+        let number: f64 = number.parse().ok()?;
+        sum = sum.checked_add(Duration::try_from_secs_f64(number * seconds).ok()?)?;
+        rest = after;
+    }
+    (!text.is_empty()).then_some(sum)
+}
 
 /// Returns a time as RFC 3339 writes it, in whole seconds of UTC.
 pub(super) fn rfc3339(unix_ms: u64) -> String {

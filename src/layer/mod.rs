@@ -28,6 +28,7 @@
 mod abridged;
 mod answer;
 mod body;
+mod burndown;
 mod charge;
 mod counting;
 mod date;
@@ -81,10 +82,11 @@ pub mod parts {
     pub use super::body::{Form, Metered};
     pub use super::charge::Charge;
     pub use super::counting::{Counted, Counting};
+    pub use super::date::parse_go_duration;
     pub use super::dialect::{Prompt, field, read, with_model, with_unset, without};
     pub use super::metering::Meter;
     pub use super::payers::{Meters, Paid, Payer, Shown, reserve};
-    pub use super::profile::Profile;
+    pub use super::profile::{Profile, is_paired_bucket, paired_bucket};
     pub use super::prompts::Prompts;
     pub use super::refusal;
     pub use super::told::Says;

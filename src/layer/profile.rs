@@ -8,17 +8,23 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
+use super::burndown;
 use super::counting::{Counted, Counting};
-use super::told::Says;
+use super::told::{Says, resets_off_the_minute};
 use crate::ledger::Mark;
 use crate::quota::WindowKind;
-use crate::{Claim, Handle, Portion, Quota, Unit};
+use crate::{Claim, Handle, Portion, Quota, Timestamp, Unit};
 
 /// For so long a provider is left alone that has nothing left, or refuses and does not say why, but not beyond the minute that it counts.
 const UNTOLD_PAUSE: Duration = Duration::from_secs(10);
 
 /// The same where a limit refills all the time: a sixtieth of it comes back.
 const REFILLING: Duration = Duration::from_secs(1);
+
+/// From this percentage of a per-minute limit on, a single rejection means that the limit is used up.
+const NEARLY_USED: u64 = 80;
+
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// What one provider documents.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,7 +33,7 @@ pub struct Profile {
     pub name: &'static str,
     /// Whether limits refill continuously. They hold as much as a window lets through.
     pub refills: bool,
-    /// What of a request counts.
+    /// What of a request counts, unless [`Profile::output_weight`] knows the model.
     pub counting: Counting,
     /// How much a prompt token counts that was read from the cache.
     pub cached_input: Option<Portion>,
@@ -57,7 +63,7 @@ static ALL: [Profile; 8] = {
         Profile { name: "anthropic", refills: true,  counting: counting(Used, 1),   cached_input: FREE, says: Anthropic,   hosts: &["api.anthropic.com"] },
         Profile { name: "bedrock",   refills: false, counting: counting(Held, 5),   cached_input: FREE, says: Nothing,     hosts: &["bedrock-runtime"] },
         Profile { name: "vertex",    refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
-        Profile { name: "groq",      refills: true,  counting: counting(Used, 1),   cached_input: FREE, says: TOKENS,      hosts: &["api.groq.com"] },
+        Profile { name: "groq",      refills: true,  counting: counting(Held, 1),   cached_input: FREE, says: TOKENS,      hosts: &["api.groq.com"] },
     ]
 };
 
@@ -83,42 +89,107 @@ impl Profile {
         burst.and_then(|burst| quota.of_kind(WindowKind::Bucket { burst }).ok()).unwrap_or(quota)
     }
 
-    /// Notes what the fleet has used, if the answer to the next request is to be asked what the upstream has left.
-    pub fn mark(&self, handle: &Handle) -> Option<Mark> {
-        if *self == *Self::none() { None } else { handle.mark() }
+    /// Returns whether a per-minute limit that names no kind is enforced together with its [`paired_bucket`].
+    ///
+    /// Azure documents fixed minutes, but its response headers fit a token bucket. Neither kind alone is safe against
+    /// the other, so both are enforced. The fixed limit keeps its key, so pods without the bucket still share it.
+    pub fn pairs_buckets(&self) -> bool {
+        self.name == "azure"
     }
 
-    /// Learns from an answer to a request for `asked` what the upstream lets through now. `refusal`: its text, if it is one for want
-    /// of room. An upstream that has less left than two such requests ask for, or refuses and does not say why, is left alone for a
-    /// while.
-    pub fn learn(&self, handle: &Handle, mark: Option<Mark>, headers: &HeaderMap, refusal: Option<&str>, asked: Claim) {
+    /// Returns whether the weight of an output token depends on the model.
+    pub fn weighs_by_model(&self) -> bool {
+        self.name == "bedrock"
+    }
+
+    /// Returns the weight of an output token for the first of these model ids that is recognized. Returns `None` if
+    /// there is none, or if the provider weighs all models alike.
+    pub fn output_weight<'a>(&self, models: impl IntoIterator<Item = &'a str>) -> Option<u64> {
+        models.into_iter().filter(|_| self.weighs_by_model()).find_map(burndown::multiplier)
+    }
+
+    /// Counts a request that is about to be sent. Twice a second it also returns the fleet's usage, for
+    /// [`Profile::learn`].
+    pub fn mark(&self, handle: &Handle) -> Option<Mark> {
         if *self == *Self::none() {
-            return;
+            return None;
+        }
+        let mark = handle.mark();
+        handle.rejections().count_request(mark.is_some());
+        mark
+    }
+
+    /// Learns the upstream's current limit from the response to a request for `asked`. `refusal` is the text of a 429.
+    ///
+    /// Returns until when to pause, unless the response gives a time itself. A pause is due if less is left than two
+    /// such requests need. After a 429 without figures it is due only if the limit is nearly used or rejections are
+    /// frequent.
+    pub fn learn(
+        &self,
+        handle: &Handle,
+        mark: Option<Mark>,
+        headers: &HeaderMap,
+        refusal: Option<&str>,
+        asked: Claim,
+    ) -> Option<Timestamp> {
+        if *self == *Self::none() {
+            return None;
         }
         let bought = if self.says == Says::Utilization { by_the_minute(handle) } else { 0 };
         let mut told = self.says.in_headers(headers, self.refills, bought);
         if told.is_empty() {
             told.extend(refusal.and_then(|text| self.says.in_refusal(text, self.refills)));
         }
-        let is_silent = refusal.is_some() && told.is_empty();
         let mark = mark.or_else(|| refusal.map(|_| handle.mark_now()));
-        if let Some(mark) = mark.filter(|_| is_silent || !told.is_empty()) {
+        if let Some(mark) = mark.filter(|_| refusal.is_some() && told.is_empty()) {
+            let is_used_up = is_nearly_used(handle, mark);
+            let is_frequent = handle.rejections().count_rejection();
+            return (is_used_up || is_frequent).then(|| {
+                handle.learn(mark, &[]);
+                pause_end(handle.now(), self.refills, is_used_up)
+            });
+        }
+        if self.pairs_buckets() {
+            // The reset time shows in which way the provider counts.
+            let sent = mark.map_or_else(|| handle.now(), |mark| mark.sent_at());
+            told.iter_mut().for_each(|told| told.refills = resets_off_the_minute(headers, told.unit, sent));
+        }
+        if let Some(mark) = mark.filter(|_| !told.is_empty()) {
             handle.learn(mark, &told);
         }
         // A request for most of a limit leaves little, and others may still fit.
-        if is_silent || told.iter().any(|told| told.left < (2 * asked.amount(told.unit)).min(told.limit / 10)) {
-            let now = handle.now();
-            let rest = Duration::from_millis(60_000 - now.unix_ms() % 60_000);
-            // If the fleet has used half of a minute's tokens, these are most likely the reason, and come back with the next.
-            let used = mark.and_then(|mark| mark.used_of(Unit::Tokens));
-            let is_used_up = is_silent && used.is_some_and(|used| used >= by_the_minute(handle) / 2);
-            handle.pause(now.plus(match self.refills {
-                true => REFILLING,
-                false if is_used_up => rest,
-                false => UNTOLD_PAUSE.min(rest),
-            }));
-        }
+        let low = told.iter().filter(|told| told.left < (2 * asked.amount(told.unit)).min(told.limit / 10));
+        low.map(|told| pause_end(handle.now(), told.refills, false)).max()
     }
+}
+
+/// Returns when a pause that starts now ends. A fixed minute that `is_used_up` has no room until the next one.
+fn pause_end(now: Timestamp, refills: bool, is_used_up: bool) -> Timestamp {
+    let rest = Duration::from_millis(60_000 - now.unix_ms() % 60_000);
+    now.plus(match refills {
+        true => REFILLING,
+        false if is_used_up => rest,
+        false => UNTOLD_PAUSE.min(rest),
+    })
+}
+
+/// Returns a token bucket with the rate and size of a fixed per-minute limit, unless the amount is too small for one.
+pub fn paired_bucket(quota: Quota) -> Option<Quota> {
+    let is_fixed_minute = quota.kind() == WindowKind::Fixed && quota.window().duration() == MINUTE;
+    let burst = NonZeroU64::new(quota.amount()).filter(|_| is_fixed_minute)?;
+    quota.of_kind(WindowKind::Bucket { burst }).ok()
+}
+
+/// Returns whether a quota is the [`paired_bucket`] of one of `all`.
+pub fn is_paired_bucket(quota: Quota, all: impl IntoIterator<Item = Quota>) -> bool {
+    all.into_iter().any(|other| paired_bucket(other) == Some(quota))
+}
+
+/// Returns whether the fleet had nearly used one of its per-minute limits when a request was sent.
+fn is_nearly_used(handle: &Handle, mark: Mark) -> bool {
+    handle.quotas().filter(|quota| quota.window().duration() == MINUTE).any(|quota| {
+        mark.used_of(quota.unit()).is_some_and(|used| used.saturating_mul(100) >= quota.amount() * NEARLY_USED)
+    })
 }
 
 /// Returns what a minute lets through of a deployment's tokens.
@@ -129,7 +200,7 @@ fn by_the_minute(handle: &Handle) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Clock, Limiter, Timestamp};
+    use crate::{Clock, Limiter};
 
     /// Twenty seconds after a minute has begun.
     struct Still;
@@ -141,15 +212,23 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_says_nothing_ends_the_minute_if_half_of_it_is_used() {
-        for (used, pause_s) in [(400, 10), (500, 40)] {
-            let limiter = Limiter::builder().clock(Still).deployment("d", [Quota::tokens(1_000).per_minute()]);
-            let limiter = limiter.build().expect("valid");
+    fn a_429_without_figures_counts_only_near_the_limit_or_when_it_repeats() {
+        for (tokens, requests, rejections, pause_s) in
+            [(790, 1, 4, None), (790, 1, 5, Some(10)), (800, 1, 1, Some(40)), (10, 80, 1, Some(40))]
+        {
+            let quotas = [Quota::tokens(1_000).per_minute(), Quota::requests(100).per_minute()];
+            let limiter = Limiter::builder().clock(Still).deployment("d", quotas).build().expect("valid");
             let handle = limiter.handle("d").expect("configured");
-            handle.try_acquire(Claim::tokens(used)).expect("it fits").start();
+            handle.try_acquire(Claim::tokens(tokens).with(Unit::Requests, requests)).expect("it fits").start();
             let vertex = Profile::named("vertex").expect("there is one");
-            vertex.learn(&handle, None, &HeaderMap::new(), Some("Resource exhausted"), Claim::tokens(10));
-            assert_eq!(handle.paused_until(), Some(Still.now().plus(Duration::from_secs(pause_s))), "{used}");
+            let mut pause = None;
+            for _ in 0..rejections {
+                let mark = vertex.mark(&handle);
+                pause = vertex.learn(&handle, mark, &HeaderMap::new(), Some("Resource exhausted"), Claim::tokens(10));
+            }
+            let case = format!("{tokens} tokens, {requests} requests, {rejections} rejections");
+            assert_eq!(pause, pause_s.map(|seconds| Still.now().plus(Duration::from_secs(seconds))), "{case}");
+            assert_eq!(limiter.learned().is_empty(), pause_s.is_none(), "{case}");
         }
     }
 }

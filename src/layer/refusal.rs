@@ -269,7 +269,26 @@ pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Fa
             set(headers, theirs, standing, |text| text.push_str(&date::rfc3339(standing.window_end.unix_ms())));
         }
         set(headers, ours, standing, |text| write_duration(text, standing.resets_in));
+        set_period(headers, standing);
     }
+}
+
+/// Adds the period that a limit header refers to, in seconds, unless it is the minute that clients assume.
+fn set_period(headers: &mut HeaderMap, standing: &Standing) {
+    let quota = standing.quota;
+    // A bucket's header has its size, which is refilled within the lifetime of its slices.
+    let period = standing.window_end.since(standing.window_start).saturating_mul(quota.lifetime() as u32);
+    if period == Duration::from_secs(60) {
+        return;
+    }
+    let name = match quota.unit() {
+        Unit::Tokens => "x-ratelimit-renewalperiod-tokens",
+        Unit::Requests => "x-ratelimit-renewalperiod-requests",
+        Unit::InputTokens => "x-ratelimit-renewalperiod-input-tokens",
+        Unit::OutputTokens => "x-ratelimit-renewalperiod-output-tokens",
+    };
+    let seconds = u64::try_from(period.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX);
+    headers.insert(HeaderName::from_static(name), HeaderValue::from(seconds));
 }
 
 /// Sets the three headers of a unit. Their values share one allocation, because every answer has them.

@@ -3,10 +3,13 @@
 //! Knows how each provider writes it. Must not know what follows from it. The invariant it keeps: what cannot be read, or is not
 //! of a minute, is not told.
 
+use std::time::Duration;
+
 use http::HeaderMap;
 
-use crate::Unit;
+use super::date::parse_go_duration;
 use crate::ledger::Told;
+use crate::{Timestamp, Unit};
 
 /// What a provider says of its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +40,17 @@ const ANTHROPIC: [(Unit, &str, &str); 4] = [
     (Unit::OutputTokens, "anthropic-ratelimit-output-tokens-limit", "anthropic-ratelimit-output-tokens-remaining"),
 ];
 
+/// A per-minute limit is full again within this time, even if it is overdrawn.
+const LONGEST_RESET: Duration = Duration::from_secs(120);
+
+/// The part of a minute that is further from its ends than rounding, transit time and clock differences explain.
+const OFF_THE_MINUTE_MS: std::ops::Range<u64> = 3_000..57_000;
+
 impl Says {
     /// Returns what an answer says. `bought`: what a minute lets through of what was bought, where only a part of that is told.
     pub fn in_headers(self, headers: &HeaderMap, refills: bool, bought: u64) -> Vec<Told> {
         let told = |(unit, limit, left): &(Unit, &str, &str)| {
-            let limit = number_in(headers, limit).filter(|limit| *limit > 0)?;
+            let limit = number_in(headers, limit).filter(|limit| *limit > 0 && is_per_minute(headers, *unit))?;
             Some(Told { unit: *unit, limit, left: number_in(headers, left)?, refills })
         };
         match self {
@@ -75,6 +84,42 @@ impl Says {
         let limit = after("Limit", text).filter(|limit| *limit > 0)?;
         Some(Told { unit, limit, left: limit.saturating_sub(after("Used", text)?), refills })
     }
+}
+
+/// Returns whether a unit's headers describe a per-minute limit. They do unless they state another period, as Azure and
+/// quotum do, or a reset that is too far away, as daily limits have.
+fn is_per_minute(headers: &HeaderMap, unit: Unit) -> bool {
+    let [period, reset] = time_headers(unit);
+    match seconds_in(headers, period) {
+        Some(period) => period == Duration::from_secs(60),
+        // A reset without a unit is ignored: providers use seconds, milliseconds and Unix time.
+        None => duration_in(headers, reset).is_none_or(|reset| reset <= LONGEST_RESET),
+    }
+}
+
+/// Returns whether a unit's limit resets at another time than the end of a clock minute, for a request sent at `sent`.
+pub(super) fn resets_off_the_minute(headers: &HeaderMap, unit: Unit, sent: Timestamp) -> bool {
+    let [_, reset] = time_headers(unit);
+    seconds_in(headers, reset).is_some_and(|reset| OFF_THE_MINUTE_MS.contains(&(sent.plus(reset).unix_ms() % 60_000)))
+}
+
+/// Returns the names of a unit's period and reset headers.
+const fn time_headers(unit: Unit) -> [&'static str; 2] {
+    match unit {
+        Unit::Tokens => ["x-ratelimit-renewalperiod-tokens", "x-ratelimit-reset-tokens"],
+        Unit::Requests => ["x-ratelimit-renewalperiod-requests", "x-ratelimit-reset-requests"],
+        Unit::InputTokens => ["x-ratelimit-renewalperiod-input-tokens", "x-ratelimit-reset-input-tokens"],
+        Unit::OutputTokens => ["x-ratelimit-renewalperiod-output-tokens", "x-ratelimit-reset-output-tokens"],
+    }
+}
+
+/// Reads a number of seconds, or a duration with a unit.
+fn seconds_in(headers: &HeaderMap, name: &str) -> Option<Duration> {
+    number_in(headers, name).map(Duration::from_secs).or_else(|| duration_in(headers, name))
+}
+
+fn duration_in(headers: &HeaderMap, name: &str) -> Option<Duration> {
+    parse_go_duration(headers.get(name)?.to_str().ok()?.trim())
 }
 
 /// Reads the amount in a header.
@@ -128,6 +173,39 @@ mod tests {
         assert_eq!(Says::Utilization.in_headers(&bought, true, 1_000), [told(Unit::Tokens, 1_000, 115)]);
         let spilled = headers(&[("azure-openai-deployment-utilization", "12%"), ("x-ms-is-spilled-over", "true")]);
         assert_eq!(Says::Utilization.in_headers(&spilled, true, 1_000), [told(Unit::Tokens, 1_000, 0)]);
+    }
+
+    #[test]
+    fn only_per_minute_limits_are_read() {
+        let (period, reset) = ("x-ratelimit-renewalperiod-requests", "x-ratelimit-reset-requests");
+        for (name, value, is_read) in [
+            (period, "60", true),
+            (period, "60.0", true),
+            (period, "1m", true),
+            (period, "-1", true),
+            (period, "10", false),
+            (period, "10s", false),
+            (period, "0.25", false),
+            (period, "86400", false),
+            (reset, "1m0.5s", true),
+            (reset, "1700000000", true),
+            (reset, "2m59.56s", false),
+            (reset, "7h12m0s", false),
+        ] {
+            let lines = headers(&[
+                ("x-ratelimit-limit-tokens", "900"),
+                ("x-ratelimit-remaining-tokens", "800"),
+                ("x-ratelimit-limit-requests", "100"),
+                ("x-ratelimit-remaining-requests", "7"),
+                ("anthropic-ratelimit-requests-limit", "100"),
+                ("anthropic-ratelimit-requests-remaining", "7"),
+                (name, value),
+            ]);
+            let all = [told(Unit::Tokens, 900, 800), told(Unit::Requests, 100, 7)];
+            let expected = &all[..1 + usize::from(is_read)];
+            assert_eq!(Says::RateLimits { requests: true }.in_headers(&lines, true, 9), expected, "{name}: {value}");
+            assert_eq!(Says::Anthropic.in_headers(&lines, true, 9), expected[1..], "{name}: {value}");
+        }
     }
 
     #[test]

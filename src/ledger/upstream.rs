@@ -64,6 +64,11 @@ pub struct Mark {
 }
 
 impl Mark {
+    /// Returns when the request was sent.
+    pub const fn sent_at(&self) -> Timestamp {
+        self.at
+    }
+
     /// Returns what was used of a unit, if a quota counts it by the minute.
     pub const fn used_of(&self, unit: Unit) -> Option<u64> {
         self.used[unit as usize]

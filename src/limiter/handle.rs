@@ -108,6 +108,12 @@ impl Handle {
         deployment.inner.lock().ledger.learn(deployment.limit, mark, told);
     }
 
+    /// Returns the score of the upstream's recent rejections. Deployments that share a limit share it.
+    #[cfg(feature = "tower")]
+    pub(crate) fn rejections(&self) -> &super::rejections::Rejections {
+        &self.deployment.pause.rejections
+    }
+
     /// Returns where each quota stands in the running window, in key order.
     pub fn standings(&self) -> Vec<Standing> {
         let deployment = &self.current().deployment;

@@ -14,6 +14,8 @@ mod pause;
 mod permit;
 mod policy;
 mod reconfigure;
+#[cfg(feature = "tower")]
+mod rejections;
 mod shared;
 mod state;
 

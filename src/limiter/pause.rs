@@ -28,6 +28,8 @@ pub(super) struct Pause {
     asked_here: AtomicU64,
     /// When a request was last marked, whose answer may say what is left.
     marked: AtomicU64,
+    #[cfg(feature = "tower")]
+    pub(super) rejections: super::rejections::Rejections,
 }
 
 /// How often that is done: twice in the shortest time in which rights are dealt.
@@ -40,6 +42,8 @@ impl Pause {
             until: AtomicU64::new(0),
             asked_here: AtomicU64::new(0),
             marked: AtomicU64::new(0),
+            #[cfg(feature = "tower")]
+            rejections: Default::default(),
         }
     }
 

@@ -259,6 +259,7 @@ fn embedded(stub: SocketAddr) -> Deployment {
         unreported: Unreported::Reserved,
         cached_input: None,
         counting: Counting::default(),
+        is_output_weight_assumed: false,
         provider: Profile::none(),
         stream_options: true,
         weight: 1,

@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::{HeaderMap, Response, StatusCode, header};
 
+use crate::layer::parts::parse_go_duration;
+
 /// The longest pause that is taken from the time at which a limit is full again. Providers refill their limits all the
 /// time, so there is room long before a minute has passed.
 const LONGEST_RESET: Duration = Duration::from_secs(60);
@@ -70,7 +72,7 @@ fn http_date(text: &str) -> Option<Duration> {
 /// Returns how far in the future a time is. It may be written as `7`, `1.5`, `84ms`, `6m0s`, Unix time in seconds or
 /// milliseconds, or a date of HTTP or RFC 3339.
 fn time(text: &str, now: Duration) -> Option<Duration> {
-    if let Some(left) = number(text, 1.0, now).or_else(|| go_duration(text)) {
+    if let Some(left) = number(text, 1.0, now).or_else(|| parse_go_duration(text)) {
         return Some(left);
     }
     let until = http_date(text).or_else(|| {
@@ -88,31 +90,6 @@ fn number(text: &str, seconds: f64, now: Duration) -> Option<Duration> {
     }
     let until = if number >= EPOCH_SECONDS * 1_000.0 { number / 1_000.0 } else { number };
     Duration::try_from_secs_f64(until).ok()?.checked_sub(now)
-}
-
-/// Reads a duration as Go writes it.
-fn go_duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut sum = Duration::ZERO;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, unit_on) = rest.split_at(digits);
-        let (unit, after) = unit_on.split_at(unit_on.find(|c: char| c.is_ascii_digit()).unwrap_or(unit_on.len()));
-        let seconds = match unit {
-            "d" => 86_400.0,
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        let number: f64 = number.parse().ok()?;
-        sum = sum.checked_add(Duration::try_from_secs_f64(number * seconds).ok()?)?;
-        rest = after;
-    }
-    (!text.is_empty()).then_some(sum)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, Response, StatusCode};
 use super::callers::Asker;
 use super::reason::Failure;
 use super::refused::Why;
+use super::retry_after;
 use super::upstream::Upstream;
 use crate::config::{ClassFrom, Deployment};
 use crate::layer::Call;
@@ -79,7 +80,11 @@ impl Served {
     pub(super) fn learn<B>(&self, mark: Option<Mark>, answer: &Result<Response<B>, Failure>, text: &str, asked: Claim) {
         let Ok(answer) = answer else { return };
         let refusal = (answer.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
-        self.configured.provider.learn(&self.handle, mark, answer.headers(), refusal, asked);
+        let pause = self.configured.provider.learn(&self.handle, mark, answer.headers(), refusal, asked);
+        // A time that the upstream gives takes precedence over the profile's guess.
+        if let Some(until) = pause.filter(|_| retry_after::of(answer).is_none()) {
+            self.handle.pause(until);
+        }
     }
 
     /// Returns for how long the upstream is left alone after a refusal that does not say so itself.

@@ -55,11 +55,13 @@ fn rule(provider: &str) -> Rule {
     let rule = |refills, start, end, says| Rule { refills, start, end, says };
     match provider {
         "openai" => rule(true, Start::Larger, None, "x-ratelimit"),
-        "azure" => rule(false, Start::PromptAndCap, None, "x-ratelimit"),
+        "azure" => rule(false, Start::PromptAndCap, None, "azure"),
+        // Azure as its response headers suggest, rather than as it is documented.
+        "azure-bucket" => rule(true, Start::PromptAndCap, None, "azure"),
         "azure-ptu" => rule(true, Start::PromptAndCap, Some(4.0), "utilization"),
         "anthropic" => rule(true, Start::Prompt, Some(1.0), "anthropic"),
         "bedrock" => rule(false, Start::PromptAndCap, Some(5.0), ""),
-        "groq" => rule(true, Start::Prompt, Some(1.0), "x-ratelimit"),
+        "groq" => rule(true, Start::PromptAndCap, Some(1.0), "x-ratelimit"),
         _ => rule(false, Start::PromptAndCap, Some(1.0), ""),
     }
 }
@@ -166,8 +168,13 @@ impl Limits {
                 headers.insert(HeaderName::from_static(name), value);
             }
         };
+        if self.rule.says == "azure" {
+            let rest = (MINUTE_MS - self.at_ms % MINUTE_MS) as f64 / MINUTE_MS as f64;
+            let minutes = if self.rule.refills { 1.0 - left / tokens } else { rest };
+            set("x-ratelimit-reset-tokens", format!("{:.0}", minutes * 60.0));
+        }
         match self.rule.says {
-            "x-ratelimit" => {
+            "x-ratelimit" | "azure" => {
                 set("x-ratelimit-limit-tokens", format!("{tokens:.0}"));
                 set("x-ratelimit-remaining-tokens", format!("{left:.0}"));
             }
@@ -186,7 +193,7 @@ impl Limits {
     pub(super) fn refusal(&self, requested: f64) -> String {
         let tokens = self.tokens(self.at_ms);
         match self.rule.says {
-            "x-ratelimit" => format!(
+            "x-ratelimit" | "azure" => format!(
                 "Rate limit reached on tokens per min (TPM): Limit {tokens:.0}, Used {:.0}, Requested {requested:.0}.",
                 tokens - self.left.max(0.0)
             ),

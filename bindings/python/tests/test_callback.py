@@ -419,6 +419,68 @@ def test_what_answers_say_of_a_providers_limit_is_learned(callback):
     assert limit["learned"] == [{"unit": "tokens", "limit": 100_000, "used_by_others": 50_000}]
 
 
+def exchanged(callback, deployment: dict[str, Any], output: int | None) -> None:
+    """Sends one request. It gets a response with so many output tokens, or a 429 without figures."""
+
+    async def request() -> None:
+        kwargs = {**deployment["litellm_params"], "model_info": deployment["model_info"], "messages": MESSAGES, "max_tokens": 100}
+        await callback.hooks.async_pre_call_deployment_hook(kwargs, "acompletion")
+        if output is None:
+            error = litellm.RateLimitError("Resource exhausted", llm_provider="vertex_ai", model="gemini")
+            await callback.hooks.async_post_call_failure_deployment_hook(kwargs, error, "acompletion")
+        else:
+            usage = SimpleNamespace(prompt_tokens=10, completion_tokens=output, total_tokens=10 + output)
+            await callback.hooks.async_post_call_success_deployment_hook(kwargs, SimpleNamespace(usage=usage), "acompletion")
+
+    asyncio.run(request())
+
+
+@pytest.mark.parametrize(
+    ("model", "about", "weights", "expected"),
+    [
+        ("bedrock/converse/us.anthropic.claude-opus-4-8", {}, None, 15),
+        ("bedrock/openai.gpt-oss-120b-1:0", {}, None, 1),
+        ("bedrock/arn:aws:bedrock:us-east-1:1:application-inference-profile/a1", {}, None, 5),
+        ("bedrock/arn:aws:bedrock:us-east-1:1:application-inference-profile/a1", {"base_model": "claude-sonnet-5"}, None, 10),
+        ("bedrock/anthropic.claude-opus-4-8", {}, {"output": 3}, 3),
+    ],
+)
+def test_bedrock_charges_output_by_the_model(callback, model, about, weights, expected):
+    deployment = a_deployment("one", {"quotum": {"provider": "bedrock", "weights": weights}, **about}, model=model, tpm=100_000)
+    callback.router.model_list.append(deployment)
+    exchanged(callback, deployment, 100)
+    assert used(callback, "one") == 10 + 100 * expected
+
+
+def test_the_first_request_does_not_decide_a_wildcards_output_weight(callback):
+    about = {"quotum": {"provider": "bedrock"}}
+    callback.router.model_list.append(a_deployment("one", about, model="bedrock/*", tpm=100_000))
+    exchanged(callback, a_deployment("one", about, model="bedrock/amazon.nova-pro-v1:0", tpm=100_000), 100)
+    assert used(callback, "one") == 10 + 100 * 15
+
+
+def test_only_repeated_429s_without_figures_lower_the_limit(callback):
+    # Nothing is learned in the first and last 3 s of a minute.
+    in_a_window_with(8.0)
+    until(lambda: time.time() % 60 > 3.1)
+    deployment = a_deployment("one", {"quotum": {"provider": "vertex"}}, tpm=100_000)
+    callback.router.model_list.append(deployment)
+    for output in [None, *[1] * 9] * 6:
+        exchanged(callback, deployment, output)
+    assert not json.loads(callback.pod.status())["limits"][0].get("learned")
+    for _ in range(20):
+        exchanged(callback, deployment, None)
+    assert json.loads(callback.pod.status())["limits"][0]["learned"]
+
+
+def test_a_limit_that_is_shared_with_azure_has_its_bucket(callback):
+    for number, provider in (("one", None), ("two", "azure")):
+        callback.router.model_list.append(a_deployment(number, {"quotum": {"provider": provider, "limit_id": "l"}}, tpm=100_000))
+    assert filtered(callback)
+    [limit] = json.loads(callback.pod.status())["limits"]
+    assert len(limit["quotas"]) == 2
+
+
 def test_an_exception_says_what_is_left_too():
     headers = {"x-ratelimit-remaining-tokens": "0", "retry-after": "7"}
     refused = SimpleNamespace(status_code=429, response=SimpleNamespace(headers=headers))

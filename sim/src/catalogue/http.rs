@@ -276,6 +276,8 @@ fn provider(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-provider");
     let mut plan = fleet(seed, &mut rng);
     let (name, refills) = PROVIDERS[seed as usize % PROVIDERS.len()];
+    // Azure may count in either way.
+    let (rule, refills) = if name == "azure" && seed % 28 >= 14 { ("azure-bucket", true) } else { (name, refills) };
     plan.quotas = vec![quotum::Quota::tokens(1).per_minute()];
     size(&mut plan, 100.0, 3.0);
     plan.workload.shape = Shape::Uniform;
@@ -287,7 +289,7 @@ fn provider(seed: u64) -> Plan {
     plan.storm = plan.end;
     let promise = (if refills { 0.9 } else { 0.95 }, if is_told { 0.001 } else { 0.0015 });
     let lowered = (is_told && seed % 2 == 1).then_some((150 * SECOND, 0.7));
-    let provider = Provider { name, stranger: 0.3, lowered, measure_from: 240 * SECOND, promise };
+    let provider = Provider { name, rule, stranger: 0.3, lowered, measure_from: 240 * SECOND, promise };
     let end = plan.end;
     around(&mut plan, |http| {
         http.quiet_from = end - 5 * SECOND;

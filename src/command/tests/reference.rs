@@ -496,6 +496,7 @@ pub(crate) fn headers() -> Names {
     let limits = ["limit", "remaining", "reset"];
     known.extend(limits.map(|word| format!("x-ratelimit-{word}-tokens")));
     known.extend(limits.map(|word| format!("anthropic-ratelimit-tokens-{word}")));
+    known.extend(Some("x-ratelimit-renewalperiod-tokens".to_owned()).filter(|name| source.contains(name)));
     let proxy = file("src/server/proxy.rs");
     for (source, name) in [(source, "retry-after"), (&proxy, "www-authenticate"), (source, "accept-encoding")] {
         let constant = name.to_ascii_uppercase().replace('-', "_");

@@ -3,11 +3,11 @@
 //! Knows what the settings of a deployment may be. Must not know how requests are metered. The invariant it keeps: no
 //! two deployments have the same id, and those that share a limit agree on it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::time::Duration;
 
-use crate::layer::parts::{Counting, Profile};
+use crate::layer::parts::{Counting, Profile, is_paired_bucket, paired_bucket};
 use crate::ledger::{LimitId, QuotaError, WindowKind, WindowLength};
 use crate::pod::choose::{BURST_WAIT, WAIT};
 use crate::{Mode, Portion, Quota, Unit};
@@ -71,6 +71,7 @@ impl Shared {
     /// mode.
     pub(in crate::config) fn differences(&mut self, deployment: &Deployment) -> (Option<String>, Option<String>) {
         let mut quotas = deployment.quotas.clone();
+        quotas.retain(|quota| !is_paired_bucket(*quota, deployment.quotas.iter().copied()));
         quotas.sort();
         let limit = deployment.limit_id.as_ref().unwrap_or(&deployment.id);
         let (sharer, shared, mode, classes) = self
@@ -89,6 +90,24 @@ impl Shared {
             format!("shares the limit `{limit}` with deployment `{sharer}`, which is {mode}; make them equal")
         });
         (limits, mode)
+    }
+}
+
+/// Gives a paired bucket to all deployments that share its limit, including those that name no provider. If the `edge`
+/// of one of them is too long for the bucket, none has it.
+pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
+    let limit = |deployment: &Deployment| deployment.limit_id.as_ref().unwrap_or(&deployment.id).clone();
+    let mut limits: BTreeMap<String, (BTreeSet<Quota>, Duration)> = BTreeMap::new();
+    for deployment in &*all {
+        let (buckets, edge) = limits.entry(limit(deployment)).or_default();
+        let quotas = deployment.quotas.iter().copied();
+        buckets.extend(quotas.clone().filter(|quota| is_paired_bucket(*quota, quotas.clone())));
+        *edge = deployment.edge.max(*edge);
+    }
+    for deployment in all {
+        let Some((buckets, edge)) = limits.get(&limit(deployment)) else { continue };
+        deployment.quotas.retain(|quota| !buckets.contains(quota));
+        deployment.quotas.extend(buckets.iter().filter(|bucket| *edge <= bucket.lead()));
     }
 }
 
@@ -151,7 +170,7 @@ pub(in crate::config) fn deployment(
     let timeouts = timeouts(check, written.timeouts, field);
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
     let profile = check.choice(written.provider, &format!("{field}.provider"), &profiles);
-    let quotas = quotas(check, written.limits, at, field, profile);
+    let (mut quotas, paired_buckets) = quotas_and_buckets(check, written.limits, at, field, profile);
     let classes = super::classes::classes(check, written.classes, written.class_from, at, field);
     let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
     let mode = super::mode::mode(check, written.mode, field);
@@ -172,6 +191,10 @@ pub(in crate::config) fn deployment(
             check.problem(at, format!("{field}.edge"), message);
         }
         edge = lead;
+    }
+    // `sum` cannot have buckets.
+    if !matches!(mode, Mode::Sum { .. }) {
+        quotas.extend(paired_buckets);
     }
     let is_wait_named = written.wait.is_some();
     let wait = check.duration(written.wait, &format!("{field}.wait"), WAIT, (ms(0), ms(60_000)));
@@ -226,6 +249,7 @@ pub(in crate::config) fn deployment(
         portion.ok()
     });
     let output = check.small(written.weights.output.as_ref(), &format!("{field}.weights.output"), 1);
+    let output = output.or_else(|| profile.output_weight(upstream_model.as_deref().or(model.as_deref())));
     let counting = Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting };
     const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
     if let Some(end) = upstream.as_ref().and_then(|base| ENDPOINTS.iter().find(|end| base.path().ends_with(**end))) {
@@ -258,6 +282,7 @@ pub(in crate::config) fn deployment(
         unreported,
         cached_input: if is_cache_weighed { cached_input } else { profile.cached_input },
         counting,
+        is_output_weight_assumed: output.is_none() && profile.weighs_by_model(),
         provider: profile,
         stream_options,
         weight: 1,
@@ -370,17 +395,31 @@ pub(in crate::config) fn quotas(
     field: &str,
     profile: &Profile,
 ) -> Vec<Quota> {
+    quotas_and_buckets(check, written, at, field, profile).0
+}
+
+/// Returns the limits that are written, and the buckets that their provider pairs with them.
+fn quotas_and_buckets(
+    check: &mut Check<'_>,
+    written: Option<Spanned<Vec<Spanned<file::Limit>>>>,
+    at: Location,
+    field: &str,
+    profile: &Profile,
+) -> (Vec<Quota>, Vec<Quota>) {
     const EXAMPLE: &str = "at least one limit: { unit: tokens, amount: 100000, window: 60s }";
     let path = format!("{field}.limits");
-    let Some(written) = check.required(written, at, &path, EXAMPLE) else { return Vec::new() };
+    let Some(written) = check.required(written, at, &path, EXAMPLE) else { return Default::default() };
     if written.value.is_empty() {
         check.problem(written.referenced, path, format!("is empty; name {EXAMPLE}"));
     }
     let mut quotas: Vec<Quota> = Vec::new();
+    let mut buckets = Vec::new();
     for (i, limit) in written.value.into_iter().enumerate() {
         let at = limit.referenced;
         let field = format!("{field}.limits[{i}]");
+        let is_kind_named = names_kind(&limit.value);
         let Some(quota) = quota(check, limit.value, at, &field, profile) else { continue };
+        buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !is_kind_named));
         if quotas.iter().any(|other| same_window(*other, quota)) {
             let message = format!("a limit of {} for this window is already named; keep one", quota.unit());
             check.problem(at, field, message);
@@ -389,7 +428,12 @@ pub(in crate::config) fn quotas(
         }
     }
     quotas.shrink_to_fit(); // It is kept, and there may be ten thousand.
-    quotas
+    buckets.retain(|bucket| !quotas.iter().any(|quota| same_window(*quota, *bucket)));
+    (quotas, buckets)
+}
+
+fn names_kind(limit: &file::Limit) -> bool {
+    limit.kind.is_some() || limit.parts.is_some() || limit.burst.is_some() || limit.time_zone.is_some()
 }
 
 /// Returns whether two limits have the same unit and window. A fixed and a sliding minute may be meant together, but
@@ -402,6 +446,7 @@ fn same_window(one: Quota, other: Quota) -> bool {
 
 /// Reads a limit. One that names no kind has its provider's.
 fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str, profile: &Profile) -> Option<Quota> {
+    let names_kind = names_kind(&written);
     let names: Vec<&str> = Unit::ALL.iter().map(|unit| unit.name()).collect();
     let path = format!("{field}.unit");
     let unit = check.required(written.unit, at, &path, &format!("one of: {}", names.join(", ")));
@@ -421,8 +466,6 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
         positive
     });
     let kind_at = written.kind.as_ref().map_or(at, |kind| kind.referenced);
-    let has_setting = written.parts.is_some() || written.burst.is_some() || written.time_zone.is_some();
-    let names_kind = written.kind.is_some() || has_setting;
     let beside = [("parts", written.parts), ("burst", written.burst), ("time_zone", written.time_zone)];
     let kind = kind(written.kind, beside).map_err(|message| {
         check.problem(kind_at, format!("{field}.kind"), message);

@@ -11,18 +11,18 @@ use crate::Unit;
 use crate::config::check::deployment;
 use crate::config::setting::Check;
 use crate::config::tree::Tree;
-use crate::config::{Deployment, file};
+use crate::config::{Counting, Deployment, file};
 
 /// Terms that are written as one word or number.
 const WORDS: [&str; 9] =
     ["provider", "reserve", "default_max_tokens", "tokenizer", "edge", "wait", "burst_wait", "limit_id", "unreported"];
 
 /// Terms of several forms.
-const FORMS: [&str; 4] = ["kind", "parts", "burst", "mode"];
+const FORMS: [&str; 5] = ["kind", "parts", "burst", "mode", "weights"];
 
 impl<'a> Reader<'a> {
     /// Returns a deployment with the terms of its entry.
-    pub(super) fn with_terms(&mut self, entry: &Entry<'a>, known: Deployment) -> Deployment {
+    pub(super) fn with_terms(&mut self, entry: &Entry<'a>, known: Deployment, base_model: Option<&str>) -> Deployment {
         let Some(written) = entry.about.any("quotum").filter(|written| !matches!(written.value, Tree::Nothing)) else {
             return known;
         };
@@ -77,7 +77,10 @@ impl<'a> Reader<'a> {
         };
         let most = terms.get("default_max_tokens").filter(|written| text_of(&written.value).is_some());
         let most = self.number(most, &format!("{field}.default_max_tokens"), MAX_TOKENS);
+        let weights = self.weights(form("weights").as_ref(), &format!("{field}.weights"));
+        let is_output_weighed = weights.output.is_some();
         let written = file::Deployment {
+            weights,
             model: Some(spanned(known.model.clone(), at)),
             upstream: Some(spanned("https://known.invalid/v1".to_owned(), at)),
             limits: Some(spanned(limits, at)),
@@ -96,6 +99,8 @@ impl<'a> Reader<'a> {
         let understood = deployment::deployment(&mut check, written, at, &field);
         self.read.problems.extend(check.problems);
         let Some(found) = understood else { return known };
+        let models = base_model.into_iter().chain(Some(known.upstream_model.as_deref().unwrap_or(&known.model)));
+        let output = if is_output_weighed { Some(found.counting.output) } else { found.provider.output_weight(models) };
         Deployment {
             quotas: if is_limited { found.quotas } else { known.quotas },
             mode: found.mode,
@@ -107,11 +112,40 @@ impl<'a> Reader<'a> {
             default_max_tokens: most.map_or(known.default_max_tokens, |most| most as u64),
             unreported: found.unreported,
             cached_input: found.cached_input,
-            counting: found.counting,
+            counting: Counting { output: output.unwrap_or(found.provider.counting.output), ..found.counting },
+            is_output_weight_assumed: output.is_none() && found.provider.weighs_by_model(),
             provider: found.provider,
             limit_id: found.limit_id,
             ..known
         }
+    }
+
+    /// Reads the term `weights`.
+    fn weights(&mut self, written: Option<&Spanned<Tree>>, field: &str) -> file::Weights {
+        let mut weights = file::Weights::default();
+        let Some(written) = written else { return weights };
+        if !matches!(written.value, Tree::Map(_)) {
+            self.problem(written.referenced, field.to_owned(), "is not a mapping. Write it like { output: 10 }");
+        }
+        for (name, value) in Map::of(written).entries() {
+            let at = value.referenced;
+            let message = match (name, &value.value) {
+                ("output" | "cached_input", Tree::Nothing) => continue,
+                ("output", Tree::Number(number)) if number.fract() == 0.0 => {
+                    weights.output = Some(spanned(*number as i64, at));
+                    continue;
+                }
+                ("cached_input", Tree::Number(number)) => {
+                    weights.cached_input = Some(spanned(*number, at));
+                    continue;
+                }
+                ("output", _) => "is not a whole number",
+                ("cached_input", _) => "is not a number",
+                _ => "is an unknown field. Use output or cached_input",
+            };
+            self.problem(at, format!("{field}.{name}"), message);
+        }
+        weights
     }
 }
 

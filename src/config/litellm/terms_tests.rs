@@ -31,7 +31,7 @@ fn an_entry_counts_as_its_provider_does_if_it_says_so() {
     let bedrock = deployment("provider: bedrock, reserve: learned");
     assert_eq!(
         (bedrock.reserve, bedrock.counting.output, bedrock.cached_input),
-        (Reserve::Learned, 5, Some(Portion::ZERO))
+        (Reserve::Learned, 1, Some(Portion::ZERO))
     );
     assert_eq!(deployment("provider: openai, kind: fixed").quotas, deployment("").quotas);
     assert_eq!(deployment("provider: none"), deployment(""));

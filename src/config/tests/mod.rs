@@ -5,6 +5,7 @@ mod envoy;
 mod gossip;
 mod mistakes;
 mod offline;
+mod providers;
 
 use super::*;
 

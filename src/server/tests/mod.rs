@@ -19,6 +19,7 @@ mod media;
 mod others;
 mod passage;
 mod prompts;
+mod providers;
 mod provisioned;
 mod refusals;
 mod routing;

@@ -500,7 +500,7 @@ def _declared(name: str, deployment: Mapping[str, Any], limits: Sequence[Any]) -
     written = {limit: _amount(name, limit, amount) for limit, amount in zip(_LIMITS + _DAILY, amounts) if amount is not None}
     if reset is not None:
         written["day_begins"] = _seconds(name, reset)
-    return {"id": name, **written, "model": _model(deployment), "terms": terms or {}}
+    return {"id": name, **written, "model": _model(deployment), "model_ids": _model_ids(deployment), "terms": terms or {}}
 
 
 def _seconds(name: str, reset: Any) -> int:
@@ -530,6 +530,17 @@ def _model(deployment: Mapping[str, Any]) -> str:
     if base is None and provider not in ("", "openai", "text-completion-openai"):
         return ""
     return model
+
+
+def _model_ids(deployment: Mapping[str, Any]) -> list[str]:
+    """Returns the ids that may identify the upstream model, best first."""
+    params, about = deployment.get("litellm_params") or {}, deployment.get("model_info") or {}
+    # A request's copy of a wildcard deployment has the requested model in place of the pattern.
+    number = about.get("original_model_id") or about.get("id")
+    if "*" not in str(params.get("model")) and number:
+        listed = (one for one in _model_list() if (one.get("model_info") or {}).get("id") == number)
+        params = next((one["litellm_params"] for one in listed if "*" in str(one["litellm_params"].get("model"))), params)
+    return [str(model) for model in (about.get("base_model"), params.get("base_model"), params.get("model")) if model]
 
 
 def _levels(deployments: Sequence[Any], kwargs: Mapping[str, Any]) -> list[list[Any]]:

@@ -43,9 +43,8 @@ impl Deployment {
     pub(super) fn new(declared: &Declared, handle: Handle, before: Option<&Self>) -> Result<Self, String> {
         let (policy, profile, burst_wait) = (declared.policy()?, declared.profile()?, declared.burst_wait()?);
         let meter = Meter::new(declared.metering(profile), policy.mode, declared.quotas()?);
-        let meter = Arc::new(
-            meter.counting(profile.counting).of_model(&declared.model).after(before.map(|before| &*before.meter)),
-        );
+        let meter = meter.counting(declared.counting(profile)?);
+        let meter = Arc::new(meter.of_model(&declared.model).after(before.map(|before| &*before.meter)));
         Ok(Self { declared: declared.clone(), handle, meter, edge: policy.edge, burst_wait, profile })
     }
 

@@ -336,7 +336,10 @@ impl Book {
         let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.asked.clone()?, open.mark)));
         let Some((asked, mark)) = found else { return };
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
-        asked.deployment.profile.learn(&asked.handle, mark, &headers.collect(), refusal, asked.claim);
+        let headers = headers.collect();
+        if let Some(until) = asked.deployment.profile.learn(&asked.handle, mark, &headers, refusal, asked.claim) {
+            asked.handle.pause(until);
+        }
     }
 
     /// Settles a reservation; of one that is settled, or was made by an earlier owner, nothing
@@ -473,7 +476,8 @@ mod tests {
             declared.quotas().expect("they can be kept").into_iter().map(|quota| quota.kind()).collect()
         };
         assert!(kinds(of("openai")).iter().all(|kind| matches!(kind, WindowKind::Bucket { .. })));
-        assert_eq!(kinds(of("azure")), kinds(declared(Terms::default())));
+        let azure = kinds(of("azure"));
+        assert_eq!((&azure[..4], &azure[4..]), (&kinds(declared(Terms::default()))[..], &kinds(of("openai"))[..]));
         let bedrock = of("bedrock");
         assert_eq!(bedrock.metering(bedrock.profile().expect("it is known")).cached_input, Some(Portion::ZERO));
         let unknown = Book::new(Limiter::builder(), &[of("acme")], Arc::new(()))

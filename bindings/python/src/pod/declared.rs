@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use quotum::layer::parts::Profile;
+use quotum::layer::parts::{Counting, Profile, paired_bucket};
 use quotum::layer::{Metering, Tokenizer};
 use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::choose::{BURST_WAIT, WAIT};
-use quotum::{Policy, Unit};
+use quotum::{Policy, Portion, Unit};
 
 use super::message::{Declared, Mode};
 use crate::limiter::LIMITS;
@@ -24,6 +24,7 @@ impl Declared {
     pub(super) fn add_to(&self, builder: quotum::Builder) -> Result<quotum::Builder, String> {
         // Here, because nothing may fail once the limiter has changed.
         self.burst_wait()?;
+        self.counting(self.profile()?)?;
         let builder = builder.deployment_with(&self.id, self.quotas()?, self.policy()?);
         Ok(match self.classes.is_empty() {
             true => builder,
@@ -49,7 +50,7 @@ impl Declared {
     /// Says which limit cannot be kept.
     pub(super) fn quotas(&self) -> Result<Vec<quotum::Quota>, String> {
         let profile = self.profile()?;
-        let names_kind = self.terms.kind.is_some() || self.terms.parts.is_some() || self.terms.burst.is_some();
+        let names_kind = self.terms.names_kind();
         let kind = self.terms.kind.as_deref().unwrap_or("fixed");
         let kind = kind_of(kind, self.terms.parts, self.terms.burst).map_err(|why| self.wrong("kind", &why))?;
         let amounts = [self.tpm, self.rpm, self.itpm, self.otpm];
@@ -60,7 +61,12 @@ impl Declared {
             let quota = quota.map_err(|error| self.wrong(name, &error.to_string()))?;
             Ok(if names_kind { quota } else { profile.usual(quota) })
         });
-        quotas.chain(self.daily()).collect()
+        let mut quotas = quotas.chain(self.daily()).collect::<Result<Vec<_>, String>>()?;
+        if self.shares_paired_buckets || self.terms.pairs_buckets() {
+            let buckets: Vec<_> = quotas.iter().copied().filter_map(paired_bucket).collect();
+            quotas.extend(buckets.into_iter().filter(|bucket| self.longest_edge <= bucket.lead().as_secs_f64()));
+        }
+        Ok(quotas)
     }
 
     /// Returns the quotas per day. All of a day's may be used at its start, as in LiteLLM.
@@ -108,11 +114,29 @@ impl Declared {
         self.terms.tokenizer.unwrap_or_else(|| Tokenizer::of_model(&self.model))
     }
 
+    /// Returns how requests count against `tpm`.
+    ///
+    /// # Errors
+    /// If a weight is out of range.
+    pub(super) fn counting(&self, profile: &Profile) -> Result<Counting, String> {
+        let weights = self.terms.weights.unwrap_or_default();
+        if let Some(weight) = weights.cached_input.filter(|weight| !(0.0..=1.0).contains(weight)) {
+            return Err(self.wrong("weights.cached_input", &format!("{weight} is not between 0 and 1")));
+        }
+        if let Some(weight) = weights.output.filter(|weight| !(1..=1_000_000).contains(weight)) {
+            return Err(self.wrong("weights.output", &format!("{weight} is not between 1 and 1000000")));
+        }
+        let output = weights.output.or_else(|| profile.output_weight(self.model_ids.iter().map(String::as_str)));
+        Ok(Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting })
+    }
+
     pub(super) fn metering(&self, profile: &Profile) -> Metering {
         let usual = Metering::default();
+        let cached_input = self.terms.weights.and_then(|weights| weights.cached_input);
         Metering {
             reserve: self.terms.reserve.unwrap_or(usual.reserve),
-            cached_input: profile.cached_input,
+            // A weight of 1 is no portion, and so no discount.
+            cached_input: cached_input.map_or(profile.cached_input, |weight| Portion::new(weight).ok()),
             unreported: self.terms.unreported.unwrap_or(usual.unreported),
             tokenizer: self.tokenizer(),
             default_max_tokens: self.terms.default_max_tokens.unwrap_or(usual.default_max_tokens),

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quotum::layer::parts::Profile;
 use quotum::layer::parts::Prompts;
 use quotum::layer::{Reserve, Tokenizer, Unreported};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,15 @@ pub(crate) struct Declared {
     /// OpenAI's name of its model; empty where that is not known to be one.
     #[serde(default)]
     pub(crate) model: String,
+    /// Its `base_model` and its `model`, as they are written.
+    #[serde(default)]
+    pub(crate) model_ids: Vec<String>,
+    /// Whether a deployment with the same limit has paired buckets. [`declared`] sets it.
+    #[serde(default)]
+    pub(crate) shares_paired_buckets: bool,
+    /// The longest `edge` of the deployments with the same limit, in seconds. [`declared`] sets it.
+    #[serde(default)]
+    pub(crate) longest_edge: f64,
     /// The classes of callers that share its limits, with their weights.
     #[serde(default)]
     pub(crate) classes: BTreeMap<String, u32>,
@@ -56,7 +66,17 @@ pub(crate) fn declared(deployments: &str) -> Result<Vec<Declared>, String> {
         let id = written["id"].as_str().unwrap_or_default().to_owned();
         serde_json::from_value(written).map_err(|error| format!("deployment {id:?}: {error}"))
     };
-    written.into_iter().map(read).collect()
+    let mut all = written.into_iter().map(read).collect::<Result<Vec<Declared>, _>>()?;
+    let limit = |one: &Declared| one.terms.limit_id.as_ref().unwrap_or(&one.id).clone();
+    let mut limits: BTreeMap<String, (bool, f64)> = BTreeMap::new();
+    for one in &all {
+        let (is_paired, edge) = limits.entry(limit(one)).or_default();
+        (*is_paired, *edge) = (*is_paired || one.terms.pairs_buckets(), edge.max(one.terms.edge.unwrap_or(0.0)));
+    }
+    for one in &mut all {
+        (one.shares_paired_buckets, one.longest_edge) = limits.get(&limit(one)).copied().unwrap_or_default();
+    }
+    Ok(all)
 }
 
 /// What stands in `model_info.quotum`: how the limits are applied. Durations in seconds.
@@ -80,6 +100,26 @@ pub(crate) struct Terms {
     pub(crate) tokenizer: Option<Tokenizer>,
     pub(crate) unreported: Option<Unreported>,
     pub(crate) limit_id: Option<String>,
+    pub(crate) weights: Option<Weights>,
+}
+
+impl Terms {
+    pub(super) fn names_kind(&self) -> bool {
+        self.kind.is_some() || self.parts.is_some() || self.burst.is_some()
+    }
+
+    /// Returns whether per-minute limits are also enforced as token buckets.
+    pub(super) fn pairs_buckets(&self) -> bool {
+        !self.names_kind() && self.provider.as_deref().and_then(Profile::named).is_some_and(Profile::pairs_buckets)
+    }
+}
+
+/// How much a token counts in `tpm`, where that differs from the provider's profile.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Weights {
+    pub(crate) output: Option<u64>,
+    pub(crate) cached_input: Option<f64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

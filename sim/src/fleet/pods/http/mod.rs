@@ -92,7 +92,7 @@ impl Web {
                 let lowered = provider.lowered.map(|(from, part)| (EPOCH_MS + (plan.phase + from) / 1_000, part));
                 let tokens = plan.quotas[0].amount();
                 clock.set(EPOCH_MS + plan.phase / 1_000);
-                stub.limit(Limit { provider: provider.name, tokens, stranger: provider.stranger, lowered });
+                stub.limit(Limit { provider: provider.rule, tokens, stranger: provider.stranger, lowered });
             }
             upstreams.push(Arc::clone(&stub));
             let mut router = stub.router();

@@ -1,0 +1,77 @@
+//! Detects an upstream that keeps rejecting requests, as opposed to one that rejects a request now and then.
+//!
+//! A score rises with each rejection and falls with each request, like gRPC's retry throttling. It grows only while
+//! more than one request in five is rejected. Five rejections in a row reach the threshold.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+/// What a rejection adds to the score. A request subtracts 1.
+const REJECTION: i64 = 5;
+
+/// The highest score: that of five requests that were all rejected.
+const THRESHOLD: i64 = 5 * (REJECTION - 1);
+
+/// The score of one limit's upstream on this replica.
+#[derive(Debug, Default)]
+pub(crate) struct Rejections(AtomicI64);
+
+impl Rejections {
+    /// Counts a request that is about to be sent.
+    ///
+    /// The score may go below zero, so that the rejections of a burst are weighed against all of its requests. That
+    /// credit expires when a request `starts_period`. Otherwise an hour without rejections would hide an exhausted
+    /// quota.
+    pub(crate) fn count_request(&self, starts_period: bool) {
+        if starts_period {
+            self.0.fetch_max(0, Ordering::Relaxed);
+        }
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Counts a rejection, and returns whether the score has reached the threshold.
+    pub(crate) fn count_rejection(&self) -> bool {
+        let score = self.0.fetch_add(REJECTION, Ordering::Relaxed).saturating_add(REJECTION);
+        self.0.fetch_min(THRESHOLD, Ordering::Relaxed);
+        score >= THRESHOLD
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends requests one at a time and rejects every `nth`. Returns the number of the one that reaches the threshold.
+    fn detected_at(rejections: &Rejections, nth: u64) -> Option<u64> {
+        (1..=1_000_u64).find(|number| {
+            rejections.count_request(number.is_multiple_of(3));
+            number.is_multiple_of(nth) && rejections.count_rejection()
+        })
+    }
+
+    #[test]
+    fn only_frequent_rejections_reach_the_threshold() {
+        assert_eq!(detected_at(&Rejections::default(), 1), Some(5));
+        assert!(detected_at(&Rejections::default(), 3).is_some());
+        assert_eq!([6, 50].map(|nth| detected_at(&Rejections::default(), nth)), [None, None]);
+    }
+
+    #[test]
+    fn rejections_of_a_burst_are_weighed_against_its_size() {
+        for (rejected, expected) in [(20, false), (200, true)] {
+            let rejections = Rejections::default();
+            (0..500).for_each(|number| rejections.count_request(number == 0));
+            assert_eq!((0..rejected).any(|_| rejections.count_rejection()), expected, "{rejected}");
+        }
+    }
+
+    #[test]
+    fn earlier_periods_neither_hide_nor_prolong_an_exhausted_quota() {
+        let rejections = Rejections::default();
+        (0..10_000).for_each(|_| rejections.count_request(false));
+        rejections.count_request(true);
+        assert!(detected_at(&rejections, 1).is_some_and(|number| number <= 6));
+        assert!((0..1_000).all(|_| rejections.count_rejection()));
+        assert_eq!(detected_at(&rejections, 1), Some(1), "it is still exhausted");
+        assert_eq!(detected_at(&rejections, 10), None, "it has recovered");
+    }
+}
