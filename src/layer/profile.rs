@@ -22,7 +22,7 @@ const UNTOLD_PAUSE: Duration = Duration::from_secs(10);
 const REFILLING: Duration = Duration::from_secs(1);
 
 /// From this percentage of a per-minute limit on, a single rejection means that the limit is used up.
-const NEARLY_USED: u64 = 80;
+const NEARLY_USED: u64 = 75;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_429_without_figures_counts_only_near_the_limit_or_when_it_repeats() {
         for (tokens, requests, rejections, pause_s) in
-            [(790, 1, 4, None), (790, 1, 5, Some(10)), (800, 1, 1, Some(40)), (10, 80, 1, Some(40))]
+            [(740, 1, 4, None), (740, 1, 5, Some(10)), (750, 1, 1, Some(40)), (10, 75, 1, Some(40))]
         {
             let quotas = [Quota::tokens(1_000).per_minute(), Quota::requests(100).per_minute()];
             let limiter = Limiter::builder().clock(Still).deployment("d", quotas).build().expect("valid");
