@@ -110,6 +110,7 @@ fn a_setting_that_cannot_be_applied_is_reported_without_its_value() {
         (own("google, api_key: hidden"), vec![], "conflicts with api_key"),
         (own("{ aws: { role: hidden } }"), vec![], "has no setting `role`"),
         (own("{ aws: { region: eu-west-1, external_id: hidden } }"), KEYS.to_vec(), "needs aws.role_arn"),
+        (own("{ aws: { region: eu-west-1, session_name: s } }"), KEYS.to_vec(), "applies only to a role"),
         (own("{ azure: { client_secret: '${SECRET}' } }"), AKS.to_vec(), "write os.environ/SECRET"),
         (own("token_file"), vec![], "needs a path"),
     ] {

@@ -162,7 +162,11 @@ fn aws_credentials(mut written: Settings, upstream: &Uri, env: Environment<'_>) 
         "finds no AWS credentials. Give the pod a role with IRSA or Pod Identity, or set AWS_ACCESS_KEY_ID and \
          AWS_SECRET_ACCESS_KEY",
     )?;
-    Ok(credentials)
+    let uses_sts = matches!(&credentials, aws::Credentials::Temporary(identity) if identity.final_role().is_some());
+    match ["session_name", "sts_endpoint"].into_iter().find(|name| written.contains_key(*name) && !uses_sts) {
+        Some(name) => Err(format!("aws.{name} applies only to a role from STS. Remove it, or set aws.role_arn")),
+        None => Ok(credentials),
+    }
 }
 
 fn azure_identity(mut written: Settings, env: Environment<'_>) -> Result<TokenSource, String> {

@@ -79,7 +79,8 @@ impl AwsIdentity {
         }
     }
 
-    fn final_role(&self) -> Option<&str> {
+    /// Returns the role that STS is asked for last, if STS is used.
+    pub(in crate::config) fn final_role(&self) -> Option<&str> {
         match (&self.role, &self.source) {
             (Some(role), _) | (None, AwsSource::WebIdentity { role, .. }) => Some(&role.arn),
             (None, _) => None,

@@ -146,3 +146,25 @@ async fn a_late_request_without_room_goes_to_the_next_deployment() {
     assert_eq!(statuses(&network.finish(requests).await), [200; 3]);
     assert_eq!((network.bench.requests(), network.bench.requests_of("b")), (2, 1));
 }
+
+#[tokio::test]
+async fn a_request_that_waits_for_its_credential_reserves_again() {
+    // The token command prints what is written to this pipe.
+    let pipe = std::env::temp_dir().join(format!("quotum-late-token-{}", std::process::id()));
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    let text = format!(
+        "deployments: [{{ id: a, model: m, upstream: 'STUB/v1', auth: {{ token_command: [cat, '{}'] }}, limits: [{TWO_A_MINUTE}] }}]",
+        pipe.display()
+    );
+    let clock = Manual(Arc::new(AtomicU64::new(MINUTE - 1_000)));
+    let bench = Bench::with_clock(stub().await, &text, Extra::default(), clock.clone());
+    let (response, ()) = tokio::join!(bench.chat(hello(), &[]), async {
+        while bench.requests() == 0 {
+            tokio::task::yield_now().await;
+        }
+        clock.0.store(MINUTE + 1_000, Ordering::Relaxed);
+        tokio::fs::write(&pipe, "token").await.unwrap();
+    });
+    std::fs::remove_file(pipe).unwrap();
+    assert_eq!((response.status, bench.requests()), (StatusCode::OK, 1));
+}
