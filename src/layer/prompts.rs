@@ -12,9 +12,12 @@ use super::dialect::{Call, Dialect, Images, Prompt, Sight};
 use super::sizes::{Kind, Sizes};
 use super::tokenizer::Tokenizer;
 
-/// The longest body that is counted in the runtime's thread: that takes 30 us for English and 5 ms for the worst text
-/// there is (docs/decisions/0010). Longer ones are counted in a thread of their own.
-const AT_ONCE: usize = 1 << 10;
+/// The most bytes that are counted on the runtime's thread, which saves two thread switches. That takes at most 1 ms
+/// for English and 5 ms for the worst text (docs/decisions/0010). Longer bodies are counted on a blocking thread.
+const INLINE_BYTES: usize = 30 << 10;
+
+/// How many times as long the worst non-ASCII text takes per byte as the worst ASCII.
+const NON_ASCII_FACTOR: usize = 30;
 
 /// How many prompts are counted in threads of their own at the same time: half of the processors, so that long prompts
 /// delay only one another.
@@ -101,7 +104,7 @@ impl Prompts {
 }
 
 async fn count(dialect: &Arc<dyn Dialect>, call: &Call, tokenizer: Tokenizer) -> Option<u64> {
-    if call.body.len() <= AT_ONCE && tokenizer.is_loaded() {
+    if is_quick_to_count(&call.body) && tokenizer.is_loaded() {
         return Some(dialect.prompt(call, tokenizer));
     }
     let dialect = dialect.clone();
@@ -112,4 +115,26 @@ async fn count(dialect: &Arc<dyn Dialect>, call: &Call, tokenizer: Tokenizer) ->
         dialect.prompt(&call, tokenizer)
     });
     counted.await.ok()
+}
+
+fn is_quick_to_count(body: &[u8]) -> bool {
+    if body.len() > INLINE_BYTES {
+        return false;
+    }
+    // A JSON escape such as `\u4e2d` stands for up to three bytes.
+    let escapes = body.windows(2).filter(|pair| pair == br"\u").count();
+    let non_ascii = body.iter().filter(|byte| !byte.is_ascii()).count() + 3 * escapes;
+    body.len() + non_ascii * (NON_ASCII_FACTOR - 1) <= INLINE_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_that_may_be_slow_to_count_leaves_the_runtimes_thread() {
+        for (unit, quick, slow) in [("a", 30_000, 31_000), ("中", 340, 350), (r"\u4e2d", 330, 340)] {
+            assert_eq!([quick, slow].map(|times| is_quick_to_count(unit.repeat(times).as_bytes())), [true, false]);
+        }
+    }
 }
