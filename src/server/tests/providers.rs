@@ -73,7 +73,8 @@ async fn repeated_429s_without_figures_pause_and_lower_the_limit() {
 async fn retry_after_decides_how_long_the_pause_is() {
     const LIMIT: (&str, &str) = ("x-ratelimit-limit-tokens", "1000000");
     const EMPTY: (&str, &str) = ("x-ratelimit-remaining-tokens", "0");
-    let cases: [(&'static [(&str, &str)], u64, u64, usize); 6] = [
+    type Headers = &'static [(&'static str, &'static str)];
+    let cases: [(Headers, u64, u64, usize); 6] = [
         (
             &[("retry-after", "1"), ("x-ratelimit-limit-tokens", "-1"), ("x-ratelimit-remaining-tokens", "-1")],
             0,
