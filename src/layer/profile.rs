@@ -33,7 +33,7 @@ pub struct Profile {
     pub name: &'static str,
     /// Whether limits refill continuously. They hold as much as a window lets through.
     pub refills: bool,
-    /// What of a request counts, unless [`Profile::output_weight`] knows the model.
+    /// How a request counts against the limit. [`Profile::output_weight`] overrides the weight for known models.
     pub counting: Counting,
     /// How much a prompt token counts that was read from the cache.
     pub cached_input: Option<Portion>,

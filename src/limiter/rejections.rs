@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// What a rejection adds to the score. A request subtracts 1.
+/// The increase of the score for each rejection. Each request subtracts 1.
 const REJECTION: i64 = 5;
 
 /// The highest score: that of five requests that were all rejected.

@@ -1,4 +1,4 @@
-//! What `provider` changes in both kinds of file, and what `check-config` prints about it.
+//! The `provider` setting in both kinds of file, and in the output of `check-config`.
 
 use super::*;
 use crate::ledger::WindowKind;

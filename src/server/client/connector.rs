@@ -121,7 +121,7 @@ fn is_https(uri: &Uri) -> bool {
     uri.scheme() == Some(&Scheme::HTTPS)
 }
 
-/// Opens a tunnel with CONNECT. hyper-util's `Tunnel` does not report the status, which tells a policy from an outage.
+/// Opens a tunnel with CONNECT. hyper-util's `Tunnel` hides the status, so a 403 would look like an outage.
 async fn tunnel(io: Box<dyn Io>, proxy: &ProxyServer, to: &Uri) -> Result<Box<dyn Io>, BoxError> {
     let target = format!("{}:{}", to.host().unwrap_or_default(), to.port_u16().unwrap_or(443));
     let mut request = Request::connect(&target).header(header::HOST, &target).body(Empty::<Bytes>::new())?;

@@ -60,7 +60,7 @@ impl Scheme {
     }
 }
 
-/// What the upstream has received.
+/// The traffic that the upstream has received.
 #[derive(Clone, Default)]
 pub(crate) struct Traffic {
     pub(crate) connections: usize,
