@@ -217,6 +217,35 @@ fn a_fleet_that_dies_whole_goes_on_with_what_it_had_and_takes_no_second_share() 
     assert_eq!(used, before + LIMIT, "without a state `admit` gives every share again");
 }
 
+#[test]
+fn rights_received_just_before_a_crash_are_not_lost() {
+    let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
+    let folder = Folder::new();
+    let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START + 1_000);
+    fleet.state = Some(folder.0.clone());
+    let list: Vec<SocketAddr> = (0..2).map(address).collect();
+    let start = |fleet: &mut Fleet, slot| {
+        let pod = fleet.start(slot, Directory::Static, settings);
+        fleet.list(pod, &list);
+    };
+    (0..2).for_each(|slot| start(&mut fleet, slot));
+    fleet.run(5);
+    // A burst makes the pod prefetch at the next tick. It is killed before the tick after that.
+    assert!((0..300).all(|_| fleet.pods[0].try_take(9)));
+    let share = fleet.pods[0].rights(START);
+    fleet.run(1);
+    assert!(fleet.pods[0].rights(START) > share + LIMIT / 10, "it has received rights");
+    let left = LIMIT - fleet.used(START);
+    fleet.kill(0);
+    start(&mut fleet, 0);
+    let mut taken = 0;
+    for _ in 0..30 {
+        fleet.run(1);
+        taken += fleet.drain_all(1);
+    }
+    assert!((left - left / 8..=left).contains(&taken), "{taken} of {left}");
+}
+
 /// Pods die, alone or all at once, and start again in their slots, while they spend and give.
 #[test]
 fn no_window_is_spent_twice_whichever_replica_dies_and_when() {
