@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use axum::http::{HeaderName, HeaderValue, Uri};
 use bytes::Bytes;
 
+use super::fallbacks::Fallbacks;
 use super::identity::aws::Credentials;
 use super::identity::{AwsIdentity, AwsKeys, AzureIdentity};
 use super::pattern::Wildcard;
@@ -86,6 +87,10 @@ pub struct Access {
     pub wildcard: Option<Wildcard>,
     /// Whether requests that ask for guardrails are refused: the file has some, and none runs here.
     pub refuses_guardrails: bool,
+    /// The fallback rules of the LiteLLM file that lists the deployment; `None` in quotum's own file.
+    pub litellm: Option<Arc<Fallbacks>>,
+    /// Whether this is a fallback that is served under the name of a model whose limit is 0.
+    pub is_fallback: bool,
 }
 
 /// The parameters that can have a default, and the endpoints that know them.

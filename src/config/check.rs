@@ -25,6 +25,7 @@ pub(super) mod callers;
 mod classes;
 pub(super) mod deployment;
 mod envoy;
+mod failover;
 mod kind;
 mod mode;
 mod network;
@@ -44,8 +45,11 @@ pub(super) fn check(
 ) -> Result<Config, ConfigError> {
     let mut check = Check::new(name, env);
     let litellm_at = file.litellm_config.as_ref().map_or(Location::UNKNOWN, |path| path.referenced);
+    let names_litellm = file.litellm_config.is_some();
     let litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
+    let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
     check.problems.extend(litellm.problems);
+    let names = failover::ModelNames::take(&mut check, &mut file.deployments);
     let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
     let own: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
     for deployment in litellm.deployments {
@@ -57,6 +61,7 @@ pub(super) fn check(
     }
     weights.extend(litellm.weights);
     deployment::weigh(&mut deployments, &weights);
+    names.apply(&mut check, &mut deployments, knows_all_models);
     deployment::share_paired_buckets(&mut deployments);
     let rls = check.envoy(file.rls, flags.is_ratelimit);
     let embedded_stub = deployments.is_empty() && rls.is_none();

@@ -152,6 +152,7 @@ pub(super) struct Deployment {
     #[serde(deserialize_with = "or_default")]
     pub(super) timeouts: Timeouts,
     pub(super) limits: Option<Spanned<Vec<Spanned<Limit>>>>,
+    pub(super) unlimited: Option<Spanned<bool>>,
     pub(super) tls: Option<Spanned<UpstreamTls>>,
     pub(super) limit_id: Text,
     pub(super) classes: Option<Spanned<BTreeMap<String, Spanned<i64>>>>,
@@ -169,6 +170,12 @@ pub(super) struct Deployment {
     pub(super) weights: Weights,
     pub(super) weight: Option<Spanned<i64>>,
     pub(super) order: Option<Spanned<i64>>,
+    pub(super) aliases: Option<Vec<Spanned<String>>>,
+    pub(super) fallbacks: Option<Spanned<Vec<Spanned<String>>>>,
+    pub(super) retries: Option<Spanned<i64>>,
+    pub(super) retries_by_status: Option<BTreeMap<String, Spanned<i64>>>,
+    pub(super) allowed_failures: Option<Spanned<i64>>,
+    pub(super) cooldown: Text,
 }
 
 #[derive(Debug, Default, Deserialize)]

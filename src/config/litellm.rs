@@ -19,10 +19,12 @@ mod priority;
 pub(super) mod provider;
 mod section;
 mod terms;
+mod variables;
 mod way;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Mode;
@@ -34,7 +36,9 @@ use super::access::{CLAUDE_ON_VERTEX, is_parameter};
 use super::check::deployment::{Shared, default_id, tokenizer_of};
 use super::network::TlsFiles;
 use super::tree::Tree;
-use super::{Counting, Deployment, Environment, Problem, Profile, Reserve, Secret, TokenSource, Tokenizer, Unreported};
+use super::{
+    Counting, Deployment, Environment, Fallbacks, Problem, Profile, Reserve, Secret, TokenSource, Tokenizer, Unreported,
+};
 
 /// The outputs that anybody may mean.
 const MAX_TOKENS: (f64, f64) = (1.0, i32::MAX as f64);
@@ -136,10 +140,7 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
         Err(problem) => return Read { problems: vec![problem], ..Read::default() },
     };
     let file = Map::of(&whole.tree);
-    let mut variables = BTreeMap::new();
-    for (variable, value) in file.map("environment_variables").entries() {
-        variables.extend(text_of(&value.value).map(|text| (variable.to_owned(), text)));
-    }
+    let variables = variables::of(file, env);
     let read = Read { unseen: whole.unseen, files: whole.files, ..Read::default() };
     let mut reader = Reader {
         name,
@@ -154,6 +155,8 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
         refuses_guardrails: false,
         ignored: BTreeSet::new(),
         tls_files: TlsFiles::default(),
+        fallbacks: Arc::default(),
+        paused: BTreeSet::new(),
     };
     reader.file();
     reader.read.is_direct = reader.ignores_proxy_variables();
@@ -196,6 +199,9 @@ struct Reader<'a> {
     refuses_guardrails: bool,
     ignored: BTreeSet<String>,
     tls_files: TlsFiles,
+    fallbacks: Arc<Fallbacks>,
+    /// The models that have an entry with a limit of 0.
+    paused: BTreeSet<String>,
 }
 
 impl<'a> Reader<'a> {
@@ -213,6 +219,7 @@ impl<'a> Reader<'a> {
         let file = *self.file;
         let name = self.name;
         self.own_section();
+        self.read_fallbacks();
         let mut skipped = Vec::new();
         let mut unlimited = Vec::new();
         let mut one_api = Vec::new();
@@ -235,10 +242,9 @@ impl<'a> Reader<'a> {
                     if path.ends_with("/anthropic/v1") || path.ends_with(CLAUDE_ON_VERTEX) {
                         one_api.push(deployments[0].model.clone());
                     }
-                    if entry
-                        .param("model")
-                        .and_then(|model| text_of(&model.value))
-                        .is_some_and(|model| model.contains("/responses/"))
+                    let text = |written: Option<&Spanned<Tree>>| self.scalar(written?);
+                    if text(entry.param("model")).is_some_and(|model| model.contains("/responses/"))
+                        || text(entry.about.get("mode")).as_deref() == Some("responses")
                     {
                         answering.push(deployments[0].model.clone());
                     }
@@ -313,8 +319,15 @@ impl<'a> Reader<'a> {
         {
             return Err(Some(why));
         }
+        if let Some(limit) = self.zero_limit(entry) {
+            self.paused.insert(model);
+            return Err(Some(format!("its {limit} is 0")));
+        }
         let mut ways = self.ways(entry, &model, &named)?;
-        ways.iter_mut().for_each(|way| way.access.refuses_guardrails = self.refuses_guardrails);
+        for way in &mut ways {
+            way.access.refuses_guardrails = self.refuses_guardrails;
+            way.access.litellm = Some(Arc::clone(&self.fallbacks));
+        }
         let way = ways.remove(0);
         let quotas = self.quotas(entry);
         let timeouts = self.timeouts(entry);
@@ -549,6 +562,7 @@ fn unread(section: &str, name: &str) -> String {
         "stream_timeout" => {
             format!("{section}.{name} (a timeout holds for whole answers and streams alike; use timeout)")
         }
+        "fallbacks" | "default_fallbacks" => format!("{section}.{name} (move it to router_settings)"),
         "store_model_in_db" => format!("{section}.{name} (models in LiteLLM's database are not served)"),
         "enable_tag_filtering" => format!("{section}.{name} (every request counts as one without tags)"),
         "num_ctx" | "num_predict" | "num_gpu" | "num_thread" | "repeat_penalty" | "keep_alive" => {

@@ -8,6 +8,7 @@ mod access;
 pub mod callers;
 mod check;
 pub mod envoy;
+mod fallbacks;
 mod file;
 pub(crate) mod forward;
 pub mod identity;
@@ -48,6 +49,7 @@ use rustls::sign::CertifiedKey;
 pub use crate::pod::kubernetes::Pods;
 pub use crate::pod::{Environment, environment};
 pub use access::{Access, CLAUDE_ON_VERTEX, TokenSource};
+pub use fallbacks::Fallbacks;
 pub use identity::AwsKeys;
 pub(crate) use named::stamp_of;
 pub use network::{Network, UpstreamTls};
@@ -244,6 +246,24 @@ pub struct Deployment {
     pub failing: Failing,
 }
 
+impl Deployment {
+    /// Returns this deployment under another model name. Both have one limit.
+    fn under_alias(&self, alias: &str) -> Self {
+        Self {
+            id: format!("{}/{alias}", self.id),
+            model: alias.to_owned(),
+            upstream_model: Some(self.upstream_model.as_ref().unwrap_or(&self.model).clone()),
+            limit_id: Some(self.limit_id.as_ref().unwrap_or(&self.id).clone()),
+            ..self.clone()
+        }
+    }
+}
+
+/// Returns the limit of a deployment that has none: more requests than anybody can send.
+fn no_limit() -> Quota {
+    Quota::requests(Quota::MAX_AMOUNT).per_minute()
+}
+
 /// Classes of callers that share a limit by weight. Without any, all callers are equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classes {
@@ -261,8 +281,7 @@ pub enum ClassFrom {
     Header(HeaderName),
 }
 
-/// What LiteLLM's file says about requests that fail. By default a request that may have been executed is never sent
-/// again.
+/// Retries, cooldown and fallbacks. By default a request that may have been executed is never sent again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Failing {
     /// How often a request is sent again that may have been executed.

@@ -6,13 +6,18 @@
 use serde::de::DeserializeOwned;
 use serde_saphyr::{Error, Location};
 
-use super::{Deployment, Problem, place};
+use super::{Deployment, Failing, Problem, place};
 
 /// The most mistakes that are reported at once.
 const MOST: usize = 20;
 
 /// Names that other programs have for a field, and what to write here.
-const ELSEWHERE: [(&str, &str); 8] = [
+const ELSEWHERE: [(&str, &str); 13] = [
+    ("num_retries", "retries"),
+    ("max_retries", "retries"),
+    ("allowed_fails", "allowed_failures"),
+    ("cooldown_time", "cooldown: 30s"),
+    ("alias", "aliases: [NAME]"),
     ("tpm", "limits: [{ unit: tokens, amount: N, window: 60s }]"),
     ("rpm", "limits: [{ unit: requests, amount: N, window: 60s }]"),
     ("api_base", "upstream"),
@@ -182,5 +187,16 @@ pub(super) fn understood(deployment: &Deployment) -> String {
     } else {
         String::new()
     };
-    format!("  {model}: {address}{provider}{name}{key}, {limits}{weight} [{id}]")
+    let failover = failover(&deployment.failing);
+    format!("  {model}: {address}{provider}{name}{key}, {limits}{weight}{failover} [{id}]")
+}
+
+/// Returns the retry, cooldown and fallback settings that are not the default.
+fn failover(Failing { retries, retries_after, allowed, cooldown, fallbacks }: &Failing) -> String {
+    let mut parts = Vec::from_iter((*retries > 0).then(|| format!(", retries {retries}")));
+    parts.extend(retries_after.iter().map(|(status, retries)| format!(", retries after {status}: {retries}")));
+    parts.extend(allowed.map(|allowed| format!(", allowed failures {allowed}")));
+    parts.extend(cooldown.map(|cooldown| format!(", cooldown {cooldown:?}")));
+    parts.extend((!fallbacks.is_empty()).then(|| format!(", falls back to {}", fallbacks.join(" then "))));
+    parts.concat()
 }

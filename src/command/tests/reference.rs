@@ -289,7 +289,9 @@ fn the_example_has_every_field_and_passes() {
     fn flat(value: &Value, path: &str, found: &mut Names) {
         match value {
             // Its names are the user's.
-            Value::Object(_) if ["rls.domains", "deployments[].classes"].contains(&path) => {
+            Value::Object(_)
+                if ["rls.domains", "deployments[].classes", "deployments[].retries_by_status"].contains(&path) =>
+            {
                 found.insert(path.to_owned());
             }
             Value::Object(map) => map.iter().for_each(|(name, value)| {

@@ -18,7 +18,7 @@ use super::kind::kind;
 use crate::config::file;
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
-use crate::config::{Classes, Deployment, Failing, Reserve, Secret, Timeouts, Tokenizer, Unreported};
+use crate::config::{Classes, Deployment, Reserve, Secret, Timeouts, Tokenizer, Unreported, no_limit};
 
 /// The largest output cap that may be written. Every model's is far lower.
 const MAX_TOKENS: i64 = i32::MAX as i64;
@@ -143,10 +143,11 @@ fn rate(deployment: &Deployment, unit: Unit) -> Option<f64> {
 
 pub(in crate::config) fn deployment(
     check: &mut Check<'_>,
-    written: file::Deployment,
+    mut written: file::Deployment,
     at: Location,
     field: &str,
 ) -> Option<Deployment> {
+    let failing = super::failover::failing(check, &mut written, field);
     let path = format!("{field}.model");
     let model = check.required(written.model, at, &path, "the name callers use, such as gpt-4o");
     let model = model.map(|model| check.written(model, path));
@@ -170,7 +171,19 @@ pub(in crate::config) fn deployment(
     let timeouts = timeouts(check, written.timeouts, field);
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
     let profile = check.choice(written.provider, &format!("{field}.provider"), &profiles);
-    let (mut quotas, paired_buckets) = quotas_and_buckets(check, written.limits, at, field, profile);
+    let (mut quotas, paired_buckets) = match written.unlimited.filter(|unlimited| unlimited.value) {
+        Some(unlimited) => {
+            if written.limits.is_some() {
+                check.problem(
+                    unlimited.referenced,
+                    format!("{field}.unlimited"),
+                    "contradicts `limits`. Remove one of them",
+                );
+            }
+            (vec![no_limit()], Vec::new())
+        }
+        None => quotas_and_buckets(check, written.limits, at, field, profile),
+    };
     let classes = super::classes::classes(check, written.classes, written.class_from, at, field);
     let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
     let mode = super::mode::mode(check, written.mode, field);
@@ -287,7 +300,7 @@ pub(in crate::config) fn deployment(
         stream_options,
         weight: 1,
         order,
-        failing: Failing::default(),
+        failing,
     })
 }
 
@@ -408,7 +421,10 @@ fn quotas_and_buckets(
 ) -> (Vec<Quota>, Vec<Quota>) {
     const EXAMPLE: &str = "at least one limit: { unit: tokens, amount: 100000, window: 60s }";
     let path = format!("{field}.limits");
-    let Some(written) = check.required(written, at, &path, EXAMPLE) else { return Default::default() };
+    let or_none = if field.starts_with("deployments") { ", or `unlimited: true`" } else { "" };
+    let Some(written) = check.required(written, at, &path, &format!("{EXAMPLE}{or_none}")) else {
+        return Default::default();
+    };
     if written.value.is_empty() {
         check.problem(written.referenced, path, format!("is empty; name {EXAMPLE}"));
     }

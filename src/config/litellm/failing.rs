@@ -3,19 +3,20 @@
 //! Knows where LiteLLM looks for each, and in which order. Must not know what is done with them. The invariant it keeps:
 //! what stands nowhere in the file is not asked for, whatever LiteLLM's own default is.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use serde_saphyr::Spanned;
-
-use super::section::{Map, text_of};
+use super::section::{Map, json_of};
 use super::{Entry, Reader};
 use crate::config::tree::Tree;
-use crate::config::{Failing, Timeouts};
+use crate::config::{Failing, Fallbacks, Timeouts};
 
-/// What is read here, in whichever section it stands.
-pub(super) const SETTINGS: [&str; 5] =
-    ["num_retries", "allowed_fails", "cooldown_time", "fallbacks", "default_fallbacks"];
+/// The settings that are read in an entry's parameters, in `router_settings` and in `litellm_settings`.
+pub(super) const SETTINGS: [&str; 3] = ["num_retries", "allowed_fails", "cooldown_time"];
+
+/// The settings that are read in `router_settings` and in `litellm_settings`.
+pub(super) const FALLBACKS: [&str; 3] = ["fallbacks", "default_fallbacks", "max_fallbacks"];
 
 /// What a policy of retries calls the failures after which a request may be sent again, and their statuses.
 const KINDS: [(&str, &[u16]); 5] = [
@@ -25,9 +26,6 @@ const KINDS: [(&str, &[u16]); 5] = [
     ("ServiceUnavailableErrorRetries", &[503]),
     ("DefaultRetries", &[]),
 ];
-
-/// How far LiteLLM follows the fallbacks of fallbacks.
-const MAX_FALLBACKS: usize = 5;
 
 /// The most retries and failures that anybody may mean.
 const MANY: f64 = 1_000.0;
@@ -67,7 +65,7 @@ impl<'a> Reader<'a> {
         let file = *self.file;
         let router = file.map("router_settings");
         let module = file.map("litellm_settings");
-        let [retries, allowed, cooldown] = ["num_retries", "allowed_fails", "cooldown_time"].map(|name| {
+        let [retries, allowed, cooldown] = SETTINGS.map(|name| {
             let places = [
                 (entry.about.get(name), entry.field(&format!(".model_info.{name}"))),
                 (entry.param(name), entry.field(&format!(".litellm_params.{name}"))),
@@ -83,7 +81,8 @@ impl<'a> Reader<'a> {
             retries_after,
             allowed: allowed.map(|allowed| allowed as u32),
             cooldown: cooldown.map(Duration::from_secs_f64),
-            fallbacks: fallbacks(file, model),
+            // Those of a pattern depend on the requested name. These are for names without a rule.
+            fallbacks: self.fallbacks.chain(if model.contains('*') { "*" } else { model }),
         }
     }
 }
@@ -121,47 +120,32 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the models that are asked in the place of one: each of its fallbacks, followed by that one's own.
-pub(super) fn fallbacks(file: Map<'_>, model: &str) -> Vec<String> {
-    let mut all = vec![model.to_owned()];
-    follow(file, model, &mut all);
-    all.split_off(1)
-}
-
-/// Returns every model that fallbacks are written for or lead to.
-pub(super) fn mentioned(file: Map<'_>) -> BTreeSet<String> {
-    let sections = [file.map("router_settings"), file.map("litellm_settings")];
-    let written = sections.iter().flat_map(|section| section.list("fallbacks"));
-    let pairs = written.flat_map(|entry| Map::of(entry).entries());
-    let pairs = pairs.flat_map(|(name, list)| names(list).into_iter().chain([name.to_owned()]));
-    let defaults = sections.iter().filter_map(|section| section.get("default_fallbacks")).flat_map(names);
-    pairs.chain(defaults).filter(|name| !name.contains('*')).collect()
-}
-
-fn follow(file: Map<'_>, model: &str, all: &mut Vec<String>) {
-    for next in beside(file, model) {
-        if all.len() <= MAX_FALLBACKS && !all.contains(&next) {
-            all.push(next.clone());
-            follow(file, &next, all);
+impl Reader<'_> {
+    /// Reads the fallback rules. For each setting, `router_settings` takes precedence unless its list is empty.
+    pub(super) fn read_fallbacks(&mut self) {
+        let file = *self.file;
+        let find = |name: &str| {
+            ["router_settings", "litellm_settings"].into_iter().find_map(|section| {
+                let written = file.map(section).get(name)?;
+                let is_empty = matches!(&written.value, Tree::List(list) if list.is_empty());
+                (!is_empty).then(|| (format!("{section}.{name}"), written))
+            })
+        };
+        let mut fallbacks = Fallbacks::new(self.group_aliases().into_iter().collect());
+        let rules = find("fallbacks").filter(|(_, rules)| !fallbacks.set_rules(&json_of(&rules.value)));
+        let defaults = find("default_fallbacks").filter(|(_, all)| !fallbacks.add_default(&json_of(&all.value)));
+        for (field, _) in rules.into_iter().chain(defaults) {
+            self.ignored.insert(format!("part of {field} (use a list of model names without other parameters)"));
         }
-    }
-}
-
-/// Returns a model's own fallbacks, or else those of every model.
-fn beside(file: Map<'_>, model: &str) -> Vec<String> {
-    let router = file.map("router_settings");
-    let module = file.map("litellm_settings");
-    let written = if router.get("fallbacks").is_some() { router.list("fallbacks") } else { module.list("fallbacks") };
-    let listed = [model, "*"].into_iter().find_map(|name| {
-        let mut entries = written.iter().flat_map(|entry| Map::of(entry).entries());
-        entries.find(|(known, _)| *known == name).map(|(_, list)| list)
-    });
-    listed.or_else(|| module.get("default_fallbacks")).map(names).unwrap_or_default()
-}
-
-fn names(list: &Spanned<Tree>) -> Vec<String> {
-    match &list.value {
-        Tree::List(list) => list.iter().filter_map(|name| text_of(&name.value)).collect(),
-        one => text_of(one).into_iter().collect(),
+        for pattern in fallbacks.keys().filter(|key| key.contains('*')) {
+            self.ignored.insert(format!("the fallbacks of {pattern} (LiteLLM matches no pattern there except *)"));
+        }
+        if let Some((field, written)) = find("max_fallbacks") {
+            match self.scalar(written).and_then(|depth| depth.trim().parse().ok()) {
+                Some(depth) => fallbacks.depth = depth,
+                None => drop(self.ignored.insert(format!("{field} (not a whole number)"))),
+            }
+        }
+        self.fallbacks = Arc::new(fallbacks);
     }
 }

@@ -3,23 +3,58 @@
 //! Knows the names of all settings that have a meaning here. Must not know what they mean.
 
 use super::section::Map;
-use super::{Entry, Reader, failing, identity, is_read, limits, own, unread};
+use super::{Entry, Reader, failing, identity, is_read, limits, own, provider, unread};
+
+/// The fields of `model_info` that affect routing, limits or access in LiteLLM, or look as if they did, and are not read.
+/// That section also takes any description of a model, so other names are not reported.
+const UNREAD_MODEL_FIELDS: [&str; 23] = [
+    "access_groups",
+    "allow_fail_open",
+    "allowed_fails_policy",
+    "batch_enqueued_token_limit",
+    "default_fallbacks",
+    "discoverable",
+    "enable_tag_filtering",
+    "encrypted_content_boundary",
+    "enforce_supported_endpoints",
+    "fallbacks",
+    "internal_router_model",
+    "litellm_routing_preferences",
+    "max_embedding_batch_size",
+    "max_parallel_requests",
+    "member_auto_router",
+    "ptu_count",
+    "ptu_shares",
+    "rpd",
+    "tags",
+    "team_public_model_name",
+    "timeout",
+    "tpd",
+    "weight",
+];
+
+/// Returns whether a name in `litellm_settings` holds the API key of a provider that is served.
+fn is_provider_key(name: &str) -> bool {
+    name == "azure_key" || provider::all().any(|provider| provider.settings.iter().any(|known| known == name))
+}
 
 impl<'a> Reader<'a> {
     /// Notes what of an entry is not read.
     pub(super) fn note_ignored(&mut self, entry: &Entry<'a>) {
         for (name, _) in entry.whole.entries() {
-            let is_limit = limits::LIMITS.iter().any(|(limit, _)| *limit == name) || failing::SETTINGS.contains(&name);
+            let is_limit = limits::LIMITS.iter().any(|(limit, _)| *limit == name);
             if !is_limit && !["model_name", "litellm_params", "model_info"].contains(&name) {
                 self.ignored.insert(name.to_owned());
             }
         }
-        for (name, _) in entry.params.entries().chain(entry.defaults.entries()) {
+        for (name, _) in entry.sections().into_iter().flat_map(Map::entries) {
             if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) {
                 self.ignored.insert(unread("litellm_params", name));
             }
         }
-        // The rest of `model_info` describes the model, and changes nothing there either.
+        for (name, _) in entry.about.entries().filter(|(name, _)| UNREAD_MODEL_FIELDS.contains(name)) {
+            self.ignored.insert(unread("model_info", name));
+        }
     }
 
     /// Notes which other settings are not read.
@@ -54,6 +89,7 @@ impl<'a> Reader<'a> {
             ("general_settings", &["master_key"]),
             ("environment_variables", &[]),
         ];
+        let failover = [failing::SETTINGS, failing::FALLBACKS].concat();
         for (section, value) in self.file.entries() {
             match READ.iter().find(|(name, _)| *name == section) {
                 Some(("environment_variables", _)) => {}
@@ -61,8 +97,9 @@ impl<'a> Reader<'a> {
                     let names = Map::of(value)
                         .entries()
                         .map(|(name, _)| name)
-                        .filter(|name| !known.contains(name) && !failing::SETTINGS.contains(name))
-                        .filter(|name| !name.ends_with("_key"));
+                        .filter(|name| !known.contains(name))
+                        .filter(|name| section == "general_settings" || !failover.contains(name))
+                        .filter(|name| section != "litellm_settings" || !is_provider_key(name));
                     self.ignored.extend(names.map(|name| unread(section, name)));
                 }
                 None if ["model_list", "include", "credential_list", "quotum"].contains(&section) => {}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_saphyr::Spanned;
 
 use super::{Entry, Reader};
+pub(super) use crate::config::no_limit;
 use crate::config::tree::Tree;
 use crate::config::zone;
 use crate::ledger::{WindowKind, WindowLength, Zone};
@@ -19,11 +20,6 @@ pub(super) const LIMITS: [(&str, Unit); 4] =
 /// The limits that are per day. LiteLLM looks for them among an entry's parameters alone.
 const DAILY: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
 
-/// The limit of a deployment that names none: more requests than anybody can send.
-pub(super) fn no_limit() -> Quota {
-    Quota::requests(Quota::MAX_AMOUNT).per_minute()
-}
-
 impl<'a> Entry<'a> {
     /// A limit may stand in three places; LiteLLM believes them in this order.
     pub(super) fn limit(&self, name: &str) -> Option<(&'static str, &'a Spanned<Tree>)> {
@@ -34,6 +30,14 @@ impl<'a> Entry<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Returns the name of a limit that is 0. Such an entry gets no traffic.
+    pub(super) fn zero_limit(&self, entry: &Entry<'a>) -> Option<&'static str> {
+        let minutes = LIMITS.into_iter().filter_map(|(name, _)| Some((name, entry.limit(name)?.1)));
+        let days = DAILY.into_iter().filter_map(|(name, _)| Some((name, entry.param(name)?)));
+        let is_zero = |written: &Spanned<Tree>| self.scalar(written).is_some_and(|text| text.trim().parse() == Ok(0.0));
+        minutes.chain(days).find(|(_, written)| is_zero(written)).map(|(name, _)| name)
+    }
+
     pub(super) fn quotas(&mut self, entry: &Entry<'a>) -> Vec<Quota> {
         let mut quotas = Vec::new();
         for (name, unit) in LIMITS {

@@ -4,9 +4,13 @@
 //! whichever name a deployment is asked, it has one limit.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_saphyr::Spanned;
 
 use super::section::{Map, text_of};
-use super::{Entry, Reader, failing, provider};
+use super::{Entry, Reader, provider};
 use crate::config::pattern::{self, Wildcard};
 use crate::config::tree::Tree;
 use crate::config::{Access, Deployment};
@@ -42,26 +46,34 @@ impl<'a> Reader<'a> {
         Ok(found.into_iter().map(|provider| provider.name).collect())
     }
 
-    /// Serves aliases, and what fallbacks mention, by their names.
-    pub(super) fn names(&mut self) {
-        let file = *self.file;
-        let aliases = file.map("router_settings").map("model_group_alias");
-        let mut meant = Vec::new();
-        for (alias, target) in aliases.entries() {
+    /// Returns each name of `model_group_alias` with its model.
+    pub(super) fn group_aliases(&mut self) -> Vec<(String, String)> {
+        let aliases = self.file.map("router_settings").map("model_group_alias").entries();
+        let with_model = |(alias, target): (&str, &Spanned<Tree>)| {
             let name = match &target.value {
                 Tree::Map(_) => self.text(Map::of(target).get("model"), "router_settings.model_group_alias"),
-                _ => text_of(&target.value),
+                _ => self.scalar(target),
             };
-            meant.push((alias, name.unwrap_or_default()));
-        }
-        for name in failing::mentioned(file) {
-            if aliases.any(&name).is_none() {
-                self.by_name(&name, &name);
+            (alias.to_owned(), name.unwrap_or_default())
+        };
+        aliases.map(with_model).collect()
+    }
+
+    /// Serves aliases, and what fallbacks mention, by their names.
+    pub(super) fn names(&mut self) {
+        let aliases = self.file.map("router_settings").map("model_group_alias");
+        let fallbacks = Arc::clone(&self.fallbacks);
+        let mentioned: BTreeSet<&str> = fallbacks.keys().chain(fallbacks.targets()).collect();
+        for name in mentioned {
+            if !name.contains('*') && aliases.any(name).is_none() && !self.paused.contains(name) {
+                self.by_name(name, name);
             }
         }
         let named = self.read.deployments.len();
-        for (alias, name) in meant {
-            if !self.by_name(alias, &name) {
+        for (alias, name) in self.group_aliases() {
+            if self.is_paused(&name) {
+                self.paused.insert(alias);
+            } else if !self.by_name(&alias, &name) {
                 self.ignored.insert(format!("router_settings.model_group_alias.{alias} (its model is not served)"));
             }
         }
@@ -72,6 +84,58 @@ impl<'a> Reader<'a> {
         self.read.deployments.retain(|_| kept.next() != Some(&true));
         let mut kept = hidden.iter();
         self.read.weights.retain(|_| kept.next() != Some(&true));
+        self.redirect_paused();
+        self.serve_alias_map();
+        for target in fallbacks.targets() {
+            if !self.is_served(target) {
+                self.ignored.insert(format!("the fallback {target} (its model is not served)"));
+            }
+        }
+    }
+
+    /// Serves the names in `model_alias_map`, which LiteLLM replaces in requests as well as in entries.
+    fn serve_alias_map(&mut self) {
+        let file = *self.file;
+        for (alias, target) in file.map("litellm_settings").map("model_alias_map").entries() {
+            let target = self.scalar(target).unwrap_or_default();
+            let mut models = file.list("model_list").iter().map(|entry| Map::of(entry).map("litellm_params"));
+            if self.is_served(&target) && !self.is_served(alias) {
+                let before = self.read.deployments.len();
+                self.by_name(alias, &target);
+                let chain = self.fallbacks.chain(&target);
+                self.read.deployments[before..].iter_mut().for_each(|added| added.failing.fallbacks.clone_from(&chain));
+            } else if !models
+                .any(|params| params.get("model").and_then(|model| self.scalar(model)).as_deref() == Some(alias))
+            {
+                let why = "it must map an unused name to a model_name";
+                self.ignored.insert(format!("litellm_settings.model_alias_map.{alias} ({why})"));
+            }
+        }
+    }
+
+    fn is_served(&self, name: &str) -> bool {
+        self.read.deployments.iter().any(|one| is_named(one, name))
+    }
+
+    /// Returns whether a limit of 0 leaves a model without a deployment.
+    fn is_paused(&self, name: &str) -> bool {
+        self.paused.contains(name) && !self.is_served(name)
+    }
+
+    /// Serves each model that a limit of 0 leaves without a deployment as an alias of its first fallback.
+    fn redirect_paused(&mut self) {
+        let paused: Vec<String> = self.paused.iter().filter(|name| self.is_paused(name)).cloned().collect();
+        for name in paused.iter().filter(|name| !name.contains('*')) {
+            let mut chain = self.fallbacks.chain(name);
+            chain.retain(|model| !paused.contains(model) && self.is_served(model));
+            let Some((first, rest)) = chain.split_first() else { continue };
+            let before = self.read.deployments.len();
+            self.by_name(name, first);
+            for added in &mut self.read.deployments[before..] {
+                added.failing.fallbacks = rest.to_vec();
+                Arc::make_mut(&mut added.access).is_fallback = true;
+            }
+        }
     }
 
     /// Serves the deployments of a model under another name, or by its name what only a pattern matches; returns whether
@@ -96,21 +160,12 @@ impl<'a> Reader<'a> {
             }
         }
         for (i, upstream_model) in &found {
-            let one = self.read.deployments[*i].clone();
-            let mut failing = one.failing.clone();
-            if one.access.wildcard.is_some() {
-                failing.fallbacks = failing::fallbacks(*self.file, name);
-            }
+            let mut one = self.read.deployments[*i].under_alias(alias);
+            one.upstream_model = Some(upstream_model.clone());
+            one.access = Access { wildcard: None, ..(*one.access).clone() }.into();
+            one.failing.fallbacks = self.fallbacks.chain(alias);
             self.read.weights.push(self.read.weights[*i]);
-            self.read.deployments.push(Deployment {
-                id: format!("{}/{alias}", one.id),
-                model: alias.to_owned(),
-                upstream_model: Some(upstream_model.clone()),
-                limit_id: Some(one.limit_id.clone().unwrap_or_else(|| one.id.clone())),
-                access: Access { wildcard: None, ..(*one.access).clone() }.into(),
-                failing,
-                ..one
-            });
+            self.read.deployments.push(one);
         }
         !found.is_empty()
     }

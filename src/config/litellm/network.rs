@@ -84,7 +84,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a boolean or a string as text, with `os.environ/` resolved.
-    fn scalar(&self, written: &Spanned<Tree>) -> Option<String> {
+    pub(super) fn scalar(&self, written: &Spanned<Tree>) -> Option<String> {
         if let Tree::Flag(value) = written.value {
             return Some(value.to_string());
         }

@@ -158,7 +158,7 @@ pub(super) fn of_pattern(pattern: &str) -> Option<&'static str> {
 }
 
 /// Returns whether a name is that of a provider whose API is spoken here.
-pub(super) fn is_known(name: &str) -> bool {
+pub(in crate::config) fn is_known(name: &str) -> bool {
     ["azure", "azure_text", "azure_ai", "bedrock", "vertex_ai", "vertex_ai_beta"].contains(&name)
         || named(name).is_some()
 }

@@ -39,7 +39,7 @@ impl Estimate for AnthropicMessages {
         request::flag(fields.get("stream"), "stream")?;
         // A cap of zero is allowed: it only caches the prompt.
         let output = request::output(&fields, 0)?;
-        let prompt = prompt(&fields)?;
+        let prompt = prompt(&fields)?.noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),

@@ -33,9 +33,21 @@ impl<'a> Fields<'a> {
         self.0.iter().any(|(field, _)| field == name).then(|| self.written(name, None))
     }
 
+    /// Returns each name with its JSON.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.0.iter().map(|(name, value)| (&**name, value.get()))
+    }
+
+    /// Returns the object as text with only the fields that `keep` accepts.
+    pub(super) fn retaining(&self, keep: impl Fn(&str) -> bool) -> Bytes {
+        Self::object(self.iter().filter(|(name, _)| keep(name)))
+    }
+
     fn written(&self, name: &str, value: Option<&str>) -> Bytes {
-        let others = self.0.iter().filter(|(field, _)| field != name).map(|(field, other)| (&**field, other.get()));
-        let fields = others.chain(value.map(|value| (name, value)));
+        Self::object(self.iter().filter(|(field, _)| *field != name).chain(value.map(|value| (name, value))))
+    }
+
+    fn object<'b>(fields: impl Iterator<Item = (&'b str, &'b str)> + Clone) -> Bytes {
         // Only an estimate: names with escapes are longer. Most have none.
         let length: usize = fields.clone().map(|(field, value)| field.len() + value.len() + r#""":,"#.len()).sum();
         let mut text = Vec::with_capacity(2 + length);

@@ -8,6 +8,7 @@ mod anthropic_messages;
 mod fields;
 mod form;
 mod image;
+mod litellm;
 mod mended;
 mod openai_chat;
 mod openai_completions;

@@ -33,6 +33,7 @@ impl Estimate for OpenAiCompletions {
         // The prompt may be missing, and then the model begins a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
         let prompt = texts.prompt.plus(Prompt::text(request::written(&fields, &["suffix"])));
+        let prompt = prompt.noting_litellm_fields(&fields, self.path());
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();
         let choices = output.choices.saturating_mul(texts.count);

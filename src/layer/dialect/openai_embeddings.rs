@@ -24,7 +24,7 @@ impl Estimate for OpenAiEmbeddings {
         let fields = request::fields(&body)?;
         let model = request::model(&fields)?;
         let input = fields.get("input").ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
-        let prompt = Texts::of(input.get(), "input")?.prompt;
+        let prompt = Texts::of(input.get(), "input")?.prompt.noting_litellm_fields(&fields, self.path());
         Ok((
             Call {
                 prompt: prompt.bound(&model),

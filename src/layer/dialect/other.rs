@@ -87,6 +87,7 @@ impl Other {
         let output = request::output(&fields, 0)?;
         let prompt: Prompt = serde_json::from_slice(body)
             .map_err(|_| BadRequest::new(None, "The body of your request is too deeply nested."))?;
+        let prompt = prompt.noting_litellm_fields(&fields, self.path());
         Ok(Some(call(model, prompt, output.cap, output.choices)))
     }
 }

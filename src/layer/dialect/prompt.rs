@@ -40,6 +40,8 @@ pub struct Prompt {
     pub(super) searches: bool,
     /// Whether it holds a summary that takes the place of all that comes before.
     pub(super) is_compacted: bool,
+    /// Whether the request around it has fields that only LiteLLM understands.
+    pub(super) has_litellm_fields: bool,
 }
 
 impl Prompt {
@@ -83,6 +85,7 @@ impl Prompt {
             spare: self.spare.saturating_add(other.spare),
             searches: self.searches | other.searches,
             is_compacted: self.is_compacted | other.is_compacted,
+            has_litellm_fields: self.has_litellm_fields | other.has_litellm_fields,
         }
     }
 
