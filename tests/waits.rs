@@ -21,7 +21,7 @@ use std::time::Duration;
 use fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even, seldom_long};
 use fleet::scene::{Asks, MINUTE, STEP_MS, Scene, Takes, WAIT};
 use fleet::{Fleet, WakeCount, address, poll};
-use quotum::layer::Tokenizer;
+use quotum::layer::{Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 use quotum::{Claim, Mode, Quota};
 
@@ -238,6 +238,85 @@ fn a_burst_of_slow_answers_gets_what_its_reservations_let_through() {
         println!("{output} back in {seconds} s, cap {cap:?}, 3 pods under 100,000: {used:.2}");
         assert_eq!(scene.served.len(), served, "{asked:?}");
     }
+}
+
+/// Returns a request with `max_tokens` of 4,096, a prompt of 100 tokens, and `mean` output tokens, give or take half.
+fn far_below_max_tokens(chance: &mut Chance, mean: f64) -> Asked {
+    Asked { bytes: 400.0, cap: Some(4_096), prompt: 100.0, output: chance.between(0.5 * mean, 1.5 * mean) }
+}
+
+/// Returns the figure of the first pod's advice in `quotum status`, if there is advice.
+fn underused(scene: &Scene) -> Option<u8> {
+    scene.fleet.pods[0]
+        .limiter
+        .with_ledger(|ledger, now| ledger.underused_percent(&ledger.status(now).limits[0].name, now))
+}
+
+#[test]
+fn steady_load_of_slow_responses_uses_little_of_a_limit_unless_reservations_are_learned() {
+    let workloads: [(&str, Asks, Takes, f64); 3] = [
+        ("100 tokens in 21 s", |chance| far_below_max_tokens(chance, 100.0), |_| 21_000.0, 0.2),
+        ("500 tokens in 11 s", |chance| far_below_max_tokens(chance, 500.0), duration_ms, 0.65),
+        ("1,000 tokens in 21 s", |chance| far_below_max_tokens(chance, 1_000.0), duration_ms, 0.7),
+    ];
+    for (name, asks, takes, most) in workloads {
+        let [auto, learned] = [Reserve::Auto, Reserve::Learned].map(|reserve| {
+            let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, takes);
+            scene.set_reserve(reserve);
+            scene.run_until(MINUTE + WINDOW_MS);
+            scene.offer(3 * 150_000, 3 * WINDOW_MS, 3, asks);
+            let warm_up = scene.used;
+            scene.offer(5 * 150_000, 5 * WINDOW_MS, 3, asks);
+            let (used, advice) = ((scene.used - warm_up) as f64 / 500_000.0, underused(&scene));
+            println!("{name}, {reserve:?}: uses {used:.2}; status reports {advice:?}");
+            assert!(advice.map_or(used > 0.45, |percent| (f64::from(percent) / 100.0 - used).abs() < 0.05), "{name}");
+            used
+        });
+        assert!(auto < most && (0.7..=1.02).contains(&learned), "{name}: {auto}, {learned}");
+    }
+}
+
+#[test]
+fn underuse_is_reported_only_if_reservations_kept_requests_out() {
+    let tokens = Quota::tokens(100_000).per_minute();
+    let wasteful: Asks = |chance| far_below_max_tokens(chance, 100.0);
+    let exact: Asks = |_| Asked { bytes: 400.0, cap: Some(1_000), prompt: 400.0, output: 1_000.0 };
+    type Setup = fn(&mut Fleet);
+    let cases: [(&str, Quota, Setup, Asks, u64, bool); 7] = [
+        ("full of reservations", tokens, |_| {}, wasteful, 30_000, true),
+        ("the same in a sliding window", tokens.sliding(), |_| {}, wasteful, 30_000, true),
+        ("the same without waiting", tokens, |fleet| fleet.policy.wait = Duration::ZERO, wasteful, 30_000, true),
+        ("light load", tokens, |_| {}, wasteful, 4_000, false),
+        ("full of usage", tokens, |_| {}, exact, 150_000, false),
+        ("only observed", tokens, |fleet| fleet.policy.mode = Mode::Observe, wasteful, 30_000, false),
+        (
+            "out of requests",
+            tokens,
+            |fleet| fleet.also = Some(Quota::requests(6).per_minute()),
+            wasteful,
+            30_000,
+            false,
+        ),
+    ];
+    for (name, quota, set, asks, per_minute, is_reported) in cases {
+        let mut scene = Scene::with(1, quota, Tokenizer::Bytes, |_| 21_000.0, set);
+        scene.burst_wait = scene.fleet.policy.wait;
+        scene.offer(2 * per_minute, 2 * WINDOW_MS, 1, asks);
+        assert_eq!(underused(&scene).is_some(), is_reported, "{name}: {:?}", underused(&scene));
+        scene.run_until(scene.fleet.now_ms + 3 * WINDOW_MS);
+        assert_eq!(underused(&scene), None, "{name}, after the load has ended");
+    }
+}
+
+#[test]
+fn underuse_is_not_reported_if_another_pod_used_the_limit() {
+    let mut scene = Scene::new(2, 100_000, Tokenizer::Bytes, |_| 21_000.0);
+    (0..18).for_each(|_| scene.ask(1, Asked { bytes: 400.0, cap: Some(4_000), prompt: 400.0, output: 4_000.0 }));
+    scene.run_until(scene.fleet.now_ms + 1_000);
+    scene.offer(30_000, 30_000, 1, |chance| far_below_max_tokens(chance, 100.0));
+    scene.run_until(MINUTE + WINDOW_MS + 40_000);
+    assert!(!scene.refused.is_empty());
+    assert_eq!(underused(&scene), None);
 }
 
 #[test]

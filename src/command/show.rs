@@ -127,6 +127,10 @@ fn show_limit(limit: &Limit, all_answer: bool, lines: &mut String) -> Result {
     for quota in &limit.quotas {
         show_quota(quota, all_answer, lines)?;
     }
+    if let Some(percent) = limit.underused_percent {
+        let advice = "consider `reserve: learned` or a lower `max_tokens`";
+        writeln!(lines, "  limit is full of reservations, only {percent}% was used; {advice}")?;
+    }
     for learned in &limit.learned {
         let LearnedLimit { unit, limit, used_by_others } = learned;
         let others = if *used_by_others > 0 {
@@ -265,6 +269,17 @@ mod tests {
         let lines = show(&PodStatus { limits: vec![limit], ..PodStatus::default() });
         let said = "prod (weight 7): 320,000 tokens used of 700,000 kept for it, 12 % of them lent; 3 wait, 1,204 refused by this pod";
         assert!(lines.ends_with(said), "{lines}");
+    }
+
+    #[test]
+    fn an_underused_limit_gets_advice() {
+        let shown = |underused_percent| {
+            let limit = Limit { limit_id: "gpt".into(), underused_percent, ..Limit::default() };
+            show(&PodStatus { limits: vec![limit], ..PodStatus::default() })
+        };
+        let advice = "\n  limit is full of reservations, only 13% was used; \
+                      consider `reserve: learned` or a lower `max_tokens`";
+        assert_eq!(shown(Some(13)), shown(None) + advice);
     }
 
     #[test]

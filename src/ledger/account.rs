@@ -91,6 +91,8 @@ pub(crate) struct Account {
     pub(crate) touched: bool,
     /// Whether it was opened after its end, for requests of the next window that must fit in here, too.
     pub(crate) is_late: bool,
+    /// Whether a request was rejected here, or waited for refunds, because the fleet had filled this window.
+    pub(crate) was_full: bool,
 }
 
 impl Account {
@@ -122,6 +124,7 @@ impl Account {
             reserved_at_tick: 0,
             touched: false,
             is_late: false,
+            was_full: false,
         }
     }
 

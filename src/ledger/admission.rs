@@ -172,12 +172,14 @@ impl Ledger {
         let may_hold = !leaving && self.limits[limit].mode != Mode::Observe;
         if may_hold && self.joins_burst(limit, &ask, now) {
             self.limits[limit].crowded.came(now);
+            self.mark_full(limit, &ask, now);
             return self.park(limit, ask, now);
         }
         let (back, ask) = (ask.burst.map(|burst| burst.outlook.back), Ask { burst: None, ..ask });
         let short = self.short_of(limit, &ask, now);
         if !leaving && self.waiting.has_room(limit) && !ask.wait.is_zero() {
             if may_hold && self.is_worth_waiting(limit, &ask, back, now) {
+                self.mark_full(limit, &ask, now);
                 return self.park(limit, ask, now);
             }
             if let Some(rest) = short.and_then(|short| short.rest(ask.edge, now))
@@ -314,6 +316,7 @@ impl Ledger {
         if matches!(denied, Denied::TooLarge { .. }) {
             return; // It can never fit, so no peer should hold anything back for it.
         }
+        self.mark_full(limit, ask, now);
         if ask.for_answers {
             self.limits[limit].crowded.refused(ask.burst.is_some(), now);
         }

@@ -71,6 +71,7 @@ mod tell;
 mod tick;
 mod time;
 mod totals;
+mod underuse;
 mod upstream;
 mod waiting;
 

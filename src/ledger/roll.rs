@@ -270,6 +270,6 @@ impl Ledger {
 
 /// Returns until when settlements can reach a window: `reach` windows after its end, but at most ten
 /// minutes.
-fn closes(window: Window, reach: u64) -> Timestamp {
+pub(super) fn closes(window: Window, reach: u64) -> Timestamp {
     window.end().plus((window.length() * reach as u32).min(Duration::from_secs(600)))
 }

@@ -107,6 +107,7 @@ pub fn status(pod: &dyn Shown) -> PodStatus {
         let all = sharers.get(limit.limit_id.as_str());
         limit.deployments = all.map(|all| all.iter().map(|handle| handle.deployment().to_owned()).collect());
         limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
+        limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
         limit.learned = learned.remove(&limit.limit_id).unwrap_or_default();
         limit.classes = all.map_or_else(Vec::new, |all| classes(&limiter, all[0]));
     }

@@ -126,6 +126,9 @@ pub struct Limit {
     pub deployments: Option<Vec<String>>,
     /// For how many milliseconds its upstream still wants no requests.
     pub upstream_paused_ms: Option<u64>,
+    /// The percentage that was used of a recent window, if reservations filled that window and less than half was used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub underused_percent: Option<u8>,
     /// What its upstream lets through now, if that says so.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub learned: Vec<LearnedLimit>,
@@ -411,6 +414,7 @@ impl From<&LimitStatus> for Limit {
                 .collect(),
             deployments: None,
             upstream_paused_ms: None,
+            underused_percent: None,
             learned: Vec::new(),
             classes: Vec::new(),
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quotum::Quota;
 use quotum::layer::parts::{Charge, Meter, Prompts};
-use quotum::layer::{Metering, Tokenizer};
+use quotum::layer::{Metering, Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 
 use super::asked::{Asked, Chance};
@@ -84,6 +84,12 @@ impl Scene {
             used: 0,
             messages: 0,
         }
+    }
+
+    /// Replaces the meters by new ones that count prompts by bytes and have this `reserve` setting.
+    pub fn set_reserve(&mut self, reserve: Reserve) {
+        let metering = Metering { reserve, ..Metering::default() };
+        self.meters = self.fleet.pods.iter().map(|pod| Arc::new(Meter::of(&pod.handle, metering))).collect();
     }
 
     pub fn ask(&mut self, pod: usize, asked: Asked) {
