@@ -15,7 +15,8 @@ use super::metering::{Meter, NOTHING, Unreported};
 use super::observer::Observer;
 use super::payers::Paid;
 use super::prompts::Prompts;
-use super::sizes::{Sizes, TOKENS_PER_BYTE};
+use super::sizes::Sizes;
+use super::tuning::TOKENS_PER_BYTE;
 use crate::{Claim, Permit, Unit};
 
 /// The permit of a request that is under way, and the usage that is known so far.

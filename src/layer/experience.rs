@@ -11,26 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::sizes::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
-
-/// How many answers are remembered.
-const ANSWERS: usize = 1_000;
-
-/// How many answers must be known before they have a 90th percentile.
-const MIN_ANSWERS: usize = 20;
-
-/// After how many new answers all of them are looked at again: often enough to follow, and
-/// seldom enough that looking through a thousand numbers does not show.
-const RELEARN_EVERY: u64 = 16;
-
-/// As long as fewer than `ANSWERS` answers are known, the first guess counts as so many answers, because the first
-/// answers to end are the short ones.
-const GUESSED: f64 = 4.0;
-
-/// The prompt's size in each of these guessed answers. Real prompts of some size outweigh it.
-const GUESSED_PROMPT: f64 = 1_000.0;
-
-/// What a mean is before any answer is known. It is low, because a request that waits can still be refused when more is known.
-const FIRST_MEAN: Mean = Mean { output: 16, density: 0.2 };
+use super::tuning::{
+    FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, GUESSED, GUESSED_PROMPT, HISTORY, MIN_HISTORY, RELEARN_EVERY,
+};
 
 /// The usage of one answer, as far as it is learned from.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +60,7 @@ struct Answers {
 
 impl Answers {
     fn push(&mut self, used: (Used, Option<Sample>)) {
-        match self.ring.get_mut((self.seen % ANSWERS as u64) as usize) {
+        match self.ring.get_mut((self.seen % HISTORY as u64) as usize) {
             Some(place) => {
                 let oldest = std::mem::replace(place, used);
                 self.count(-1, oldest);
@@ -90,13 +73,13 @@ impl Answers {
 
     /// Returns as how many answers a first guess counts.
     fn guessed(&self) -> f64 {
-        if self.ring.len() == ANSWERS { 0.0 } else { GUESSED }
+        if self.ring.len() == HISTORY { 0.0 } else { GUESSED }
     }
 
     fn long_output(&self) -> Option<u64> {
         let mut outputs = Vec::with_capacity(self.ring.len());
         outputs.extend(self.ring.iter().filter_map(|(used, _)| used.output));
-        let place = (outputs.len() >= MIN_ANSWERS).then(|| outputs.len() * 9 / 10)?;
+        let place = (outputs.len() >= MIN_HISTORY).then(|| outputs.len() * 9 / 10)?;
         Some((*outputs.select_nth_unstable(place).1).max(1))
     }
 
@@ -182,22 +165,22 @@ impl Experience {
     pub(super) fn mean(&self) -> Mean {
         let answers = self.lock();
         let ([outputs, prompts, bounds], count) = (answers.sums.map(|sum| sum as f64), answers.ring.len() as f64);
-        let output = (outputs + GUESSED * FIRST_MEAN.output as f64) / (count + GUESSED);
-        let density = (prompts + GUESSED_PROMPT * FIRST_MEAN.density) / (bounds + GUESSED_PROMPT);
+        let output = (outputs + GUESSED * FIRST_MEAN_OUTPUT as f64) / (count + GUESSED);
+        let density = (prompts + GUESSED_PROMPT * FIRST_MEAN_DENSITY) / (bounds + GUESSED_PROMPT);
         Mean { output: output as u64, density }
     }
 
     /// Returns a long output, up to `most`, for a request that waits behind so many answers in flight, from the first answer on.
     ///
     /// The first answers to end are the short ones. So it is up to ten times as much while only one in ten has ended. With fewer
-    /// than [`MIN_ANSWERS`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers. What the
+    /// than [`MIN_HISTORY`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers. What the
     /// factor adds shrinks to nothing at half of `most`, because an answer of that length is no short one.
     pub(super) fn long_output_behind(&self, in_flight: u64, most: u64) -> Option<u64> {
         let answers = self.lock();
-        let longest = || answers.ring.iter().take(MIN_ANSWERS).filter_map(|(used, _)| used.output).max();
+        let longest = || answers.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
         let output = self.long_output().or_else(longest)?.max(1) as f64;
         let ended = answers.seen as f64;
-        let factor = (1.0 + in_flight as f64 / ended).max((MIN_ANSWERS as f64 / ended).sqrt());
+        let factor = (1.0 + in_flight as f64 / ended).max((MIN_HISTORY as f64 / ended).sqrt());
         let shortness = (1.0 - 2.0 * output / most as f64).max(0.0);
         Some(((output + output * (factor - 1.0) * shortness).round() as u64).min(most))
     }
@@ -207,7 +190,7 @@ impl Experience {
         let sample = sizes.sample(used.prompt, &self.densities());
         let mut answers = self.lock();
         answers.push((used, sample));
-        if answers.seen <= MIN_ANSWERS as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
+        if answers.seen <= MIN_HISTORY as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
             self.look_at(&answers);
         } else if sample.is_some_and(|sample| sample.kind != Kind::Text) {
             // They may be too rare to wait for more.

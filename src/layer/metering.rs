@@ -14,25 +14,8 @@ use super::flight::{Flight, Load};
 use super::prompts::Prompts;
 use super::sizes::{FIRST_DENSITIES, KINDS, Kind, Sizes};
 use super::tokenizer::Tokenizer;
+use super::tuning::{AT_FIRST, DOUBT, FIRST_OUTPUT, SMALL, UNSEEN};
 use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
-
-/// With [`Reserve::Auto`] a request whose bound is at most a twentieth of the limit reserves its bound: so many of them
-/// fit that reserving less would gain little.
-const SMALL: u64 = 20;
-
-/// Before anything is learned, a large request's output is expected to be at most a fiftieth of the limit, so that a new fleet serves
-/// so many callers at once.
-const AT_FIRST: u64 = 50;
-
-/// Nor is it expected to be longer than this, because most chats are shorter.
-const FIRST_OUTPUT: u64 = 500;
-
-/// What only the upstream sees is expected to be at most a third of the limit, so that one long conversation does not keep all others waiting.
-const UNSEEN: u64 = 3;
-
-/// An expected prompt may be larger than the limit ever admits by a fifth of itself and is still tried, because
-/// expectations are a little above the mean.
-const DOUBT: u64 = 5;
 
 /// The claim of a request that only counts tokens.
 pub(super) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests, 0);

@@ -46,6 +46,7 @@ mod sizes;
 mod sse;
 mod tokenizer;
 mod told;
+mod tuning;
 
 use std::fmt;
 use std::pin::Pin;

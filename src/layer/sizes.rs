@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::tuning::{DOMINANT_KIND, TOKENS_PER_BYTE, TOKENS_PER_FILE_BYTE};
+
 /// What a prompt consists of, in the order in which [`Sizes`] and [`Densities`] have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -21,15 +23,8 @@ pub(super) const KINDS: [Kind; 4] = [Kind::Text, Kind::Images, Kind::Files, Kind
 /// How many tokens each kind has for each unit of its size.
 pub(super) type Densities = [f64; KINDS.len()];
 
-/// The tokens of text for each byte of it, before any is known: English and code have 0.25,
-/// Chinese and Japanese up to 0.5.
-pub(super) const TOKENS_PER_BYTE: f64 = 0.3;
-
-/// What is expected before anything is known. A PDF has 0.004 to 0.2 tokens for each byte of its base64.
-pub(super) const FIRST_DENSITIES: Densities = [TOKENS_PER_BYTE, 1.0, 0.05, 1.0];
-
-/// An answer tells of a kind that is expected to be this much of its prompt. Less would be hidden by errors in the others.
-const MOST: f64 = 0.75;
+/// What is expected before anything is known.
+pub(super) const FIRST_DENSITIES: Densities = [TOKENS_PER_BYTE, 1.0, TOKENS_PER_FILE_BYTE, 1.0];
 
 /// How much a prompt has of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +59,7 @@ impl Sizes {
     /// Returns what it tells that the prompt had so many tokens.
     pub(super) fn sample(&self, tokens: u64, densities: &Densities) -> Option<Sample> {
         let first = self.expected(&FIRST_DENSITIES) as f64;
-        let is_most = |kind: &Kind| self.expected_of(*kind, &FIRST_DENSITIES) as f64 > first * MOST;
+        let is_most = |kind: &Kind| self.expected_of(*kind, &FIRST_DENSITIES) as f64 > first * DOMINANT_KIND;
         // What is unseen may be any part of a prompt.
         let kind = if self.of[Kind::Unseen as usize] > 0 { Kind::Unseen } else { KINDS.into_iter().find(is_most)? };
         let others = self.expected(densities) - self.expected_of(kind, densities);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Ledger;
-use super::waiting::{Admission, Ask, Ticket};
+use super::waiting::{Admission, Ask, Ticket, WaitPolicy};
 use crate::quota::{Claim, ClassNo, Denied, KeyNo, LimitNo, Mode, Timestamp, Unit, Window};
 use crate::wallet::Edge;
 
@@ -32,6 +32,19 @@ impl Short {
     }
 }
 
+/// The wait that is chosen for a request that does not fit now.
+#[derive(Debug, Clone, Copy)]
+enum Wait {
+    /// Up to `burst_wait`, for several rounds of refunds.
+    Burst,
+    /// Up to its `wait`, for refunds or the next window.
+    Refunds,
+    /// This long, until it need no longer fit into the window that has just ended.
+    Boundary(Duration),
+    /// This long, for rights of peers.
+    Peers(Duration),
+}
+
 impl Ledger {
     /// Decides a request that the hot path could not admit.
     pub(crate) fn admit(&mut self, limit: LimitNo, ask: Ask, now: Timestamp) -> Admission {
@@ -39,7 +52,7 @@ impl Ledger {
         self.limits.switch(limit, now);
         self.open_for(limit, &ask, now);
         match self.decide(limit, ask, now) {
-            Admission::Denied(denied) => self.refuse(limit, &Ask { burst: None, ..ask }, denied, now),
+            Admission::Denied(denied) => self.refuse(limit, &ask.outside_burst(), denied, now),
             admission => admission,
         }
     }
@@ -168,31 +181,46 @@ impl Ledger {
         if !leaving && (is_free || self.waiting.is_empty_of(limit, ask.class) && self.take_all(limit, &ask, now)) {
             return self.admitted(limit, ask.class, now);
         }
-        // A limit that is only observed holds up no request for seconds.
-        let may_hold = !leaving && self.limits[limit].mode != Mode::Observe;
-        if may_hold && self.joins_burst(limit, &ask, now) {
-            self.limits[limit].crowded.came(now);
-            self.mark_full(limit, &ask, now);
-            return self.park(limit, ask, now);
-        }
-        let (back, ask) = (ask.burst.map(|burst| burst.outlook.back), Ask { burst: None, ..ask });
         let short = self.short_of(limit, &ask, now);
-        if !leaving && self.waiting.has_room(limit) && !ask.wait.is_zero() {
-            if may_hold && self.is_worth_waiting(limit, &ask, back, now) {
+        let ask = match self.choose_wait(limit, &ask, short, now) {
+            None => return Admission::Denied(self.refusal(limit, short, &ask, now)),
+            Some(Wait::Burst) => {
+                self.limits[limit].crowded.came(now);
                 self.mark_full(limit, &ask, now);
-                return self.park(limit, ask, now);
+                ask
             }
-            if let Some(rest) = short.and_then(|short| short.rest(ask.edge, now))
-                && (ask.for_answers || !ask.tentative)
-            {
-                return self.park(limit, Ask { wait: ask.wait.max(rest), ..ask }, now);
+            Some(Wait::Refunds) => {
+                self.mark_full(limit, &ask, now);
+                ask.outside_burst()
             }
-            let hopeless = short.is_some_and(|short| self.is_hopeless(short.key, &ask, now));
-            if self.attached && !hopeless {
-                return self.park(limit, Ask { wait: self.fetch_within(&ask, now), ..ask }, now);
-            }
+            Some(Wait::Boundary(wait) | Wait::Peers(wait)) => Ask { wait, ..ask.outside_burst() },
+        };
+        self.park(limit, ask, now)
+    }
+
+    /// Chooses the wait for a request that does not fit now. `None` means that it is rejected at once.
+    fn choose_wait(&self, limit: LimitNo, ask: &Ask, short: Option<Short>, now: Timestamp) -> Option<Wait> {
+        if self.roster.is_leaving() {
+            return None;
         }
-        Admission::Denied(self.refusal(limit, short, &ask, now))
+        // A limit that is only observed holds up no request for seconds.
+        let may_hold = self.limits[limit].mode != Mode::Observe;
+        if may_hold && self.joins_burst(limit, ask, now) {
+            return Some(Wait::Burst);
+        }
+        if !self.waiting.has_room(limit) || ask.wait.is_zero() {
+            return None;
+        }
+        if may_hold && self.is_worth_waiting(limit, ask, now) {
+            return Some(Wait::Refunds);
+        }
+        if let Some(rest) = short.and_then(|short| short.rest(ask.edge, now))
+            && matches!(ask.outside_burst().policy, WaitPolicy::Only | WaitPolicy::Last)
+        {
+            return Some(Wait::Boundary(ask.wait.max(rest)));
+        }
+        let is_hopeless = short.is_some_and(|short| self.is_hopeless(short.key, ask, now));
+        (self.attached && !is_hopeless).then(|| Wait::Peers(self.fetch_within(ask, now)))
     }
 
     fn admitted(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Admission {
@@ -310,15 +338,15 @@ impl Ledger {
     }
 
     fn note_refusal(&mut self, limit: LimitNo, ask: &Ask, denied: &Denied, now: Timestamp) {
-        if !ask.tentative {
+        if matches!(ask.policy, WaitPolicy::Only) {
             self.count_refusal(limit, ask.class, denied);
         }
         if matches!(denied, Denied::TooLarge { .. }) {
             return; // It can never fit, so no peer should hold anything back for it.
         }
         self.mark_full(limit, ask, now);
-        if ask.for_answers {
-            self.limits[limit].crowded.refused(ask.burst.is_some(), now);
+        if ask.policy.is_last() {
+            self.limits[limit].crowded.refused(ask.burst().is_some(), now);
         }
         for key in &self.limits[limit].keys {
             let state = &self.limits.keys[*key];

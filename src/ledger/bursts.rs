@@ -7,16 +7,14 @@ use std::collections::BTreeMap;
 
 use super::Ledger;
 use super::outlook::Outlook;
+use super::tuning::LASTING_MS;
 use super::waiting::{Ask, Ticket};
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
-
-/// Requests that come when the first of a burst has waited so long are a load that lasts.
-const LASTING_MS: u64 = 20_000;
 
 impl Ledger {
     /// Says whether a request comes in a burst, and the limit will most likely have room for it.
     pub(super) fn joins_burst(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
-        ask.burst.is_some()
+        ask.burst().is_some()
             && self.limits[limit].crowded.first_refused(now).is_none_or(|first| now.since(first) <= ask.wait)
             && self.waiting.longest_ms(limit, self.time.clock).is_none_or(|waited| waited < LASTING_MS)
             && self.waiting.has_room_in_burst(limit)
@@ -45,7 +43,7 @@ impl Ledger {
         let mut ahead = BTreeMap::new();
         let mut will_fit = |ask: &Ask| {
             let ahead = ahead.entry(ask.class).or_insert(Claim::NOTHING);
-            let fits = ask.burst.is_none() || self.will_have_room(limit, ask, *ahead, now);
+            let fits = ask.burst().is_none() || self.will_have_room(limit, ask, *ahead, now);
             if fits {
                 *ahead = ahead.each(ask.likely(), u64::saturating_add);
             }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::Ledger;
 use super::actors::Actor;
 use super::message::{Message, ReplicaId, RequestKind, RightsRequest, Target};
-use super::waiting::{Ask, FETCH};
+use super::tuning::{FETCH, LONGEST_PAUSE_MS};
+use super::waiting::Ask;
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
 /// The most peers that are asked at once for rights to one quota.
@@ -17,9 +18,6 @@ const MAX_DONORS: usize = 16;
 
 /// For how long a wallet should last. If it holds less, rights are fetched before a request needs them.
 const PREFETCH_HORIZON_S: u64 = 1;
-
-/// Requests that wait for answers ask peers at least so often, which is as often as peers say what they have.
-const LONGEST_PAUSE_MS: u64 = 100;
 
 /// To how many peers a leaving replica hands its rights over at each tick.
 const HEIRS: usize = 4;

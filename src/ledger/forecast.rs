@@ -7,23 +7,15 @@
 use std::time::Duration;
 
 use super::Ledger;
-use super::waiting::{Ask, FETCH};
-use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit};
-
-/// For so long the rights of peers that are near are waited for, in a longer wait.
-const FETCH_NEAR: Duration = Duration::from_millis(20);
-
-/// The part of what is reserved that is expected back while no window before is known.
-const FIRST_GUESS: (u128, u128) = (1, 2);
-
-/// The same of what is in flight in a burst, whose answers have no rate yet (docs/decisions/0037).
-const OF_A_BURST: (u128, u128) = (2, 3);
+use super::tuning::{BURST_REFUND_RATIO, FETCH, FETCH_NEAR, FIRST_REFUND_RATIO};
+use super::waiting::{Ask, WaitPolicy};
+use crate::quota::{KeyNo, LimitNo, Timestamp, Unit};
 
 impl Ledger {
-    /// Says whether a request will most likely fit before its wait is over. `back`: what the requests in flight here will give
-    /// back, if the caller knows that.
-    pub(super) fn is_worth_waiting(&self, limit: LimitNo, ask: &Ask, back: Option<Claim>, now: Timestamp) -> bool {
-        ask.for_answers
+    /// Returns whether a request will most likely fit before its wait is over.
+    pub(super) fn is_worth_waiting(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
+        let back = ask.burst().map(|burst| burst.outlook.back);
+        ask.policy.is_last()
             && ask.wait > FETCH
             && self.limits.in_force(limit, now).all(|key| {
                 let unit = self.limits.keys[key].key.quota.unit();
@@ -35,7 +27,7 @@ impl Ledger {
 
     /// Returns how long a request waits for rights that peers are known to have.
     pub(super) fn fetch_within(&self, ask: &Ask, now: Timestamp) -> Duration {
-        if ask.wait <= FETCH || !ask.tentative {
+        if ask.wait <= FETCH || matches!(ask.policy, WaitPolicy::Only) {
             return ask.wait;
         }
         let peers = self.reachable(now);
@@ -100,8 +92,8 @@ impl Ledger {
         let begun = state.used_from.max(running.start());
         if reserved == 0 && now.since(begun) <= wait {
             let fetched = self.fetched(key, wait, now);
-            let ended = u128::from(usage.refunded) * FIRST_GUESS.1 / FIRST_GUESS.0;
-            let back = |amount: u128| amount * OF_A_BURST.0 / OF_A_BURST.1;
+            let ended = u128::from(usage.refunded) * FIRST_REFUND_RATIO.1 / FIRST_REFUND_RATIO.0;
+            let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
             let first = back(u128::from(usage.reserved.saturating_add(fetched)).saturating_sub(ended));
             let first = known.map_or(first, |known| first.min(u128::from(known) + back(fetched.into())));
             // The requests that this makes room for give back, too.
@@ -109,7 +101,7 @@ impl Ledger {
         }
         let part = match (reserved, usage.refunded) {
             (0, 0) => return 0,
-            (0, _) => FIRST_GUESS,
+            (0, _) => FIRST_REFUND_RATIO,
             _ => (refunded, reserved),
         };
         let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));

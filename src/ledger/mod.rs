@@ -71,6 +71,7 @@ mod tell;
 mod tick;
 mod time;
 mod totals;
+mod tuning;
 mod underuse;
 mod upstream;
 mod waiting;
@@ -121,8 +122,9 @@ use self::post::Post;
 use self::random::SplitMix64;
 use self::sending::Sending;
 use self::time::Time;
+pub(crate) use self::tuning::FETCH;
 use self::waiting::Waiting;
-pub(crate) use self::waiting::{Admission, Ask, FETCH, Ticket};
+pub(crate) use self::waiting::{Admission, Ask, Ticket, WaitPolicy};
 use crate::quota::LimitNo;
 use crate::wallet::Counter;
 

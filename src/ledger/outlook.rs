@@ -4,11 +4,8 @@
 
 use std::time::Duration;
 
+use super::tuning::CALM;
 use crate::quota::{Claim, Timestamp};
-
-/// A limit that has had room for all that came for so long is not under a load that lasts. A job that runs every minute is a burst
-/// each time.
-const CALM: Duration = Duration::from_secs(20);
 
 /// What a program knows of a request that may wait in a burst: see [`Acquire::in_bursts`](crate::Acquire::in_bursts).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +24,8 @@ pub(crate) struct InBurst {
     /// The longest wait.
     pub(crate) wait: Duration,
     pub(crate) outlook: Outlook,
+    /// False if the caller tries another limit next.
+    pub(crate) is_last: bool,
 }
 
 /// A time in which requests come that a limit has no room for.

@@ -8,21 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::outlook::{InBurst, Outlook};
+use super::tuning::{MAX_IN_BURST, MAX_PARKED, REVIEW};
 use crate::quota::{Claim, ClassNo, Denied, LimitNo, Timestamp, Unit};
 use crate::wallet::{Counter, Edge};
-
-/// What is longer is a wait for answers that end, and not for rights of peers alone: a peer on another continent can be
-/// asked twice in that time.
-pub(crate) const FETCH: Duration = Duration::from_millis(250);
-
-/// The most requests parked for one limit.
-const MAX_PARKED: usize = 1_000;
-
-/// The same in a burst: so many requests of 200 tokens use a limit of 1,000,000.
-const MAX_IN_BURST: usize = 5_000;
-
-/// How often the requests of a burst are looked at again.
-const REVIEW: Duration = Duration::from_millis(250);
 
 /// The name of one parked request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,24 +26,57 @@ pub(crate) struct Ask {
     pub(crate) edge: Edge,
     /// How long it may wait. Zero means not at all.
     pub(crate) wait: Duration,
-    /// Whether it also waits for answers that end, and not for rights of peers alone.
-    pub(crate) for_answers: bool,
-    /// Whether the caller asks another limit next, or counts refusals itself. A refusal here is demand then, and not yet a
-    /// refused request.
-    pub(crate) tentative: bool,
-    /// How it waits in a burst. A parked request has this only if it does.
-    pub(crate) burst: Option<InBurst>,
+    /// What it may wait for.
+    pub(crate) policy: WaitPolicy,
+}
+
+/// What a request may wait for, and whether the ledger counts its rejection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum WaitPolicy {
+    /// The caller tries only this limit. The request waits for rights of peers, and the ledger counts a rejection.
+    Only,
+    /// The caller tries another limit next. The request waits briefly for rights of peers.
+    Tentative,
+    /// The caller has tried all other limits, and counts a rejection itself. The request also waits for refunds and for
+    /// the next window.
+    Last,
+    /// The request may wait longer in a burst. A parked request has this policy only if it does.
+    Burst(InBurst),
+}
+
+impl WaitPolicy {
+    /// Returns whether this is the caller's last attempt after others.
+    pub(crate) const fn is_last(self) -> bool {
+        matches!(self, Self::Last | Self::Burst(InBurst { is_last: true, .. }))
+    }
 }
 
 impl Ask {
+    /// Returns the terms on which the request waits in a burst, if it may.
+    pub(super) const fn burst(&self) -> Option<&InBurst> {
+        match &self.policy {
+            WaitPolicy::Burst(burst) => Some(burst),
+            _ => None,
+        }
+    }
+
+    /// Returns the same request with the policy that applies outside a burst.
+    pub(super) const fn outside_burst(self) -> Self {
+        match self.policy {
+            WaitPolicy::Burst(InBurst { is_last: true, .. }) => Self { policy: WaitPolicy::Last, ..self },
+            WaitPolicy::Burst(_) => Self { policy: WaitPolicy::Tentative, ..self },
+            _ => self,
+        }
+    }
+
     /// Returns what the request will most likely use.
     pub(super) fn likely(&self) -> Claim {
-        self.burst.as_ref().map_or(self.claim, |burst| burst.outlook.likely)
+        self.burst().map_or(self.claim, |burst| burst.outlook.likely)
     }
 
     /// Returns what requests in flight will most likely give back, as far as its caller knows.
     pub(super) fn back(&self) -> Claim {
-        self.burst.as_ref().map_or(Claim::NOTHING, |burst| burst.outlook.back)
+        self.burst().map_or(Claim::NOTHING, |burst| burst.outlook.back)
     }
 }
 
@@ -170,14 +191,14 @@ impl Waiting {
     pub(super) fn park(&mut self, limit: LimitNo, ask: Ask, clock: Timestamp) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
-        let deadline = clock.plus(ask.burst.map_or(ask.wait, |burst| burst.wait).max(Duration::from_millis(1)));
+        let deadline = clock.plus(ask.burst().map_or(ask.wait, |burst| burst.wait).max(Duration::from_millis(1)));
         let queue = self.queues.entry(limit);
         let queue = queue.or_insert_with(|| Queue {
             parked: VecDeque::new(),
             ask_again: Timestamp::NEVER,
             review: Timestamp::NEVER,
         });
-        if ask.burst.is_some() {
+        if ask.burst().is_some() {
             queue.review = queue.review.min(clock.plus(REVIEW));
         }
         queue.parked.push_back(Parked { ticket, ask, since: clock, deadline, is_doubted: false });
@@ -189,7 +210,8 @@ impl Waiting {
         let parked = &mut self.queues.get_mut(&limit)?.parked;
         let place = parked.binary_search_by_key(&ticket, |parked| parked.ticket).ok()?;
         let ask = &mut parked[place].ask;
-        ask.burst.as_mut()?.outlook = outlook;
+        let WaitPolicy::Burst(burst) = &mut ask.policy else { return None };
+        burst.outlook = outlook;
         ask.claim = outlook.claim;
         Some(*ask)
     }
@@ -208,7 +230,7 @@ impl Waiting {
         for (place, (parked, fits)) in queue.parked.iter_mut().zip(fits).enumerate() {
             if std::mem::replace(&mut parked.is_doubted, !fits) && !fits {
                 given_up.push(place);
-            } else if parked.ask.burst.is_some() {
+            } else if parked.ask.burst().is_some() {
                 queue.review = now.plus(REVIEW);
                 self.decided.push_back((parked.ticket, Admission::Parked(parked.ticket)));
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::permit::Permit;
 use super::shared::{Handle, Waiter};
-use crate::ledger::{Admission, Claim, Denied, FETCH, InBurst, Outlook, Ticket, Timestamp};
+use crate::ledger::{Admission, Claim, Denied, FETCH, InBurst, Outlook, Ticket, Timestamp, WaitPolicy};
 
 /// The future of [`Handle::acquire`].
 ///
@@ -21,24 +21,13 @@ use crate::ledger::{Admission, Claim, Denied, FETCH, InBurst, Outlook, Ticket, T
 pub struct Acquire<'a> {
     handle: &'a Handle,
     claim: Claim,
-    next: Next,
+    policy: WaitPolicy,
     state: Waiting,
     asked_at: Timestamp,
     in_bursts: Option<(Duration, &'a Foresee<'a>)>,
 }
 
 type Foresee<'a> = dyn Fn() -> Outlook + Sync + 'a;
-
-/// What the caller does if it is refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// It refuses the request, so the refusal is counted.
-    Refuse,
-    /// It asks another deployment.
-    AskAnother,
-    /// It has asked all others, and counts the refusal itself.
-    Count,
-}
 
 enum Waiting {
     NotAsked,
@@ -48,13 +37,20 @@ enum Waiting {
 
 impl<'a> Acquire<'a> {
     pub(super) fn new(handle: &'a Handle, claim: Claim) -> Self {
-        Self { handle, claim, next: Next::Refuse, state: Waiting::NotAsked, asked_at: Timestamp::ZERO, in_bursts: None }
+        Self {
+            handle,
+            claim,
+            policy: WaitPolicy::Only,
+            state: Waiting::NotAsked,
+            asked_at: Timestamp::ZERO,
+            in_bursts: None,
+        }
     }
 
     /// Asks for a caller that asks another deployment next: a refusal is not counted
     /// (see [`Handle::probe`]), and it waits for rights of peers alone.
     pub fn tentative(mut self) -> Self {
-        self.next = Next::AskAnother;
+        self.policy = WaitPolicy::Tentative;
         self
     }
 
@@ -62,7 +58,7 @@ impl<'a> Acquire<'a> {
     /// what answers give back and for the next window, if it will most likely be served in time. A refusal is not counted
     /// (see [`Handle::count_refusal`]).
     pub fn at_last(mut self) -> Self {
-        self.next = Next::Count;
+        self.policy = WaitPolicy::Last;
         self
     }
 
@@ -105,8 +101,10 @@ impl<'a> Future for Acquire<'a> {
                     this.state = Waiting::Done;
                     return Poll::Ready(Ok(handle.permit(this.claim, now)));
                 }
-                let burst = this.in_bursts.map(|(wait, outlook)| InBurst { wait, outlook: outlook() });
-                let (handle, asked_at, admission) = handle.admit(this.claim, Some(cx.waker()), this.next, burst);
+                let policy = this.in_bursts.map_or(this.policy, |(wait, outlook)| {
+                    WaitPolicy::Burst(InBurst { wait, outlook: outlook(), is_last: this.policy.is_last() })
+                });
+                let (handle, asked_at, admission) = handle.admit(this.claim, Some(cx.waker()), policy);
                 this.handle = handle;
                 // NotAsked => Parked
                 if let Admission::Parked(ticket) = admission {

@@ -10,11 +10,11 @@ use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::acquire::{Acquire, Next};
+use super::acquire::Acquire;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
 use super::shared::{Deployment, Handle, Waiter};
-use crate::ledger::{Admission, Ask, Claim, Denied, InBurst, Mark, Quota, Standing, Timestamp, Told};
+use crate::ledger::{Admission, Ask, Claim, Denied, Mark, Quota, Standing, Timestamp, Told, WaitPolicy};
 use crate::wallet::Counter;
 
 impl Handle {
@@ -246,8 +246,8 @@ impl Handle {
                 false => next.try_acquire(claim),
             };
         }
-        let next = if tentative { Next::AskAnother } else { Next::Refuse };
-        let (handle, _, admission) = self.admit(claim, None, next, None);
+        let policy = if tentative { WaitPolicy::Tentative } else { WaitPolicy::Only };
+        let (handle, _, admission) = self.admit(claim, None, policy);
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),
             Admission::Denied(denied) => Err(denied),
@@ -279,8 +279,7 @@ impl Handle {
         &self,
         claim: Claim,
         waker: Option<&Waker>,
-        next: Next,
-        burst: Option<InBurst>,
+        policy: WaitPolicy,
     ) -> (&Self, Timestamp, Admission) {
         let mut core = self.deployment.inner.lock();
         // Under the lock nobody becomes anything else.
@@ -292,9 +291,7 @@ impl Handle {
             class: deployment.class,
             edge: deployment.edge,
             wait: waker.map_or(Duration::ZERO, |_| deployment.policy.wait),
-            for_answers: next == Next::Count,
-            tentative: next != Next::Refuse,
-            burst,
+            policy,
         };
         let admission = core.ledger.admit(deployment.limit, ask, now);
         if let (Admission::Parked(ticket), Some(waker)) = (&admission, waker) {
