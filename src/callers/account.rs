@@ -235,9 +235,11 @@ impl Account {
         }
     }
 
-    /// Puts what can be spent into the till, if there is one.
+    /// Puts what can be spent into the till, if there is one and no other replica waits for the balance.
     pub(super) fn fill_till(&mut self, window: Window) {
-        if let Some(till) = self.till.as_ref().filter(|_| self.filled == 0 && self.balance > 0) {
+        if let Some(till) = self.till.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
+            && self.others.iter().all(|other| other.need == 0)
+        {
             self.filled = std::mem::take(&mut self.balance).unsigned_abs();
             till.fill(window, self.filled, self.is_shared);
         }
@@ -383,11 +385,6 @@ impl Account {
     /// Returns whether more than one replica asked in this window.
     pub(super) fn is_crowded(&self) -> bool {
         self.others.iter().filter(|other| other.asks).count() + usize::from(self.used > 0 || self.filled > 0) > 1
-    }
-
-    /// Says whether further requests change nothing but the balance, so that a till may serve them.
-    pub(super) const fn has_come_again(&self) -> bool {
-        self.requests >= 2 && self.used > 0
     }
 
     /// Says whether the caller comes to this replica alone, again and again, and has needed rights of others. One request says

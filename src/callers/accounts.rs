@@ -116,7 +116,7 @@ impl Accounts {
         let name = Name { start, caller };
         let account = self.accounts.get(name)?;
         let owed = account.owed().saturating_add(account.owed_by_others(None));
-        Some(Left { here: self.accounts.spendable(name), elsewhere: account.elsewhere(), owed })
+        Some(Left { here: account.spendable(start), elsewhere: account.elsewhere(), owed })
     }
 
     // Act.
@@ -138,28 +138,15 @@ impl Accounts {
         self.pass(now);
         let start = self.running.start();
         let name = Name { start, caller };
-        if till.is_none() && self.accounts.take(name, amount) {
-            return Some(start);
-        }
-        self.take_from_account(name, limit, amount, till)
-    }
-
-    #[inline(never)]
-    fn take_from_account(
-        &mut self,
-        name: Name,
-        limit: u64,
-        amount: u64,
-        till: Option<&Arc<Till>>,
-    ) -> Option<Timestamp> {
-        let start = name.start;
         let account = self.accounts.get_mut(name)?;
         account.name_limit(limit);
         let fits = account.take(amount) || account.take_from_till(start, amount);
         if let Some(till) = till {
             account.adopt(start, till);
         }
-        self.fill_till(name);
+        if !self.waiting.contains_key(&name) {
+            account.fill_till(self.running);
+        }
         fits.then_some(start)
     }
 
@@ -420,8 +407,11 @@ impl Accounts {
 
     /// Lets a till serve what nobody waits for. A window that is to come or over needs none of that.
     fn fill_till(&mut self, name: Name) {
-        if name.start == self.running.start() && !self.waiting.contains_key(&name) {
-            self.accounts.fill_till(name.caller, self.running);
+        if name.start == self.running.start()
+            && !self.waiting.contains_key(&name)
+            && let Some(account) = self.accounts.get_mut(name)
+        {
+            account.fill_till(self.running);
         }
     }
 

@@ -16,7 +16,6 @@
 mod account;
 mod accounts;
 mod book;
-mod by_caller;
 mod queue;
 mod shares;
 #[cfg(test)]
