@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypedDict
 
 import litellm
 
-__all__ = ["Payer", "asker", "classes", "payers"]
+__all__ = ["Payer", "amount_of", "asker", "classes", "payers", "shown_key"]
 
 # LiteLLM's part of a model for keys without a priority, where its settings name none.
 _DEFAULT_PRIORITY = 0.25
@@ -27,6 +27,10 @@ class Payer(TypedDict, total=False):
     shown: str
     tpm: int
     rpm: int
+    # The length of the window, if it is not a minute.
+    seconds: int
+    # Which tokens `tpm` limits: total, input or output.
+    counts: str
 
 
 class _Kind(NamedTuple):
@@ -55,8 +59,15 @@ _ONLY_SOMETIMES = "dynamic"
 
 
 def payers(who: Any, model: str) -> list[Payer]:
-    """Returns everybody whose limits a request for this model counts for: of the widest last."""
-    return [payer for kind in _KINDS for payer in _of_kind(kind, who, model)]
+    """Returns the basic limits in a key's own fields. It is the substitute for a LiteLLM whose limiter cannot be asked."""
+    found = {payer["each"]: payer for kind in _KINDS for payer in _of_kind(kind, who, model)}
+    # A key's own limit for a model replaces its team's.
+    own, team = found.get("key and model", Payer()), found.get("team and model", Payer())
+    if "tpm" in own:
+        team.pop("tpm", None)
+    if "rpm" in own:
+        team.pop("rpm", None)
+    return [payer for payer in found.values() if "tpm" in payer or "rpm" in payer]
 
 
 def asker(who: Any) -> tuple[str | None, str | None]:
@@ -97,7 +108,7 @@ def _of_kind(kind: _Kind, who: Any, model: str) -> Iterator[Payer]:
     of_models = {limit: metadata.get(f"model_{limit}_limit") for limit in ("tpm", "rpm") if limit not in sometimes}
     of_model = {limit: models.get(model) for limit, models in of_models.items() if isinstance(models, Mapping)}
     for each, named, limits in ((kind.each, values, own), (f"{kind.each} and model", [*values, model], of_model)):
-        tpm, rpm = _amount(limits.get("tpm")), _amount(limits.get("rpm"))
+        tpm, rpm = amount_of(limits.get("tpm")), amount_of(limits.get("rpm"))
         if tpm or rpm:
             payer = Payer(each=each, values=named, shown=" x ".join([_shown(kind, values), *named[len(values) :]]))
             if tpm:
@@ -108,15 +119,19 @@ def _of_kind(kind: _Kind, who: Any, model: str) -> Iterator[Payer]:
 
 
 def _shown(kind: _Kind, values: list[str]) -> str:
-    """Returns a name that tells nothing of a key: the first digits of its hash, as LiteLLM keeps it."""
+    """Returns a name that does not reveal a key."""
     if kind.known_by != ("api_key",):
         return " x ".join(values)
-    [key] = values
+    return shown_key(values[0])
+
+
+def shown_key(key: str) -> str:
+    """Returns the first digits of a key's hash."""
     is_hash = len(key) == 64 and all(digit in "0123456789abcdef" for digit in key)
     return (key if is_hash else hashlib.sha256(key.encode()).hexdigest())[:8]
 
 
-def _amount(written: Any) -> int | None:
+def amount_of(written: Any) -> int | None:
     """Returns a limit; None where there is none, or one of 0, which LiteLLM refuses by itself."""
     try:
         return int(written) if written is not None and int(written) > 0 else None

@@ -7,13 +7,16 @@ answer for when none of them works: that costs accuracy, and never refuses a req
 
 from __future__ import annotations
 
+import functools
 import importlib.metadata
+import importlib.util
 import inspect
 import logging
 import re
 import signal
+import sys
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from litellm.integrations.custom_logger import CustomLogger
@@ -21,18 +24,22 @@ from litellm.integrations.custom_logger import CustomLogger
 from ._shutdown import let_uvicorn_return
 
 __all__ = [
+    "caller_limits",
     "carried",
     "carry",
+    "counts_cached_tokens",
     "deployment",
     "deployments",
     "end_in_order",
     "falls_back",
     "filters_later",
     "is_from_cache",
+    "limits_fallbacks",
     "picks_by_weight",
     "route",
     "router",
     "steering",
+    "token_rate_limit_type",
     "try_all",
 ]
 
@@ -57,6 +64,10 @@ class _Question(Generic[_Answer]):
                 return way(*about)
             except Exception as error:
                 errors.append(f"{type(error).__name__}: {error}")
+        return self.give_up(errors, *about)
+
+    def give_up(self, errors: Sequence[str], *about: Any) -> _Answer:
+        """Logs once what is lost, and returns the substitute."""
         if not self.is_said:
             self.is_said = True
             version = importlib.metadata.version("litellm")
@@ -206,6 +217,68 @@ _has_notes = _Question(
 )
 
 
+def _limiter() -> tuple[Any, Any]:
+    """Returns the proxy's limiter of callers, and its module."""
+    # Without a running proxy there is no limiter, and importing one would block a request for seconds.
+    proxy_server = sys.modules["litellm.proxy.proxy_server"]
+    from litellm.proxy.hooks import parallel_request_limiter_v3
+
+    return proxy_server.proxy_logging_obj.get_proxy_hook("parallel_request_limiter"), parallel_request_limiter_v3
+
+
+_no_descriptors = _Question(
+    "only the basic limits of keys, users and teams are shared, and each pod enforces the others separately",
+    lambda: None,
+)
+
+
+async def caller_limits(who: Any, request: Mapping[str, Any], call_type: str) -> Sequence[Mapping[str, Any]] | None:
+    """Returns the descriptors of the limits that LiteLLM applies to a request, or None if it cannot be asked.
+
+    Building them does not change LiteLLM's counters.
+    """
+    try:
+        limiter, module = _limiter()
+        if hasattr(module, "run_scoped"):  # 1.112 and later
+            built = await module.run_scoped(limiter, who, request, {"kind": "request"}, {"kind": "build"}, call_type=call_type)
+            return list(built.descriptors)
+        return list(await limiter._build_request_rate_limit_descriptors(who, request, call_type))
+    except Exception as error:
+        # The message is left out, because it may quote the caller's key.
+        _no_descriptors.give_up([type(error).__name__])
+        return None
+
+
+token_rate_limit_type: _Question[str] = _Question(
+    "limits of callers count input and output tokens, whatever token_rate_limit_type says",
+    lambda: "total",
+    lambda: _limiter()[1].token_rate_limit_type(),  # 1.112 and later
+    lambda: _limiter()[0].get_rate_limit_type(),
+)
+
+
+def _counts_cached_tokens(who: Any, requested: str, group: str) -> bool:
+    from litellm.proxy.auth import auth_utils
+
+    read = getattr(auth_utils, "team_models_counting_cached_tokens", None)  # Older versions do not have the setting.
+    models = read(who.team_metadata) if read else {}
+    return bool(models.get(requested, models.get(group)))
+
+
+# Whether a team's limit for a model counts prompt tokens that came from the provider's cache.
+counts_cached_tokens = _Question(
+    "model_tpm_limit_counts_cached_tokens is enforced by each pod separately",
+    lambda who, requested, group: False,
+    _counts_cached_tokens,
+)
+
+
+@functools.cache
+def limits_fallbacks() -> bool:
+    """Whether LiteLLM checks a caller's per-model limits again for the model that a request falls back to."""
+    return importlib.util.find_spec("litellm.proxy.auth.fallback_rate_limit") is not None
+
+
 def carry(request: Mapping[str, Any], name: str, value: Any) -> None:
     """Gives a request something for its success event, which runs later and in another task."""
     logged = request.get("litellm_logging_obj")
@@ -235,8 +308,17 @@ def told(answer: Any) -> dict[str, str]:
     if headers is None:
         response = getattr(answer, "response", None)
         headers = getattr(answer, "litellm_response_headers", None) or getattr(response, "headers", None)
-    if not isinstance(headers, Mapping):
-        return {}
+    return _limit_headers(headers) if isinstance(headers, Mapping) else {}
+
+
+def told_in_event(logged: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the provider's rate limit headers from a success event."""
+    headers = (logged.get("hidden_params") or {}).get("additional_headers") or {}
+    # By now LiteLLM has added headers of its own under the names without the prefix.
+    return _limit_headers({name: value for name, value in headers.items() if str(name).startswith("llm_provider-")})
+
+
+def _limit_headers(headers: Mapping[Any, Any]) -> dict[str, str]:
     found = ((_TELLS.match(str(name).lower()), value) for name, value in headers.items())
     return {name[1]: str(value) for name, value in found if name}
 

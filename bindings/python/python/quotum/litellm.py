@@ -33,7 +33,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _private
+from . import _callers, _caller_limits, _private
 from ._denied import Denied
 from ._quotum import Pod
 
@@ -56,6 +56,8 @@ _FIELDS = (
 # the caller's.
 _STASH = "quotum_reservation"
 _PAYING = "quotum_paying"
+# Set for the success event if the deployment names its provider, whose headers are then read.
+_LEARNS = "quotum_learns"
 
 # How long the router is waited for after the callback was loaded.
 _ROUTER_WITHIN = 120.0
@@ -91,7 +93,7 @@ _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.Cont
 # Whether the request waits for answers to end if no deployment has room. One with fallbacks goes on to them instead.
 _waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)
 # What the request holds of its caller's limits, through all of its attempts.
-_paying: contextvars.ContextVar[int | None] = contextvars.ContextVar("quotum_paying", default=None)
+_paying: contextvars.ContextVar[tuple[_caller_limits.Held, ...]] = contextvars.ContextVar("quotum_paying", default=())
 
 
 class Callback(CustomLogger):
@@ -111,6 +113,7 @@ class Callback(CustomLogger):
         if where not in ("fleet", "pod"):
             raise ValueError(f"QUOTUM_CALLERS: {where!r}: limits of keys, users and teams are held by the `fleet`, or by each `pod` alone")
         self._holds_callers = where == "fleet"
+        self._caller_limits = _caller_limits.CallerLimits()
         # What is said once.
         self._is_passed_on = False
         self._is_unlimited = False
@@ -208,18 +211,21 @@ class Callback(CustomLogger):
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: dict[str, Any], call_type: str) -> None:
         """LiteLLM calls this once a request, before its router: who asks pays once, however many attempts there are."""
-        _paying.set(None)
+        _paying.set(())
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
         router = _private.router()
-        _waits.set(router is not None and not _private.falls_back(router, data))
-        model = str(data.get("model") or "")
-        payers = _callers.payers(user_api_key_dict, model) if model and self._holds_callers else []
-        if not payers:
+        falls_back = router is not None and _private.falls_back(router, data)
+        _waits.set(router is not None and not falls_back)
+        if not self._holds_callers:
             return
+        model = str(data.get("model") or "")
         try:
+            limits = await self._caller_limits.find(user_api_key_dict, data, call_type, falls_back)
+            if not limits:
+                return
             if not self._is_declared:
                 self._declare(_model_list())
-            _paying.set(await self.pod.pay(json.dumps(payers), *_body(model, data, data.get("messages"))))
+            _paying.set(await _caller_limits.reserve(self.pod, limits, *_body(model, data, data.get("messages"))))
         except Denied as denied:
             raise _refusal(model, denied) from None
         except Exception as error:
@@ -292,7 +298,7 @@ class Callback(CustomLogger):
 
     async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> None:
         paying = _paying.get()
-        if paying is not None:
+        if paying:
             _private.carry(kwargs, _PAYING, paying)
         about = kwargs.get("model_info")
         if not isinstance(about, Mapping) or not about.get("id"):
@@ -318,6 +324,7 @@ class Callback(CustomLogger):
                 attempt = await self._reserve(name, api, body, _waits.get())
             attempt.sent = True
             _private.carry(kwargs, _STASH, attempt.number)
+            _private.carry(kwargs, _LEARNS, self._learns(attempt))
         except Denied as denied:
             raise _refusal(model, denied) from None
         except Exception as error:
@@ -377,16 +384,15 @@ class Callback(CustomLogger):
     # --- after the call: settle
 
     async def async_post_call_success_deployment_hook(self, request_data: Any, response: Any, call_type: Any) -> None:
-        attempt, paying = _attempt.get(), _paying.get()
-        numbers = [*([attempt.number] if attempt is not None else []), *([paying] if paying is not None else [])]
+        attempt = _attempt.get()
         try:
             usage = response.get("usage") if isinstance(response, Mapping) else getattr(response, "usage", None)
-            for number in numbers:
-                if _private.is_from_cache(response):
-                    self.pod.ended(number, "unsent")
-                else:
-                    self._tell(number, attempt, response)
-                    self._used(number, usage)
+            if attempt is not None and _private.is_from_cache(response):
+                self.pod.ended(attempt.number, "unsent")
+            elif attempt is not None:
+                self._tell(attempt, response)
+                self._used(attempt.number, usage)
+            self._callers_used(_paying.get(), usage)
         except Exception:
             # It stays open, and the success event settles it.
             _log.exception("an answer's usage cannot be read")
@@ -399,25 +405,38 @@ class Callback(CustomLogger):
             if is_limited and not self._is_unlimited and not logged.get("cache_hit"):
                 self._is_unlimited = True
                 _log.error("a request of the kind %s reached %s unlimited: LiteLLM asked nobody before it", logged.get("call_type"), name)
-        for number in (number, _private.carried(kwargs, _PAYING)):
-            if number is None:
-                continue
-            try:
-                if logged.get("cache_hit") or kwargs.get("cache_hit"):
-                    self.pod.ended(number, "unsent")
-                elif not self._used(number, _usage(logged)):
+        try:
+            if number is not None and (logged.get("cache_hit") or kwargs.get("cache_hit")):
+                self.pod.ended(number, "unsent")
+            elif number is not None:
+                if _private.carried(kwargs, _LEARNS):
+                    # A stream does not pass the hook above. For a settled reservation this does nothing.
+                    self.pod.told(number, _private.told_in_event(logged))
+                if not self._used(number, _usage(logged)):
                     self.pod.ended(number, "unreported")
-            except Exception:
-                _log.exception("an answer's usage cannot be read; what was reserved for it stays charged")
+            paying = _private.carried(kwargs, _PAYING) or ()
+            if not self._callers_used(paying, _usage(logged)):
+                _caller_limits.end(self.pod, paying, "rejected")
+        except Exception:
+            _log.exception("an answer's usage cannot be read; what was reserved for it stays charged")
 
-    def _tell(self, number: int, attempt: _Attempt | None, answer: Any) -> None:
-        """Passes on what an answer says of its provider's limits, if the deployment names the provider."""
-        if attempt is None or number != attempt.number:
-            return
+    def _learns(self, attempt: _Attempt) -> bool:
+        """Whether the deployment names its provider."""
         terms = self._limits.get(attempt.deployment, (None,))[-1]
-        if isinstance(terms, Mapping) and terms.get("provider"):
+        return isinstance(terms, Mapping) and bool(terms.get("provider"))
+
+    def _tell(self, attempt: _Attempt, answer: Any) -> None:
+        """Passes on what an answer says of its provider's limits, if the deployment names the provider."""
+        if self._learns(attempt):
             refusal = str(answer) if getattr(answer, "status_code", None) == 429 else None
-            self.pod.told(number, _private.told(answer), refusal)
+            self.pod.told(attempt.number, _private.told(answer), refusal)
+
+    def _callers_used(self, paying: Sequence[_caller_limits.Held], usage: Any) -> bool:
+        """Settles a caller's reservations. Returns False if there are none, or if the usage is empty."""
+        tokens = Pod.usage(json.dumps({"usage": usage}, default=_fields)) if paying else None
+        if tokens is not None:
+            _caller_limits.settle(self.pod, paying, *tokens)
+        return tokens is not None
 
     def _used(self, number: int, usage: Any) -> bool:
         """Settles with a usage object; False if it says nothing."""
@@ -428,7 +447,7 @@ class Callback(CustomLogger):
     ) -> None:
         attempt = _attempt.get()
         if attempt is not None:
-            self._tell(attempt.number, attempt, exception)
+            self._tell(attempt, exception)
             self.pod.ended(attempt.number, _outcome(exception))
             _attempt.set(None)
 
@@ -440,9 +459,11 @@ class Callback(CustomLogger):
         if attempt is not None:
             self.pod.ended(attempt.number, outcome)
             _attempt.set(None)
-        if paying is not None:
-            self.pod.ended(paying, outcome)
-            _paying.set(None)
+        # LiteLLM counts a failed request, but no tokens except those of a stream that broke off.
+        partial = request_data.get("combined_usage_object") if paying else None
+        if not (getattr(partial, "completion_tokens", 0) and self._callers_used(paying, partial)):
+            _caller_limits.end(self.pod, paying, "unsent" if outcome == "unsent" else "rejected")
+        _paying.set(())
 
 
 class _Metrics:

@@ -20,7 +20,7 @@ use quotum::{Builder, Claim, Denied, Handle, Limiter, Permit, Unit};
 use super::OWN;
 use super::asked::{Asked, Deployment};
 use super::direct::{Limits, Permits};
-use super::message::{Declared, Outcome, Payer, Refusal, Reply, Request};
+use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
 
 /// How long a reservation is kept for a settlement: longer than any request takes.
 const KEEP: Duration = Duration::from_secs(3_600);
@@ -42,8 +42,8 @@ pub(crate) struct Book {
     next: AtomicU64,
     late: AtomicU64,
     observer: Arc<dyn Observer>,
-    /// How requests are metered for their callers.
-    meters: Meters,
+    /// How requests are metered for their callers. Each value of [`Counts`] learns separately.
+    meters: [Meters; 3],
     /// Until when no caller is served, in Unix milliseconds: an earlier owner may have spent what they have.
     no_callers_before: AtomicU64,
 }
@@ -113,7 +113,7 @@ impl Book {
             next,
             late: AtomicU64::new(0),
             observer,
-            meters: Meters::default(),
+            meters: Default::default(),
             no_callers_before: AtomicU64::new(0),
         })
     }
@@ -245,12 +245,27 @@ impl Book {
     }
 
     /// Reserves in the limits of who asks.
-    pub(crate) async fn pay(&self, request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
+    pub(crate) async fn pay(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
         let limiter = self.limiter();
         if let Some(refusal) = self.callers_barred() {
             return Reply::Refused(refusal);
         }
-        let found = payers.iter().map(|payer| payer.find(&limiter, &self.meters)).collect::<Result<Vec<_>, _>>();
+        let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
+        // Tokens that do not count are not reserved. The callback leaves them out of the usage, too.
+        let meters = match (counts, &self.meters) {
+            (Counts::Total, [meters, _, _]) => meters,
+            (Counts::Input, [_, meters, _]) => {
+                request.cap = Some(0);
+                meters
+            }
+            (Counts::Output, [_, _, meters]) => {
+                if !request.prompts.are_only_counted() {
+                    request.prompts = parts::Prompts::default();
+                }
+                meters
+            }
+        };
+        let found = payers.iter().map(|payer| payer.find(&limiter, meters)).collect::<Result<Vec<_>, _>>();
         let payers = match found {
             Ok(payers) => payers,
             Err(why) => return Reply::Wrong(why),
@@ -258,12 +273,8 @@ impl Book {
         let call = request.call();
         match parts::reserve(&payers, (&call, &request.prompts), &*self.observer).await {
             Ok(paid) => {
-                let charge = Charge::of_callers(
-                    paid,
-                    self.meters.of(Vec::new()),
-                    self.observer.clone(),
-                    (&call, &request.prompts),
-                );
+                let charge =
+                    Charge::of_callers(paid, meters.of(Vec::new()), self.observer.clone(), (&call, &request.prompts));
                 self.opened(charge, None, worker).map_or_else(|| Reply::Wrong(GONE.to_owned()), |id| Reply::Paid { id })
             }
             Err((denied, _)) => Reply::Refused(Refusal::of_caller(&denied)),
@@ -439,7 +450,8 @@ impl Payer {
         let wrong = |why: &dyn std::fmt::Display| format!("the limits of each {}: {why}", self.each);
         let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
         let written = written.filter_map(|(unit, amount)| Some((unit, amount?)));
-        let quotas = written.map(|(unit, amount)| quotum::Quota::new(unit, amount, Duration::from_secs(60)));
+        let window = Duration::from_secs(self.seconds.unwrap_or(60));
+        let quotas = written.map(|(unit, amount)| quotum::Quota::new(unit, amount, window));
         let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
         let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
         let shown = parts::Shown { each: self.each.as_str().into(), who: self.shown.as_str().into() };

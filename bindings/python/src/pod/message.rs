@@ -177,6 +177,22 @@ pub(crate) struct Payer {
     pub(crate) tpm: Option<u64>,
     #[serde(default)]
     pub(crate) rpm: Option<u64>,
+    /// The length of the window in seconds, if it is not a minute.
+    #[serde(default)]
+    pub(crate) seconds: Option<u64>,
+    /// Which tokens `tpm` limits. All payers of one reservation have the same value.
+    #[serde(default)]
+    pub(crate) counts: Counts,
+}
+
+/// Which of a request's tokens count against a caller's limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Counts {
+    #[default]
+    Total,
+    Input,
+    Output,
 }
 
 /// What became of a request.

@@ -141,9 +141,17 @@ impl Pod {
     /// Settles a reservation with the `usage` of an answer, in the form of any provider. Returns whether that says anything; if
     /// not, the reservation stays open.
     fn answered(&self, id: u64, answer: &str) -> bool {
-        let Report::Told(tally) = OpenAiChat.report(answer.as_bytes()) else { return false };
-        let usage = tally.usage().filter(|usage| usage.total > 0);
-        usage.inspect(|usage| self.used(id, usage.prompt, usage.completion, usage.total, usage.cached)).is_some()
+        let Some((prompt, cached, completion, total)) = Self::usage(answer) else { return false };
+        self.used(id, prompt, completion, total, cached);
+        true
+    }
+
+    /// Returns the prompt, cached, completion and total tokens in a response's `usage`, in the form of any provider.
+    #[staticmethod]
+    fn usage(response: &str) -> Option<(u64, u64, u64, u64)> {
+        let Report::Told(tally) = OpenAiChat.report(response.as_bytes()) else { return None };
+        let usage = tally.usage().filter(|usage| usage.total > 0)?;
+        Some((usage.prompt, usage.cached, usage.completion, usage.total))
     }
 
     /// Settles a reservation otherwise: `unreported`, `rejected`, `failed` or `unsent`.

@@ -1,0 +1,186 @@
+"""Enforces across all pods the limits that LiteLLM's limiter applies to a caller on one pod.
+
+LiteLLM's limiter describes the limits of a request as descriptors: a kind, the caller's id and the amounts. This module
+maps them to quotum's counters, and counts tokens as LiteLLM does. A limit that it does not share is logged once.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+import litellm
+
+from . import _callers, _private
+from ._callers import Payer
+from ._quotum import Pod
+
+__all__ = ["CallerLimits", "Held", "end", "reserve", "settle"]
+
+_log = logging.getLogger("quotum")
+
+_MINUTE = 60
+_DAY = 86_400
+
+# For each kind of descriptor: the name of its counter, and the field of the key that a compound value starts with.
+# Pods find a counter by this name and these values, so changing either splits a limit during a rollout.
+_SCOPES: dict[str, tuple[str, str | None]] = {
+    "api_key": ("key", "api_key"),
+    "user": ("user", None),
+    "team": ("team", "team_id"),
+    "team_member": ("team member", "team_id"),
+    "end_user": ("end user", "end_user_id"),
+    "project": ("project", "project_id"),
+    "organization": ("organization", "org_id"),
+    "tag": ("tag", None),
+    "tag_per_key": ("key and tag", "api_key"),
+    "agent": ("agent", None),
+    "agent_session": ("agent session", None),
+    "customer_org": ("customer organization", None),
+    "customer_team": ("customer team", None),
+    "customer_member": ("customer member", None),
+    "app": ("app", None),
+    "app_customer_org": ("app and customer organization", None),
+    "app_customer_member": ("app and customer member", None),
+    "app_group": ("app group", None),
+    "app_group_customer_org": ("app group and customer organization", None),
+}
+_SCOPES |= {f"model_per_{kind.removeprefix('api_')}": (f"{name} and model", field) for kind, (name, field) in _SCOPES.items()}
+
+# Suffixes of the kinds that limit input or output tokens, whatever `token_rate_limit_type` says.
+_ONE_WAY = {"_itpm": "input", "_otpm": "output"}
+
+
+class Counting(NamedTuple):
+    """Which tokens count against a limit."""
+
+    # total, input or output
+    tokens: str
+    # Whether prompt tokens from the provider's cache count.
+    cached: bool = False
+
+
+class Held(NamedTuple):
+    """A reservation in those limits of a caller that count tokens in the same way."""
+
+    number: int
+    counting: Counting
+
+
+Limits = dict[Counting, list[Payer]]
+
+
+class CallerLimits:
+    """Finds the limits of requests, and remembers which per-pod limits it has logged."""
+
+    def __init__(self) -> None:
+        self._logged: set[str] = set()
+
+    async def find(self, who: Any, request: Mapping[str, Any], call_type: str, falls_back: bool) -> Limits:
+        """Returns the limits to enforce for a request, grouped by how they count tokens."""
+        model = str(request.get("model") or "")
+        if call_type == "acreate_batch":
+            self._per_pod("the caller limits of batches, including tpd_limit")
+            return {}
+        descriptors = await _private.caller_limits(who, request, call_type)
+        if not model:
+            # Such a request reaches no deployment, so nothing would settle its reservation.
+            if descriptors:
+                self._per_pod("the caller limits of requests that name no model")
+            return {}
+        if descriptors is None:
+            payers = _callers.payers(who, model)
+            return {Counting(_private.token_rate_limit_type()): payers} if payers else {}
+        if falls_back and _private.limits_fallbacks():
+            self._per_pod("a caller's per-model limits on the model that a request falls back to")
+        if getattr(getattr(litellm, "priority_reservation_settings", None), "model_limit_borrowing_entities", None):
+            self._per_pod("per-model limits that borrow idle capacity (borrow_idle_capacity)")
+        limits: Limits = {}
+        for descriptor in descriptors:
+            found = self._limit(descriptor, who, model)
+            if found is not None:
+                _add(limits.setdefault(found[0], []), found[1])
+        return limits
+
+    def _limit(self, descriptor: Mapping[str, Any], who: Any, model: str) -> tuple[Counting, Payer] | None:
+        kind, amounts = str(descriptor["key"]), descriptor.get("rate_limit") or {}
+        if amounts.get("max_parallel_requests") is not None:
+            self._per_pod("max_parallel_requests")
+        tpm, rpm = (_callers.amount_of(amounts.get(unit)) for unit in ("tokens_per_unit", "requests_per_unit"))
+        if not tpm and not rpm:
+            return None
+        one_way = _ONE_WAY.get(kind[-5:])
+        scope, seconds = _SCOPES.get(kind[:-5] if one_way else kind), int(amounts.get("window_size") or _MINUTE)
+        if scope is None:
+            self._per_pod(f"limits of the kind {kind}")
+            return None
+        if not 1 <= seconds <= _DAY:
+            self._per_pod(f"limits with a window of {seconds} s")
+            return None
+        each, field = scope
+        values = _split(str(descriptor["value"]), who, field)
+        shown = [_callers.shown_key(values[0]), *values[1:]] if field == "api_key" else values
+        payer = Payer(each=f"{each} ({one_way})" if one_way else each, values=values, shown=" x ".join(shown))
+        if tpm:
+            payer["tpm"] = tpm
+        if rpm:
+            payer["rpm"] = rpm
+        if seconds != _MINUTE:
+            payer["seconds"] = seconds
+        cached = kind == "model_per_team" and _private.counts_cached_tokens(who, model, values[-1])
+        return Counting(one_way or _private.token_rate_limit_type(), cached), payer
+
+    def _per_pod(self, what: str) -> None:
+        if what not in self._logged:
+            self._logged.add(what)
+            _log.warning("Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.", what)
+
+
+def _split(value: str, who: Any, field: str | None) -> list[str]:
+    """Splits a descriptor's value, such as `team:model`. Ids and model names may contain colons themselves."""
+    first = f"{getattr(who, field, None)}:" if field else None
+    return [first[:-1], value[len(first) :]] if first and value.startswith(first) else [value]
+
+
+def _add(payers: list[Payer], new: Payer) -> None:
+    """Adds a limit. If two descriptors name the same counter, the lower amounts apply and the request is counted once."""
+    for known in payers:
+        if (known["each"], known["values"]) == (new["each"], new["values"]):
+            for unit in ("tpm", "rpm"):
+                if unit in new:
+                    known[unit] = min(new[unit], known.get(unit, new[unit]))
+            return
+    payers.append(new)
+
+
+async def reserve(pod: Pod, limits: Limits, api: str, body: str) -> tuple[Held, ...]:
+    """Reserves in all limits or in none. Raises Denied if one has no room."""
+    held: list[Held] = []
+    try:
+        for counting, payers in limits.items():
+            counted = json.dumps([{**payer, "counts": counting.tokens} for payer in payers])
+            held.append(Held(await pod.pay(counted, api, body), counting))
+    except BaseException:
+        end(pod, held, "unsent")
+        raise
+    return tuple(held)
+
+
+def settle(pod: Pod, held: Sequence[Held], prompt: int, cached: int, completion: int, total: int) -> None:
+    """Replaces each reservation with the tokens that its limits count."""
+    for number, counting in held:
+        free = 0 if counting.cached else min(cached, prompt)
+        if counting.tokens == "input":
+            pod.used(number, prompt - free, 0, prompt - free)
+        elif counting.tokens == "output":
+            pod.used(number, 0, completion, completion)
+        else:
+            pod.used(number, prompt - free, completion, max(total - free, 0))
+
+
+def end(pod: Pod, held: Sequence[Held], outcome: Literal["unsent", "rejected"]) -> None:
+    """Ends reservations without tokens: `rejected` counts the request, and `unsent` counts nothing."""
+    for number, _ in held:
+        pod.ended(number, outcome)
