@@ -277,6 +277,8 @@ class Proxy:
 
     async def send(self, case: Case) -> None:
         self.case = case
+        # Older versions keep their counters in a cache of limited size, which would evict those of this case.
+        self.limiter.internal_usage_cache.dual_cache.in_memory_cache.flush_cache()
         proxy_server.general_settings.pop("token_rate_limit_type", None)
         if case.token_rate_limit_type:
             proxy_server.general_settings["token_rate_limit_type"] = case.token_rate_limit_type
