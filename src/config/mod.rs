@@ -26,7 +26,6 @@ pub(crate) mod summary;
 mod tests;
 mod told;
 mod tree;
-pub(crate) mod zone;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -41,6 +40,7 @@ use crate::cluster::{KeyRing, Seeds};
 use crate::layer::parts::{Counting, Profile};
 pub use crate::layer::{Reserve, Tokenizer, Unreported};
 use crate::ledger::{FirstWindow, OnSilence};
+use crate::pod::zone;
 use crate::{Mode, Portion, Quota};
 use axum::http::{HeaderName, HeaderValue};
 use rustls::pki_types::CertificateDer;

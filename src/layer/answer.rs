@@ -6,13 +6,13 @@
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::body::Form;
-use super::charge::Charge;
 use super::dialect::Call;
+use super::settle::Settle;
 
 /// Returns how an answer is to be read. If its status already decides the charge, settles that.
 ///
 /// The header `content-length` of a stream is removed, because hiding an event changes the length.
-pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut Charge, call: &Call) -> Form {
+pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settle, call: &Call) -> Form {
     let may_have_worked = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
     if status.is_client_error() && !may_have_worked {
         charge.settle_rejected();

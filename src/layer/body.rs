@@ -15,6 +15,7 @@ use tokio::time::{Instant, Sleep};
 use super::abridged::{Abridged, without_bulk};
 use super::charge::Charge;
 use super::dialect::Dialect;
+use super::settle::Settle;
 use super::sse::Events;
 
 /// Why a body broke off.
@@ -88,6 +89,47 @@ impl Form {
     /// Returns the form of an answer in events.
     pub fn stream(hide_usage: bool) -> Self {
         Self::Stream { events: Events::default(), hide_usage }
+    }
+
+    /// Reads a piece of the answer, and returns the part of it that the caller gets.
+    pub(super) fn read(&mut self, charge: &mut impl Settle, dialect: &dyn Dialect, bytes: Bytes) -> Bytes {
+        match self {
+            Self::Whole { answer, .. } => {
+                if !charge.is_settled() {
+                    answer.push(&bytes);
+                }
+                bytes
+            }
+            Self::Stream { events, hide_usage } => {
+                events.push(bytes, |event| note(charge, dialect, *hide_usage, event))
+            }
+            Self::Unreadable => bytes,
+        }
+    }
+
+    /// Settles an answer that has ended, and returns the bytes that were held back.
+    pub(super) fn ended(&mut self, charge: &mut impl Settle, dialect: &dyn Dialect) -> Bytes {
+        let mut rest = Bytes::new();
+        match self {
+            Self::Stream { events, hide_usage } => {
+                rest = events.rest(|event| note(charge, dialect, *hide_usage, event));
+                charge.settle();
+            }
+            _ if charge.is_settled() => {}
+            Self::Whole { answer, failed } => {
+                charge.told(dialect.report(answer.text()));
+                if *failed {
+                    charge.settle_failed();
+                } else {
+                    if !charge.is_told() {
+                        charge.streamed(answer.text_bytes(dialect));
+                    }
+                    charge.settle();
+                }
+            }
+            Self::Unreadable => charge.settle_unreadable(),
+        }
+        rest
     }
 }
 
@@ -164,49 +206,12 @@ impl<B: Body<Data = Bytes>> Metered<B> {
 }
 
 impl<B> Metered<B> {
-    /// Reads a piece of the answer, and returns the part of it that the caller gets.
     fn read(&mut self, bytes: Bytes) -> Bytes {
-        let charge = &mut self.charge;
-        let dialect = &self.dialect;
-        match &mut self.form {
-            Form::Whole { answer, .. } => {
-                if !charge.is_settled() {
-                    answer.push(&bytes);
-                }
-                bytes
-            }
-            Form::Stream { events, hide_usage } => {
-                events.push(bytes, |event| note(charge, &**dialect, *hide_usage, event))
-            }
-            Form::Unreadable => bytes,
-        }
+        self.form.read(&mut self.charge, &*self.dialect, bytes)
     }
 
-    /// Settles an answer that has ended, and returns the bytes that were held back.
     fn ended(&mut self) -> Bytes {
-        let charge = &mut self.charge;
-        let dialect = &self.dialect;
-        let mut rest = Bytes::new();
-        match &mut self.form {
-            Form::Stream { events, hide_usage } => {
-                rest = events.rest(|event| note(charge, &**dialect, *hide_usage, event));
-                charge.settle();
-            }
-            _ if charge.is_settled() => {}
-            Form::Whole { answer, failed } => {
-                charge.told(dialect.report(answer.text()));
-                if *failed {
-                    charge.settle_failed();
-                } else {
-                    if !charge.is_told() {
-                        charge.streamed(answer.text_bytes(&**dialect));
-                    }
-                    charge.settle();
-                }
-            }
-            Form::Unreadable => charge.settle_unreadable(),
-        }
-        rest
+        self.form.ended(&mut self.charge, &*self.dialect)
     }
 
     /// Settles an answer that broke off. Returns an error event for the caller if the answer is a stream. The body
@@ -237,7 +242,7 @@ impl<B> Metered<B> {
 }
 
 /// Notes the usage in an event, and returns whether the caller gets the event.
-fn note(charge: &mut Charge, dialect: &dyn Dialect, hide_usage: bool, event: &[u8]) -> bool {
+fn note(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, event: &[u8]) -> bool {
     let event = dialect.event(event);
     charge.streamed(event.text_bytes);
     charge.told(event.report);

@@ -40,8 +40,10 @@ mod observer;
 mod payers;
 mod profile;
 mod prompts;
+mod reader;
 #[doc(hidden)]
 pub mod refusal;
+mod settle;
 mod sizes;
 mod sse;
 mod tokenizer;
@@ -89,7 +91,9 @@ pub mod parts {
     pub use super::payers::{Meters, Paid, Payer, Shown, reserve};
     pub use super::profile::{Profile, is_paired_bucket, paired_bucket};
     pub use super::prompts::Prompts;
+    pub use super::reader::{Reader, Receipt};
     pub use super::refusal;
+    pub use super::settle::Settle;
     pub use super::told::Says;
 }
 

@@ -12,6 +12,7 @@ pub mod file;
 pub mod kubernetes;
 pub mod reread;
 pub mod settings;
+pub mod zone;
 
 pub use self::duration::duration;
 #[cfg(feature = "server")]

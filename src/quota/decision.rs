@@ -108,6 +108,12 @@ impl Standing {
         }
         format!("; of the limit {} have vested so far, the rest comes in instalments", self.vested)
     }
+
+    /// Describes the largest request, for one that was too large. Below the limit only a margin can be the cause.
+    fn most_at_once(&self, requested: u64) -> String {
+        let most = self.limit.min(self.quota.largest_claim());
+        format!("{most} at once{}", if requested <= most { ", less the fixed margin" } else { "" })
+    }
 }
 
 /// A refusal. Nothing was charged.
@@ -118,7 +124,7 @@ impl Standing {
 #[non_exhaustive]
 pub enum Denied {
     /// The window's budget is spent, or too small for this request. It may fit later.
-    #[error("{by} has too little left for this request: {used} used, {spendable} spendable here{vesting}; try again in {retry_after:?}",
+    #[error("{by} has too little left for this request: {used} used, {spendable} available to this replica{vesting}; try again in {retry_after:?}",
         by = standing.quota, used = standing.used, spendable = standing.spendable, vesting = standing.vesting())]
     Exhausted {
         /// The quota that refused, and where it stood.
@@ -129,8 +135,8 @@ pub enum Denied {
     },
     /// The request is larger than the whole limit, or than what a fixed margin leaves of it in
     /// [`sum`](super::Mode::Sum). It can never be admitted.
-    #[error("{requested} {unit} asked for is more than {by} ever lets through ({limit} at once, less a fixed margin): it can never be admitted",
-        by = standing.quota, unit = standing.quota.unit(), limit = standing.limit)]
+    #[error("a request for {requested} {unit} can never be admitted: {by} allows at most {most}",
+        by = standing.quota, unit = standing.quota.unit(), most = standing.most_at_once(*requested))]
     TooLarge {
         /// The quota that refused, and where it stood.
         standing: Box<Standing>,

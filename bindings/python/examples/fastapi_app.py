@@ -50,7 +50,7 @@ async def refuse(request: Request, denied: Denied) -> JSONResponse:
 async def ask(asked: Question) -> dict[str, object]:
     # At most one token per byte, plus the longest response.
     estimate = len(asked.question.encode()) + ANSWER_AT_MOST
-    with await app.state.limiter.acquire_async(MODEL, estimate) as permit:
+    async with app.state.limiter.acquire_async(MODEL, estimate) as permit:
         answer, used = await call_the_model(asked.question)
         permit.settle(used)
     return {"answer": answer, "tokens": used}

@@ -98,9 +98,22 @@ pub(crate) fn awaitable<'py, T>(
 where
     T: for<'a> IntoPyObject<'a> + Send + 'static,
 {
-    let event_loop = py.import("asyncio")?.call_method0("get_running_loop")?;
-    let waiting = event_loop.call_method0("create_future")?;
-    let event_loop = event_loop.unbind();
+    resolve_later(new_future(py)?, future)
+}
+
+fn new_future(py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
+    py.import("asyncio")?.call_method0("get_running_loop")?.call_method0("create_future")
+}
+
+/// As [`awaitable`], with an asyncio future that the caller has created.
+pub(crate) fn resolve_later<'py, T>(
+    waiting: Bound<'py, PyAny>,
+    future: impl Future<Output = PyResult<T>> + Send + 'static,
+) -> PyResult<Bound<'py, PyAny>>
+where
+    T: for<'a> IntoPyObject<'a> + Send + 'static,
+{
+    let event_loop = waiting.call_method0("get_loop")?.unbind();
     let shared = waiting.clone().unbind();
     runtime()?.spawn(async move {
         let result = future.await;
@@ -126,9 +139,15 @@ pub(crate) fn ready<'py, T>(py: Python<'py>, result: PyResult<T>) -> PyResult<Bo
 where
     T: IntoPyObject<'py>,
 {
-    let event_loop = py.import("asyncio")?.call_method0("get_running_loop")?;
-    let waiting = event_loop.call_method0("create_future")?;
-    match convert(py, result) {
+    resolve(new_future(py)?, result)
+}
+
+/// Completes an asyncio future, and returns it.
+pub(crate) fn resolve<'py, T>(waiting: Bound<'py, PyAny>, result: PyResult<T>) -> PyResult<Bound<'py, PyAny>>
+where
+    T: IntoPyObject<'py>,
+{
+    match convert(waiting.py(), result) {
         Ok(value) => waiting.call_method1("set_result", (value,))?,
         Err(error) => waiting.call_method1("set_exception", (error,))?,
     };

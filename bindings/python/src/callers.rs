@@ -111,6 +111,11 @@ impl Caller {
         self.request(false)?.standings(py)
     }
 
+    /// The same as `standing`.
+    fn standings(&self, py: Python<'_>) -> PyResult<Vec<Standing>> {
+        self.standing(py)
+    }
+
     fn __repr__(&self) -> String {
         format!("<quotum.Caller of each {}>", self.callers.get().template.each)
     }

@@ -7,6 +7,7 @@
 mod background;
 mod callers;
 mod denied;
+mod exchange;
 mod limiter;
 mod permit;
 mod pod;
@@ -22,6 +23,8 @@ use pyo3::prelude::*;
 fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<callers::Caller>()?;
     module.add_class::<callers::Callers>()?;
+    module.add_class::<exchange::Exchange>()?;
+    module.add_class::<exchange::Gate>()?;
     module.add_class::<limiter::Limiter>()?;
     module.add_class::<permit::Permit>()?;
     module.add_class::<pod::Pod>()?;

@@ -3,6 +3,7 @@
 //! Before `join()` its rights belong to the process that first reserved, and a forked child cannot spend them. After it
 //! they belong to the pod, and every worker, forked or not, reserves through the pod's owner.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,12 +12,16 @@ use pyo3::exceptions::{PyKeyError, PyRuntimeError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 use quotum::Unit;
+use quotum::layer::Reserve;
+use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::environment;
 
 use crate::background;
 use crate::callers::Callers;
+use crate::exchange::Gate;
 use crate::permit::{Permit, claim};
-use crate::pod::direct::{Deployment, Limits, Source, Target, Template};
+use crate::pod::direct::{Deployment, Limits, Source, Target, Template, class_handle};
+use crate::pod::metered::Meters;
 use crate::pod::{LEAVE_WITHIN, Member, Membership, Mode};
 use crate::process::{PerProcess, lock};
 use crate::quota::{Quota, Standing, seconds};
@@ -26,6 +31,9 @@ use crate::settings::{self, Passed, Settings};
 /// LiteLLM's names of limits, all of them per minute.
 pub(crate) const LIMITS: [(&str, Unit); 4] =
     [("tpm", Unit::Tokens), ("rpm", Unit::Requests), ("itpm", Unit::InputTokens), ("otpm", Unit::OutputTokens)];
+
+/// The names of limits per calendar day.
+const DAILY_LIMITS: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
 
 /// One limiter for all deployments of a process.
 #[pyclass(name = "Limiter", module = "quotum", frozen)]
@@ -42,6 +50,8 @@ struct State {
     local: Option<PerProcess<quotum::Limiter>>,
     /// Whether a reservation was requested from `local`.
     has_reserved: bool,
+    /// The meters of wrapped clients, for `local`.
+    meters: Arc<Meters>,
     joined: Option<Joined>,
 }
 
@@ -56,6 +66,13 @@ pub(crate) enum Route {
     /// It is in this process. The id changes when the limiter is replaced.
     Local(quotum::Limiter, u64),
     Remote(Arc<Member>),
+}
+
+/// The place that reserves for a wrapped client.
+pub(crate) enum Metering {
+    Local(quotum::Handle, Arc<Meters>),
+    /// The pod's owner, which may be this process.
+    Pod(Arc<Member>),
 }
 
 impl State {
@@ -115,20 +132,54 @@ impl Limiter {
         Ok((Route::Local(limiter, 0), false))
     }
 
-    fn request(&self, deployment: &str, reserves: bool) -> PyResult<Request> {
+    pub(crate) fn metering(&self, deployment: &str) -> PyResult<Metering> {
+        let route = self.route(true)?.0;
+        let state = &mut *lock(&self.state);
+        match (&mut state.joined, route) {
+            (Some(joined), _) => joined.member(&state.limits).map(Metering::Pod),
+            (None, Route::Remote(member)) => Ok(Metering::Pod(member)),
+            (None, Route::Local(limiter, _)) => {
+                let handle = limiter.handle(deployment).map_err(|error| PyKeyError::new_err(error.to_string()))?;
+                Ok(Metering::Local(handle, state.meters.clone()))
+            }
+        }
+    }
+
+    pub(crate) fn has_deployment(&self, id: &str) -> bool {
+        lock(&self.state).limits.deployments.contains_key(id)
+    }
+
+    /// Rejects a class that was not declared. All deployments have the same classes.
+    fn check_class(&self, class: Option<&str>) -> PyResult<()> {
+        let Some(class) = class else { return Ok(()) };
+        let state = lock(&self.state);
+        let mut all = state.limits.deployments.values().map(|deployment| &deployment.classes);
+        match all.find(|classes| !classes.contains_key(class)) {
+            None => Ok(()),
+            Some(classes) => Err(PyValueError::new_err(format!(
+                "priority={class:?} is not one of this limiter's classes, {:?}. Add it to Limiter(..., classes=...).",
+                Vec::from_iter(classes.keys())
+            ))),
+        }
+    }
+
+    fn request(&self, deployment: &str, class: Option<&str>, reserves: bool) -> PyResult<Request> {
+        self.check_class(class)?;
         let handle = |limiter: &quotum::Limiter| {
             limiter.handle(deployment).map_err(|error| PyKeyError::new_err(error.to_string()))
         };
         let (route, has_peers) = self.route(reserves)?;
         let place = match route {
-            Route::Local(limiter, _) => Place::Local(Source::Deployment(deployment.to_owned(), handle(&limiter)?)),
+            Route::Local(limiter, _) => {
+                Place::Local(Source::Deployment(deployment.to_owned(), class_handle(handle(&limiter)?, class)))
+            }
             Route::Remote(member) => {
                 let limits = &lock(&self.state).limits;
                 if !limits.deployments.contains_key(deployment) {
                     // For the same error as in the owner.
                     handle(&build(limits)?)?;
                 }
-                Place::Remote(member, Target::Deployment(deployment.to_owned()))
+                Place::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
             }
         };
         Ok(Request { name: deployment.to_owned(), place, has_peers })
@@ -170,23 +221,34 @@ impl Limiter {
 #[pymethods]
 impl Limiter {
     #[new]
-    #[pyo3(signature = (deployments, *, mode = None, wait = 0.02, edge = 0.05))]
-    fn new(deployments: &Bound<'_, PyDict>, mode: Option<&Bound<'_, PyAny>>, wait: f64, edge: f64) -> PyResult<Self> {
+    #[pyo3(signature = (deployments, *, mode = None, wait = 0.02, edge = 0.05, classes = None))]
+    fn new(
+        deployments: &Bound<'_, PyDict>,
+        mode: Option<&Bound<'_, PyAny>>,
+        wait: f64,
+        edge: f64,
+        classes: Option<BTreeMap<String, u32>>,
+    ) -> PyResult<Self> {
         let mode = mode.map_or(Ok(Mode::Strict), mode_of)?;
         let (wait, edge) = (seconds("wait", wait)?, seconds("edge", edge)?);
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
             let id: String = id.extract()?;
             let quotas = quotas_of(&id, &quotas)?;
-            limits.deployments.insert(id, Deployment { quotas, mode, wait, edge });
+            limits
+                .deployments
+                .insert(id, Deployment { quotas, mode, wait, edge, classes: classes.clone().unwrap_or_default() });
         }
         // Only to report wrong input now.
         build(&limits)?;
-        Ok(Self { state: Mutex::new(State { limits, local: None, has_reserved: false, joined: None }) })
+        Ok(Self {
+            state: Mutex::new(State { limits, local: None, has_reserved: false, meters: Arc::default(), joined: None }),
+        })
     }
 
     /// Reserves if this replica's own rights cover it; never waits.
-    #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
+    #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, priority = None))]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn try_acquire(
         &self,
         py: Python<'_>,
@@ -195,12 +257,18 @@ impl Limiter {
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
         requests: u64,
+        priority: Option<&str>,
     ) -> PyResult<Permit> {
-        self.request(deployment, true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, false)
+        self.request(deployment, priority, true)?.acquire(
+            py,
+            claim(tokens, input_tokens, output_tokens, requests)?,
+            false,
+        )
     }
 
     /// Reserves, and waits a few milliseconds for rights from peers.
-    #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
+    #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, priority = None))]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn acquire(
         &self,
         py: Python<'_>,
@@ -209,12 +277,18 @@ impl Limiter {
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
         requests: u64,
+        priority: Option<&str>,
     ) -> PyResult<Permit> {
-        self.request(deployment, true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, true)
+        self.request(deployment, priority, true)?.acquire(
+            py,
+            claim(tokens, input_tokens, output_tokens, requests)?,
+            true,
+        )
     }
 
     /// As `acquire`, awaited in asyncio.
-    #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
+    #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, priority = None))]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn acquire_async<'py>(
         &self,
         py: Python<'py>,
@@ -223,8 +297,32 @@ impl Limiter {
         input_tokens: Option<u64>,
         output_tokens: Option<u64>,
         requests: u64,
+        priority: Option<&str>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.request(deployment, true)?.acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
+        self.request(deployment, priority, true)?
+            .acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
+    }
+
+    /// Returns a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
+    #[pyo3(signature = (client, deployment = None, *, priority = None, reserve = "auto", stream_options = true))]
+    fn wrap<'py>(
+        slf: &Bound<'py, Self>,
+        client: &Bound<'py, PyAny>,
+        deployment: Option<String>,
+        priority: Option<String>,
+        reserve: &str,
+        stream_options: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let this = slf.get();
+        this.check_class(priority.as_deref())?;
+        if let Some(id) = deployment.as_ref().filter(|id| !this.has_deployment(id)) {
+            let known = this.deployments();
+            return Err(PyKeyError::new_err(format!("The limiter has no deployment {id:?}. Use one of {known:?}.")));
+        }
+        let reserve = serde_json::from_value::<Reserve>(reserve.into())
+            .map_err(|error| PyValueError::new_err(format!("reserve: {error}")))?;
+        let gate = Gate { limiter: slf.clone().unbind(), deployment, class: priority, reserve };
+        slf.py().import("quotum._wrap")?.call_method1("wrap", (client, gate, stream_options))
     }
 
     /// Returns the template with this name: each of its callers has these limits, over all replicas.
@@ -253,12 +351,17 @@ impl Limiter {
 
     /// Returns where each quota of a deployment stands in the running window.
     fn standing(&self, py: Python<'_>, deployment: &str) -> PyResult<Vec<Standing>> {
-        self.request(deployment, false)?.standings(py)
+        self.request(deployment, None, false)?.standings(py)
+    }
+
+    /// The same as `standing`.
+    fn standings(&self, py: Python<'_>, deployment: &str) -> PyResult<Vec<Standing>> {
+        self.standing(py, deployment)
     }
 
     /// Returns the ids of all deployments, in order.
     #[getter]
-    fn deployments(&self) -> Vec<String> {
+    pub(crate) fn deployments(&self) -> Vec<String> {
         lock(&self.state).limits.deployments.keys().cloned().collect()
     }
 
@@ -371,10 +474,19 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
         let mut quotas = Vec::new();
         for (name, amount) in limits {
             let name: String = name.extract()?;
-            let (_, unit) = LIMITS.into_iter().find(|(limit, _)| *limit == name).ok_or_else(|| {
-                PyValueError::new_err(format!("{name:?} of {id:?} is not a limit; use tpm, rpm, itpm, otpm, or Quotas"))
-            })?;
-            let quota = quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60));
+            let (_, unit) =
+                LIMITS.into_iter().chain(DAILY_LIMITS).find(|(limit, _)| *limit == name).ok_or_else(|| {
+                    PyValueError::new_err(format!(
+                        "{name:?} of {id:?} is not a limit; use tpm, rpm, itpm, otpm, tpd, rpd, or Quotas"
+                    ))
+                })?;
+            let quota = if DAILY_LIMITS.iter().any(|(limit, _)| *limit == name) {
+                // As in LiteLLM, all of it can be used from the start of the day.
+                let quota = quotum::Quota::new(unit, amount.extract()?, WindowLength::DAY.duration());
+                quota.and_then(|quota| quota.at_once().of_kind(WindowKind::Day { zone: Zone::UTC }))
+            } else {
+                quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60))
+            };
             let quota = quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?;
             quotas.push(Quota { quota });
         }

@@ -10,6 +10,7 @@ use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use quotum::{Claim, Unit};
 
+use crate::background;
 use crate::pod::Remote;
 use crate::pod::direct::{End, Held};
 use crate::process::{PerProcess, lock};
@@ -28,6 +29,15 @@ pub(crate) struct Permit {
 pub(crate) enum Reservation {
     Local(Held),
     Remote(Remote),
+}
+
+impl Reservation {
+    pub(crate) fn end(self, end: End) {
+        match self {
+            Self::Local(held) => held.end(end),
+            Self::Remote(remote) => remote.finish(end),
+        }
+    }
 }
 
 /// A reservation on its way to Python. It is refunded if it is dropped before it arrives.
@@ -71,15 +81,10 @@ impl Permit {
     }
 
     fn end(&self, py: Python<'_>, end: End) -> PyResult<()> {
-        match self.take()?.into_inner() {
+        // A forked child has only a copy. The parent still holds the reservation.
+        if let Some(reservation) = self.take()?.into_inner() {
             // The ledger's lock may be held by a thread that wants the interpreter.
-            Some(Reservation::Local(held)) => py.detach(|| held.end(end)),
-            Some(Reservation::Remote(mut remote)) => {
-                remote.end = end;
-                py.detach(|| drop(remote));
-            }
-            // This is a copy in a forked child. The parent still holds the reservation.
-            None => {}
+            py.detach(|| reservation.end(end));
         }
         Ok(())
     }
@@ -134,6 +139,16 @@ impl Permit {
     #[pyo3(signature = (*_error))]
     fn __exit__(&self, _error: &Bound<'_, pyo3::types::PyTuple>) {
         drop(self.take());
+    }
+
+    fn __aenter__<'py>(slf: Bound<'py, Self>, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        background::ready(py, Ok(slf))
+    }
+
+    #[pyo3(signature = (*_error))]
+    fn __aexit__<'py>(&self, py: Python<'py>, _error: &Bound<'_, pyo3::types::PyTuple>) -> PyResult<Bound<'py, PyAny>> {
+        drop(self.take());
+        background::ready(py, Ok(None::<bool>))
     }
 
     fn __repr__(&self) -> String {

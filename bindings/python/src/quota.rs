@@ -9,7 +9,8 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use quotum::Unit;
-use quotum::ledger::WindowKind;
+use quotum::ledger::{WindowKind, WindowLength, Zone};
+use quotum::pod::zone;
 use serde::{Deserialize, Serialize};
 
 /// An amount of a unit per window.
@@ -29,41 +30,95 @@ struct Arguments {
     kind: String,
     parts: Option<u8>,
     burst: Option<u64>,
+    /// The time zone of a day, as [`Zone::to_bytes`] writes it.
+    zone: Option<Vec<u8>>,
+    at_once: bool,
 }
 
 impl TryFrom<Arguments> for Quota {
     type Error = String;
 
-    fn try_from(Arguments { unit, amount, window, kind, parts, burst }: Arguments) -> Result<Self, String> {
+    fn try_from(
+        Arguments { unit, amount, window, kind, parts, burst, zone, at_once }: Arguments,
+    ) -> Result<Self, String> {
         let names = || Unit::ALL.map(Unit::name).join(", ");
         let unit = Unit::from_name(&unit).ok_or_else(|| format!("{unit:?} is not a unit; use one of: {}", names()))?;
-        let kind = kind_of(&kind, parts, burst)?;
-        let quota = quotum::Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind));
+        let kind = match (kind.as_str(), zone) {
+            ("day", _) if parts.is_some() || burst.is_some() => {
+                return Err("A day has no parts or burst. Remove them, or use another kind.".to_owned());
+            }
+            ("day", None) => WindowKind::Day { zone: Zone::UTC },
+            ("day", Some(bytes)) => {
+                let zone = bytes.try_into().ok().and_then(|bytes| Zone::from_bytes(&bytes));
+                WindowKind::Day { zone: zone.ok_or("The time zone cannot be decoded.")? }
+            }
+            ("fixed" | "sliding" | "bucket", None) => kind_of(&kind, parts, burst)?,
+            (_, Some(_)) => return Err("Only a day has a time_zone. Add kind=\"day\".".to_owned()),
+            (_, None) => {
+                return Err(format!(
+                    "{kind:?} is not a kind of window; use \"fixed\", \"sliding\", \"day\", or \"bucket\" with burst="
+                ));
+            }
+        };
+        let quota = quotum::Quota::new(unit, amount, window).map(|quota| if at_once { quota.at_once() } else { quota });
+        let quota = quota.and_then(|quota| quota.of_kind(kind));
         Ok(Self { quota: quota.map_err(|error| error.to_string())? })
     }
 }
 
 impl From<Quota> for Arguments {
     fn from(Quota { quota }: Quota) -> Self {
+        let mut zone = None;
         let (kind, parts, burst) = match quota.kind() {
             WindowKind::Fixed => ("fixed", None, None),
             WindowKind::Sliding { parts } => ("sliding", Some(parts), None),
             WindowKind::Bucket { burst } => ("bucket", None, Some(burst.get())),
-            // `kind_of` creates no other kind, and rejects this name.
+            WindowKind::Day { zone: of_day } => {
+                zone = Some(of_day.to_bytes().to_vec());
+                ("day", None, None)
+            }
+            // No other kind can be created here, and this name is rejected.
             _ => ("unsupported", None, None),
         };
         let (unit, window) = (quota.unit().name().to_owned(), quota.window().duration());
-        Self { unit, amount: quota.amount(), window, kind: kind.to_owned(), parts, burst }
+        Self {
+            unit,
+            amount: quota.amount(),
+            window,
+            kind: kind.to_owned(),
+            parts,
+            burst,
+            zone,
+            at_once: quota.is_at_once(),
+        }
     }
 }
 
 #[pymethods]
 impl Quota {
     #[new]
-    #[pyo3(signature = (unit, amount, window = 60.0, kind = "fixed", *, parts = None, burst = None))]
-    fn new(unit: &str, amount: u64, window: f64, kind: &str, parts: Option<u8>, burst: Option<u64>) -> PyResult<Self> {
-        let window = seconds("window", window)?;
-        let arguments = Arguments { unit: unit.to_owned(), amount, window, kind: kind.to_owned(), parts, burst };
+    #[pyo3(
+        signature = (unit, amount, window = None, kind = "fixed", *, parts = None, burst = None, time_zone = None, at_once = false),
+        text_signature = "(unit, amount, window=60.0, kind='fixed', *, parts=None, burst=None, time_zone=None, at_once=False)"
+    )]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
+    fn new(
+        unit: &str,
+        amount: u64,
+        window: Option<f64>,
+        kind: &str,
+        parts: Option<u8>,
+        burst: Option<u64>,
+        time_zone: Option<&str>,
+        at_once: bool,
+    ) -> PyResult<Self> {
+        let usual = if kind == "day" { WindowLength::DAY } else { WindowLength::MINUTE };
+        let window = window.map_or(Ok(usual.duration()), |window| seconds("window", window))?;
+        let zone = time_zone.map(zone::parse).transpose();
+        let zone = zone.map_err(|error| PyValueError::new_err(format!("time_zone: {error}")))?;
+        let zone = zone.map(|zone| zone.to_bytes().to_vec());
+        let arguments =
+            Arguments { unit: unit.to_owned(), amount, window, kind: kind.to_owned(), parts, burst, zone, at_once };
         arguments.try_into().map_err(PyValueError::new_err)
     }
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use pyo3::prelude::*;
+use pyo3::types::IntoPyDict;
 use quotum::Claim;
 
 use crate::background;
 use crate::denied::denied;
 use crate::permit::{Permit, Reservation, Reserved};
 use crate::pod::Member;
-use crate::pod::direct::{Source, Target};
+use crate::pod::direct::{Call, Source, Target};
 use crate::quota::Standing;
 
 /// The place where a limit is kept.
@@ -42,9 +43,11 @@ impl Request {
 
     pub(crate) fn acquire_async(self, py: Python<'_>, claim: Claim) -> PyResult<Bound<'_, PyAny>> {
         let waits = self.has_peers;
+        let keywords = [("loop", py.import("asyncio")?.call_method0("get_running_loop")?)].into_py_dict(py)?;
+        let waiting = py.import("quotum._acquiring")?.call_method("Acquiring", (), Some(&keywords))?;
         match self.place {
-            Place::Local(_) if !waits => background::ready(py, self.acquire(py, claim, false)),
-            _ => background::awaitable(py, self.reserve(claim, waits)),
+            Place::Local(_) if !waits => background::resolve(waiting, self.acquire(py, claim, false)),
+            _ => background::resolve_later(waiting, self.reserve(claim, waits)),
         }
     }
 
@@ -60,7 +63,9 @@ impl Request {
             Place::Local(source) => {
                 Reservation::Local(source.acquire(claim).await.map_err(|refusal| denied(*refusal))?)
             }
-            Place::Remote(member, target) => Reservation::Remote(member.reserve(target, claim, waits).await?),
+            Place::Remote(member, target) => {
+                Reservation::Remote(member.reserve(Call::Reserve { target, claim: claim.into(), waits }).await?)
+            }
         };
         Ok(Reserved { reservation, name: self.name, claim })
     }

@@ -4,8 +4,8 @@
 //! meanings. Must not know what is charged. The invariant it keeps: if one number cannot be true, nothing in the object
 //! is believed.
 
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::fields::{Fields, from_bytes};
@@ -28,7 +28,7 @@ pub struct Usage {
 }
 
 /// The numbers that an answer has reported so far. Streams report them one after the other.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     input: Option<u64>,
     /// Tokens that were written to the cache. Anthropic and Bedrock do not include them in `input`, nor those of
@@ -43,7 +43,7 @@ pub struct Tally {
     compaction: Option<Compaction>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Compaction {
     prompt: u64,
     cached: u64,

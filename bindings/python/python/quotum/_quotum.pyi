@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterable, Mapping
 from os import PathLike
 from types import TracebackType
-from typing import Literal, TypedDict, final
+from typing import Literal, TypedDict, TypeVar, final
+
+from ._acquiring import Acquiring
 
 __all__ = ["Caller", "Callers", "Limiter", "Permit", "Quota", "Standing"]
 
+_Client = TypeVar("_Client")
 _Unit = Literal["tokens", "requests", "input_tokens", "output_tokens"]
 
 class _Limits(TypedDict, total=False):
@@ -16,6 +19,8 @@ class _Limits(TypedDict, total=False):
     rpm: int
     itpm: int
     otpm: int
+    tpd: int
+    rpd: int
 
 class _Elastic(TypedDict):
     elastic: float
@@ -25,8 +30,9 @@ class Quota:
     """An amount of a unit per window.
 
     `kind` is "fixed" (aligned windows), "sliding" (in every interval as long as the window; `parts`
-    1 to 12, default 4) or "bucket" (refilled continuously, at most `burst` at once). `window` is in
-    seconds. Raises ValueError for what cannot be kept.
+    1 to 12, default 4), "bucket" (refilled continuously, at most `burst` at once) or "day" (calendar days in
+    `time_zone`, such as "Europe/Berlin"; UTC by default). `window` is in seconds; a day needs none. A window of 20
+    minutes or more is released gradually, unless `at_once` is set. Raises ValueError for what cannot be kept.
     """
 
     def __init__(
@@ -34,10 +40,12 @@ class Quota:
         unit: _Unit,
         amount: int,
         window: float = 60.0,
-        kind: Literal["fixed", "sliding", "bucket"] = "fixed",
+        kind: Literal["fixed", "sliding", "bucket", "day"] = "fixed",
         *,
         parts: int | None = None,
         burst: int | None = None,
+        time_zone: str | None = None,
+        at_once: bool = False,
     ) -> None: ...
     @property
     def unit(self) -> _Unit: ...
@@ -103,6 +111,10 @@ class Permit:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None: ...
+    def __aenter__(self) -> Awaitable[Permit]: ...
+    def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> Awaitable[None]: ...
 
 @final
 class Callers:
@@ -140,19 +152,23 @@ class Caller:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
-    ) -> Awaitable[Permit]:
-        """As `acquire`, in asyncio. Cancelled, it holds nothing."""
+    ) -> Acquiring:
+        """As `acquire`, for `await` or `async with`. Cancelled, it holds nothing."""
     def standing(self) -> list[Standing]:
         """Where each of the caller's limits stands in the running window."""
+    def standings(self) -> list[Standing]:
+        """The same as `standing`."""
 
 @final
 class Limiter:
     """One limiter for all deployments of a process.
 
-    `deployments` maps ids to limits: `{"tpm": 100_000, "rpm": 600}` per minute, or one or several
-    `Quota`. `mode` is "strict", "observe" (counts, never refuses) or `{"elastic": 0.05}`. `wait` is how
+    `deployments` maps ids to limits: `{"tpm": 100_000, "rpm": 600}` per minute, `tpd` and `rpd` per UTC day,
+    or one or several `Quota`. `mode` is "strict", "observe" (counts, never refuses) or `{"elastic": 0.05}`. `wait` is how
     long `acquire` waits for rights from peers, `edge` how close to a border between two windows a reservation must fit
     into both, in seconds. Raises ValueError for limits that cannot be kept.
+
+    `classes` maps names to weights, by which they share each deployment. A request names its class with `priority`.
 
     After `join()` all workers of a pod share it, also forked ones. Without `join()` its rights belong to the process that
     reserves first.
@@ -165,7 +181,22 @@ class Limiter:
         mode: Literal["strict", "observe"] | _Elastic | None = None,
         wait: float = 0.02,
         edge: float = 0.05,
+        classes: Mapping[str, int] | None = None,
     ) -> None: ...
+    def wrap(
+        self,
+        client: _Client,
+        deployment: str | None = None,
+        *,
+        priority: str | None = None,
+        reserve: Literal["auto", "bound", "learned"] = "auto",
+        stream_options: bool = True,
+    ) -> _Client:
+        """Return a copy of an OpenAI or Anthropic client whose requests are estimated, reserved and settled.
+
+        Without `deployment`, a request's `model` is the id of its deployment. A rejected request raises `Denied`,
+        which is also the SDK's `RateLimitError`. Set `stream_options=False` for a provider that rejects that field.
+        """
     def try_acquire(
         self,
         deployment: str,
@@ -174,6 +205,7 @@ class Limiter:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
+        priority: str | None = None,
     ) -> Permit:
         """Reserve from this pod's own rights; never waits for other pods. Raises Denied."""
     def acquire(
@@ -184,6 +216,7 @@ class Limiter:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
+        priority: str | None = None,
     ) -> Permit:
         """Reserve, and wait up to `wait` for rights from peers, without the GIL. Raises Denied."""
     def acquire_async(
@@ -194,8 +227,9 @@ class Limiter:
         input_tokens: int | None = None,
         output_tokens: int | None = None,
         requests: int = 1,
-    ) -> Awaitable[Permit]:
-        """As `acquire`, in asyncio. Cancelled, it holds nothing."""
+        priority: str | None = None,
+    ) -> Acquiring:
+        """As `acquire`, for `await` or `async with`. Cancelled, it holds nothing."""
     def callers(self, each: str, limits: _Limits | Quota | Iterable[Quota], *, at_most: int | None = None) -> Callers:
         """Give each caller of a kind these limits, over all replicas: `each` names the kind, as "user and model".
 
@@ -204,6 +238,8 @@ class Limiter:
         """
     def standing(self, deployment: str) -> list[Standing]:
         """Where each quota of the deployment stands in the running window."""
+    def standings(self, deployment: str) -> list[Standing]:
+        """The same as `standing`."""
     @property
     def deployments(self) -> list[str]:
         """The ids, in order."""
@@ -248,6 +284,24 @@ class Limiter:
     def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Awaitable[None]: ...
+
+@final
+class Gate:
+    """The limiter and the settings of a wrapped client. Internal."""
+
+    def reserve(self, endpoint: str, content_type: str, body: bytes, model: str | None) -> Exchange: ...
+    def reserve_async(self, endpoint: str, content_type: str, body: bytes, model: str | None) -> Awaitable[Exchange]: ...
+
+@final
+class Exchange:
+    """One request of a wrapped client, with its reservation. Internal."""
+
+    def body_with_usage(self) -> bytes | None: ...
+    def set_sent(self, is_sent: bool) -> None: ...
+    def respond(self, status: int, content_type: str) -> None: ...
+    def read(self, piece: bytes) -> bytes: ...
+    def end(self) -> bytes: ...
+    def close(self) -> None: ...
 
 def leave_all() -> None:
     """Make every limiter of this process leave, for a process that ends."""

@@ -8,10 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quotum::layer::Observer;
+use quotum::layer::parts::{Charge, Receipt};
 use quotum::{Builder, Claim, Handle, Limiter, Policy, Unit};
 use serde::{Deserialize, Serialize};
 
 use super::message::{Mode, Refusal, Reply};
+use super::metered::{Estimate, Meters};
 use crate::process::lock;
 use crate::quota::{Quota, Standing};
 
@@ -29,6 +32,8 @@ pub(crate) struct Deployment {
     pub(crate) mode: Mode,
     pub(crate) wait: Duration,
     pub(crate) edge: Duration,
+    /// The weights of the classes that share it.
+    pub(crate) classes: BTreeMap<String, u32>,
 }
 
 /// A per-caller limit.
@@ -48,9 +53,11 @@ impl Limits {
     }
 
     fn add_to(&self, builder: Builder) -> Result<Builder, String> {
-        self.deployments.iter().try_fold(builder, |builder, (id, Deployment { quotas, mode, wait, edge })| {
+        self.deployments.iter().try_fold(builder, |builder, (id, Deployment { quotas, mode, wait, edge, classes })| {
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
-            Ok(builder.deployment_with(id, quotas.iter().map(|quota| quota.quota), policy))
+            let builder = builder.deployment_with(id, quotas.iter().map(|quota| quota.quota), policy);
+            let weights = classes.iter().map(|(class, weight)| (class, *weight));
+            Ok(if classes.is_empty() { builder } else { builder.classes(id, weights) })
         })
     }
 
@@ -85,7 +92,8 @@ impl Template {
 /// The name of a limit, as it is sent to the owner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
-    Deployment(String),
+    /// The id, and the class.
+    Deployment(String, Option<String>),
     Caller(Template, Vec<String>),
 }
 
@@ -99,13 +107,18 @@ pub(crate) enum Source {
 impl Target {
     fn find(self, limiter: &Limiter) -> Result<Source, String> {
         match self {
-            Self::Deployment(id) => {
+            Self::Deployment(id, class) => {
                 let handle = limiter.handle(&id).map_err(|error| error.to_string())?;
-                Ok(Source::Deployment(id, handle))
+                Ok(Source::Deployment(id, class_handle(handle, class.as_deref())))
             }
             Self::Caller(template, values) => Ok(Source::Caller(Arc::new(template.find(limiter)?.caller(values)))),
         }
     }
+}
+
+/// Returns the handle of a class, or the deployment's own for a request without one.
+pub(crate) fn class_handle(handle: Handle, class: Option<&str>) -> Handle {
+    class.and_then(|class| handle.class(class)).unwrap_or(handle)
 }
 
 impl Source {
@@ -137,6 +150,8 @@ impl Source {
 pub(crate) enum Held {
     Deployment(quotum::Permit<'static>),
     Caller(quotum::CallerPermit),
+    /// The request of a wrapped client.
+    Request(Box<Charge>),
 }
 
 impl Held {
@@ -152,13 +167,14 @@ impl Held {
         match self {
             Self::Deployment(permit) => permit.start(),
             Self::Caller(permit) => permit.start(),
+            Self::Request(charge) => charge.start(),
         }
     }
 
     pub(crate) fn waited(&self) -> Duration {
         match self {
             Self::Deployment(permit) => permit.waited(),
-            Self::Caller(_) => Duration::ZERO,
+            Self::Caller(_) | Self::Request(_) => Duration::ZERO,
         }
     }
 
@@ -168,7 +184,9 @@ impl Held {
             (Self::Caller(permit), End::Settle(actual)) => permit.settle_claim(actual.into()),
             (Self::Deployment(permit), End::Refund) => permit.refund(),
             (Self::Caller(permit), End::Refund) => permit.refund(),
-            (mut held, End::Keep) => held.start(),
+            (Self::Request(charge), End::Read(receipt)) => receipt.apply(*charge),
+            (Self::Request(mut charge), End::Refund) => charge.refund(),
+            (mut held, _) => held.start(),
         }
     }
 }
@@ -193,6 +211,8 @@ impl From<Amounts> for Claim {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum End {
     Settle(Amounts),
+    /// What a wrapped client has read of its response.
+    Read(Receipt),
     Refund,
     /// It stays charged as reserved.
     Keep,
@@ -208,6 +228,8 @@ pub(crate) enum Call {
         claim: Amounts,
         waits: bool,
     },
+    /// Reserves for the request of a wrapped client.
+    Meter(Estimate),
     End {
         id: u64,
         end: End,
@@ -222,12 +244,18 @@ pub(super) struct Permits {
     /// Each reservation, with the number of its worker.
     open: Mutex<BTreeMap<u64, (Held, u64)>>,
     next: AtomicU64,
+    meters: Meters,
 }
 
 impl Permits {
     /// `first` is the first id. It is random, so that an id from an earlier owner matches nothing.
     pub(super) fn new(first: u64) -> Self {
-        Self { declared: Mutex::default(), open: Mutex::default(), next: AtomicU64::new(first) }
+        Self {
+            declared: Mutex::default(),
+            open: Mutex::default(),
+            next: AtomicU64::new(first),
+            meters: Meters::default(),
+        }
     }
 
     /// Applies a worker's limits, and returns the limiter that has them.
@@ -238,6 +266,7 @@ impl Permits {
         }
         limits.register(limiter)?;
         let limiter = limiter.reconfigure(limits.add_to(Limiter::builder())?).map_err(|error| error.to_string())?;
+        self.meters.reconfigure(&limiter);
         *declared = limits;
         Ok(limiter)
     }
@@ -255,6 +284,23 @@ impl Permits {
             Ok(source) => source.try_acquire(claim),
             Err(why) => return Reply::Wrong(why),
         };
+        self.keep(decision, worker)
+    }
+
+    pub(super) async fn meter(
+        &self,
+        limiter: Limiter,
+        estimate: Estimate,
+        observer: Arc<dyn Observer>,
+        worker: u64,
+    ) -> Reply {
+        match limiter.handle(&estimate.deployment) {
+            Ok(handle) => self.keep(self.meters.reserve(handle, estimate, true, observer).await, worker),
+            Err(error) => Reply::Wrong(error.to_string()),
+        }
+    }
+
+    fn keep(&self, decision: Result<Held, Box<Refusal>>, worker: u64) -> Reply {
         match decision {
             Ok(mut held) => {
                 // From here on the worker may send its request.

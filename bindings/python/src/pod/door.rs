@@ -70,7 +70,7 @@ async fn hear(
                 | Ask::Pay { .. }
                 | Ask::Room(_)
                 | Ask::Late { .. }
-                | Ask::Direct(Call::Reserve { waits: true, .. })
+                | Ask::Direct(Call::Reserve { waits: true, .. } | Call::Meter(_))
         );
         let shared = shared.clone();
         let book = book.clone();

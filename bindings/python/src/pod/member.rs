@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pyo3::exceptions::{PyOSError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
+use quotum::Limiter;
 use quotum::ledger::LimitId;
-use quotum::{Claim, Limiter};
 
 use super::direct::{Call, End, Limits, Target};
 use super::message::{Ask, Reply};
@@ -107,8 +107,8 @@ impl Member {
         }
     }
 
-    pub(crate) async fn reserve(self: Arc<Self>, target: Target, claim: Claim, waits: bool) -> PyResult<Remote> {
-        match self.shared.ask(Ask::Direct(Call::Reserve { target, claim: claim.into(), waits })).await {
+    pub(crate) async fn reserve(self: Arc<Self>, call: Call) -> PyResult<Remote> {
+        match self.shared.ask(Ask::Direct(call)).await {
             Reply::Reserved { id, waited } => Ok(Remote { member: self, id, waited, end: End::Refund }),
             Reply::Refused(refusal) => Err(denied(refusal)),
             other => Err(unexpected(other)),
@@ -146,6 +146,13 @@ pub(crate) struct Remote {
     pub(crate) waited: Duration,
     /// The outcome that is sent to the owner when this is dropped.
     pub(crate) end: End,
+}
+
+impl Remote {
+    /// Sends the outcome to the owner.
+    pub(crate) fn finish(mut self, end: End) {
+        self.end = end;
+    }
 }
 
 impl Drop for Remote {

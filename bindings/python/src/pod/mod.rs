@@ -15,6 +15,7 @@ mod door;
 mod link;
 mod member;
 mod message;
+pub(crate) mod metered;
 mod python;
 mod scratch;
 
@@ -265,6 +266,9 @@ impl Shared {
                     Some(refusal) => Reply::Refused(refusal),
                     None => book.permits().reserve(book.limiter(), target, claim.into(), waits, worker).await,
                 }
+            }
+            Ask::Direct(Call::Meter(estimate)) => {
+                book.permits().meter(book.limiter(), estimate, self.telemetry.clone(), worker).await
             }
             Ask::Direct(Call::End { id, end }) => {
                 book.permits().end(id, end);

@@ -13,7 +13,8 @@ const YEARS: i64 = 10;
 
 /// Why a time zone was not understood. The configuration is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum WrongZone {
+#[non_exhaustive]
+pub enum WrongZone {
     /// Neither a place nor a rule.
     #[error(
         "`{0}` is not a time zone; write UTC, an offset (+02:00), a place (Europe/Berlin; database {version}) \
@@ -71,7 +72,7 @@ pub(crate) enum WrongZone {
 ///
 /// # Errors
 /// Says what is wrong and what to write instead.
-pub(crate) fn parse(text: &str) -> Result<Zone, WrongZone> {
+pub fn parse(text: &str) -> Result<Zone, WrongZone> {
     parse_at(text, Timestamp::now())
 }
 

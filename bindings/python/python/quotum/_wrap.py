@@ -1,0 +1,238 @@
+"""`Limiter.wrap`: an OpenAI or Anthropic client whose HTTP requests pass through a limiter.
+
+This module only moves bytes. The native `Gate` estimates, reserves, reads the usage and settles. It imports no SDK and no
+HTTP library: their classes are taken from the client, because some SDKs use `httpx` and others `httpx2`.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+import weakref
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from types import ModuleType
+from typing import Any
+from urllib.parse import unquote
+
+from ._denied import Denied
+from ._quotum import Exchange, Gate
+
+# The base exception of each SDK. The SDK passes these on, and turns any other into a connection error.
+_SDK_ERRORS = {"openai": "OpenAIError", "anthropic": "AnthropicError"}
+
+# The endpoints that run a model, below any base URL.
+_ENDPOINT = re.compile(
+    r"(/chat/completions|/completions|/complete|/embeddings|/responses|/responses/compact|/messages|/moderations|/rerank"
+    r"|/audio/(?:speech|transcriptions|translations)|/images/(?:generations|edits|variations)|/videos)/?$"
+)
+# Paths with the same endings that store or count, and run no model.
+_NO_INFERENCE = re.compile(r"/threads/[^/]+/messages$|/uploads/[^/]+/complete$|/count-tokens:rawPredict$")
+# Anthropic's API on Bedrock and Vertex AI, which have the model in the path.
+_HOSTED = re.compile(r"/models?/([^/]+)(?:/invoke|/invoke-with-response-stream|:rawPredict|:streamRawPredict)$")
+_AZURE_DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
+
+
+def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
+    """Returns a copy of the client that shares its settings and connections."""
+    sdk = _package_of(client, tuple(_SDK_ERRORS))
+    inner = getattr(client, "_client", None)
+    http = _package_of(inner, ("httpx", "httpx2"))
+    if sdk is None or http is None or not hasattr(client, "with_options"):
+        raise TypeError(f"wrap() takes a client of the openai or anthropic package, not {type(client).__name__}.")
+    if isinstance(inner, _Limited):
+        raise ValueError("This client is already wrapped, and its requests would count twice. Wrap the original client.")
+    is_async = isinstance(inner, http.AsyncClient)
+    limited = _subclass(_AsyncLimited, http.AsyncClient) if is_async else _subclass(_SyncLimited, http.Client)
+    return client.with_options(http_client=limited(inner, gate, sdk, http, stream_options))
+
+
+def _package_of(instance: object, names: tuple[str, ...]) -> ModuleType | None:
+    packages = (base.__module__.partition(".")[0] for base in type(instance).__mro__)
+    return next((sys.modules[name] for name in packages if name in names), None)
+
+
+@functools.cache
+def _subclass(ours: type, theirs: type) -> Any:
+    return type(ours.__name__.lstrip("_"), (ours, theirs), {"__module__": __name__})
+
+
+class _Limited:
+    """An HTTP client that sends through another one. The SDK calls `send` once for each attempt."""
+
+    def __init__(self, inner: Any, gate: Gate, sdk: ModuleType, http: ModuleType, stream_options: bool) -> None:
+        self._inner, self._gate, self._sdk, self._http, self._stream_options = inner, gate, sdk, http, stream_options
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_inner"), name)
+
+    def build_request(self, *arguments: Any, **keywords: Any) -> Any:
+        return self._inner.build_request(*arguments, **keywords)
+
+    @contextmanager
+    def _admitting(self, request: Any) -> Iterator[None]:
+        """Raises the limiter's errors in a form that the SDK neither retries nor hides."""
+        try:
+            yield
+        except Denied as denied:
+            headers = {"x-should-retry": "false"}
+            if denied.retry_after is not None:
+                headers["retry-after"] = str(int(denied.retry_after) + 1)
+            response = self._http.Response(429, headers=headers, request=request)
+            error = _rate_limit_error(self._sdk.RateLimitError)(str(denied), response=response, body=None)
+            vars(error).update(vars(denied))
+            raise error from None
+        except (KeyError, ValueError, RuntimeError) as error:
+            kind: Any = type(error)
+            raise _subclass(kind, getattr(self._sdk, _SDK_ERRORS[self._sdk.__name__]))(*error.args) from None
+
+    def _outgoing(self, request: Any, exchange: Exchange) -> Any:
+        body = exchange.body_with_usage()
+        # An AWS signature covers the body.
+        if body is None or not self._stream_options or request.headers.get("authorization", "").startswith("AWS4-"):
+            return request
+        headers = request.headers.copy()
+        headers["content-length"] = str(len(body))
+        return self._http.Request(request.method, request.url, headers=headers, content=body, extensions=request.extensions)
+
+    @contextmanager
+    def _sending(self, exchange: Exchange) -> Iterator[None]:
+        http = self._http
+        exchange.set_sent(True)
+        try:
+            yield
+        except BaseException as error:
+            if isinstance(error, (http.ConnectError, http.ConnectTimeout, http.PoolTimeout, http.ProxyError)):
+                exchange.set_sent(False)
+            exchange.close()
+            raise
+
+    def _incoming(self, response: Any, exchange: Exchange, body: _Body) -> Any:
+        exchange.respond(response.status_code, response.headers.get("content-type", ""))
+        headers = response.headers.copy()
+        # The body is passed on decompressed.
+        if headers.pop("content-encoding", None):
+            headers.pop("content-length", None)
+        metered = self._http.Response(
+            response.status_code,
+            headers=headers,
+            stream=body,
+            request=response.request,
+            extensions=response.extensions,
+            history=response.history,
+            default_encoding=response.default_encoding,
+        )
+        body.owner = weakref.ref(metered)
+        return metered
+
+
+@functools.cache
+def _rate_limit_error(theirs: type) -> Any:
+    """Returns a class that is both the SDK's `RateLimitError` and `Denied`."""
+
+    def reduce(error: Denied) -> tuple[object, ...]:
+        # This class has no importable name, so it is pickled as a plain `Denied`.
+        return Denied, error.args, {name: getattr(error, name) for name in vars(Denied(""))}
+
+    return type("Denied", (theirs, Denied), {"__module__": "quotum", "__reduce__": reduce})
+
+
+def _endpoint(request: Any) -> tuple[str, str | None] | None:
+    """Returns the endpoint and the model in the path, or None if the request runs no model."""
+    path = request.url.raw_path.decode("ascii").partition("?")[0]
+    if request.method != "POST" or _NO_INFERENCE.search(path):
+        return None
+    if hosted := _HOSTED.search(path):
+        return "/messages", unquote(hosted[1])
+    endpoint, deployment = _ENDPOINT.search(path), _AZURE_DEPLOYMENT.search(path)
+    return (endpoint[1], unquote(deployment[1]) if deployment else None) if endpoint else None
+
+
+class _SyncLimited(_Limited):
+    def send(self, request: Any, *, stream: bool = False, **keywords: Any) -> Any:
+        target = _endpoint(request)
+        if target is None:
+            return self._inner.send(request, stream=stream, **keywords)
+        content = request.read()
+        with self._admitting(request):
+            exchange = self._gate.reserve(target[0], request.headers.get("content-type", ""), content, target[1])
+        with self._sending(exchange):
+            response = self._inner.send(self._outgoing(request, exchange), stream=True, **keywords)
+        metered = self._incoming(response, exchange, _subclass(_SyncBody, self._http.SyncByteStream)(response, exchange))
+        if not stream:
+            try:
+                metered.read()
+            finally:
+                metered.close()
+        return metered
+
+    def close(self) -> None:
+        self._inner.close()
+
+
+class _AsyncLimited(_Limited):
+    async def send(self, request: Any, *, stream: bool = False, **keywords: Any) -> Any:
+        target = _endpoint(request)
+        if target is None:
+            return await self._inner.send(request, stream=stream, **keywords)
+        content = await request.aread()
+        with self._admitting(request):
+            exchange = await self._gate.reserve_async(target[0], request.headers.get("content-type", ""), content, target[1])
+        with self._sending(exchange):
+            response = await self._inner.send(self._outgoing(request, exchange), stream=True, **keywords)
+        metered = self._incoming(response, exchange, _subclass(_AsyncBody, self._http.AsyncByteStream)(response, exchange))
+        if not stream:
+            try:
+                await metered.aread()
+            finally:
+                await metered.aclose()
+        return metered
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+
+class _Body:
+    """A response body that the exchange reads before the client does."""
+
+    owner: weakref.ref[Any]
+
+    def __init__(self, response: Any, exchange: Exchange) -> None:
+        self._response, self._exchange = response, exchange
+
+    def _copy_elapsed(self) -> None:
+        # A mock transport may return a response that is already closed and has no duration.
+        with suppress(RuntimeError):
+            if (owner := self.owner()) is not None:
+                owner.elapsed = self._response.elapsed
+
+
+class _SyncBody(_Body):
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            for piece in self._response.iter_bytes():
+                yield self._exchange.read(piece)
+            yield self._exchange.end()
+        finally:
+            self._exchange.close()
+
+    def close(self) -> None:
+        self._exchange.close()
+        self._response.close()
+        self._copy_elapsed()
+
+
+class _AsyncBody(_Body):
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        try:
+            async for piece in self._response.aiter_bytes():
+                yield self._exchange.read(piece)
+            yield self._exchange.end()
+        finally:
+            self._exchange.close()
+
+    async def aclose(self) -> None:
+        self._exchange.close()
+        await self._response.aclose()
+        self._copy_elapsed()

@@ -1,0 +1,227 @@
+//! The native side of `Limiter.wrap`: one HTTP request of a wrapped client, from its estimate to its settlement.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use bytes::Bytes;
+use pyo3::exceptions::{PyKeyError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use quotum::layer::parts::{self, Prompt, Prompts, Reader, Receipt};
+use quotum::layer::{
+    AnthropicMessages, Call, Dialect, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other, Reserve,
+    Tokenizer,
+};
+
+use crate::background;
+use crate::denied::denied;
+use crate::limiter::{Limiter, Metering};
+use crate::permit::Reservation;
+use crate::pod::direct::{self, End};
+use crate::pod::metered::Estimate;
+use crate::process::{PerProcess, lock};
+
+type Reserving = Pin<Box<dyn Future<Output = PyResult<Exchange>> + Send>>;
+
+/// The limiter and the settings of one wrapped client.
+#[pyclass(name = "Gate", module = "quotum", frozen)]
+#[derive(Debug)]
+pub(crate) struct Gate {
+    pub(crate) limiter: Py<Limiter>,
+    /// Without it, a request's model is the id of its deployment.
+    pub(crate) deployment: Option<String>,
+    pub(crate) class: Option<String>,
+    pub(crate) reserve: Reserve,
+}
+
+#[pymethods]
+impl Gate {
+    /// Reserves for a request to an endpoint. `model` is used if the body names none.
+    fn reserve(
+        &self,
+        py: Python<'_>,
+        endpoint: &str,
+        content_type: &str,
+        body: &[u8],
+        model: Option<&str>,
+    ) -> PyResult<Exchange> {
+        let mut reserving = self.reserving(endpoint, content_type, body, model)?;
+        match poll_once(py, &mut reserving)? {
+            Poll::Ready(exchange) => exchange,
+            Poll::Pending => background::wait(py, reserving)?,
+        }
+    }
+
+    /// As `reserve`, awaited in asyncio.
+    fn reserve_async<'py>(
+        &self,
+        py: Python<'py>,
+        endpoint: &str,
+        content_type: &str,
+        body: &[u8],
+        model: Option<&str>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let mut reserving = self.reserving(endpoint, content_type, body, model)?;
+        match poll_once(py, &mut reserving)? {
+            Poll::Ready(exchange) => background::ready(py, exchange),
+            Poll::Pending => background::awaitable(py, reserving),
+        }
+    }
+}
+
+impl Gate {
+    fn reserving(&self, endpoint: &str, content_type: &str, body: &[u8], model: Option<&str>) -> PyResult<Reserving> {
+        let model = model.or(self.deployment.as_deref()).map(|model| serde_json::Value::from(model).to_string());
+        let body = parts::with_unset(&Bytes::copy_from_slice(body), model.iter().map(|model| ("model", &**model)));
+        let (dialect, call, prompt) = read(endpoint, content_type, body)?;
+        let deployment = self.deployment.as_ref().unwrap_or(&call.model).clone();
+        let limiter = self.limiter.get();
+        if !limiter.has_deployment(&deployment) {
+            return Err(PyKeyError::new_err(format!(
+                "The limiter has no deployment {deployment:?}, so the request was not sent. Add limits for this model, \
+                 or name one of {:?} in wrap(client, deployment).",
+                limiter.deployments()
+            )));
+        }
+        let metering = limiter.metering(&deployment)?;
+        let (class, reserve, tokenizer) = (self.class.clone(), self.reserve, Tokenizer::of_model(&call.model));
+        Ok(Box::pin(async move {
+            let prompts = Prompts::count(&dialect, (&call, prompt), [tokenizer]).await;
+            let estimate =
+                Estimate { deployment, class, reserve, tokenizer, prompts, cap: call.cap, choices: call.choices };
+            let reservation = match metering {
+                Metering::Local(handle, meters) => {
+                    let held = meters.reserve(handle, estimate, false, Arc::new(())).await;
+                    Reservation::Local(held.map_err(|refusal| denied(*refusal))?)
+                }
+                Metering::Pod(member) => Reservation::Remote(member.reserve(direct::Call::Meter(estimate)).await?),
+            };
+            let state = State { reservation: Some(PerProcess::new(reservation)), is_sent: false, reader: None };
+            Ok(Exchange { dialect, call, state: Mutex::new(state) })
+        }))
+    }
+}
+
+/// Most decisions need no waiting, and so no switch to the background thread.
+fn poll_once(py: Python<'_>, reserving: &mut Reserving) -> PyResult<Poll<PyResult<Exchange>>> {
+    let runtime = background::runtime()?;
+    Ok(py.detach(|| {
+        let _entered = runtime.enter();
+        reserving.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+    }))
+}
+
+/// Reads a request. One that its dialect rejects is estimated generically, so that the provider decides whether it is valid.
+fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<(Arc<dyn Dialect>, Call, Prompt)> {
+    let known: [Arc<dyn Dialect>; 5] = [
+        Arc::new(OpenAiChat),
+        Arc::new(OpenAiCompletions),
+        Arc::new(OpenAiEmbeddings),
+        Arc::new(OpenAiResponses),
+        Arc::new(AnthropicMessages),
+    ];
+    if let Some(dialect) = known.into_iter().find(|dialect| dialect.path() == endpoint)
+        && let Ok((call, prompt)) = parts::read(&*dialect, body.clone())
+    {
+        return Ok((dialect, call, prompt));
+    }
+    let other = Other::new(endpoint, content_type);
+    let (call, prompt) = parts::read(&other, body).map_err(|bad| {
+        PyValueError::new_err(format!("The request cannot be estimated, so it was not sent: {}", bad.message))
+    })?;
+    Ok((Arc::new(other), call, prompt))
+}
+
+/// A request that has its reservation. It is settled at the latest when it is dropped.
+#[pyclass(name = "Exchange", module = "quotum", frozen)]
+pub(crate) struct Exchange {
+    dialect: Arc<dyn Dialect>,
+    call: Call,
+    /// Locked only by a thread that has released the interpreter.
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    reservation: Option<PerProcess<Reservation>>,
+    is_sent: bool,
+    reader: Option<Reader>,
+}
+
+impl State {
+    fn end(&mut self, end: End) {
+        if let Some(reservation) = self.reservation.take().and_then(PerProcess::into_inner) {
+            reservation.end(end);
+        }
+    }
+
+    /// Runs one step of the reader, and settles if that has decided the charge.
+    fn read(&mut self, step: impl FnOnce(&mut Reader) -> Bytes) -> Bytes {
+        let passed = self.reader.as_mut().map(step).unwrap_or_default();
+        if let Some(receipt) = self.reader.as_ref().and_then(Reader::settled) {
+            self.end(End::Read(receipt));
+        }
+        passed
+    }
+
+    fn close(&mut self) {
+        let receipt = self.reader.take().map_or_else(Receipt::default, Reader::abandon);
+        self.end(if self.is_sent { End::Read(receipt) } else { End::Refund });
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+#[pymethods]
+impl Exchange {
+    /// Returns the body to send instead of the client's, if that does not ask for the usage of its stream.
+    fn body_with_usage<'py>(&self, py: Python<'py>) -> Option<Bound<'py, PyBytes>> {
+        self.call.hide_usage.then(|| PyBytes::new(py, &self.call.body))
+    }
+
+    /// Notes whether the request may have reached the provider. If not, closing refunds it.
+    fn set_sent(&self, py: Python<'_>, is_sent: bool) {
+        py.detach(|| lock(&self.state).is_sent = is_sent);
+    }
+
+    /// Starts to read the response, whose body the client has decompressed.
+    fn respond(&self, py: Python<'_>, status: u16, content_type: &str) {
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+        let content_type = HeaderValue::from_str(content_type).ok().map(|value| (header::CONTENT_TYPE, value));
+        let reader = Reader::new(self.dialect.clone(), &self.call, status, HeaderMap::from_iter(content_type));
+        py.detach(|| {
+            let mut state = lock(&self.state);
+            state.reader = Some(reader);
+            // The status may have decided the charge.
+            state.read(|_| Bytes::new());
+        });
+    }
+
+    /// Reads a piece of the body, and returns what the client gets of it.
+    fn read<'py>(&self, py: Python<'py>, piece: &[u8]) -> Bound<'py, PyBytes> {
+        let piece = Bytes::copy_from_slice(piece);
+        PyBytes::new(py, &py.detach(|| lock(&self.state).read(|reader| reader.read(piece))))
+    }
+
+    /// Ends a complete body, and returns the bytes that were held back.
+    fn end<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
+        PyBytes::new(py, &py.detach(|| lock(&self.state).read(Reader::end)))
+    }
+
+    /// Settles with what is known by now, unless it is settled already.
+    fn close(&self, py: Python<'_>) {
+        py.detach(|| lock(&self.state).close());
+    }
+}
+
+impl std::fmt::Debug for Exchange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Exchange").field("model", &self.call.model).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,323 @@
+"""`Limiter.wrap` with the real SDKs. What is charged is compared with the stub's own records."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import gzip
+import json
+import os
+import pickle
+import re
+import socket
+import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import anthropic
+import httpx2
+import openai
+import pytest
+
+from fleet import Stub
+from machine import in_a_window_with, until
+from quotum import Denied, Limiter, Quota
+
+MODEL = "gpt-4o"
+MESSAGES = [{"role": "user", "content": "What is a token?"}]
+CAP = 1_000
+ASK = {"model": MODEL, "messages": MESSAGES, "max_tokens": CAP}
+
+
+@pytest.fixture(scope="module")
+def stub():
+    stub = Stub()
+    yield stub
+    stub.close()
+
+
+@pytest.fixture(autouse=True)
+def own_node(monkeypatch):
+    monkeypatch.setenv("QUOTUM_NODE", uuid.uuid4().hex)
+    in_a_window_with(15.0, 600.0)
+
+
+def new_limiter(tokens=100_000, **settings):
+    return Limiter({MODEL: [Quota("tokens", tokens, 600.0), Quota("requests", 1_000, 600.0)]}, **settings)
+
+
+@pytest.fixture(params=["alone", "owner", "worker"])
+def limiter(request, tmp_path):
+    with new_limiter() as first, new_limiter() as second:
+        if request.param != "alone":
+            first.join(state_dir=tmp_path)
+            second.join(state_dir=tmp_path)
+        yield second if request.param == "worker" else first
+
+
+def charged(limiter):
+    used = {standing.quota.unit: standing.used for standing in limiter.standings(MODEL)}
+    return used["tokens"], used["requests"]
+
+
+class Upstream:
+    """Makes clients of the stub, and finds their requests in its records."""
+
+    def __init__(self, stub):
+        self.stub, self.id = stub, uuid.uuid4().hex
+
+    def client(self, kind, fault=None, **settings):
+        base = self.stub.base.removesuffix("/v1") if "Anthropic" in kind.__name__ else self.stub.base
+        headers = {"x-stub-id": self.id, "x-stub-completion-tokens": "20", **({"x-stub-fault": fault} if fault else {})}
+        return kind(**{"base_url": base, "api_key": "test", "default_headers": headers, "max_retries": 0, **settings})
+
+    def records(self):
+        return [record for record in self.stub.ledger() if record["id"] == self.id]
+
+    def used(self):
+        records = until(lambda: all(record["completion_tokens"] is not None for record in self.records()) and self.records())
+        return sum(record["prompt_tokens"] + record["completion_tokens"] for record in records), len(records)
+
+
+@pytest.fixture
+def upstream(stub):
+    return Upstream(stub)
+
+
+def mocked(respond, kind=openai.OpenAI, **settings):
+    http = httpx2.Client(transport=httpx2.MockTransport(respond))
+    return kind(**{"base_url": "http://127.0.0.1/v1", "api_key": "test", "http_client": http, **settings})
+
+
+USAGE = {"usage": {"prompt_tokens": 7, "completion_tokens": 5, "total_tokens": 12}}
+
+
+def test_openai_is_charged_what_the_upstream_counted(limiter, upstream):
+    client = limiter.wrap(upstream.client(openai.OpenAI))
+    assert client.chat.completions.create(**ASK).usage.completion_tokens == 20
+    # The usage that only quotum asked for is not passed on.
+    assert all(chunk.choices for chunk in client.chat.completions.create(**ASK, stream=True))
+    *_, last = client.chat.completions.create(**ASK, stream=True, stream_options={"include_usage": True})
+    assert last.usage.completion_tokens == 20
+    client.completions.create(model=MODEL, prompt="Hello", max_tokens=CAP)
+    client.responses.create(model=MODEL, input="Hello")
+    assert list(client.responses.create(model=MODEL, input="Hello", stream=True))
+    client.with_options(timeout=30.0).embeddings.create(model=MODEL, input="Hello")
+    assert client.models.list().data
+    assert charged(limiter) == upstream.used()
+    assert charged(limiter)[1] == 7
+
+
+def test_anthropic_is_charged_what_the_upstream_counted(limiter, upstream):
+    client = limiter.wrap(upstream.client(anthropic.Anthropic))
+    assert client.messages.create(**ASK).usage.output_tokens == 20
+    with client.messages.stream(**ASK) as stream:
+        assert stream.get_final_message().usage.output_tokens == 20
+    client.beta.messages.create(**ASK)
+    assert charged(limiter) == upstream.used()
+
+
+def create(client):
+    return client.messages.create if "Anthropic" in type(client).__name__ else client.chat.completions.create
+
+
+@pytest.mark.parametrize("kind", [openai.AsyncOpenAI, anthropic.AsyncAnthropic])
+def test_async_clients_are_charged_what_the_upstream_counted(limiter, upstream, kind):
+    async def ask():
+        async with limiter.wrap(upstream.client(kind)) as client:
+            await asyncio.gather(*(create(client)(**ASK) for _ in range(3)))
+            assert [chunk async for chunk in await create(client)(**ASK, stream=True)]
+        assert client.is_closed()
+
+    asyncio.run(ask())
+    assert charged(limiter) == upstream.used()
+
+
+@pytest.mark.parametrize("kind", [openai.OpenAI, anthropic.Anthropic])
+@pytest.mark.parametrize("how", ["closed", "dropped"])
+def test_an_abandoned_stream_is_charged_its_prompt_and_the_text_so_far(limiter, upstream, kind, how):
+    stream = create(limiter.wrap(upstream.client(kind, "stall")))(**ASK, stream=True)
+    next(stream)
+    assert charged(limiter)[0] > CAP
+    if how == "closed":
+        stream.close()
+    del stream
+    gc.collect()
+    assert upstream.records()[0]["prompt_tokens"] <= charged(limiter)[0] < CAP / 2
+
+
+def test_a_cancelled_stream_is_settled(limiter, upstream):
+    async def cancel():
+        async with limiter.wrap(upstream.client(openai.AsyncOpenAI, "stall")) as client:
+            stream = await client.chat.completions.create(**ASK, stream=True)
+            started = asyncio.Event()
+
+            async def read():
+                async for _ in stream:
+                    started.set()
+
+            task = asyncio.create_task(read())
+            await started.wait()
+            task.cancel()
+            await asyncio.wait([task])
+            assert 0 < charged(limiter)[0] < CAP / 2
+
+    asyncio.run(cancel())
+
+
+@pytest.mark.parametrize(
+    ("fault", "stream", "error", "tokens"),
+    [
+        ("400", False, openai.BadRequestError, range(1)),
+        ("429", False, openai.RateLimitError, range(1)),
+        ("500", False, openai.InternalServerError, range(1, 100)),
+        ("500", True, openai.InternalServerError, range(1, 100)),
+        ("error-event", True, openai.APIError, range(1, 500)),
+        ("cut", True, (openai.APIError, httpx2.TransportError), range(1, 500)),
+        # The provider may go on to generate all of it.
+        ("hang", False, openai.APITimeoutError, range(CAP, CAP + 100)),
+    ],
+)
+def test_a_failure_is_charged_what_the_upstream_may_have_used(limiter, upstream, fault, stream, error, tokens):
+    client = limiter.wrap(
+        upstream.client(openai.OpenAI, fault, timeout=httpx2.Timeout(30, read=0.1 if fault == "hang" else 30))
+    )
+    with pytest.raises(error):
+        list(client.chat.completions.create(**ASK, stream=stream))
+    assert charged(limiter)[0] in tokens and charged(limiter)[1] == 1
+
+
+def test_a_request_that_could_not_connect_is_refunded(limiter, upstream):
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        client = upstream.client(openai.OpenAI, base_url=f"http://127.0.0.1:{deaf.getsockname()[1]}/v1")
+        with pytest.raises(openai.APIConnectionError):
+            limiter.wrap(client).chat.completions.create(**ASK)
+    assert charged(limiter) == (0, 0)
+
+
+@pytest.mark.parametrize("kind", [openai.OpenAI, anthropic.Anthropic])
+def test_each_retry_of_the_sdk_needs_a_reservation(kind):
+    limiter, seen = Limiter({MODEL: Quota("requests", 2, 600.0)}), []
+
+    def fail(request):
+        seen.append(request)
+        return httpx2.Response(503, headers={"retry-after-ms": "1"})
+
+    with pytest.raises(Denied):
+        create(limiter.wrap(mocked(fail, kind, max_retries=5)))(**ASK)
+    assert len(seen) == 2
+
+
+@pytest.mark.parametrize("kind", [openai.OpenAI, openai.AsyncOpenAI, anthropic.Anthropic, anthropic.AsyncAnthropic])
+def test_a_rejection_is_raised_without_a_retry(limiter, upstream, kind, monkeypatch):
+    monkeypatch.setattr(kind, "_sleep_for_retry", lambda *_, **__: pytest.fail("it was retried"))
+    limiter.acquire(MODEL, 99_990)
+    client = limiter.wrap(upstream.client(kind, max_retries=5))
+    with pytest.raises(Denied, match="too little left") as raised:
+        asyncio.run(create(client)(**ASK))
+    denied = raised.value
+    assert isinstance(denied, (anthropic if "Anthropic" in kind.__name__ else openai).RateLimitError)
+    assert (denied.deployment, denied.reason, denied.status_code) == (MODEL, "exhausted", 429) and denied.retry_after > 0
+    assert pickle.loads(pickle.dumps(denied)).retry_after == denied.retry_after
+    assert upstream.records() == []
+
+
+@pytest.mark.parametrize("kind", [openai.OpenAI, anthropic.Anthropic])
+def test_a_model_without_limits_is_not_sent_unless_a_deployment_is_named(upstream, kind):
+    limiter, client = new_limiter(), upstream.client(kind)
+    with pytest.raises(KeyError, match='no deployment "other"'):
+        create(limiter.wrap(client))(**{**ASK, "model": "other"})
+    create(limiter.wrap(client, MODEL))(**{**ASK, "model": "other"})
+    assert charged(limiter) == upstream.used()
+
+
+def test_the_client_keeps_its_type_and_settings_and_the_original_is_unchanged(upstream):
+    limiter, seen = new_limiter(), []
+    # The stub stands in for a forward proxy, so the request arrives only if the setting is kept.
+    http = httpx2.Client(proxy=f"http://{upstream.stub.address}", event_hooks={"request": [seen.append]}, headers={"x-a": "b"})
+    original = upstream.client(openai.OpenAI, base_url="http://provider.invalid/v1", http_client=http, timeout=17.0)
+    client = limiter.wrap(original)
+    assert type(client) is openai.OpenAI
+    assert list(client.chat.completions.create(**ASK, stream=True))
+    assert client.chat.completions.with_raw_response.create(**ASK).elapsed
+    assert [(request.extensions["timeout"]["read"], request.headers["x-a"]) for request in seen] == [(17.0, "b")] * 2
+    del client
+    gc.collect()
+    original.chat.completions.create(**ASK)
+    assert charged(limiter)[1] == 2
+
+
+def test_a_compressed_response_is_read():
+    limiter = new_limiter()
+    body = gzip.compress(json.dumps(USAGE).encode())
+    headers = {"content-encoding": "gzip", "content-type": "application/json"}
+    client = limiter.wrap(mocked(lambda _: httpx2.Response(200, headers=headers, content=iter([body]))))
+    assert client.chat.completions.create(**ASK).usage.total_tokens == 12
+    assert charged(limiter) == (12, 1)
+
+
+def test_other_hosts_and_endpoints_are_metered():
+    limiter = new_limiter()
+    http = httpx2.Client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=USAGE)))
+    azure = openai.AzureOpenAI(azure_endpoint="http://127.0.0.1", api_key="test", api_version="1", http_client=http)
+    limiter.wrap(azure).chat.completions.create(**ASK)
+    limiter.wrap(azure).audio.transcriptions.create(model=MODEL, file=b"sound")
+    local = {"base_url": "http://127.0.0.1", "http_client": http}
+    limiter.wrap(anthropic.AnthropicBedrock(api_key="test", aws_region="a", **local)).messages.create(**ASK)
+    vertex = limiter.wrap(anthropic.AnthropicVertex(access_token="test", region="a", project_id="b", **local))
+    vertex.messages.create(**ASK)
+    assert charged(limiter) == (48, 4)
+    vertex.messages.count_tokens(model=MODEL, messages=MESSAGES)
+    limiter.wrap(azure).files.create(file=b"text", purpose="batch")
+    assert charged(limiter) == (48, 4)
+
+
+def test_stream_options_can_be_left_out():
+    bodies = []
+    client = mocked(lambda request: bodies.append(json.loads(request.content)) or httpx2.Response(200, text="data: [DONE]\n\n"))
+    for stream_options in (True, False):
+        list(new_limiter().wrap(client, stream_options=stream_options).chat.completions.create(**ASK, stream=True))
+    assert [body.get("stream_options") for body in bodies] == [{"include_usage": True}, None]
+
+
+def test_with_a_wait_a_burst_is_served_as_responses_end(upstream):
+    with new_limiter(30_000, wait=20.0) as limiter:
+        limiter.join()
+        client = limiter.wrap(upstream.client(openai.OpenAI))
+        # 40 reservations of more than 1,000 tokens do not fit at once.
+        with ThreadPoolExecutor(40) as pool:
+            slow = {"x-stub-first-byte-ms": "1000"}
+            list(pool.map(lambda _: client.chat.completions.create(**ASK, extra_headers=slow), range(40)))
+        assert charged(limiter) == upstream.used()
+
+
+def test_wrong_arguments_are_named(upstream):
+    limiter, client = new_limiter(), upstream.client(openai.OpenAI)
+    for error, text, arguments, keywords in [
+        (TypeError, "openai or anthropic", (object(),), {}),
+        (TypeError, "openai or anthropic", (client.chat,), {}),
+        (ValueError, "already wrapped", (limiter.wrap(client),), {}),
+        (KeyError, "no deployment", (client, "other"), {}),
+        (ValueError, "classes", (client,), {"priority": "batch"}),
+        (ValueError, "learned", (client,), {"reserve": "least"}),
+    ]:
+        with pytest.raises(error, match=text):
+            limiter.wrap(*arguments, **keywords)
+
+
+def test_the_documented_examples_run(stub):
+    root = Path(__file__).parents[3]
+    pages = (root / "docs/embedding.md").read_text() + (root / "bindings/python/README.md").read_text()
+    examples = re.findall(r"^```py\n(.*?)^```", pages, re.M | re.S)
+    assert examples
+    for example in examples:
+        environment = {**os.environ, "OPENAI_BASE_URL": stub.base, "OPENAI_API_KEY": "test"}
+        subprocess.run([sys.executable, "-c", example], check=True, env=environment)
+
+
+def test_no_sdk_is_imported():
+    check = "import sys, quotum._wrap; assert not {'openai', 'anthropic', 'httpx', 'httpx2'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", check], check=True)
