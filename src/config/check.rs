@@ -26,8 +26,6 @@ mod classes;
 pub(super) mod deployment;
 mod envoy;
 mod failover;
-mod kind;
-mod mode;
 mod network;
 mod proxy;
 pub(super) mod rules;

@@ -15,7 +15,6 @@ mod limits;
 mod names;
 mod network;
 mod own;
-mod priority;
 pub(super) mod provider;
 mod section;
 mod terms;

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_saphyr::Spanned;
+use serde_saphyr::{Location, Spanned};
 
 /// Any YAML value.
 #[derive(Clone, Debug)]
@@ -25,6 +25,27 @@ impl Tree {
     pub(crate) fn is_other(&self) -> bool {
         matches!(self, Self::Flag(_) | Self::Nothing)
     }
+}
+
+/// Returns a value as JSON.
+pub(super) fn json_of(tree: &Tree) -> serde_json::Value {
+    use serde_json::Value;
+    match tree {
+        Tree::Text(text) => Value::from(text.as_str()),
+        // A count stays one: `64.0` is no number of tokens.
+        Tree::Number(number) if number.fract() == 0.0 && number.abs() < 1e15 => Value::from(*number as i64),
+        Tree::Number(number) => Value::from(*number),
+        Tree::Flag(is_so) => Value::from(*is_so),
+        Tree::Nothing => Value::Null,
+        Tree::List(list) => list.iter().map(|value| json_of(&value.value)).collect(),
+        Tree::Map(map) => map.iter().map(|(name, value)| (name.clone(), json_of(&value.value))).collect(),
+    }
+}
+
+/// Returns the location of the value that these keys lead to, or of the last one that exists on the way.
+pub(super) fn locate(tree: &Spanned<Tree>, path: &[impl AsRef<str>]) -> Location {
+    let (Tree::Map(entries), [key, rest @ ..]) = (&tree.value, path) else { return tree.referenced };
+    entries.iter().find(|(name, _)| name == key.as_ref()).map_or(tree.referenced, |(_, value)| locate(value, rest))
 }
 
 impl fmt::Display for Tree {

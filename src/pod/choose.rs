@@ -82,36 +82,6 @@ where
     }
 }
 
-/// Of all refusals that a request got, the one that ends first: it is the one that callers are told.
-#[derive(Debug)]
-pub struct Soonest<T>(Option<(Duration, T)>);
-
-impl<T> Default for Soonest<T> {
-    fn default() -> Self {
-        Self(None)
-    }
-}
-
-impl<T> Soonest<T> {
-    /// Keeps a refusal if it ends before the one that is kept. `None` is one that never ends.
-    pub fn keep(&mut self, ends_in: Option<Duration>, refusal: T) {
-        let ends_in = ends_in.unwrap_or(Duration::MAX);
-        if self.0.as_ref().is_none_or(|(kept, _)| ends_in < *kept) {
-            self.0 = Some((ends_in, refusal));
-        }
-    }
-
-    /// Returns the refusal that is kept.
-    pub fn get(&self) -> Option<&T> {
-        self.0.as_ref().map(|(_, refusal)| refusal)
-    }
-
-    /// Returns the refusal that was kept, and forgets it.
-    pub fn take(&mut self) -> Option<T> {
-        self.0.take().map(|(_, refusal)| refusal)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,18 +123,5 @@ mod tests {
             [Ask('a'), Ask('b'), Wait('c'), Ask('d'), Ask('e')],
             "it would wait in vain"
         );
-    }
-
-    #[test]
-    fn callers_are_told_the_refusal_that_ends_first() {
-        let mut soonest = Soonest::default();
-        for (ends_in, refusal) in
-            [(None, "never"), (Some(5), "late"), (Some(2), "first"), (Some(2), "equal"), (None, "x")]
-        {
-            soonest.keep(ends_in.map(Duration::from_secs), refusal);
-        }
-        assert_eq!(soonest.get(), Some(&"first"));
-        assert_eq!(soonest.take(), Some("first"));
-        assert_eq!(soonest.take(), None);
     }
 }

@@ -7,11 +7,14 @@
 pub mod admin;
 pub mod alone;
 pub mod choose;
+pub mod deployment;
 mod duration;
 pub mod file;
 pub mod kubernetes;
 pub mod reread;
+pub mod selector;
 pub mod settings;
+pub mod terms;
 pub mod zone;
 
 pub use self::duration::duration;

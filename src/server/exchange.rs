@@ -1,37 +1,27 @@
-//! One call and its answer, through a limit and one or several upstreams.
+//! One request from admission to its response, over as many attempts as it takes.
 //!
-//! Knows the steps of an attempt: reserve, send, judge the answer, settle, and pass it on or try again. Must not know
-//! how a request was read or which deployment is next. The invariant it keeps: every attempt has a reservation of its
-//! own, leaves in the window of that reservation, and gives back what the upstream cannot have used.
+//! Every attempt has a reservation of its own at its deployment. The caller's reservation lasts for all of them.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header};
 use http_body::Body as _;
 
+use super::attempt::{Answer, Attempt, Outgoing};
+use super::callers::Held;
 use super::models::Models;
 use super::proxy::{Head, Proxy, unknown_model};
-use super::pursuit::{Fate, Pursuit};
+use super::pursuit::{Fate, Pursuit, fallbacks};
 use super::reason::Failure;
-use super::refused::{self, Seen, Why};
-use super::retry_after;
+use super::refused::{Seen, Why};
 use super::routing::{Route, Routes};
-use super::search::Asked;
 use super::served::Served;
 use super::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
-use crate::config::Failing;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{self, Charge, Metered, Prompt, Prompts};
 use crate::layer::{Call, Dialect};
-
-/// An upstream's answer.
-type Answer = Response<Seen>;
-
-/// How long a deployment rests if LiteLLM's file says how many failures are allowed and not how long it rests:
-/// LiteLLM's default.
-const COOLDOWN: Duration = Duration::from_secs(5);
+use crate::pod::selector::Request;
 
 /// How often a request reserves again because it was late. The connection is open by then, so once is usually enough.
 const MAX_RENEWALS: u32 = 8;
@@ -40,8 +30,31 @@ const MAX_RENEWALS: u32 = 8;
 /// Cookies are of no use either: callers' cookies are withheld from upstreams.
 static OF_THEIR_HOST: [HeaderName; 3] = [header::SET_COOKIE, header::STRICT_TRANSPORT_SECURITY, header::ALT_SVC];
 
+/// What follows an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// The caller gets its result.
+    Return,
+    /// It is repeated without the `stream_options` that the proxy added.
+    RetryWithoutOptions,
+    /// Another deployment, a retry or a fallback is tried. If none is left, the caller gets this result.
+    FailOver,
+    /// The same, but a deployment's rejection is preferred to this result: a caller that gets a 401 does not come back,
+    /// and a rejection says when there is room.
+    FailOverOrReject,
+}
+
+fn next_step(fate: Fate, why: Option<Why>, status: Option<StatusCode>) -> Step {
+    match fate {
+        _ if why == Some(Why::StreamOptions) => Step::RetryWithoutOptions,
+        Fate::Answered => Step::Return,
+        _ if fate.is_unexecuted() && status != Some(StatusCode::TOO_MANY_REQUESTS) => Step::FailOverOrReject,
+        _ => Step::FailOver,
+    }
+}
+
 impl Proxy {
-    /// Answers a call that was understood, or says why no deployment takes it.
+    /// Returns the response to a valid request, or why no deployment takes it.
     pub(super) async fn exchange(
         &self,
         dialect: &Arc<dyn Dialect>,
@@ -50,207 +63,88 @@ impl Proxy {
         to: Target<'_>,
         (models, routes): (&Models, &Routes<Served>),
     ) -> Result<Response<Body>, Refusal> {
-        let family = dialect.family();
-        let asked =
-            std::iter::once(routes).chain(super::pursuit::fallbacks(routes).iter().filter_map(|to| models.get(to)));
-        let tokenizers = asked.flat_map(Routes::all).map(|served| served.meter.tokenizer());
-        let prompts = Prompts::count(dialect, (call, prompt), tokenizers).await;
-        // Before any deployment is asked: a caller's own limits refuse most often, and at once.
-        let held = self.callers.reserve(&head.parts.headers, call, &prompts).await;
-        let deny_caller = |(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family);
-        let mut held = held.map_err(deny_caller)?;
+        let (family, headers) = (dialect.family(), &head.parts.headers);
+        let all = std::iter::once(routes).chain(fallbacks(routes).iter().filter_map(|to| models.get(to)));
+        let tokenizers = all.flat_map(Routes::all).map(|served| served.limits.meter.tokenizer());
+        let prompts = &Prompts::count(dialect, (call, prompt), tokenizers).await;
+        // First, because a caller's own limits reject most often, and at once.
+        let held = self.callers.reserve(headers, call, prompts).await;
+        let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
-        let asked = Asked { call, prompts: &prompts, headers: &head.parts.headers, asker: &asker };
-        let mut pursuit = Pursuit::new(models, routes, asked, &self.limiter, &self.telemetry);
-        let Some(mut granted) = pursuit.begin().await else {
-            return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)));
-        };
-        // Whether the same deployment was asked again, because it had not looked at the request or had refused a field
-        // that the proxy had added.
-        let mut was_unprocessed = false;
-        let mut without_options = false;
-        let mut renewals = 0;
-        loop {
-            let route = granted.route;
-            let served = &route.to;
-            let plain =
-                (without_options || !served.takes_stream_options()).then(|| call.without_stream_options()).flatten();
-            let sent_call = plain.as_ref().unwrap_or(call);
-            let asked = granted.permit.claim();
-            let mut charge =
-                Charge::new(granted.permit, served.meter.clone(), self.telemetry.clone(), (sent_call, &prompts));
-            let body = sent_call.body_for(served.model_for(call).as_deref());
-            let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
-            // All waiting is over. A reservation whose window ended meanwhile does not cover the request any more.
-            if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
-                self.telemetry.late();
-                if !held.is_current() {
-                    Box::pin(self.callers.renew(&mut held, call, &prompts)).await.map_err(deny_caller)?;
+        let (class, gateway_headers) = (asker.class.as_deref(), asker.is_gateway.then_some(headers));
+        let request = Request { call, prompts, class, caller: Some(&asker.name), gateway_headers };
+        let mut pursuit = Pursuit::new(models, routes, request, &self.telemetry);
+        let mut granted = pursuit.begin().await;
+        // The deployment that has rejected `stream_options`.
+        let mut strict_route: Option<&Route<Served>> = None;
+        let (mut was_unprocessed, mut renewals) = (false, 0);
+        // The rare paths are boxed, because every request would carry their memory.
+        while let Some(current) = granted {
+            let route = current.candidate;
+            let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
+            let outgoing = Outgoing { head, call, prompts, to };
+            let Some(mut attempt) = self.attempt(outgoing, current, &mut held, without_options).await? else {
+                renewals += 1;
+                if renewals > MAX_RENEWALS {
+                    return Err(failed(&Failure::Slow));
                 }
-                if !(charge.is_current() && held.is_current()) {
-                    // The connection returns to the pool, where the next attempt finds it.
-                    drop((prepared, charge));
-                    renewals += 1;
-                    if renewals > MAX_RENEWALS {
-                        return Err(failed(&Failure::Slow));
-                    }
-                    let Some(next) = Box::pin(pursuit.once_more(route)).await else {
-                        return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)));
-                    };
-                    without_options &= std::ptr::eq(next.route, route);
-                    granted = next;
-                    continue;
-                }
-            }
-            charge.pay_for_callers(std::mem::take(&mut held.paid));
-            let mark = served.mark();
-            let sent = match prepared {
-                Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
-                Err(failure) => Err(failure),
+                granted = Box::pin(pursuit.once_more(route)).await;
+                continue;
             };
-            // A caller pays for one answer, however many attempts there are.
-            held.paid = charge.take_callers();
-            let (sent, text) = match sent {
-                Ok(answer) if served.reads(answer.status()) => refused::read(answer, served.upstream.idle()).await,
-                sent => (sent.map(refused::unread), String::new()),
+            let step = next_step(attempt.fate, attempt.why, attempt.sent.as_ref().ok().map(Response::status));
+            strict_route = (step == Step::RetryWithoutOptions).then_some(route);
+            granted = match step {
+                Step::Return => None,
+                Step::RetryWithoutOptions => Box::pin(pursuit.once_more(route)).await,
+                _ => Box::pin(pursuit.go_on(attempt.fate, attempt.retries, attempt.pause)).await,
             };
-            let status = sent.as_ref().map(Response::status);
-            let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
-            // Only now, because some upstreams repeat the whole request in every refusal. Azure refuses `stream_options` only in
-            // requests with `data_sources`.
-            if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
-                served.takes_no_stream_options();
+            // The upstream had closed the connection or refused the stream, which one more try gets around.
+            if granted.is_none() && matches!(attempt.sent, Err(Failure::Unprocessed)) && !was_unprocessed {
+                (granted, was_unprocessed) = (Box::pin(pursuit.again(route)).await, true);
             }
-            if why == Some(Why::StreamOptions) {
-                charge.settle_rejected();
-                let Some(next) = Box::pin(pursuit.once_more(route)).await else {
-                    return Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)));
-                };
-                without_options = std::ptr::eq(next.route, route);
-                granted = next;
+            if granted.is_some() || step == Step::RetryWithoutOptions {
                 continue;
             }
-            let fate = if why.is_some() { Fate::Elsewhere } else { Fate::of(status, charge.was_written()) };
-            self.outcomes.begun(&served.configured.id, &sent);
-            // Providers limit the counting of tokens apart, so what they say of that limit is not about the deployment's.
-            let counts = prompts.are_only_counted();
-            if !counts {
-                served.learn(mark, &sent, &text, asked);
+            attempt.charge.pay_for_callers(std::mem::take(&mut held.paid));
+            if attempt.fate == Fate::Elsewhere {
+                attempt.charge.settle_callers();
             }
-            let is_apart = counts && status.is_ok_and(|status| status == StatusCode::TOO_MANY_REQUESTS);
-            let pause = if is_apart { None } else { self.note(route, head, &sent, fate, charge.was_written()) };
-            let retries = retries(&served.configured.failing, &sent);
-            if fate.is_unexecuted() {
-                settle_unexecuted(&mut charge, &sent);
-            } else if fate == Fate::Failed && retries > 0 {
-                // What it may have used stays charged. The rest is given back, so that the next attempt can reserve it.
-                charge.settle_failed();
-            }
-            // Boxed, because every request would carry the memory of what few need.
-            let mut next =
-                if fate == Fate::Answered { None } else { Box::pin(pursuit.go_on(fate, retries, pause)).await };
-            if next.is_none() && matches!(sent, Err(Failure::Unprocessed)) && !was_unprocessed {
-                next = pursuit.again(route).await;
-                was_unprocessed = true;
-            }
-            if let Some(next) = next {
-                (granted, without_options) = (next, false);
-                continue;
-            }
-            if fate == Fate::Elsewhere {
-                charge.pay_for_callers(std::mem::take(&mut held.paid));
-                charge.settle_callers();
-            }
-            // A caller that is told "401" would not come back. It is told instead when a deployment has room again.
-            if fate.is_unexecuted()
-                && !sent.as_ref().is_ok_and(|answer| answer.status() == StatusCode::TOO_MANY_REQUESTS)
-                && let Some(refusal) = pursuit.refusal(family)
-            {
+            if let Some(refusal) = (step == Step::FailOverOrReject).then(|| pursuit.refusal(family)).flatten() {
                 return Err(refusal);
             }
-            charge.pay_for_callers(std::mem::take(&mut held.paid));
-            let mut response = match sent {
-                Ok(_) if why == Some(Why::OverItsLimit) => refusal::over_upstreams_limit(&call.model).response(family),
-                Ok(answer) => match pass(answer, charge, dialect.clone(), call, served) {
-                    Ok(answer) => self.outcomes.watched(&served.configured, answer),
-                    Err(refusal) => refusal.response(family),
-                },
-                Err(failure) => {
-                    charge.settle_unanswered();
-                    failed(&failure).response(family)
-                }
-            };
-            let mut standings = served.handle.standings();
-            standings.extend(held.standings());
-            refusal::set_standings(response.headers_mut(), &standings, family);
+            let mut response = self.respond(attempt, dialect, call, &route.to, &held);
             refusal::set_wait(response.headers_mut(), pursuit.waited());
             return Ok(response);
         }
+        Err(pursuit.refusal(family).unwrap_or_else(|| unknown_model(&call.model)))
     }
 
-    /// Notes what an answer, or a missing one, tells about the upstream: whether it can be reached, whether it works,
-    /// and for how long it wants no requests, which is returned.
-    fn note(
+    /// Returns the caller's response for the last attempt.
+    fn respond(
         &self,
-        route: &Route<Served>,
-        head: &Head,
-        sent: &Result<Answer, Failure>,
-        fate: Fate,
-        was_written: bool,
-    ) -> Option<Duration> {
-        let served = &route.to;
-        let health = &route.health;
-        let pause =
-            sent.as_ref().ok().and_then(|answer| retry_after::of(answer).or_else(|| served.pause_after(answer)));
-        if let Some(pause) = pause {
-            tracing::debug!(deployment = %served.configured.id, ?pause, "the upstream asks for a pause");
-            served.handle.pause(self.limiter.now().plus(pause));
-        }
-        let allowed = served.configured.failing.allowed;
-        let cooldown = served.configured.failing.cooldown;
-        let status = sent.as_ref().ok().map(Response::status);
-        match (status, allowed) {
-            (None, _) if matches!(sent, Err(Failure::Unprocessed)) => {}
-            (None, _) if !was_written => health.missed(),
-            // As in LiteLLM, a failure that the request itself has caused does not count.
-            (_, Some(allowed))
-                if !matches!(fate, Fate::Answered | Fate::Rejected | Fate::Elsewhere)
-                    && status != Some(StatusCode::FORBIDDEN) =>
-            {
-                health.count(allowed, cooldown.unwrap_or(COOLDOWN));
+        Attempt { mut charge, sent, why, .. }: Attempt,
+        dialect: &Arc<dyn Dialect>,
+        call: &Call,
+        served: &Served,
+        held: &Held,
+    ) -> Response<Body> {
+        let family = dialect.family();
+        let mut response = match sent {
+            Ok(_) if why == Some(Why::OverItsLimit) => refusal::over_upstreams_limit(&call.model).response(family),
+            Ok(answer) => match pass(answer, charge, dialect.clone(), call, served) {
+                Ok(answer) => self.outcomes.watched(&served.configured, answer),
+                Err(refusal) => refusal.response(family),
+            },
+            Err(failure) => {
+                charge.settle_unanswered();
+                drop(charge);
+                failed(&failure).response(family)
             }
-            (Some(StatusCode::UNAUTHORIZED), _) => health.refused_us(cooldown),
-            (Some(StatusCode::TOO_MANY_REQUESTS), _) if cooldown.is_some() && pause.is_none() => {
-                health.refused_us(cooldown)
-            }
-            _ if fate == Fate::Failed && pause.is_none() => health.failed(self.caller(head), cooldown),
-            _ => health.well(),
-        }
-        pause
-    }
-
-    /// Returns a number for the caller: of its credential if callers have different ones, else of its address.
-    fn caller(&self, head: &Head) -> u64 {
-        self.credentials.caller(&head.parts.headers).unwrap_or_else(|| self.credentials.hash(&head.from))
-    }
-}
-
-/// Returns how often LiteLLM's file allows to send a request again after such an answer or failure.
-fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
-    let status = match sent {
-        Ok(answer) => answer.status(),
-        Err(Failure::Slow) => StatusCode::REQUEST_TIMEOUT,
-        Err(_) => return failing.retries,
-    };
-    failing.retries_after.get(&status.as_u16()).copied().unwrap_or(failing.retries)
-}
-
-/// Gives back what was reserved for a request that was not executed. If the upstream answered it may have counted the
-/// request, so only the tokens are given back.
-fn settle_unexecuted(charge: &mut Charge, sent: &Result<Answer, Failure>) {
-    match sent {
-        Ok(_) => charge.settle_rejected(),
-        Err(_) => charge.refund(),
+        };
+        let mut standings = served.limits.handle.standings();
+        standings.extend(held.standings());
+        refusal::set_standings(response.headers_mut(), &standings, family);
+        response
     }
 }
 

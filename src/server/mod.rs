@@ -7,6 +7,7 @@
 mod accounts;
 mod address;
 mod admin;
+mod attempt;
 mod callers;
 mod client;
 mod clients;

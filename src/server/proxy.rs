@@ -33,11 +33,11 @@ use super::served::Served;
 use super::start_error::StartError;
 use super::upstream::{Target, Upstream};
 use crate::config::{self, Bounds, Deployment};
+use crate::layer::parts;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{self, Meter};
 use crate::layer::{
-    AnthropicMessages, BadRequest, Dialect, Family, Metering, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings,
-    OpenAiResponses, Other,
+    AnthropicMessages, BadRequest, Dialect, Family, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses,
+    Other,
 };
 use crate::telemetry::Telemetry;
 use crate::{Limiter, UnknownDeployment};
@@ -112,8 +112,8 @@ impl Proxy {
         mut client: impl FnMut(&Deployment) -> Client,
     ) -> Result<(), UnknownDeployment> {
         let before = self.models();
-        let meters: BTreeMap<&str, &Meter> =
-            before.all().map(|served| (served.configured.id.as_str(), &*served.meter)).collect();
+        let previous: BTreeMap<&str, &Served> =
+            before.all().map(|served| (served.configured.id.as_str(), served)).collect();
         let mut tokens = Tokens::after(before.all().filter_map(|served| served.upstream.token().cloned()));
         let mut all = Vec::new();
         for deployment in deployments {
@@ -121,9 +121,9 @@ impl Proxy {
             let client = client(deployment);
             let token = deployment.access.token.as_ref().map(|source| tokens.get(source, &client, &self.telemetry));
             let handle = limiter.handle(&deployment.id)?;
-            let meter = meter(deployment).after(meters.get(deployment.id.as_str()).copied());
             let upstream = Upstream::new(deployment.clone(), client, token);
-            let served = Served::new(deployment.clone(), handle, Arc::new(meter), upstream);
+            let served =
+                Served::new(deployment.clone(), handle, upstream, previous.get(deployment.id.as_str()).copied());
             all.push((Box::new(served), place));
         }
         let models = Models::new(all);
@@ -270,18 +270,6 @@ fn refuse_type(headers: &HeaderMap) -> Result<(), Refusal> {
     }
     let message = "The body's content-type is not understood here: send application/json.";
     Err(Refusal::invalid(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, None, Some("unsupported_media_type")))
-}
-
-/// Returns how a deployment is metered.
-fn meter(deployment: &Deployment) -> Meter {
-    let Deployment { reserve, unreported, default_max_tokens, cached_input, tokenizer, .. } = *deployment;
-    Meter::new(
-        Metering { reserve, unreported, default_max_tokens, cached_input, tokenizer },
-        deployment.mode,
-        deployment.quotas.clone(),
-    )
-    .counting(deployment.counting)
-    .of_model(deployment.upstream_model.as_deref().unwrap_or(&deployment.model))
 }
 
 fn mend(bad: BadRequest) -> Refusal {

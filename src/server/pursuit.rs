@@ -11,11 +11,11 @@ use axum::http::StatusCode;
 use super::models::Models;
 use super::reason::Failure;
 use super::routing::{Route, Routes};
-use super::search::{Asked, Granted, Search};
+use super::search::{self, Granted, Search};
 use super::served::Served;
-use crate::Limiter;
 use crate::layer::Family;
 use crate::layer::parts::refusal::Refusal;
+use crate::pod::selector::Request;
 use crate::telemetry::Telemetry;
 
 /// How long the proxy waits before it asks a deployment again, unless the answer says how long: twice as long each
@@ -70,8 +70,7 @@ impl Fate {
 /// One request on its way from one deployment to the next.
 pub(super) struct Pursuit<'a> {
     models: &'a Models,
-    asked: Asked<'a>,
-    limiter: &'a Limiter,
+    request: Request<'a>,
     telemetry: &'a Telemetry,
     routes: &'a Routes<Served>,
     search: Search<'a>,
@@ -87,14 +86,13 @@ impl<'a> Pursuit<'a> {
     pub(super) fn new(
         models: &'a Models,
         routes: &'a Routes<Served>,
-        asked: Asked<'a>,
-        limiter: &'a Limiter,
+        request: Request<'a>,
         telemetry: &'a Telemetry,
     ) -> Self {
-        let mut search = Search::new(routes, asked, limiter, telemetry);
         let fallbacks = fallbacks(routes).iter();
-        search.is_only = fallbacks.len() == 0 && routes.all().nth(1).is_none();
-        Self { models, asked, limiter, telemetry, routes, search, first: None, retried: 0, fallbacks }
+        let is_sole_option = fallbacks.len() == 0 && routes.all().nth(1).is_none();
+        let search = Search::new(routes.levels(), request, Some(telemetry)).sole_option(is_sole_option);
+        Self { models, request, telemetry, routes, search, first: None, retried: 0, fallbacks }
     }
 
     /// Reserves at the first deployment that takes the request. If none does, waits at one that will soon have room.
@@ -146,7 +144,7 @@ impl<'a> Pursuit<'a> {
         }
         match self.search.next().await {
             Some(granted) => Some(granted),
-            None => self.search.once_more(route).await,
+            None => self.search.wait_at(route).await,
         }
     }
 
@@ -157,7 +155,7 @@ impl<'a> Pursuit<'a> {
         }
         let wait = (FIRST_WAIT * (1 << (self.retried - 1).min(4))).min(LONGEST_WAIT);
         tokio::time::sleep(asked.filter(|asked| *asked <= LONGEST_ASKED).map_or(wait, |asked| asked.max(wait))).await;
-        self.search = Search::new(self.routes, self.asked, self.limiter, self.telemetry);
+        self.search = Search::new(self.routes.levels(), self.request, Some(self.telemetry));
         self.search.next().await
     }
 
@@ -165,7 +163,7 @@ impl<'a> Pursuit<'a> {
     async fn fall_back(&mut self) -> Option<Granted<'a>> {
         loop {
             let Some(routes) = self.models.get(self.fallbacks.next()?) else { continue };
-            let search = Search::new(routes, self.asked, self.limiter, self.telemetry);
+            let search = Search::new(routes.levels(), self.request, Some(self.telemetry));
             let before = std::mem::replace(&mut self.search, search);
             self.first.get_or_insert((self.routes, Box::new(before)));
             (self.routes, self.retried) = (routes, 0);
@@ -182,7 +180,9 @@ impl<'a> Pursuit<'a> {
 
     /// Returns what the caller is told if no deployment takes its request, and counts the refusal; `None` if one did.
     pub(super) fn refusal(&mut self, family: Family) -> Option<Refusal> {
-        self.first.as_mut().and_then(|(_, search)| search.refusal(family)).or_else(|| self.search.refusal(family))
+        let refusal =
+            |search: &mut Search<'a>| search::refusal(search, &self.request.call.model, family, self.telemetry);
+        self.first.as_mut().and_then(|(_, search)| refusal(search)).or_else(|| refusal(&mut self.search))
     }
 }
 

@@ -7,52 +7,49 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Response, StatusCode};
+use axum::http::{Response, StatusCode};
 
-use super::callers::Asker;
 use super::reason::Failure;
 use super::refused::Why;
 use super::retry_after;
 use super::upstream::Upstream;
-use crate::config::{ClassFrom, Deployment};
-use crate::layer::Call;
-use crate::layer::parts::{Meter, Says};
+use crate::config::Deployment;
+use crate::layer::parts::Says;
+use crate::layer::{Call, Metering};
 use crate::ledger::Mark;
+use crate::pod::deployment;
 use crate::{Claim, Handle};
 
 /// One deployment, ready to serve.
 #[derive(Debug)]
 pub(super) struct Served {
     pub(super) configured: Arc<Deployment>,
-    pub(super) handle: Handle,
-    /// The handles of its classes of callers, by name.
-    classes: Vec<(String, Handle)>,
-    pub(super) meter: Arc<Meter>,
+    pub(super) limits: deployment::Deployment,
     pub(super) upstream: Upstream,
     takes_stream_options: AtomicBool,
 }
 
 impl Served {
-    pub(super) fn new(configured: Arc<Deployment>, handle: Handle, meter: Arc<Meter>, upstream: Upstream) -> Self {
-        let takes_stream_options = AtomicBool::new(configured.stream_options);
-        let classes = configured.classes.weights.iter();
-        let classes = classes.filter_map(|(class, _)| Some((class.clone(), handle.class(class)?))).collect();
-        Self { configured, handle, classes, meter, upstream, takes_stream_options }
-    }
-
-    /// Returns the handle that reserves for a request: that of its class, if it is of one.
-    pub(super) fn handle_for(&self, asker: &Asker, headers: &HeaderMap, claim: Claim) -> &Handle {
-        if self.classes.is_empty() {
-            return &self.handle;
-        }
-        let class = match &self.configured.classes.from {
-            ClassFrom::Key => asker.class.as_deref(),
-            ClassFrom::Header(name) => {
-                headers.get(name).filter(|_| asker.is_gateway).and_then(|class| class.to_str().ok())
-            }
+    /// Returns a deployment that keeps what its `previous` version has learned.
+    pub(super) fn new(
+        configured: Arc<Deployment>,
+        handle: Handle,
+        upstream: Upstream,
+        previous: Option<&Self>,
+    ) -> Self {
+        let Deployment { reserve, unreported, default_max_tokens, cached_input, tokenizer, .. } = *configured;
+        let settings = deployment::Settings {
+            quotas: configured.quotas.clone(),
+            classes: configured.classes.weights.iter().map(|(class, _)| class.as_str()).collect(),
+            metering: Metering { reserve, unreported, default_max_tokens, cached_input, tokenizer },
+            counting: configured.counting,
+            model: configured.upstream_model.as_deref().unwrap_or(&configured.model),
+            burst_wait: configured.burst_wait,
+            profile: configured.provider,
         };
-        let own = class.and_then(|class| self.classes.iter().find(|(known, _)| known == class));
-        own.map_or(&self.handle, |(_, handle)| handle).for_caller(&asker.name, claim)
+        let limits = deployment::Deployment::new(handle, settings, previous.map(|previous| &previous.limits));
+        let takes_stream_options = AtomicBool::new(configured.stream_options);
+        Self { configured, limits, upstream, takes_stream_options }
     }
 
     /// Returns the upstream's name for the model, if the caller wrote another one.
@@ -67,12 +64,12 @@ impl Served {
 
     /// Notes what the fleet has used, if the answer to the next request is to be asked what the upstream has left.
     pub(super) fn mark(&self) -> Option<Mark> {
-        self.configured.provider.mark(&self.handle)
+        self.limits.profile.mark(&self.limits.handle)
     }
 
     /// Returns whether the text of an answer may say why it is a refusal, or what is left.
     pub(super) fn reads(&self, status: StatusCode) -> bool {
-        let tells_limits = matches!(self.configured.provider.says, Says::RateLimits { .. });
+        let tells_limits = matches!(self.limits.profile.says, Says::RateLimits { .. });
         Why::may_be_told(status) || tells_limits && status == StatusCode::TOO_MANY_REQUESTS
     }
 
@@ -80,18 +77,18 @@ impl Served {
     pub(super) fn learn<B>(&self, mark: Option<Mark>, answer: &Result<Response<B>, Failure>, text: &str, asked: Claim) {
         let Ok(answer) = answer else { return };
         let refusal = (answer.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
-        let pause = self.configured.provider.learn(&self.handle, mark, answer.headers(), refusal, asked);
+        let pause = self.limits.profile.learn(&self.limits.handle, mark, answer.headers(), refusal, asked);
         // A time that the upstream gives takes precedence over the profile's guess.
         if let Some(until) = pause.filter(|_| retry_after::of(answer).is_none()) {
-            self.handle.pause(until);
+            self.limits.handle.pause(until);
         }
     }
 
     /// Returns for how long the upstream is left alone after a refusal that does not say so itself.
     pub(super) fn pause_after<B>(&self, answer: &Response<B>) -> Option<Duration> {
         let is_refused = answer.status() == StatusCode::TOO_MANY_REQUESTS;
-        let until = is_refused.then(|| self.handle.paused_until()).flatten()?;
-        Some(until.since(self.handle.now()))
+        let until = is_refused.then(|| self.limits.handle.paused_until()).flatten()?;
+        Some(until.since(self.limits.handle.now()))
     }
 
     pub(super) fn takes_stream_options(&self) -> bool {

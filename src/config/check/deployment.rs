@@ -14,11 +14,11 @@ use crate::{Mode, Portion, Quota, Unit};
 use axum::http::{HeaderValue, Uri};
 use serde_saphyr::{Location, Spanned};
 
-use super::kind::kind;
-use crate::config::file;
 use crate::config::scalar::{duration, placeholder};
 use crate::config::setting::{Check, name};
-use crate::config::{Classes, Deployment, Reserve, Secret, Timeouts, Tokenizer, Unreported, no_limit};
+use crate::config::tree::{Tree, json_of, locate};
+use crate::config::{Classes, Deployment, Reserve, Secret, Timeouts, Tokenizer, Unreported, file, no_limit};
+use crate::pod::{terms, zone};
 
 /// The largest output cap that may be written. Every model's is far lower.
 const MAX_TOKENS: i64 = i32::MAX as i64;
@@ -186,7 +186,7 @@ pub(in crate::config) fn deployment(
     };
     let classes = super::classes::classes(check, written.classes, written.class_from, at, field);
     let mode_at = written.mode.as_ref().map(|mode| mode.referenced);
-    let mode = super::mode::mode(check, written.mode, field);
+    let mode = mode(check, written.mode, field);
     let bucket = quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
     if let Some(at) = mode_at.filter(|_| bucket && matches!(mode, Mode::Sum { .. })) {
         let message =
@@ -378,6 +378,21 @@ fn api_key(check: &mut Check<'_>, key: &Spanned<Secret>, field: &str) -> Option<
         return None;
     }
     Some(secret)
+}
+
+fn mode(check: &mut Check<'_>, written: Option<Spanned<Tree>>, field: &str) -> Mode {
+    let Some(written) = written else { return Mode::Strict };
+    terms::mode(&json_of(&written.value), false).unwrap_or_else(|problem| {
+        check.problem(locate(&written, &problem.path), problem.field_in(&format!("{field}.mode")), problem.message);
+        Mode::Strict
+    })
+}
+
+fn kind(written: Option<Spanned<Tree>>, beside: [(&str, Option<Spanned<Tree>>); 3]) -> Result<WindowKind, String> {
+    let json = |tree: Spanned<Tree>| json_of(&tree.value);
+    let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value?)))).collect();
+    let beside = beside.iter().map(|(name, value)| (*name, value));
+    terms::kind(written.map(json).as_ref(), beside, |name| zone::parse(name).map_err(|error| error.to_string()))
 }
 
 fn timeouts(check: &mut Check<'_>, written: file::Timeouts, field: &str) -> Timeouts {

@@ -5,6 +5,7 @@
 use serde_saphyr::{Location, Spanned};
 
 use crate::config::tree::Tree;
+pub(super) use crate::config::tree::json_of;
 
 /// The entries of a map; of what is none, nothing.
 #[derive(Clone, Copy, Debug)]
@@ -51,20 +52,5 @@ pub(super) fn text_of(tree: &Tree) -> Option<String> {
         Tree::Text(text) => Some(text.clone()),
         Tree::Number(number) => Some(number.to_string()),
         Tree::Map(_) | Tree::List(_) | Tree::Flag(_) | Tree::Nothing => None,
-    }
-}
-
-/// Returns a value as JSON.
-pub(super) fn json_of(tree: &Tree) -> serde_json::Value {
-    use serde_json::Value;
-    match tree {
-        Tree::Text(text) => Value::from(text.as_str()),
-        // A count stays one: `64.0` is no number of tokens.
-        Tree::Number(number) if number.fract() == 0.0 && number.abs() < 1e15 => Value::from(*number as i64),
-        Tree::Number(number) => Value::from(*number),
-        Tree::Flag(is_so) => Value::from(*is_so),
-        Tree::Nothing => Value::Null,
-        Tree::List(list) => list.iter().map(|value| json_of(&value.value)).collect(),
-        Tree::Map(map) => map.iter().map(|(name, value)| (name.clone(), json_of(&value.value))).collect(),
     }
 }

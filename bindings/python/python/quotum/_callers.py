@@ -12,10 +12,7 @@ from typing import Any, NamedTuple, TypedDict
 
 import litellm
 
-__all__ = ["Payer", "amount_of", "asker", "classes", "payers", "shown_key"]
-
-# LiteLLM's part of a model for keys without a priority, where its settings name none.
-_DEFAULT_PRIORITY = 0.25
+__all__ = ["Payer", "amount_of", "asker", "payers", "priorities", "shown_key"]
 
 
 class Payer(TypedDict, total=False):
@@ -78,24 +75,11 @@ def asker(who: Any) -> tuple[str | None, str | None]:
     return None if named is None else str(named), None if one is None else str(one)
 
 
-def classes(limits: Mapping[str, Any]) -> dict[str, int]:
-    """Returns the weights of `priority_reservation` for a deployment with these limits; none where nothing is reserved."""
+def priorities() -> dict[str, Any]:
+    """Returns LiteLLM's `priority_reservation` and its default, from which the pod makes the classes."""
     reserved = getattr(litellm, "priority_reservation", None)
-    if not isinstance(reserved, Mapping) or not reserved:
-        return {}
-    settings = getattr(litellm, "priority_reservation_settings", None)
-    default = getattr(settings, "default_priority", None)
-    parts = {str(name): _part(written, limits) for name, written in reserved.items()}
-    parts["default"] = _DEFAULT_PRIORITY if default is None else float(default)
-    return {name: min(round(part * 1_000), 1_000_000) for name, part in parts.items()}
-
-
-def _part(written: Any, limits: Mapping[str, Any]) -> float:
-    """Returns the part of a limit that is reserved: written as that, or as an amount of `tpm` or `rpm`."""
-    if not isinstance(written, Mapping):
-        return max(float(written), 0.0)
-    amount, limit = max(float(written.get("value", 1.0)), 0.0), limits.get(written.get("type", "percent"))
-    return amount / limit if limit else amount
+    default = getattr(getattr(litellm, "priority_reservation_settings", None), "default_priority", None)
+    return {"priority_reservation": reserved, "priority_reservation_settings": {"default_priority": default}}
 
 
 def _of_kind(kind: _Kind, who: Any, model: str) -> Iterator[Payer]:

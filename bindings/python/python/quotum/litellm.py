@@ -157,7 +157,7 @@ class Callback(CustomLogger):
         try:
             declared = [_declared(name, by_name[name], limits[name]) for name in by_name if _is_limited(limits[name])]
             for one in declared if self._holds_callers else ():
-                one["classes"] = _callers.classes(one)
+                one["priorities"] = _callers.priorities()
             self.pod.declare(json.dumps(declared))
             wrong = None
         except (TypeError, ValueError) as error:

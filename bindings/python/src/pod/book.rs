@@ -14,11 +14,12 @@ use std::time::{Duration, Instant};
 use quotum::layer::parts::{self, Charge, Meters};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{Mark, WindowLength};
-use quotum::pod::choose::{Step, Steps};
-use quotum::{Builder, Claim, Denied, Handle, Limiter, Permit, Unit};
+use quotum::pod::deployment::Deployment;
+use quotum::pod::selector::{Granted, Rejection, Selector};
+use quotum::{Builder, Claim, Handle, Limiter, Unit};
 
 use super::OWN;
-use super::asked::{Asked, Deployment};
+use super::asked::{Asked, Candidate};
 use super::direct::{Limits, Permits};
 use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
 
@@ -37,6 +38,8 @@ pub(crate) struct Book {
     /// Random, and not zero.
     id: u64,
     permits: Permits,
+    /// The stand-in for every deployment without limits. It is in a limiter of its own, which nobody else sees.
+    unlimited: Arc<Deployment>,
     served: RwLock<Served>,
     open: Mutex<AllOpen>,
     next: AtomicU64,
@@ -58,7 +61,7 @@ struct AllOpen {
 #[derive(Debug)]
 struct Served {
     limiter: Limiter,
-    deployments: BTreeMap<String, Arc<Deployment>>,
+    deployments: BTreeMap<String, (Declared, Arc<Deployment>)>,
 }
 
 #[derive(Debug)]
@@ -108,6 +111,7 @@ impl Book {
         Ok(Self {
             id: first | 1,
             permits: Permits::new(first),
+            unlimited: Arc::new(unlimited()?),
             served: RwLock::new(served),
             open,
             next,
@@ -158,22 +162,29 @@ impl Book {
     pub(crate) fn declare(&self, declared: &[Declared]) -> Result<(), String> {
         let mut served = self.served.write().unwrap_or_else(PoisonError::into_inner);
         let mut all: BTreeMap<&str, &Declared> =
-            served.deployments.values().map(|known| (known.declared.id.as_str(), &known.declared)).collect();
+            served.deployments.values().map(|(known, _)| (known.id.as_str(), known)).collect();
         all.extend(declared.iter().map(|one| (one.id.as_str(), one)));
         let builder = all.values().try_fold(Limiter::builder(), |builder, one| one.add_to(builder))?;
         let limiter = served.limiter.reconfigure(builder).map_err(|error| error.to_string())?;
         let mut deployments = BTreeMap::new();
         for (id, declared) in all {
             let handle = limiter.handle(id).map_err(|error| error.to_string())?;
-            let deployment = Deployment::new(declared, handle, served.deployments.get(id).map(Arc::as_ref))?;
-            deployments.insert(id.to_owned(), Arc::new(deployment));
+            let deployment =
+                declared.deployment(handle, served.deployments.get(id).map(|(_, previous)| &**previous))?;
+            deployments.insert(id.to_owned(), (declared.clone(), Arc::new(deployment)));
         }
         *served = Served { limiter, deployments };
         Ok(())
     }
 
-    fn deployment(&self, id: &str) -> Option<Arc<Deployment>> {
-        self.served.read().unwrap_or_else(PoisonError::into_inner).deployments.get(id).cloned()
+    /// Returns the deployments that a request names, level by level.
+    fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
+        let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
+        let candidate = |id: &'a String| {
+            let deployment = served.deployments.get(id).map_or(&self.unlimited, |(_, deployment)| deployment);
+            Candidate { id, deployment: Arc::clone(deployment) }
+        };
+        request.levels.iter().map(|level| level.iter().map(&candidate).collect()).collect()
     }
 
     /// Charges all that can be spent now: an earlier owner, of which nothing is known but that
@@ -189,48 +200,28 @@ impl Book {
 
     /// Reserves at the first deployment that takes the request.
     pub(crate) async fn reserve(&self, request: Request, worker: u64) -> Reply {
-        let begun = Instant::now();
-        let is_only = request.levels.iter().flatten().count() == 1;
-        let mut steps = Steps::new(request.levels.iter());
-        let mut full = Vec::new();
-        while let Some(step) = steps.next() {
-            let (Step::Ask(id) | Step::Wait(id)) = step;
-            let Some(deployment) = self.deployment(id) else {
-                return Reply::Granted { id: 0, deployment: id.clone(), until: f64::MAX };
-            };
-            let asked = Asked::new(deployment, &request);
-            let decision = match step {
-                Step::Ask(_) => asked.now(asked.claim),
-                Step::Wait(_) if request.waits && is_only => asked.at_last(Duration::ZERO).await,
-                Step::Wait(_) => asked.soon().await,
-            };
-            match decision {
-                Ok(permit) => return self.granted(permit, asked, worker),
-                Err(denied) if steps.refused(step, &denied) => full.push((asked, denied)),
-                Err(_) => {}
-            }
+        let (levels, call) = (self.candidates(&request), request.call());
+        let is_sole_option = request.waits && levels.iter().flatten().count() == 1;
+        let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(is_sole_option);
+        let granted = match selector.next().await {
+            None if request.waits => selector.wait().await,
+            granted => granted,
+        };
+        match granted {
+            Some(granted) => self.granted(granted, &request, worker),
+            None => refusal(selector.rejection()),
         }
-        if request.waits && !is_only {
-            // First where it is served first, and then at the others, so that a burst fills all of them.
-            full.sort_by_key(ends_in);
-            for (turn, (asked, denied)) in full.iter_mut().enumerate() {
-                let waited = begun.elapsed();
-                if turn == 0 || waited.saturating_add(asked.handle.policy().wait) < asked.deployment.burst_wait {
-                    match asked.at_last(waited).await {
-                        Ok(permit) => return self.granted(permit, asked.clone(), worker),
-                        Err(later) => *denied = later,
-                    }
-                }
-            }
-        }
-        refusal(full)
     }
 
-    /// Keeps a reservation at a deployment, and returns what its worker is told.
-    fn granted(&self, permit: Permit<'static>, mut asked: Asked, worker: u64) -> Reply {
-        let (deployment, until) = (asked.deployment.declared.id.clone(), asked.deployment.until(permit.reserved_at()));
-        asked.claim = permit.claim();
-        match self.opened(asked.charge(permit, &self.observer), Some(asked), worker) {
+    /// Stores a reservation at a deployment, and returns the reply to its worker.
+    fn granted(&self, granted: Granted<'_, Candidate<'_>>, request: &Request, worker: u64) -> Reply {
+        let deployment = granted.candidate.id.to_owned();
+        if Arc::ptr_eq(&granted.candidate.deployment, &self.unlimited) {
+            return Reply::Granted { id: 0, deployment, until: f64::MAX };
+        }
+        let asked = Asked::new(&granted, request);
+        let until = asked.until(granted.permit.reserved_at());
+        match self.opened(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
             Some(id) => Reply::Granted { id, deployment, until },
             None => Reply::Wrong(GONE.to_owned()),
         }
@@ -283,20 +274,19 @@ impl Book {
 
     /// Returns which deployments would take the request now. One that will wait is not refused if none does.
     pub(crate) async fn room(&self, request: Request) -> Reply {
-        let (mut room, mut full) = (Vec::new(), Vec::new());
-        for id in request.levels.iter().flatten() {
-            let Some(deployment) = self.deployment(id) else {
-                room.push(id.clone());
-                continue;
-            };
-            let asked = Asked::new(deployment, &request);
-            // Dropped at once, the permit gives itself back.
-            match asked.soon().await.map(drop) {
-                Ok(()) => room.push(id.clone()),
-                Err(denied) => full.push((asked, denied)),
+        let (levels, call) = (self.candidates(&request), request.call());
+        let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None);
+        let mut room = Vec::new();
+        for level in &levels {
+            for candidate in level {
+                // Dropping the permit refunds it.
+                if selector.again(candidate).await.is_some() {
+                    room.push(candidate.id.to_owned());
+                }
             }
         }
-        if room.is_empty() && !full.is_empty() && !request.waits { refusal(full) } else { Reply::Room(room) }
+        let is_full = room.is_empty() && levels.iter().any(|level| !level.is_empty());
+        if is_full && !request.waits { refusal(selector.rejection()) } else { Reply::Room(room) }
     }
 
     /// Keeps a reservation until it is settled, and returns its number; `None` if its worker ended while its request
@@ -427,18 +417,20 @@ fn charge_what_stands(handle: &Handle) -> bool {
     charged
 }
 
-/// Returns after which time a refusal ends.
-fn ends_in((_, denied): &(Asked, Denied)) -> Duration {
-    denied.retry_after().unwrap_or(Duration::MAX)
+/// Returns a deployment that admits every request.
+fn unlimited() -> Result<Deployment, String> {
+    let declared = Declared { id: "unlimited".into(), rpm: Some(quotum::Quota::MAX_AMOUNT), ..Declared::default() };
+    let limiter = declared.add_to(Limiter::builder())?.build().map_err(|error| error.to_string())?;
+    declared.deployment(limiter.handle(&declared.id).map_err(|error| error.to_string())?, None)
 }
 
-/// Returns what is told of a request that no deployment takes, which is the refusal that ends first, and counts that.
-fn refusal(full: Vec<(Asked, Denied)>) -> Reply {
-    let Some((asked, denied)) = full.into_iter().min_by_key(ends_in) else {
-        return Reply::Wrong("no deployment was named".to_owned());
-    };
-    asked.handle.count_refusal(&denied);
-    Reply::Refused(Refusal::of(&asked.deployment.declared.id, &denied))
+/// Returns the reply to a request that no deployment admits.
+fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
+    match rejection {
+        Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
+        // Candidates here are always available.
+        _ => Reply::Wrong("no deployment was named".to_owned()),
+    }
 }
 
 impl Payer {
@@ -463,11 +455,11 @@ impl Payer {
 mod tests {
     use quotum::Portion;
     use quotum::ledger::WindowKind;
+    use serde_json::{Value, json};
 
-    use super::super::message::{Mode, Terms};
     use super::*;
 
-    fn declared(terms: Terms) -> Declared {
+    fn declared(terms: Value) -> Declared {
         // So slow that no slice of a bucket ends while this runs: one takes two hours.
         let amount = Some(100);
         Declared {
@@ -483,15 +475,20 @@ mod tests {
 
     #[test]
     fn a_deployment_counts_as_its_provider_does() {
-        let of = |provider: &str| declared(Terms { provider: Some(provider.into()), ..Terms::default() });
+        let of = |provider: &str| declared(json!({ "provider": provider }));
         let kinds = |declared: Declared| -> Vec<WindowKind> {
-            declared.quotas().expect("they can be kept").into_iter().map(|quota| quota.kind()).collect()
+            declared
+                .quotas(&declared.read_terms().unwrap())
+                .expect("they can be kept")
+                .into_iter()
+                .map(|quota| quota.kind())
+                .collect()
         };
         assert!(kinds(of("openai")).iter().all(|kind| matches!(kind, WindowKind::Bucket { .. })));
         let azure = kinds(of("azure"));
-        assert_eq!((&azure[..4], &azure[4..]), (&kinds(declared(Terms::default()))[..], &kinds(of("openai"))[..]));
+        assert_eq!((&azure[..4], &azure[4..]), (&kinds(declared(Value::Null))[..], &kinds(of("openai"))[..]));
         let bedrock = of("bedrock");
-        assert_eq!(bedrock.metering(bedrock.profile().expect("it is known")).cached_input, Some(Portion::ZERO));
+        assert_eq!(bedrock.read_terms().unwrap().metering(Default::default()).cached_input, Some(Portion::ZERO));
         let unknown = Book::new(Limiter::builder(), &[of("acme")], Arc::new(()))
             .map(drop)
             .expect_err("there is no such provider");
@@ -500,17 +497,17 @@ mod tests {
 
     #[test]
     fn all_that_an_earlier_owner_may_have_spent_is_charged_whatever_the_kind() {
-        let bucket = Terms { kind: Some("bucket".into()), burst: Some(100_000), ..Terms::default() };
-        let elastic = Terms { mode: Some(Mode::Elastic { beta: 0.1 }), ..bucket.clone() };
-        let sliding = Terms { kind: Some("sliding".into()), ..Terms::default() };
-        for terms in [bucket, elastic, sliding, Terms::default()] {
+        let bucket = json!({ "kind": "bucket", "burst": 100_000 });
+        let elastic = json!({ "kind": "bucket", "burst": 100_000, "mode": { "elastic": { "beta": 0.1 } } });
+        let sliding = json!({ "kind": "sliding" });
+        for terms in [bucket, elastic, sliding, Value::Null] {
             let book = Book::new(Limiter::builder(), &[declared(terms.clone())], Arc::new(())).expect("it can be kept");
             book.forfeit();
             let handle = book.limiter().handle("gpt").expect("it was declared");
             // A window of a minute may have ended meanwhile, and the next one is the new owner's.
             let standings = handle.standings().into_iter();
             let left: Vec<_> = standings.filter(|standing| standing.used > 0).collect();
-            assert!(left.len() == 4 || terms.burst.is_none(), "{left:?}");
+            assert!(left.len() == 4 || terms["burst"].is_null(), "{left:?}");
             assert!(left.iter().all(|standing| standing.spendable == 0), "{left:?}");
             assert!(left.iter().all(|standing| standing.used >= standing.limit), "{left:?}");
         }

@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quotum::layer::parts::Profile;
+use quotum::layer::Tokenizer;
 use quotum::layer::parts::Prompts;
-use quotum::layer::{Reserve, Tokenizer, Unreported};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -46,14 +45,21 @@ pub(crate) struct Declared {
     /// Whether a deployment with the same limit has paired buckets. [`declared`] sets it.
     #[serde(default)]
     pub(crate) shares_paired_buckets: bool,
-    /// The longest `edge` of the deployments with the same limit, in seconds. [`declared`] sets it.
+    /// The longest `edge` of the deployments with the same limit. [`declared`] sets it.
     #[serde(default)]
-    pub(crate) longest_edge: f64,
-    /// The classes of callers that share its limits, with their weights.
+    pub(crate) longest_edge: Duration,
+    /// The tokenizer of its prompts. [`declared`] sets it.
     #[serde(default)]
-    pub(crate) classes: BTreeMap<String, u32>,
+    pub(crate) tokenizer: Tokenizer,
+    /// The longest that a request waits here. [`declared`] sets it.
     #[serde(default)]
-    pub(crate) terms: Terms,
+    pub(crate) burst_wait: Duration,
+    /// LiteLLM's `priority_reservation` and `priority_reservation_settings`, under these names.
+    #[serde(default)]
+    pub(crate) priorities: Value,
+    /// `model_info.quotum`.
+    #[serde(default)]
+    pub(crate) terms: Value,
 }
 
 /// Reads a JSON list of deployments.
@@ -67,59 +73,21 @@ pub(crate) fn declared(deployments: &str) -> Result<Vec<Declared>, String> {
         serde_json::from_value(written).map_err(|error| format!("deployment {id:?}: {error}"))
     };
     let mut all = written.into_iter().map(read).collect::<Result<Vec<Declared>, _>>()?;
-    let limit = |one: &Declared| one.terms.limit_id.as_ref().unwrap_or(&one.id).clone();
-    let mut limits: BTreeMap<String, (bool, f64)> = BTreeMap::new();
-    for one in &all {
-        let (is_paired, edge) = limits.entry(limit(one)).or_default();
-        (*is_paired, *edge) = (*is_paired || one.terms.pairs_buckets(), edge.max(one.terms.edge.unwrap_or(0.0)));
-    }
+    let mut limits: BTreeMap<String, (bool, Duration)> = BTreeMap::new();
+    let mut names = Vec::new();
     for one in &mut all {
-        (one.shares_paired_buckets, one.longest_edge) = limits.get(&limit(one)).copied().unwrap_or_default();
+        let terms = one.read_terms()?;
+        (one.tokenizer, one.burst_wait) =
+            (terms.metering(Tokenizer::of_model(&one.model)).tokenizer, terms.burst_wait());
+        let name = terms.limit_id().unwrap_or(&one.id).to_owned();
+        let (is_paired, edge) = limits.entry(name.clone()).or_default();
+        (*is_paired, *edge) = (*is_paired || terms.pairs_buckets(), terms.edge().unwrap_or_default().max(*edge));
+        names.push(name);
+    }
+    for (one, name) in all.iter_mut().zip(names) {
+        (one.shares_paired_buckets, one.longest_edge) = limits.get(&name).copied().unwrap_or_default();
     }
     Ok(all)
-}
-
-/// What stands in `model_info.quotum`: how the limits are applied. Durations in seconds.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct Terms {
-    /// Whose way to count is used where the other terms say nothing: `openai`, `azure`, ...
-    pub(crate) provider: Option<String>,
-    /// `fixed` or `sliding`, or `bucket` with `burst`.
-    pub(crate) kind: Option<String>,
-    pub(crate) parts: Option<u8>,
-    pub(crate) burst: Option<u64>,
-    /// `strict`, `observe` or `{"elastic": {"beta": 0.05}}`.
-    pub(crate) mode: Option<Mode>,
-    pub(crate) wait: Option<f64>,
-    pub(crate) burst_wait: Option<f64>,
-    pub(crate) edge: Option<f64>,
-    pub(crate) reserve: Option<Reserve>,
-    pub(crate) default_max_tokens: Option<u64>,
-    /// What prompts are counted with; by default what the model counts with.
-    pub(crate) tokenizer: Option<Tokenizer>,
-    pub(crate) unreported: Option<Unreported>,
-    pub(crate) limit_id: Option<String>,
-    pub(crate) weights: Option<Weights>,
-}
-
-impl Terms {
-    pub(super) fn names_kind(&self) -> bool {
-        self.kind.is_some() || self.parts.is_some() || self.burst.is_some()
-    }
-
-    /// Returns whether per-minute limits are also enforced as token buckets.
-    pub(super) fn pairs_buckets(&self) -> bool {
-        !self.names_kind() && self.provider.as_deref().and_then(Profile::named).is_some_and(Profile::pairs_buckets)
-    }
-}
-
-/// How much a token counts in `tpm`, where that differs from the provider's profile.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct Weights {
-    pub(crate) output: Option<u64>,
-    pub(crate) cached_input: Option<f64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

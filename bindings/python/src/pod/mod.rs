@@ -185,7 +185,7 @@ impl Shared {
 
     /// Returns what the prompts of any deployment are counted with.
     fn tokenizers(&self) -> Vec<Tokenizer> {
-        self.declared.lock().unwrap_or_else(PoisonError::into_inner).iter().map(Declared::tokenizer).collect()
+        self.declared.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|one| one.tokenizer).collect()
     }
 
     /// Asks the owner; waits a moment for one.
@@ -216,7 +216,7 @@ impl Shared {
         }
         let (Ask::Reserve(request) | Ask::Room(request)) = ask else { return ANSWER_WITHIN };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
-        let waits = declared.iter().filter_map(|one| one.burst_wait().ok());
+        let waits = declared.iter().map(|one| one.burst_wait);
         let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
         let fetches = STEP_WAIT * request.levels.iter().flatten().count() as u32;
         (ANSWER_WITHIN + fetches).saturating_add(longest)

@@ -1,0 +1,51 @@
+//! A deployment as admission sees it, the same for the proxy and for Python: its limits, classes, meter and waits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::layer::Metering;
+use crate::layer::parts::{Counting, Meter, Profile};
+use crate::{Claim, Handle, Quota};
+
+/// The settings of a deployment that the limiter does not hold.
+#[derive(Debug)]
+pub struct Settings<'a> {
+    pub quotas: Vec<Quota>,
+    pub classes: Vec<&'a str>,
+    pub metering: Metering,
+    pub counting: Counting,
+    /// The upstream's name of the model, which decides how images are counted.
+    pub model: &'a str,
+    pub burst_wait: Duration,
+    pub profile: &'static Profile,
+}
+
+/// One deployment, ready to admit requests.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Deployment {
+    pub handle: Handle,
+    pub meter: Arc<Meter>,
+    /// The longest that a request waits here.
+    pub burst_wait: Duration,
+    pub profile: &'static Profile,
+    classes: Vec<(String, Handle)>,
+}
+
+impl Deployment {
+    /// Returns a deployment that keeps what its `previous` version has learned about prompts and responses.
+    pub fn new(handle: Handle, settings: Settings<'_>, previous: Option<&Self>) -> Self {
+        let Settings { quotas, classes, metering, counting, model, burst_wait, profile } = settings;
+        let meter = Meter::new(metering, handle.policy().mode, quotas).counting(counting).of_model(model);
+        let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));
+        let classes = classes.into_iter().filter_map(|class| Some((class.to_owned(), handle.class(class)?))).collect();
+        Self { handle, meter, burst_wait, profile, classes }
+    }
+
+    /// Returns the handle that reserves for a caller of a class. An unknown class is the default one.
+    pub fn handle_for(&self, class: Option<&str>, caller: Option<&[u8]>, claim: Claim) -> &Handle {
+        let own = class.and_then(|class| self.classes.iter().find(|(name, _)| name == class));
+        let handle = own.map_or(&self.handle, |(_, handle)| handle);
+        caller.map_or(handle, |caller| handle.for_caller(caller, claim))
+    }
+}

@@ -1,0 +1,292 @@
+//! Selection of the deployment that admits a request, the same for the proxy and for Python (docs/decisions/0055).
+//!
+//! A request probes the deployments in order, then waits at the full ones, and is then rejected. A rejection is counted
+//! once, and names the deployment that will have room first.
+
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::HeaderMap;
+use tokio::time::Instant;
+
+use super::choose::{Step, Steps};
+use super::deployment::Deployment;
+use crate::layer::Call;
+use crate::layer::parts::Prompts;
+use crate::telemetry::Telemetry;
+use crate::{Acquire, Claim, Denied, Handle, Permit};
+
+/// A request, as far as admission needs it.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    pub call: &'a Call,
+    pub prompts: &'a Prompts,
+    /// The caller's class, if it has one.
+    pub class: Option<&'a str>,
+    /// What distinguishes the caller from the others of its class.
+    pub caller: Option<&'a [u8]>,
+    /// The request's headers, if its sender is a gateway that may name a class in them.
+    pub gateway_headers: Option<&'a HeaderMap>,
+}
+
+/// Whether an upstream should get requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Availability {
+    Available,
+    /// Its responses were errors. It is used only if no other deployment can be.
+    Cooldown,
+    /// It asked for a pause, which lasts this much longer.
+    Paused(Duration),
+    /// It cannot be reached, and is tried again after this time.
+    Unreachable(Duration),
+}
+
+/// A deployment that may serve a request. The defaults suit a user that does not track its upstreams' health.
+pub trait Candidate {
+    fn deployment(&self) -> &Deployment;
+
+    /// Returns the request's class at this deployment.
+    fn class<'r>(&self, request: &Request<'r>) -> Option<&'r str> {
+        request.class
+    }
+
+    /// Is called before reserving.
+    fn availability(&self, _request: &Request<'_>) -> Availability {
+        Availability::Available
+    }
+
+    /// Is called after reserving, and may claim the one probe of a circuit breaker. `has_waited` says whether time has
+    /// passed since [`Candidate::availability`].
+    fn enter(&self, _request: &Request<'_>, _has_waited: bool) -> Availability {
+        Availability::Available
+    }
+}
+
+/// A reservation, and the deployment that it is for.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Granted<'a, C> {
+    pub candidate: &'a C,
+    /// The handle of the request's class.
+    pub handle: &'a Handle,
+    pub permit: Permit<'static>,
+}
+
+/// Why a deployment does not admit a request.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Rejection<'a> {
+    /// Its limits have no room for this claim in this handle's class.
+    Denied(&'a Handle, Claim, Denied),
+    /// See [`Availability::Paused`].
+    Paused(Duration),
+    /// See [`Availability::Unreachable`].
+    Unreachable(Duration),
+}
+
+impl Rejection<'_> {
+    fn ends_in(&self) -> Duration {
+        match self {
+            Self::Denied(_, _, denied) => denied.retry_after().unwrap_or(Duration::MAX),
+            Self::Paused(left) | Self::Unreachable(left) => *left,
+        }
+    }
+}
+
+/// How long a reservation may wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Patience {
+    None,
+    /// A few milliseconds, for peers' rights.
+    Peers,
+    /// Up to `wait` or `burst_wait`, also for refunds and the next window.
+    Full,
+}
+
+/// The selection for one request. It can continue after an upstream has failed.
+///
+/// `L` yields the levels in order of preference, and `I` the candidates of one level.
+#[derive(Debug)]
+pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
+    request: Request<'a>,
+    telemetry: Option<&'a Telemetry>,
+    steps: Steps<L, I>,
+    /// The first candidate in cooldown.
+    last_resort: Option<&'a C>,
+    /// The latest rejection by each candidate, ordered by when it ends.
+    rejections: Vec<(&'a C, Rejection<'a>)>,
+    waited: Duration,
+    is_sole_option: bool,
+}
+
+impl<'a, C, L, I> Selector<'a, C, L, I>
+where
+    C: Candidate,
+    L: Iterator<Item: IntoIterator<IntoIter = I>>,
+    I: ExactSizeIterator<Item = &'a C>,
+{
+    /// `telemetry` receives the time that decisions and waits take.
+    pub fn new(levels: L, request: Request<'a>, telemetry: Option<&'a Telemetry>) -> Self {
+        let (steps, rejections, waited) = (Steps::new(levels), Vec::new(), Duration::ZERO);
+        Self { request, telemetry, steps, last_resort: None, rejections, waited, is_sole_option: false }
+    }
+
+    /// Declares that there is one candidate and no fallback, so that [`Selector::next`] does all the waiting.
+    pub fn sole_option(self, is_sole_option: bool) -> Self {
+        Self { is_sole_option, ..self }
+    }
+
+    /// Returns how long the request has waited so far.
+    pub fn waited(&self) -> Duration {
+        self.waited
+    }
+
+    /// Reserves at the next candidate that has room, or `None` if no further one has.
+    pub async fn next(&mut self) -> Option<Granted<'a, C>> {
+        while let Some(step) = self.steps.next() {
+            let (candidate, patience) = match step {
+                Step::Ask(candidate) => (candidate, Patience::None),
+                Step::Wait(candidate) if self.is_sole_option => (candidate, Patience::Full),
+                Step::Wait(candidate) => (candidate, Patience::Peers),
+            };
+            if !self.note(candidate, candidate.availability(&self.request)) {
+                continue;
+            }
+            match self.reserve(candidate, patience).await {
+                Ok(granted) if self.enter(candidate) => return Some(granted),
+                // Dropping the permit refunds it.
+                Ok(_) => {}
+                Err((handle, claim, denied)) if self.steps.refused(step, &denied) => {
+                    self.reject(candidate, Rejection::Denied(handle, claim, denied));
+                }
+                Err(_) => {}
+            }
+        }
+        // An upstream in cooldown is a worse choice than a healthy one that has room later.
+        let candidate = self.last_resort.take()?;
+        if self.rejections.first().is_some_and(|(_, soonest)| !matches!(soonest, Rejection::Unreachable(_))) {
+            return None;
+        }
+        self.again(candidate).await
+    }
+
+    /// Waits at the full candidates after [`Selector::next`] has found none with room, soonest first. It moves on as
+    /// long as their `burst_wait` allows, so that a burst fills all of them.
+    pub async fn wait(&mut self) -> Option<Granted<'a, C>> {
+        let Some((_, Rejection::Denied(_, _, soonest))) = self.rejections.first() else { return None };
+        if self.is_sole_option || matches!(soonest, Denied::TooLarge { .. }) {
+            return None;
+        }
+        let full = self.rejections.iter().filter(|(_, rejection)| matches!(rejection, Rejection::Denied(..)));
+        let full: Vec<&'a C> = full.map(|(candidate, _)| *candidate).collect();
+        for (turn, candidate) in full.into_iter().enumerate() {
+            let deployment = candidate.deployment();
+            if turn > 0 && self.waited.saturating_add(deployment.handle.policy().wait) >= deployment.burst_wait {
+                continue;
+            }
+            if let Some(granted) = self.wait_at(candidate).await
+                && self.enter(candidate)
+            {
+                return Some(granted);
+            }
+        }
+        None
+    }
+
+    /// Reserves at one candidate, whatever its health, and waits only for peers' rights.
+    pub async fn again(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
+        self.reserve_or_reject(candidate, Patience::Peers).await
+    }
+
+    /// Reserves at one candidate, whatever its health, and waits as long as it allows.
+    pub async fn wait_at(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
+        self.reserve_or_reject(candidate, Patience::Full).await
+    }
+
+    /// Returns the rejection that ends first, and counts it if it is a limit's. `None` if nothing was rejected.
+    pub fn rejection(&mut self) -> Option<(&'a C, Rejection<'a>)> {
+        let (candidate, rejection) = self.rejections.drain(..).next()?;
+        if let Rejection::Denied(handle, _, denied) = &rejection {
+            handle.count_refusal(denied);
+        }
+        Some((candidate, rejection))
+    }
+
+    async fn reserve_or_reject(&mut self, candidate: &'a C, patience: Patience) -> Option<Granted<'a, C>> {
+        let reserved = self.reserve(candidate, patience).await;
+        reserved
+            .map_err(|(handle, claim, denied)| self.reject(candidate, Rejection::Denied(handle, claim, denied)))
+            .ok()
+    }
+
+    async fn reserve(
+        &mut self,
+        candidate: &'a C,
+        patience: Patience,
+    ) -> Result<Granted<'a, C>, (&'a Handle, Claim, Denied)> {
+        let (deployment, Request { call, prompts, caller, .. }) = (candidate.deployment(), self.request);
+        let claim = deployment.meter.claim(call, prompts);
+        let handle = deployment.handle_for(candidate.class(&self.request), caller, claim);
+        let outlook = || deployment.meter.outlook(call, prompts);
+        let decision = if patience == Patience::None {
+            let begun = std::time::Instant::now();
+            let decision = handle.probe(claim);
+            self.telemetry.inspect(|telemetry| telemetry.decided(begun.elapsed()));
+            decision.map(Permit::into_owned)
+        } else {
+            let acquire = match patience {
+                Patience::Full => {
+                    handle.acquire(claim).in_bursts(deployment.burst_wait.saturating_sub(self.waited), &outlook)
+                }
+                _ => handle.acquire(claim).tentative(),
+            };
+            self.timed(acquire).await
+        };
+        let permit = decision.map_err(|denied| (handle, claim, denied))?;
+        self.forget(candidate);
+        Ok(Granted { candidate, handle, permit })
+    }
+
+    /// Runs a reservation, and records how long it took if it was decided at once, or else how long it waited.
+    async fn timed(&mut self, acquire: Acquire<'_>) -> Result<Permit<'static>, Denied> {
+        let mut acquire = pin!(acquire);
+        let begun = std::time::Instant::now();
+        if let Poll::Ready(decision) = std::future::poll_fn(|cx| Poll::Ready(acquire.as_mut().poll(cx))).await {
+            self.telemetry.inspect(|telemetry| telemetry.decided(begun.elapsed()));
+            return decision.map(Permit::into_owned);
+        }
+        let parked = Instant::now();
+        let decision = acquire.await;
+        let waited = parked.elapsed();
+        self.telemetry.inspect(|telemetry| telemetry.waited(waited));
+        self.waited += waited;
+        decision.map(Permit::into_owned)
+    }
+
+    fn enter(&mut self, candidate: &'a C) -> bool {
+        self.note(candidate, candidate.enter(&self.request, !self.waited.is_zero()))
+    }
+
+    /// Returns whether a candidate is available, and records the reason if it is not.
+    fn note(&mut self, candidate: &'a C, availability: Availability) -> bool {
+        match availability {
+            Availability::Available => return true,
+            Availability::Cooldown => _ = self.last_resort.get_or_insert(candidate),
+            Availability::Paused(left) => self.reject(candidate, Rejection::Paused(left)),
+            Availability::Unreachable(left) => self.reject(candidate, Rejection::Unreachable(left)),
+        }
+        false
+    }
+
+    fn reject(&mut self, candidate: &'a C, rejection: Rejection<'a>) {
+        self.forget(candidate);
+        let place = self.rejections.partition_point(|(_, other)| other.ends_in() <= rejection.ends_in());
+        self.rejections.insert(place, (candidate, rejection));
+    }
+
+    fn forget(&mut self, candidate: &C) {
+        self.rejections.retain(|(other, _)| !std::ptr::eq(*other, candidate));
+    }
+}

@@ -1,0 +1,60 @@
+//! The setting `kind` of a limit. The kind's own settings may be inside it or beside it.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::value::{quoted, whole};
+use crate::ledger::{WindowKind, Zone};
+
+const KINDS: &str = "use fixed, sliding, { bucket: { burst: 5000 } } or day";
+
+/// Reads a kind of window. `zone` looks up a time zone.
+///
+/// # Errors
+/// Says what to write instead.
+pub fn kind<'a>(
+    written: Option<&'a Value>,
+    beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
+    zone: impl FnOnce(&str) -> Result<Zone, String>,
+) -> Result<WindowKind, String> {
+    let (name, inside) = match written {
+        None => ("fixed", None),
+        Some(Value::String(name)) => (name.as_str(), None),
+        Some(Value::Object(kinds)) => match kinds.iter().next().filter(|_| kinds.len() == 1) {
+            Some((name, Value::Object(settings))) => (name.as_str(), Some(settings)),
+            Some((name, other)) => return Err(format!("{} is not the settings of `{name}`; {KINDS}", quoted(other))),
+            None => return Err(format!("names not one kind of window; {KINDS}")),
+        },
+        Some(other) => return Err(format!("{} is not a kind of window; {KINDS}", quoted(other))),
+    };
+    let inside = inside.into_iter().flatten().map(|(setting, value)| (setting.as_str(), value));
+    let mut settings: BTreeMap<&str, &Value> = inside.chain(beside).collect();
+    let kind = match name {
+        "fixed" => WindowKind::Fixed,
+        "sliding" => match settings.remove("parts") {
+            None => WindowKind::SLIDING,
+            Some(parts) => {
+                let wrong = format!("{} is not a number of parts: 1 to {}", quoted(parts), WindowKind::MAX_PARTS);
+                WindowKind::Sliding { parts: whole(parts).and_then(|parts| parts.try_into().ok()).ok_or(wrong)? }
+            }
+        },
+        "bucket" => {
+            let burst = settings.remove("burst").ok_or("a bucket needs its size: { bucket: { burst: 5000 } }")?;
+            let wrong = format!("{} is not a burst: a whole number of units, at least 1", quoted(burst));
+            WindowKind::Bucket { burst: whole(burst).and_then(|burst| burst.try_into().ok()).ok_or(wrong)? }
+        }
+        "day" => match settings.remove("time_zone") {
+            None => WindowKind::Day { zone: Zone::UTC },
+            Some(Value::String(text)) => WindowKind::Day { zone: zone(text)? },
+            Some(other) => {
+                return Err(format!("{} is not a time zone; write one like Europe/Berlin or '+02:00'", quoted(other)));
+            }
+        },
+        other => return Err(format!("`{other}` is not a kind of window; {KINDS}")),
+    };
+    match settings.keys().next() {
+        Some(setting) => Err(format!("`{setting}` is not a setting of {name} windows")),
+        None => Ok(kind),
+    }
+}

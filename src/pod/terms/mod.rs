@@ -1,0 +1,236 @@
+//! `model_info.quotum` of a LiteLLM deployment, read in the same way by the proxy and by the callback.
+//!
+//! The input is JSON, because the proxy has it from YAML and the callback from Python. quotum's own file shares the
+//! readers of `kind` and `mode`.
+
+mod kind;
+mod mode;
+mod priority;
+mod value;
+
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+pub use self::kind::kind;
+pub use self::mode::mode;
+pub use self::priority::class_weights;
+pub use self::value::Problem;
+use self::value::{choice, duration, number, quoted, text, whole};
+use super::choose::{BURST_WAIT, WAIT};
+use crate::layer::parts::{Counting, Profile, paired_bucket};
+use crate::layer::{Metering, Reserve, Tokenizer, Unreported};
+use crate::ledger::WindowKind;
+use crate::{Mode, Policy, Portion, Quota, Unit};
+
+const NAMES: &str = "kind, parts, burst, mode, weights, provider, reserve, default_max_tokens, tokenizer, edge, wait, \
+                     burst_wait, limit_id, unreported";
+
+/// The largest weight of an output token.
+const MAX_OUTPUT_WEIGHT: u64 = 1_000_000;
+
+/// The terms of one deployment. Every one that is `None` has its default.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Terms {
+    provider: Option<&'static Profile>,
+    kind: Option<WindowKind>,
+    mode: Option<Mode>,
+    wait: Option<Duration>,
+    burst_wait: Option<Duration>,
+    edge: Option<Duration>,
+    reserve: Option<Reserve>,
+    default_max_tokens: Option<u64>,
+    tokenizer: Option<Tokenizer>,
+    unreported: Option<Unreported>,
+    limit_id: Option<String>,
+    output_weight: Option<u64>,
+    cached_input_weight: Option<f64>,
+}
+
+impl Terms {
+    /// Reads the terms. `null` counts as absent everywhere.
+    ///
+    /// # Errors
+    /// Every invalid or unknown term.
+    pub fn read(written: &Value) -> Result<Self, Vec<Problem>> {
+        let mut terms = Self::default();
+        let map = match written {
+            Value::Null => return Ok(terms),
+            Value::Object(map) => map,
+            other => {
+                let advice = "write { kind: sliding }, or its terms one a line below it";
+                return Err(vec![Problem::new(format!("has no terms; {advice}, instead of {}", quoted(other)))]);
+            }
+        };
+        let mut problems: Vec<Problem> = Vec::new();
+        for (name, value) in map {
+            problems.extend(terms.set(name, value).err().map(|problem| problem.under(name)));
+        }
+        problems.extend(terms.set_kind(map).err().map(|message| Problem::new(message).under("kind")));
+        if problems.is_empty() { Ok(terms) } else { Err(problems) }
+    }
+
+    fn set(&mut self, name: &str, value: &Value) -> Result<(), Problem> {
+        match name {
+            "beta" => return Err(Problem::new("belongs into its mode; write mode: { elastic: { beta: 0.05 } }")),
+            _ if !NAMES.split(", ").any(|known| known == name) => {
+                return Err(Problem::new(format!("is no term; there are {NAMES}")));
+            }
+            _ if value.is_null() => {}
+            "provider" => {
+                self.provider = Some(choice(value, &Profile::all().each_ref().map(|profile| (profile.name, profile)))?);
+            }
+            "mode" => self.mode = Some(mode(value, true)?),
+            "wait" => self.wait = Some(duration(value)?),
+            "burst_wait" => self.burst_wait = Some(duration(value)?),
+            "edge" => self.edge = Some(duration(value)?),
+            "reserve" => {
+                let choices = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
+                self.reserve = Some(choice(value, &choices)?);
+            }
+            "default_max_tokens" => {
+                let tokens = number(value).filter(|tokens| *tokens == 0.0 || *tokens >= 1.0);
+                let problem = || Problem::new(format!("{} is not a number of tokens", quoted(value)));
+                self.default_max_tokens = Some(tokens.ok_or_else(problem)? as u64);
+            }
+            "tokenizer" => self.tokenizer = tokenizer(value)?,
+            "unreported" => {
+                let choices = [("reserved", Unreported::Reserved), ("counted", Unreported::Counted)];
+                self.unreported = Some(choice(value, &choices)?);
+            }
+            "limit_id" => self.limit_id = Some(text(value)?),
+            "weights" => {
+                let weights = value.as_object();
+                for (name, weight) in
+                    weights.ok_or_else(|| Problem::new("is not a mapping. Write it like { output: 10 }"))?
+                {
+                    self.set_weight(name, weight).map_err(|message| Problem::new(message).under(name))?;
+                }
+            }
+            // `kind`, `parts` and `burst` are read together.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn set_weight(&mut self, name: &str, value: &Value) -> Result<(), String> {
+        match name {
+            "output" | "cached_input" if value.is_null() => {}
+            "output" => {
+                let weight = whole(value).filter(|weight| (1..=MAX_OUTPUT_WEIGHT).contains(weight));
+                self.output_weight =
+                    Some(weight.ok_or_else(|| format!("is not a whole number between 1 and {MAX_OUTPUT_WEIGHT}"))?);
+            }
+            "cached_input" => {
+                let weight = number(value).filter(|weight| (0.0..=1.0).contains(weight));
+                self.cached_input_weight = Some(weight.ok_or("is not a number between 0 and 1")?);
+            }
+            _ => return Err("is an unknown field. Use output or cached_input".into()),
+        }
+        Ok(())
+    }
+
+    fn set_kind(&mut self, map: &Map<String, Value>) -> Result<(), String> {
+        let get = |name| map.get(name).filter(|value| !value.is_null());
+        let beside: Vec<_> = ["parts", "burst"].into_iter().filter_map(|name| Some((name, get(name)?))).collect();
+        if get("kind").is_some() || !beside.is_empty() {
+            self.kind = Some(kind(get("kind"), beside, |_| Err("these limits are per minute. Use tpd or rpd".into()))?);
+        }
+        Ok(())
+    }
+
+    /// Returns the provider's way of counting.
+    pub fn profile(&self) -> &'static Profile {
+        self.provider.unwrap_or(Profile::none())
+    }
+
+    /// Returns the name of the limit that this deployment shares with others.
+    pub fn limit_id(&self) -> Option<&str> {
+        self.limit_id.as_deref()
+    }
+
+    /// Returns the `edge` that was written.
+    pub const fn edge(&self) -> Option<Duration> {
+        self.edge
+    }
+
+    /// Returns the quota of one per-minute limit.
+    ///
+    /// # Errors
+    /// If the amount is out of range, or does not fit the kind of window.
+    pub fn quota(&self, unit: Unit, amount: u64) -> Result<Quota, String> {
+        let quota = Quota::new(unit, amount, Duration::from_secs(60));
+        let quota = match self.kind {
+            Some(kind) => quota.and_then(|quota| quota.of_kind(kind)),
+            None => quota.map(|quota| self.profile().usual(quota)),
+        };
+        quota.map_err(|error| error.to_string())
+    }
+
+    /// Returns whether the provider's fixed minutes are also enforced as token buckets.
+    pub fn pairs_buckets(&self) -> bool {
+        self.kind.is_none() && !matches!(self.mode, Some(Mode::Sum { .. })) && self.profile().pairs_buckets()
+    }
+
+    /// Returns the token buckets that are enforced beside these quotas, if they leave room for `edge`.
+    pub fn paired_buckets(quotas: &[Quota], edge: Duration) -> Vec<Quota> {
+        quotas.iter().copied().filter_map(paired_bucket).filter(|bucket| edge <= bucket.lead()).collect()
+    }
+
+    /// Returns the policy for these quotas. `default_edge` is cut to what the shortest window allows.
+    ///
+    /// # Errors
+    /// If `edge` or `mode` does not fit the quotas.
+    pub fn policy(&self, quotas: &[Quota], default_edge: Duration) -> Result<Policy, Problem> {
+        let mode = self.mode.unwrap_or(Mode::Strict);
+        if matches!(mode, Mode::Sum { .. })
+            && quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }))
+        {
+            let message = "`sum` cannot be combined with `bucket` windows. Use strict or elastic, or another kind";
+            return Err(Problem::new(message).under("mode"));
+        }
+        let longest = quotas.iter().map(|quota| quota.lead()).min().unwrap_or(Duration::MAX);
+        if self.edge.is_some_and(|edge| edge > longest) {
+            let message = format!("must be at most {longest:?}, a quarter of the shortest window");
+            return Err(Problem::new(message).under("edge"));
+        }
+        let edge = self.edge.unwrap_or(default_edge.min(longest));
+        Ok(Policy { mode, wait: self.wait.unwrap_or(WAIT), edge, limit_id: self.limit_id.clone() })
+    }
+
+    /// Returns the longest that a request waits at this deployment.
+    pub fn burst_wait(&self) -> Duration {
+        self.burst_wait.or(self.wait).unwrap_or(BURST_WAIT).max(self.wait.unwrap_or(WAIT))
+    }
+
+    /// Returns how requests are estimated. `tokenizer` is the model's own.
+    pub fn metering(&self, tokenizer: Tokenizer) -> Metering {
+        let usual = Metering::default();
+        Metering {
+            reserve: self.reserve.unwrap_or(usual.reserve),
+            // A weight of 1 is not a portion, and means no discount.
+            cached_input: self
+                .cached_input_weight
+                .map_or(self.profile().cached_input, |weight| Portion::new(weight).ok()),
+            unreported: self.unreported.unwrap_or(usual.unreported),
+            tokenizer: self.tokenizer.unwrap_or(tokenizer),
+            default_max_tokens: self.default_max_tokens.unwrap_or(usual.default_max_tokens),
+        }
+    }
+
+    /// Returns how requests count against `tpm`, and whether the output weight is a guess because none of the
+    /// `models` is known.
+    pub fn counting<'a>(&self, models: impl IntoIterator<Item = &'a str>) -> (Counting, bool) {
+        let profile = self.profile();
+        let output = self.output_weight.or_else(|| profile.output_weight(models));
+        let counting = Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting };
+        (counting, output.is_none() && profile.weighs_by_model())
+    }
+}
+
+/// Reads `tokenizer`. `None` is the model's own.
+fn tokenizer(value: &Value) -> Result<Option<Tokenizer>, Problem> {
+    let named = [("o200k", Tokenizer::O200k), ("cl100k", Tokenizer::Cl100k), ("bytes", Tokenizer::Bytes)];
+    let [o200k, cl100k, bytes] = named.map(|(name, tokenizer)| (name, Some(tokenizer)));
+    choice(value, &[("auto", None), o200k, cl100k, bytes])
+}

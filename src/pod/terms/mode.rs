@@ -1,0 +1,80 @@
+//! The setting `mode`: `strict`, `observe`, or one name with its setting.
+
+use serde_json::Value;
+
+use super::value::{Problem, number, quoted};
+use crate::{Margin, Mode, Portion};
+
+const ELASTIC: &str = "{ elastic: { beta: 0.05 } }";
+const SUM: &str = "{ sum: { margin: auto } }";
+
+/// Reads a mode. `allows_zero_beta` is for `model_info.quotum`, which has always accepted it.
+///
+/// # Errors
+/// Says what to write instead.
+pub fn mode(written: &Value, allows_zero_beta: bool) -> Result<Mode, Problem> {
+    let (name, settings) = match written {
+        Value::String(name) => (name, None),
+        Value::Object(modes) => match modes.iter().next() {
+            Some((name, settings)) if modes.len() == 1 => (name, Some(settings)),
+            Some(_) => return Err(Problem::new("names several modes; keep one")),
+            None => return Err(Problem::new("names no mode; write `strict`")),
+        },
+        other => {
+            let message = format!("{} is not a mode; write strict, observe, {ELASTIC} or {SUM}", quoted(other));
+            return Err(Problem::new(message));
+        }
+    };
+    let message = match (name.as_str(), settings) {
+        ("strict", None | Some(Value::Null)) => return Ok(Mode::Strict),
+        ("observe", None | Some(Value::Null)) => return Ok(Mode::Observe),
+        ("elastic", Some(settings)) => {
+            let beta = only_setting(settings, "beta", ELASTIC, |value| beta(value, allows_zero_beta));
+            return beta.map(|beta| Mode::Elastic { beta }).map_err(|problem| problem.under(name));
+        }
+        ("sum", Some(settings)) => {
+            let margin = only_setting(settings, "margin", SUM, margin);
+            return margin.map(|margin| Mode::Sum { margin }).map_err(|problem| problem.under(name));
+        }
+        ("strict" | "observe", _) => format!("`{name}` has no settings; write mode: {name}"),
+        ("elastic", _) => format!("`elastic` needs its beta, the part of the limit that may be over; write {ELASTIC}"),
+        ("sum", _) => format!("`sum` needs its margin, the part of the limit to hold back; write {SUM}"),
+        _ => format!("`{name}` is not one of: strict, observe, {ELASTIC}, {SUM}"),
+    };
+    Err(Problem::new(message))
+}
+
+fn only_setting<T>(
+    settings: &Value,
+    name: &str,
+    example: &str,
+    read: impl Fn(&Value) -> Result<T, Problem>,
+) -> Result<T, Problem> {
+    let Value::Object(map) = settings else {
+        return Err(Problem::new(format!("{} is not its settings; write {example}", quoted(settings))));
+    };
+    if let Some(other) = map.keys().find(|key| *key != name) {
+        return Err(Problem::new(format!("is not a setting of this mode; its one setting is {name}")).under(other));
+    }
+    let value = map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}")));
+    value.and_then(read).map_err(|problem| problem.under(name))
+}
+
+fn beta(written: &Value, allows_zero: bool) -> Result<Portion, Problem> {
+    let portion = number(written).and_then(|number| Portion::new(number).ok());
+    portion.filter(|portion| allows_zero || *portion != Portion::ZERO).ok_or_else(|| {
+        let advice = "a number over 0 and under 1, such as 0.05 for 5%";
+        Problem::new(format!("{} is not a part of the limit: {advice}", quoted(written)))
+    })
+}
+
+fn margin(written: &Value) -> Result<Margin, Problem> {
+    if written == "auto" {
+        return Ok(Margin::Auto);
+    }
+    let percent = written.as_str().and_then(|text| text.strip_suffix('%')?.trim().parse::<f64>().ok());
+    percent.and_then(|percent| Portion::new(percent / 100.0).ok()).map(Margin::Fixed).ok_or_else(|| {
+        let advice = "`auto`, or a percentage of the limit from 0% to under 100%, such as 10%";
+        Problem::new(format!("{} is not a margin: {advice}", quoted(written)))
+    })
+}

@@ -1,0 +1,85 @@
+//! Scalars of the terms, in every spelling that YAML and Python produce.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde_json::Value;
+
+/// An invalid setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// The keys that lead to it. Empty for the value that was read.
+    pub path: Vec<String>,
+    pub message: String,
+}
+
+impl Problem {
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        Self { path: Vec::new(), message: message.into() }
+    }
+
+    /// Returns the name of the setting, given the name of the value that was read.
+    pub fn field_in(&self, field: &str) -> String {
+        self.path.iter().fold(field.to_owned(), |field, key| format!("{field}.{key}"))
+    }
+
+    /// Returns the problem as seen from the map that has it under `key`.
+    pub(super) fn under(mut self, key: &str) -> Self {
+        self.path.insert(0, key.to_owned());
+        self
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.path.is_empty() {
+            true => f.write_str(&self.message),
+            false => write!(f, "{}: {}", self.path.join("."), self.message),
+        }
+    }
+}
+
+/// Returns a value as messages quote it.
+pub(super) fn quoted(value: &Value) -> String {
+    match text(value) {
+        Ok(text) => format!("`{text}`"),
+        Err(_) if value.is_object() => "a map".to_owned(),
+        Err(_) => "this".to_owned(),
+    }
+}
+
+pub(super) fn text(value: &Value) -> Result<String, Problem> {
+    match value {
+        Value::String(text) => Ok(text.clone()),
+        Value::Number(number) if number.is_f64() => Ok(number.as_f64().unwrap_or_default().to_string()),
+        Value::Number(number) => Ok(number.to_string()),
+        _ => Err(Problem::new("is not a text")),
+    }
+}
+
+/// Reads a number, which may be quoted and have underscores.
+pub(super) fn number(value: &Value) -> Option<f64> {
+    text(value).ok()?.replace('_', "").trim().parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+pub(super) fn whole(value: &Value) -> Option<u64> {
+    number(value).filter(|number| number.fract() == 0.0 && (0.0..9e15).contains(number)).map(|number| number as u64)
+}
+
+/// Reads seconds, or a number with a unit.
+pub(super) fn duration(value: &Value) -> Result<Duration, Problem> {
+    match number(value).map(Duration::try_from_secs_f64) {
+        // Limits count milliseconds, and a float such as 0.3 is slightly less than it reads.
+        Some(Ok(duration)) => Ok(Duration::from_millis((duration.as_secs_f64() * 1_000.0).round() as u64)),
+        _ => crate::pod::duration(&text(value)?).map_err(Problem::new),
+    }
+}
+
+pub(super) fn choice<T: Copy>(value: &Value, choices: &[(&str, T)]) -> Result<T, Problem> {
+    let text = text(value)?;
+    choices.iter().find(|(name, _)| *name == text).map(|(_, choice)| *choice).ok_or_else(|| {
+        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+        Problem::new(format!("`{text}` is not one of: {}", names.join(", ")))
+    })
+}
