@@ -35,6 +35,10 @@ pub(super) struct Outgoing<'a> {
     pub(super) call: &'a Call,
     pub(super) prompts: &'a Prompts,
     pub(super) to: Target<'a>,
+    /// The requested model, or the fallback that is being tried.
+    pub(super) model: &'a str,
+    /// Replaces the deployment's retries.
+    pub(super) retries: Option<u32>,
 }
 
 /// The result of an attempt.
@@ -58,7 +62,7 @@ impl Proxy {
     /// If the caller's window ended and the new one has no room.
     pub(super) async fn attempt(
         &self,
-        Outgoing { head, call, prompts, to }: Outgoing<'_>,
+        Outgoing { head, call, prompts, to, model, retries: own_retries }: Outgoing<'_>,
         granted: Granted<'_>,
         held: &mut Held,
         without_options: bool,
@@ -70,7 +74,7 @@ impl Proxy {
         let claim = granted.permit.claim();
         let mut charge =
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
-        let body = sent_call.body_for(served.model_for(call).as_deref());
+        let body = sent_call.body_for(served.model_for(call, model).as_deref());
         let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
         // All waiting is over. A reservation whose window ended meanwhile does not cover the request any more.
         if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
@@ -118,7 +122,7 @@ impl Proxy {
                 pause = self.note(route, head, &sent, fate, charge.was_written());
             }
         }
-        let retries = retries(&served.configured.failing, &sent);
+        let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
         if fate.is_unexecuted() {
             settle_unexecuted(&mut charge, &sent);
         } else if fate == Fate::Failed && retries > 0 {
@@ -175,7 +179,7 @@ impl Proxy {
     }
 }
 
-/// Returns how often LiteLLM's file allows to send a request again after such an answer or failure.
+/// Returns how often the configuration allows to send a request again after such an answer or failure.
 fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
     let status = match sent {
         Ok(answer) => answer.status(),

@@ -157,6 +157,11 @@ impl Callers {
         Ok(())
     }
 
+    /// Returns whether callers have limits that depend on the requested model.
+    pub(super) fn limits_models(&self) -> bool {
+        self.known().templates.iter().any(|template| template.labels.iter().any(|label| label == MODEL))
+    }
+
     fn known(&self) -> Arc<Known> {
         Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
     }

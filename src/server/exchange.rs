@@ -11,8 +11,9 @@ use http_body::Body as _;
 use super::attempt::{Answer, Attempt, Outgoing};
 use super::callers::Held;
 use super::models::Models;
+use super::overrides::Overrides;
 use super::proxy::{Head, Proxy, unknown_model};
-use super::pursuit::{Fate, Pursuit, fallbacks};
+use super::pursuit::{Fate, Pursuit};
 use super::reason::Failure;
 use super::refused::{Seen, Why};
 use super::routing::{Route, Routes};
@@ -61,10 +62,10 @@ impl Proxy {
         head: &Head,
         (call, prompt): (&Call, Prompt),
         to: Target<'_>,
-        (models, routes): (&Models, &Routes<Served>),
+        (models, routes, overrides): (&Models, &Routes<Served>, &Overrides<'_>),
     ) -> Result<Response<Body>, Refusal> {
         let (family, headers) = (dialect.family(), &head.parts.headers);
-        let all = std::iter::once(routes).chain(fallbacks(routes).iter().filter_map(|to| models.get(to)));
+        let all = std::iter::once(routes).chain(overrides.fallbacks.iter().filter_map(|to| models.get(to)));
         let tokenizers = all.flat_map(Routes::all).map(|served| served.limits.meter.tokenizer());
         let prompts = &Prompts::count(dialect, (call, prompt), tokenizers).await;
         // First, because a caller's own limits reject most often, and at once.
@@ -73,7 +74,7 @@ impl Proxy {
         let asker = std::mem::take(&mut held.asker);
         let (class, gateway_headers) = (asker.class.as_deref(), asker.is_gateway.then_some(headers));
         let request = Request { call, prompts, class, caller: Some(&asker.name), gateway_headers };
-        let mut pursuit = Pursuit::new(models, routes, request, &self.telemetry);
+        let mut pursuit = Pursuit::new(models, routes, &overrides.fallbacks, request, &self.telemetry);
         let mut granted = pursuit.begin().await;
         // The deployment that has rejected `stream_options`.
         let mut strict_route: Option<&Route<Served>> = None;
@@ -82,7 +83,7 @@ impl Proxy {
         while let Some(current) = granted {
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
-            let outgoing = Outgoing { head, call, prompts, to };
+            let outgoing = Outgoing { head, call, prompts, to, model: pursuit.model(), retries: overrides.retries };
             let Some(mut attempt) = self.attempt(outgoing, current, &mut held, without_options).await? else {
                 renewals += 1;
                 if renewals > MAX_RENEWALS {

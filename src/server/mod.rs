@@ -22,6 +22,7 @@ mod kept;
 pub mod listen;
 mod models;
 mod outcome;
+mod overrides;
 pub mod pod;
 mod proxy;
 mod pursuit;

@@ -28,6 +28,7 @@ use super::intake::Intake;
 use super::kept::{Holders, Kept, is_uncharged};
 use super::models::Models;
 use super::outcome::Outcomes;
+use super::overrides::Overrides;
 use super::routing::Place;
 use super::served::Served;
 use super::start_error::StartError;
@@ -205,10 +206,11 @@ impl Proxy {
         if let Some(model) = Address::of(head.uri.path()).model {
             body = parts::with_model(&body, &model).unwrap_or(body);
         }
-        let (call, prompt) = parts::read(&**dialect, body).map_err(|bad| match (dialect.is_known(), bad.param) {
-            (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
-            _ => mend(bad),
-        })?;
+        let (mut call, prompt) =
+            parts::read(&**dialect, body).map_err(|bad| match (dialect.is_known(), bad.param) {
+                (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
+                _ => mend(bad),
+            })?;
         let models = self.models();
         let routes = models.get(&call.model).ok_or_else(|| match Other::usual_model(dialect.path()) {
             Some(usual) if usual == call.model => unnamed_model(usual),
@@ -217,6 +219,11 @@ impl Proxy {
         if routes.all().any(|served| served.configured.access.refuses_guardrails) && call.asks_for_guardrails() {
             return Err(unguarded());
         }
+        let first = routes.all().min_by_key(|served| served.configured.access.litellm.is_none());
+        let first = first.ok_or_else(|| unknown_model(&call.model))?;
+        let limits_models = || self.callers.limits_models();
+        let overrides =
+            Overrides::take(&first.configured, (&mut call, &prompt), dialect.path(), limits_models).map_err(mend)?;
         let family = dialect.family();
         let to = Target {
             method: &head.method,
@@ -228,7 +235,7 @@ impl Proxy {
         if !routes.all().all(|served| served.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        self.exchange(dialect, asked, (&call, prompt), to, (&models, routes)).await
+        self.exchange(dialect, asked, (&call, prompt), to, (&models, routes, &overrides)).await
     }
 
     /// Refuses a caller without an accepted credential, or with too many headers.

@@ -80,19 +80,32 @@ pub(super) struct Pursuit<'a> {
     /// How often the request was sent again to this model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
+    /// The name under which `routes` were found.
+    model: &'a str,
 }
 
 impl<'a> Pursuit<'a> {
     pub(super) fn new(
         models: &'a Models,
         routes: &'a Routes<Served>,
+        fallbacks: &'a [String],
         request: Request<'a>,
         telemetry: &'a Telemetry,
     ) -> Self {
-        let fallbacks = fallbacks(routes).iter();
+        let fallbacks = fallbacks.iter();
         let is_sole_option = fallbacks.len() == 0 && routes.all().nth(1).is_none();
         let search = Search::new(routes.levels(), request, Some(telemetry)).sole_option(is_sole_option);
-        Self { models, request, telemetry, routes, search, first: None, retried: 0, fallbacks }
+        Self {
+            models,
+            request,
+            telemetry,
+            routes,
+            search,
+            first: None,
+            retried: 0,
+            fallbacks,
+            model: &request.call.model,
+        }
     }
 
     /// Reserves at the first deployment that takes the request. If none does, waits at one that will soon have room.
@@ -109,7 +122,7 @@ impl<'a> Pursuit<'a> {
             return Some(granted);
         }
         if let Some((routes, search)) = self.first.take() {
-            (self.routes, self.search) = (routes, *search);
+            (self.routes, self.search, self.model) = (routes, *search, &self.request.call.model);
         }
         self.search.wait().await
     }
@@ -162,15 +175,21 @@ impl<'a> Pursuit<'a> {
     /// Reserves at a deployment of the next fallback.
     async fn fall_back(&mut self) -> Option<Granted<'a>> {
         loop {
-            let Some(routes) = self.models.get(self.fallbacks.next()?) else { continue };
+            let model = self.fallbacks.next()?;
+            let Some(routes) = self.models.get(model) else { continue };
             let search = Search::new(routes.levels(), self.request, Some(self.telemetry));
             let before = std::mem::replace(&mut self.search, search);
             self.first.get_or_insert((self.routes, Box::new(before)));
-            (self.routes, self.retried) = (routes, 0);
+            (self.routes, self.retried, self.model) = (routes, 0, model);
             if let Some(granted) = self.search.next().await {
                 return Some(granted);
             }
         }
+    }
+
+    /// Returns the model that is being tried: the requested one or a fallback.
+    pub(super) fn model(&self) -> &'a str {
+        self.model
     }
 
     /// Returns how long the request has waited for rights.
@@ -184,11 +203,6 @@ impl<'a> Pursuit<'a> {
             |search: &mut Search<'a>| search::refusal(search, &self.request.call.model, family, self.telemetry);
         self.first.as_mut().and_then(|(_, search)| refusal(search)).or_else(|| refusal(&mut self.search))
     }
-}
-
-/// Returns the models that are asked if this one fails.
-pub(super) fn fallbacks(routes: &Routes<Served>) -> &[String] {
-    routes.all().next().map_or(&[], |served| &served.configured.failing.fallbacks)
 }
 
 #[cfg(test)]

@@ -52,11 +52,11 @@ impl Served {
         Self { configured, limits, upstream, takes_stream_options }
     }
 
-    /// Returns the upstream's name for the model, if the caller wrote another one.
-    pub(super) fn model_for(&self, call: &Call) -> Option<Cow<'_, str>> {
+    /// Returns the upstream's name for the model, if the caller wrote another one. `routed` is the name that led here.
+    pub(super) fn model_for(&self, call: &Call, routed: &str) -> Option<Cow<'_, str>> {
         let Deployment { model, upstream_model, access, .. } = &*self.configured;
         if let Some(wildcard) = &access.wildcard {
-            return wildcard.upstream_model(&call.model).map(Cow::from);
+            return wildcard.upstream_model(routed).map(Cow::from);
         }
         let own = upstream_model.as_deref().or_else(|| (*model != call.model).then_some(model));
         own.map(Cow::from)
