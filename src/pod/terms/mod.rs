@@ -117,13 +117,18 @@ impl Terms {
         match name {
             "output" | "cached_input" if value.is_null() => {}
             "output" => {
-                let weight = whole(value).filter(|weight| (1..=MAX_OUTPUT_WEIGHT).contains(weight));
-                self.output_weight =
-                    Some(weight.ok_or_else(|| format!("is not a whole number between 1 and {MAX_OUTPUT_WEIGHT}"))?);
+                let weight = whole(value).ok_or("is not a whole number")?;
+                if !(1..=MAX_OUTPUT_WEIGHT).contains(&weight) {
+                    return Err(format!("{weight} is out of range. Write a number from 1 to {MAX_OUTPUT_WEIGHT}"));
+                }
+                self.output_weight = Some(weight);
             }
             "cached_input" => {
-                let weight = number(value).filter(|weight| (0.0..=1.0).contains(weight));
-                self.cached_input_weight = Some(weight.ok_or("is not a number between 0 and 1")?);
+                let weight = number(value).ok_or("is not a number")?;
+                if !(0.0..=1.0).contains(&weight) {
+                    return Err(format!("{weight} is not a weight. Write a number from 0 to 1"));
+                }
+                self.cached_input_weight = Some(weight);
             }
             _ => return Err("is an unknown field. Use output or cached_input".into()),
         }

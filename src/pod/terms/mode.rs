@@ -53,11 +53,11 @@ fn only_setting<T>(
     let Value::Object(map) = settings else {
         return Err(Problem::new(format!("{} is not its settings; write {example}", quoted(settings))));
     };
+    let value = map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}")).under(name))?;
     if let Some(other) = map.keys().find(|key| *key != name) {
         return Err(Problem::new(format!("is not a setting of this mode; its one setting is {name}")).under(other));
     }
-    let value = map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}")));
-    value.and_then(read).map_err(|problem| problem.under(name))
+    read(value).map_err(|problem| problem.under(name))
 }
 
 fn beta(written: &Value, allows_zero: bool) -> Result<Portion, Problem> {
