@@ -382,8 +382,10 @@ fn api_key(check: &mut Check<'_>, key: &Spanned<Secret>, field: &str) -> Option<
 
 fn mode(check: &mut Check<'_>, written: Option<Spanned<Tree>>, field: &str) -> Mode {
     let Some(written) = written else { return Mode::Strict };
-    terms::mode(&json_of(&written.value), false).unwrap_or_else(|problem| {
-        check.problem(locate(&written, &problem.path), problem.field_in(&format!("{field}.mode")), problem.message);
+    terms::mode(&json_of(&written.value), false).unwrap_or_else(|problems| {
+        for problem in problems {
+            check.problem(locate(&written, &problem.path), problem.field_in(&format!("{field}.mode")), problem.message);
+        }
         Mode::Strict
     })
 }

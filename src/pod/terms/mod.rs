@@ -66,6 +66,10 @@ impl Terms {
         for (name, value) in map {
             problems.extend(terms.set(name, value).err().map(|problem| problem.under(name)));
         }
+        match map.get("mode").filter(|value| !value.is_null()).map(|value| mode(value, true)).transpose() {
+            Ok(mode) => terms.mode = mode,
+            Err(found) => problems.extend(found.into_iter().map(|problem| problem.under("mode"))),
+        }
         problems.extend(terms.set_kind(map).err().map(|message| Problem::new(message).under("kind")));
         if problems.is_empty() { Ok(terms) } else { Err(problems) }
     }
@@ -80,7 +84,6 @@ impl Terms {
             "provider" => {
                 self.provider = Some(choice(value, &Profile::all().each_ref().map(|profile| (profile.name, profile)))?);
             }
-            "mode" => self.mode = Some(mode(value, true)?),
             "wait" => self.wait = Some(duration(value)?),
             "burst_wait" => self.burst_wait = Some(duration(value)?),
             "edge" => self.edge = Some(duration(value)?),
@@ -107,7 +110,7 @@ impl Terms {
                     self.set_weight(name, weight).map_err(|message| Problem::new(message).under(name))?;
                 }
             }
-            // `kind`, `parts` and `burst` are read together.
+            // `read` handles `mode`, `kind`, `parts` and `burst`.
             _ => {}
         }
         Ok(())

@@ -12,36 +12,37 @@ const SUM: &str = "{ sum: { margin: auto } }";
 ///
 /// # Errors
 /// Says what to write instead.
-pub fn mode(written: &Value, allows_zero_beta: bool) -> Result<Mode, Problem> {
+pub fn mode(written: &Value, allows_zero_beta: bool) -> Result<Mode, Vec<Problem>> {
     let (name, settings) = match written {
         Value::String(name) => (name, None),
         Value::Object(modes) => match modes.iter().next() {
             Some((name, settings)) if modes.len() == 1 => (name, Some(settings)),
-            Some(_) => return Err(Problem::new("names several modes; keep one")),
-            None => return Err(Problem::new("names no mode; write `strict`")),
+            Some(_) => return Err(vec![Problem::new("names several modes; keep one")]),
+            None => return Err(vec![Problem::new("names no mode; write `strict`")]),
         },
         other => {
             let message = format!("{} is not a mode; write strict, observe, {ELASTIC} or {SUM}", quoted(other));
-            return Err(Problem::new(message));
+            return Err(vec![Problem::new(message)]);
         }
     };
+    let under_name = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.under(name)).collect();
     let message = match (name.as_str(), settings) {
         ("strict", None | Some(Value::Null)) => return Ok(Mode::Strict),
         ("observe", None | Some(Value::Null)) => return Ok(Mode::Observe),
         ("elastic", Some(settings)) => {
             let beta = only_setting(settings, "beta", ELASTIC, |value| beta(value, allows_zero_beta));
-            return beta.map(|beta| Mode::Elastic { beta }).map_err(|problem| problem.under(name));
+            return beta.map(|beta| Mode::Elastic { beta }).map_err(under_name);
         }
         ("sum", Some(settings)) => {
             let margin = only_setting(settings, "margin", SUM, margin);
-            return margin.map(|margin| Mode::Sum { margin }).map_err(|problem| problem.under(name));
+            return margin.map(|margin| Mode::Sum { margin }).map_err(under_name);
         }
         ("strict" | "observe", _) => format!("`{name}` has no settings; write mode: {name}"),
         ("elastic", _) => format!("`elastic` needs its beta, the part of the limit that may be over; write {ELASTIC}"),
         ("sum", _) => format!("`sum` needs its margin, the part of the limit to hold back; write {SUM}"),
         _ => format!("`{name}` is not one of: strict, observe, {ELASTIC}, {SUM}"),
     };
-    Err(Problem::new(message))
+    Err(vec![Problem::new(message)])
 }
 
 fn only_setting<T>(
@@ -49,15 +50,19 @@ fn only_setting<T>(
     name: &str,
     example: &str,
     read: impl Fn(&Value) -> Result<T, Problem>,
-) -> Result<T, Problem> {
+) -> Result<T, Vec<Problem>> {
     let Value::Object(map) = settings else {
-        return Err(Problem::new(format!("{} is not its settings; write {example}", quoted(settings))));
+        return Err(vec![Problem::new(format!("{} is not its settings; write {example}", quoted(settings)))]);
     };
-    let value = map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}")).under(name))?;
-    if let Some(other) = map.keys().find(|key| *key != name) {
-        return Err(Problem::new(format!("is not a setting of this mode; its one setting is {name}")).under(other));
+    let unknown = Problem::new(format!("is not a setting of this mode; its one setting is {name}"));
+    let mut problems: Vec<Problem> =
+        map.keys().filter(|key| *key != name).map(|key| unknown.clone().under(key)).collect();
+    match map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}"))).and_then(read) {
+        Ok(value) if problems.is_empty() => return Ok(value),
+        Ok(_) => {}
+        Err(problem) => problems.push(problem.under(name)),
     }
-    read(value).map_err(|problem| problem.under(name))
+    Err(problems)
 }
 
 fn beta(written: &Value, allows_zero: bool) -> Result<Portion, Problem> {
