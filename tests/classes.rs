@@ -30,6 +30,25 @@ fn without_classes_who_comes_back_finds_little() {
 }
 
 #[test]
+fn a_limiter_without_peers_keeps_and_lends_shares() {
+    let clock = fleet::ManualClock::default();
+    let builder = Limiter::builder().deployment("gpt", [Quota::requests(100).per_minute()]).clock(clock.clone());
+    let limiter = builder.classes("gpt", [("prod", 9), ("batch", 1)]).build().unwrap();
+    let admitted = |second: u64, class: &str, count: usize| {
+        clock.set(START + 1_000 * second);
+        let handle = limiter.handle("gpt").unwrap().class(class).unwrap();
+        (0..count).filter(|_| handle.try_acquire(Claim::tokens(1)).map(|mut permit| permit.start()).is_ok()).count()
+    };
+    assert_eq!(admitted(1, "prod", 90), 90);
+    let batch = admitted(61, "batch", 100);
+    assert!((10..=15).contains(&batch), "{batch}");
+    assert_eq!(admitted(62, "prod", 80), 80);
+    // A share that is not used is lent as the window passes.
+    let late = admitted(121, "batch", 100) + admitted(178, "batch", 100);
+    assert!(late >= 90, "{late}");
+}
+
+#[test]
 fn two_classes_that_want_more_than_there_is_get_their_parts() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(3, &BOTH);

@@ -267,6 +267,7 @@ impl Ledger {
     fn open_for(&mut self, limit: LimitNo, ask: &Ask, now: Timestamp) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
+            self.share_out_alone(key, now);
             for window in self.limits.keys[key].windows(now, ask.edge) {
                 let Some(account) = self.open(key, window, now) else { continue };
                 account.touched |= window.start() <= now;
@@ -276,6 +277,8 @@ impl Ledger {
             }
             self.freeze_open(key, now);
             self.carry_over(key, now);
+            // A window that has just opened keeps nothing for its classes yet.
+            self.share_out_alone(key, now);
             let wanted = wanted(&ask.claim, self.limits.keys[key].key.quota.unit());
             for window in self.limits.keys[key].windows(now, ask.edge) {
                 self.spread(key, window.number(), wanted);

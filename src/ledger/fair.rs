@@ -64,6 +64,16 @@ impl KeyState {
         used
     }
 
+    /// Records what each class has asked for in the window with this number.
+    fn record_demand(&mut self, number: u64) {
+        let used = self.used_by_class(number);
+        let Some(shared) = &mut self.shared else { return };
+        let Some(stakes) = shared.stakes(number) else { return };
+        let asked: Vec<u64> = self.ring.classes().map(|class| stakes.asked(class, &used)).collect();
+        let instalment = stakes.instalment();
+        shared.asked.note(&asked, instalment);
+    }
+
     /// Returns what a class may spend of what is left here in the window with this number, its own part included.
     pub(super) fn open_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
         let left = self.balance(number).max(0) as u64;
@@ -119,21 +129,30 @@ impl Ledger {
             let state = &mut self.limits.keys[key];
             state.ring.pay_debts(number);
             let used = state.used_by_class(number);
-            let Some(shared) = &mut state.shared else { continue };
-            let Some(stakes) = shared.stakes_mut(number) else { continue };
+            let Some(stakes) = state.shared.as_mut().and_then(|shared| shared.stakes_mut(number)) else { continue };
             stakes.age(&used, now);
-            let instalment = stakes.instalment();
             let neediest = stakes.neediest(&used, now);
-            let asked: Vec<u64> = state.ring.classes().map(|class| stakes.asked(class, &used)).collect();
             let kept: Vec<(ClassNo, u64)> =
                 state.ring.classes().map(|class| (class, stakes.kept(class, &used))).collect();
-            shared.asked.note(&asked, instalment);
+            state.record_demand(number);
             for (class, kept) in kept {
                 self.gather(key, number, class, if neediest == Some(class) { u64::MAX } else { kept });
             }
             let window = self.limits.keys[key].open[&number].window;
             self.mark_wallets(key, window);
         }
+    }
+
+    /// Replaces the ticks that a limiter without peers does not get. Call it before windows open or close.
+    pub(super) fn share_out_alone(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &mut self.limits.keys[key];
+        if self.attached || !state.ring.has_classes() {
+            return;
+        }
+        // The demand of a window that has ended since the last call decides what the next one keeps for each class.
+        let numbers: Vec<u64> = state.open.values().map(|account| account.window.number()).collect();
+        numbers.into_iter().for_each(|number| state.record_demand(number));
+        self.share_out(key, now);
     }
 
     /// Notes that a class asked for something here that it did not get at once.

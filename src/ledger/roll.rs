@@ -206,6 +206,7 @@ impl Ledger {
     pub fn close_all_old(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         for key in self.limits.active.clone() {
+            self.share_out_alone(key, now);
             self.close_old(key, now);
         }
     }
