@@ -270,8 +270,8 @@ const API_KEY: HeaderName = HeaderName::from_static("api-key");
 fn is_withheld(name: &str) -> bool {
     match name {
         "authorization" | "cookie" | "x-api-key" | "api-key" => true,
-        // Azure's API Management and Google's APIs read a key here, too.
-        "ocp-apim-subscription-key" | "x-goog-api-key" => true,
+        // Azure's API Management and Google's APIs read a key here, too. So does LiteLLM.
+        "ocp-apim-subscription-key" | "x-goog-api-key" | "x-litellm-api-key" => true,
         // A key may belong to several organizations or projects, each with limits and bills of its own.
         "openai-organization" | "openai-project" | "x-goog-user-project" | "anthropic-workspace-id" => true,
         // Azure would serve the request from another deployment, with its own limits and price.

@@ -118,6 +118,7 @@ async fn a_caller_chooses_neither_the_key_nor_what_our_key_is_billed_to() {
             "x-api-key",
             "ocp-apim-subscription-key",
             "x-goog-api-key",
+            "x-litellm-api-key",
             "openai-organization",
             "openai-project",
             "x-goog-user-project",
