@@ -17,7 +17,7 @@ from . import _callers, _private
 from ._callers import Payer
 from ._quotum import Pod
 
-__all__ = ["CallerLimits", "Held", "end", "reserve", "settle"]
+__all__ = ["TOOL_CALL", "CallerLimits", "Held", "end", "reserve", "settle"]
 
 _log = logging.getLogger("quotum")
 
@@ -52,6 +52,23 @@ _SCOPES |= {f"model_per_{kind.removeprefix('api_')}": (f"{name} and model", fiel
 # Suffixes of the kinds that limit input or output tokens, whatever `token_rate_limit_type` says.
 _ONE_WAY = {"_itpm": "input", "_otpm": "output"}
 
+# The call type of an MCP tool call, which runs no model.
+TOOL_CALL = "call_mcp_tool"
+
+# Limits that LiteLLM checks after the callback's hook, by the call types that they apply to.
+_TURNS = "a caller's token limits on the turns of a realtime or Responses WebSocket"
+_CHECKED_LATER = {
+    TOOL_CALL: "the limits of MCP servers (mcp_rpm_limit, and a server's rpm and max_concurrent_requests)",
+    "_arealtime": _TURNS,
+    "_aresponses_websocket": _TURNS,
+}
+
+# Limits that LiteLLM checks without calling any hook, by the function of its limiter that does so.
+_WITHOUT_A_HOOK = {
+    "request_capacity": "a caller's request limits on the token counts of cache-aware routing and cache prediction",
+    "charge_skill_hub_publish": "the fixed limit on Skills Hub uploads",
+}
+
 
 class Counting(NamedTuple):
     """Which tokens count against a limit."""
@@ -81,8 +98,9 @@ class CallerLimits:
     async def find(self, who: Any, request: Mapping[str, Any], call_type: str, falls_back: bool) -> Limits:
         """Returns the limits to enforce for a request, grouped by how they count tokens."""
         model = str(request.get("model") or "")
+        self._log_unseen(who, call_type)
         if call_type == "acreate_batch":
-            self._per_pod("the caller limits of batches, including tpd_limit")
+            self._per_pod("the caller limits of batches, including tpd_limit and batch_enqueued_token_limit")
             return {}
         descriptors = await _private.caller_limits(who, request, call_type)
         if not model:
@@ -103,6 +121,17 @@ class CallerLimits:
             if found is not None:
                 _add(limits.setdefault(found[0], []), found[1])
         return limits
+
+    def _log_unseen(self, who: Any, call_type: str) -> None:
+        """Logs the limits for which LiteLLM's limiter returns no descriptor."""
+        if call_type in _CHECKED_LATER:
+            self._per_pod(_CHECKED_LATER[call_type])
+        if _private.limits_sessions(who):
+            self._per_pod("the limits of sessions (max_iterations, max_budget_per_session)")
+        for function, what in _WITHOUT_A_HOOK.items():
+            # Whether they are ever used is unknown, so they are no reason for a warning.
+            if _private.limiter_has(function):
+                self._per_pod(what, logging.INFO)
 
     def _limit(self, descriptor: Mapping[str, Any], who: Any, model: str) -> tuple[Counting, Payer] | None:
         kind, amounts = str(descriptor["key"]), descriptor.get("rate_limit") or {}
@@ -132,10 +161,10 @@ class CallerLimits:
         cached = kind == "model_per_team" and _private.counts_cached_tokens(who, model, values[-1])
         return Counting(one_way or _private.token_rate_limit_type(), cached), payer
 
-    def _per_pod(self, what: str) -> None:
+    def _per_pod(self, what: str, level: int = logging.WARNING) -> None:
         if what not in self._logged:
             self._logged.add(what)
-            _log.warning("Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.", what)
+            _log.log(level, "Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.", what)
 
 
 def _split(value: str, who: Any, field: str | None) -> list[str]:

@@ -34,7 +34,9 @@ __all__ = [
     "falls_back",
     "filters_later",
     "is_from_cache",
+    "limiter_has",
     "limits_fallbacks",
+    "limits_sessions",
     "picks_by_weight",
     "route",
     "router",
@@ -277,6 +279,30 @@ counts_cached_tokens = _Question(
 def limits_fallbacks() -> bool:
     """Whether LiteLLM checks a caller's per-model limits again for the model that a request falls back to."""
     return importlib.util.find_spec("litellm.proxy.auth.fallback_rate_limit") is not None
+
+
+def limiter_has(function: str) -> bool:
+    """Whether the running proxy's limiter of callers has a function."""
+    return hasattr(sys.modules.get("litellm.proxy.hooks.parallel_request_limiter_v3"), function)
+
+
+def _limits_sessions(who: Any) -> bool:
+    of_agent: Mapping[str, Any] = {}
+    if agent_id := getattr(who, "agent_id", None):
+        from litellm.proxy.agent_endpoints.agent_registry import global_agent_registry
+
+        of_agent = getattr(global_agent_registry.get_agent_by_id(agent_id=agent_id), "litellm_params", None) or {}
+    of_key = getattr(who, "metadata", None) or {}
+    limits = (of_key.get("max_iterations"), of_agent.get("max_iterations"), of_agent.get("max_budget_per_session"))
+    return any(limit is not None for limit in limits)
+
+
+# Whether a caller's key or agent limits the requests or the cost of a session.
+limits_sessions = _Question(
+    "the log does not mention that each pod enforces the limits of sessions separately",
+    lambda who: False,
+    _limits_sessions,
+)
 
 
 def carry(request: Mapping[str, Any], name: str, value: Any) -> None:

@@ -211,21 +211,29 @@ class Callback(CustomLogger):
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: dict[str, Any], call_type: str) -> None:
         """LiteLLM calls this once a request, before its router: who asks pays once, however many attempts there are."""
+        if call_type == _caller_limits.TOOL_CALL:
+            # It may be part of a model's request, whose state must stay. No later hook would settle it, and it uses no tokens.
+            _caller_limits.end(self.pod, await self._pay(user_api_key_dict, data, call_type, False), "rejected")
+            return
         _paying.set(())
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
         router = _private.router()
         falls_back = router is not None and _private.falls_back(router, data)
         _waits.set(router is not None and not falls_back)
+        _paying.set(await self._pay(user_api_key_dict, data, call_type, falls_back))
+
+    async def _pay(self, who: Any, data: dict[str, Any], call_type: str, falls_back: bool) -> tuple[_caller_limits.Held, ...]:
+        """Reserves in the caller's limits."""
         if not self._holds_callers:
-            return
+            return ()
         model = str(data.get("model") or "")
         try:
-            limits = await self._caller_limits.find(user_api_key_dict, data, call_type, falls_back)
+            limits = await self._caller_limits.find(who, data, call_type, falls_back)
             if not limits:
-                return
+                return ()
             if not self._is_declared:
                 self._declare(_model_list())
-            _paying.set(await _caller_limits.reserve(self.pod, limits, *_body(model, data, data.get("messages"))))
+            return await _caller_limits.reserve(self.pod, limits, *_body(model, data, data.get("messages")))
         except Denied as denied:
             raise _refusal(model, denied) from None
         except Exception as error:
