@@ -16,11 +16,11 @@ use quotum::layer::{
 };
 
 use crate::background;
-use crate::denied::denied;
 use crate::limiter::{Limiter, Metering};
 use crate::permit::Reservation;
 use crate::pod::direct::{self, End};
 use crate::pod::metered::Estimate;
+use crate::pod::{Request, not_reserved};
 use crate::process::{PerProcess, lock};
 
 type Reserving = Pin<Box<dyn Future<Output = PyResult<Exchange>> + Send>>;
@@ -85,21 +85,25 @@ impl Gate {
                 limiter.deployments()
             )));
         }
-        let metering = limiter.metering(&deployment)?;
+        let metering = limiter.metering()?;
         let (class, reserve, tokenizer) = (self.class.clone(), self.reserve, Tokenizer::of_model(&call.model));
         Ok(Box::pin(async move {
             let prompts = Prompts::count(&dialect, (&call, prompt), [tokenizer]).await;
-            let estimate =
-                Estimate { deployment, class, reserve, tokenizer, prompts, cap: call.cap, choices: call.choices };
-            let reservation = match metering {
-                Metering::Local(handle, meters) => {
-                    let held = meters.reserve(handle, estimate, false, Arc::new(())).await;
-                    Reservation::Local(held.map_err(|refusal| denied(*refusal))?)
+            let request = Request { prompts, cap: call.cap, choices: call.choices, class, ..Request::default() };
+            let estimate = Estimate { deployment, reserve, tokenizer, request };
+            let (until, reservation) = match metering {
+                Metering::Local(limiter, deployments) => {
+                    let reserved = deployments.reserve(&limiter, estimate, Arc::new(())).await;
+                    let (held, until) = reserved.map_err(|reply| not_reserved(*reply))?;
+                    (until, Reservation::Local(held))
                 }
-                Metering::Pod(member) => Reservation::Remote(member.reserve(direct::Call::Meter(estimate)).await?),
+                Metering::Pod(member) => {
+                    let remote = member.reserve(direct::Call::Meter(estimate)).await?;
+                    (remote.until.unwrap_or(f64::MAX), Reservation::Remote(remote))
+                }
             };
             let state = State { reservation: Some(PerProcess::new(reservation)), is_sent: false, reader: None };
-            Ok(Exchange { dialect, call, state: Mutex::new(state) })
+            Ok(Exchange { dialect, call, until, state: Mutex::new(state) })
         }))
     }
 }
@@ -139,6 +143,9 @@ fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<(Arc<dyn Di
 pub(crate) struct Exchange {
     dialect: Arc<dyn Dialect>,
     call: Call,
+    /// The Unix time after which the request could arrive in a window that it is not charged to.
+    #[pyo3(get)]
+    until: f64,
     /// Locked only by a thread that has released the interpreter.
     state: Mutex<State>,
 }

@@ -13,7 +13,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 use quotum::Unit;
 use quotum::layer::Reserve;
-use quotum::ledger::{WindowKind, WindowLength, Zone};
+use quotum::ledger::{DEFAULT_CLASS, WindowKind, WindowLength, Zone};
 use quotum::pod::environment;
 
 use crate::background;
@@ -21,7 +21,7 @@ use crate::callers::Callers;
 use crate::exchange::Gate;
 use crate::permit::{Permit, claim};
 use crate::pod::direct::{Deployment, Limits, Source, Target, Template, class_handle};
-use crate::pod::metered::Meters;
+use crate::pod::metered::Deployments;
 use crate::pod::{LEAVE_WITHIN, Member, Membership, Mode};
 use crate::process::{PerProcess, lock};
 use crate::quota::{Quota, Standing, seconds};
@@ -34,6 +34,9 @@ pub(crate) const LIMITS: [(&str, Unit); 4] =
 
 /// The names of limits per calendar day.
 const DAILY_LIMITS: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
+
+/// A longer `wait` asks for requests to be queued, which only a limiter that has joined does.
+const QUEUES_ABOVE: Duration = Duration::from_millis(250);
 
 /// One limiter for all deployments of a process.
 #[pyclass(name = "Limiter", module = "quotum", frozen)]
@@ -50,8 +53,8 @@ struct State {
     local: Option<PerProcess<quotum::Limiter>>,
     /// Whether a reservation was requested from `local`.
     has_reserved: bool,
-    /// The meters of wrapped clients, for `local`.
-    meters: Arc<Meters>,
+    /// The deployments of wrapped clients, for `local`.
+    wrapped: Arc<Deployments>,
     joined: Option<Joined>,
 }
 
@@ -70,7 +73,7 @@ pub(crate) enum Route {
 
 /// The place that reserves for a wrapped client.
 pub(crate) enum Metering {
-    Local(quotum::Handle, Arc<Meters>),
+    Local(quotum::Limiter, Arc<Deployments>),
     /// The pod's owner, which may be this process.
     Pod(Arc<Member>),
 }
@@ -124,24 +127,25 @@ impl Limiter {
             return Ok((route, !joined.membership.settings.is_alone()));
         }
         let limiter = state.local()?;
-        if reserves && !std::mem::replace(&mut state.has_reserved, true) && environment("QUOTUM_STATE_DIR").is_some() {
-            eprintln!(
-                "quotum: QUOTUM_STATE_DIR is not used by this limiter. Call join() before the first reservation."
-            );
+        if reserves && !std::mem::replace(&mut state.has_reserved, true) {
+            let unused = [
+                ("QUOTUM_STATE_DIR", environment("QUOTUM_STATE_DIR").is_some()),
+                ("`wait`", state.limits.longest_wait() > QUEUES_ABOVE),
+            ];
+            for (setting, _) in unused.into_iter().filter(|(_, is_set)| *is_set) {
+                eprintln!("quotum: {setting} is not used by this limiter. Call join() before the first reservation.");
+            }
         }
         Ok((Route::Local(limiter, 0), false))
     }
 
-    pub(crate) fn metering(&self, deployment: &str) -> PyResult<Metering> {
+    pub(crate) fn metering(&self) -> PyResult<Metering> {
         let route = self.route(true)?.0;
         let state = &mut *lock(&self.state);
         match (&mut state.joined, route) {
             (Some(joined), _) => joined.member(&state.limits).map(Metering::Pod),
             (None, Route::Remote(member)) => Ok(Metering::Pod(member)),
-            (None, Route::Local(limiter, _)) => {
-                let handle = limiter.handle(deployment).map_err(|error| PyKeyError::new_err(error.to_string()))?;
-                Ok(Metering::Local(handle, state.meters.clone()))
-            }
+            (None, Route::Local(limiter, _)) => Ok(Metering::Local(limiter, state.wrapped.clone())),
         }
     }
 
@@ -154,7 +158,7 @@ impl Limiter {
         let Some(class) = class else { return Ok(()) };
         let state = lock(&self.state);
         let mut all = state.limits.deployments.values().map(|deployment| &deployment.classes);
-        match all.find(|classes| !classes.contains_key(class)) {
+        match all.find(|classes| !classes.contains_key(class) && (classes.is_empty() || class != DEFAULT_CLASS)) {
             None => Ok(()),
             Some(classes) => Err(PyValueError::new_err(format!(
                 "priority={class:?} is not one of this limiter's classes, {:?}. Add it to Limiter(..., classes=...).",
@@ -242,7 +246,13 @@ impl Limiter {
         // Only to report wrong input now.
         build(&limits)?;
         Ok(Self {
-            state: Mutex::new(State { limits, local: None, has_reserved: false, meters: Arc::default(), joined: None }),
+            state: Mutex::new(State {
+                limits,
+                local: None,
+                has_reserved: false,
+                wrapped: Arc::default(),
+                joined: None,
+            }),
         })
     }
 

@@ -12,8 +12,10 @@ import re
 import socket
 import subprocess
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 
 import anthropic
@@ -22,7 +24,7 @@ import openai
 import pytest
 
 from fleet import Stub
-from machine import in_a_window_with, until
+from machine import free_ports, in_a_window_with, until
 from quotum import Denied, Limiter, Quota
 
 MODEL = "gpt-4o"
@@ -146,6 +148,48 @@ def test_an_abandoned_stream_is_charged_its_prompt_and_the_text_so_far(limiter, 
     del stream
     gc.collect()
     assert upstream.records()[0]["prompt_tokens"] <= charged(limiter)[0] < CAP / 2
+
+
+def test_a_stream_that_is_dropped_unread_is_settled(limiter, upstream):
+    client = limiter.wrap(upstream.client(openai.OpenAI, "stall"))
+    create(client)(**ASK, stream=True)
+    gc.collect()
+    assert 0 < charged(limiter)[0] < CAP / 2
+
+
+def test_a_request_that_is_cancelled_in_the_connection_pool_is_refunded(limiter, upstream):
+    async def cancel():
+        entered = []
+
+        async def enter(request):
+            entered.append(request)
+
+        http = httpx2.AsyncClient(limits=httpx2.Limits(max_connections=1), event_hooks={"request": [enter]})
+        async with limiter.wrap(upstream.client(openai.AsyncOpenAI, "hang", http_client=http)) as client:
+            tasks = [asyncio.create_task(create(client)(**ASK)) for _ in range(3)]
+            await asyncio.to_thread(until, lambda: len(entered) == 3 and upstream.records())
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    asyncio.run(cancel())
+    assert charged(limiter)[1] == len(upstream.records()) == 1
+
+
+def test_a_timeout_of_a_transport_without_events_stays_charged():
+    def time_out(request):
+        raise httpx2.ReadTimeout("", request=request)
+
+    limiter = new_limiter()
+    with pytest.raises(openai.APITimeoutError):
+        create(limiter.wrap(mocked(time_out, max_retries=0)))(**ASK)
+    assert charged(limiter)[0] > CAP
+
+
+def test_the_default_class_can_be_named(upstream):
+    limiter = new_limiter(classes={"prod": 9})
+    create(limiter.wrap(upstream.client(openai.OpenAI), priority="default"))(**ASK)
+    assert charged(limiter) == upstream.used()
 
 
 def test_a_cancelled_stream_is_settled(limiter, upstream):
@@ -292,6 +336,64 @@ def test_with_a_wait_a_burst_is_served_as_responses_end(upstream):
             slow = {"x-stub-first-byte-ms": "1000"}
             list(pool.map(lambda _: client.chat.completions.create(**ASK, extra_headers=slow), range(40)))
         assert charged(limiter) == upstream.used()
+
+
+class Clock:
+    """The wrapper's clock, which a request hook moves on as a wait for a connection would."""
+
+    ahead = 0.0
+
+    def time(self):
+        return time.time() + self.ahead
+
+
+@pytest.mark.parametrize("kind", [openai.OpenAI, anthropic.AsyncAnthropic])
+@pytest.mark.parametrize("delay", [0.0, 600.0])
+def test_a_request_that_is_delayed_past_its_window_is_reserved_again(limiter, upstream, kind, delay, monkeypatch):
+    clock, is_async = Clock(), "Async" in kind.__name__
+    monkeypatch.setattr("quotum._wrap.time", clock)
+    # Only a second reservation notices that the limit was overdrawn meanwhile.
+    overdraws = []
+
+    def wait(_):
+        clock.ahead = delay
+        for permit in overdraws:
+            permit.settle(200_000)
+
+    async def wait_async(request):
+        wait(request)
+
+    def ask():
+        http = (httpx2.AsyncClient if is_async else httpx2.Client)(event_hooks={"request": [wait_async if is_async else wait]})
+        response = create(limiter.wrap(upstream.client(kind, http_client=http, max_retries=2)))(**ASK)
+        return asyncio.run(response) if is_async else response
+
+    ask()
+    assert charged(limiter) == upstream.used()
+    overdraws.append(limiter.acquire(MODEL, 1, requests=0))
+    with pytest.raises(Denied) if delay else nullcontext():
+        ask()
+    assert charged(limiter)[1] == len(upstream.records()) == (1 if delay else 2)
+
+
+def test_a_rejection_is_counted_once(upstream, monkeypatch):
+    [port] = free_ports(1)
+    monkeypatch.setenv("QUOTUM_ADMIN_LISTEN", f"127.0.0.1:{port}")
+    with new_limiter() as limiter:
+        limiter.join()
+        limiter.acquire(MODEL, 99_990)
+        with pytest.raises(Denied):
+            create(limiter.wrap(upstream.client(openai.OpenAI)))(**ASK)
+        [limit] = httpx2.get(f"http://127.0.0.1:{port}/status").json()["limits"]
+        assert limit["refused"] == {"exhausted": 1}
+
+
+def test_a_wait_without_join_is_reported(upstream, capfd):
+    limiter = new_limiter(wait=30.0)
+    limiter.acquire(MODEL, 99_990)
+    with pytest.raises(Denied):
+        create(limiter.wrap(upstream.client(openai.OpenAI)))(**ASK)
+    assert capfd.readouterr().err.count("`wait` is not used by this limiter. Call join()") == 1
 
 
 def test_wrong_arguments_are_named(upstream):

@@ -9,8 +9,9 @@ from __future__ import annotations
 import functools
 import re
 import sys
+import time
 import weakref
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import Any
@@ -32,6 +33,10 @@ _NO_INFERENCE = re.compile(r"/threads/[^/]+/messages$|/uploads/[^/]+/complete$|/
 # Anthropic's API on Bedrock and Vertex AI, which have the model in the path.
 _HOSTED = re.compile(r"/models?/([^/]+)(?:/invoke|/invoke-with-response-stream|:rawPredict|:streamRawPredict)$")
 _AZURE_DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
+
+# The event of httpcore's `trace` extension that comes after all waiting for a connection. The one of HTTP/2 is not used:
+# it comes after the choice of a stream id, which other requests would choose too while this one waits.
+_RENEW_AT = "http11.send_request_headers.started"
 
 
 def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
@@ -63,6 +68,8 @@ class _Limited:
 
     def __init__(self, inner: Any, gate: Gate, sdk: ModuleType, http: ModuleType, stream_options: bool) -> None:
         self._inner, self._gate, self._sdk, self._http, self._stream_options = inner, gate, sdk, http, stream_options
+        # The origins whose transport has been seen to call `trace`.
+        self._traced: set[tuple[str, bytes]] = set()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_inner"), name)
@@ -97,16 +104,21 @@ class _Limited:
         return self._http.Request(request.method, request.url, headers=headers, content=body, extensions=request.extensions)
 
     @contextmanager
-    def _sending(self, exchange: Exchange) -> Iterator[None]:
-        http = self._http
-        exchange.set_sent(True)
+    def _sending(self, request: Any, attempt: _Attempt, trace: Callable[..., Any]) -> Iterator[Any]:
+        """Yields the request to send, and ends its reservation if that fails."""
+        http, outgoing, extensions = self._http, self._outgoing(request, attempt.exchange), request.extensions
+        outgoing.extensions = {**extensions, "trace": trace}
         try:
-            yield
+            yield outgoing
         except BaseException as error:
-            if isinstance(error, (http.ConnectError, http.ConnectTimeout, http.PoolTimeout, http.ProxyError)):
-                exchange.set_sent(False)
-            exchange.close()
+            # A cancellation may come while the request still waits for a connection.
+            is_queued = attempt.is_known_unwritten() and outgoing.extensions.get("trace") is trace
+            if is_queued or isinstance(error, (http.ConnectError, http.ConnectTimeout, http.PoolTimeout, http.ProxyError)):
+                attempt.exchange.set_sent(False)
+            attempt.exchange.close()
             raise
+        finally:
+            outgoing.extensions = extensions
 
     def _incoming(self, response: Any, exchange: Exchange, body: _Body) -> Any:
         exchange.respond(response.status_code, response.headers.get("content-type", ""))
@@ -125,6 +137,37 @@ class _Limited:
         )
         body.owner = weakref.ref(metered)
         return metered
+
+
+class _Attempt:
+    """The reservation of a request on its way. It is replaced if its window ends before the request has a connection."""
+
+    def __init__(self, exchange: Exchange, url: Any, traced: set[tuple[str, bytes]]) -> None:
+        self._origin, self._traced, self._is_written = (url.scheme, url.netloc), traced, False
+        self.hold(exchange)
+
+    def hold(self, exchange: Exchange) -> None:
+        self.exchange = exchange
+        exchange.set_sent(True)
+
+    def take(self) -> Exchange:
+        """Gives up the reservation. The connection pool keeps this object alive, even if the response is dropped."""
+        exchange = self.exchange
+        del self.exchange
+        return exchange
+
+    def is_known_unwritten(self) -> bool:
+        return self._origin in self._traced and not self._is_written
+
+    def observe(self, event: str) -> bool:
+        """Notes an event of the connection. Returns True if it has refunded the reservation, and needs a new one."""
+        self._traced.add(self._origin)
+        self._is_written |= event.endswith(".send_request_headers.started")
+        is_late = event == _RENEW_AT and time.time() > self.exchange.until
+        if is_late:
+            self.exchange.set_sent(False)
+            self.exchange.close()
+        return is_late
 
 
 @functools.cache
@@ -154,11 +197,22 @@ class _SyncLimited(_Limited):
         target = _endpoint(request)
         if target is None:
             return self._inner.send(request, stream=stream, **keywords)
-        content = request.read()
-        with self._admitting(request):
-            exchange = self._gate.reserve(target[0], request.headers.get("content-type", ""), content, target[1])
-        with self._sending(exchange):
-            response = self._inner.send(self._outgoing(request, exchange), stream=True, **keywords)
+        content, their_trace = request.read(), request.extensions.get("trace")
+
+        def reserve() -> Exchange:
+            with self._admitting(request):
+                return self._gate.reserve(target[0], request.headers.get("content-type", ""), content, target[1])
+
+        def trace(event: str, info: Any) -> None:
+            if their_trace is not None:
+                their_trace(event, info)
+            if attempt.observe(event):
+                attempt.hold(reserve())
+
+        attempt = _Attempt(reserve(), request.url, self._traced)
+        with self._sending(request, attempt, trace) as outgoing:
+            response = self._inner.send(outgoing, stream=True, **keywords)
+        exchange = attempt.take()
         metered = self._incoming(response, exchange, _subclass(_SyncBody, self._http.SyncByteStream)(response, exchange))
         if not stream:
             try:
@@ -176,11 +230,22 @@ class _AsyncLimited(_Limited):
         target = _endpoint(request)
         if target is None:
             return await self._inner.send(request, stream=stream, **keywords)
-        content = await request.aread()
-        with self._admitting(request):
-            exchange = await self._gate.reserve_async(target[0], request.headers.get("content-type", ""), content, target[1])
-        with self._sending(exchange):
-            response = await self._inner.send(self._outgoing(request, exchange), stream=True, **keywords)
+        content, their_trace = await request.aread(), request.extensions.get("trace")
+
+        async def reserve() -> Exchange:
+            with self._admitting(request):
+                return await self._gate.reserve_async(target[0], request.headers.get("content-type", ""), content, target[1])
+
+        async def trace(event: str, info: Any) -> None:
+            if their_trace is not None:
+                await their_trace(event, info)
+            if attempt.observe(event):
+                attempt.hold(await reserve())
+
+        attempt = _Attempt(await reserve(), request.url, self._traced)
+        with self._sending(request, attempt, trace) as outgoing:
+            response = await self._inner.send(outgoing, stream=True, **keywords)
+        exchange = attempt.take()
         metered = self._incoming(response, exchange, _subclass(_AsyncBody, self._http.AsyncByteStream)(response, exchange))
         if not stream:
             try:

@@ -425,7 +425,7 @@ fn unlimited() -> Result<Deployment, String> {
 }
 
 /// Returns the reply to a request that no deployment admits.
-fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
+pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
     match rejection {
         Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
         // Candidates here are always available.

@@ -14,7 +14,7 @@ use quotum::{Builder, Claim, Handle, Limiter, Policy, Unit};
 use serde::{Deserialize, Serialize};
 
 use super::message::{Mode, Refusal, Reply};
-use super::metered::{Estimate, Meters};
+use super::metered::{Deployments, Estimate};
 use crate::process::lock;
 use crate::quota::{Quota, Standing};
 
@@ -77,7 +77,7 @@ impl Limits {
     }
 
     /// Returns the longest that a reservation waits for rights.
-    pub(super) fn longest_wait(&self) -> Duration {
+    pub(crate) fn longest_wait(&self) -> Duration {
         self.deployments.values().map(|deployment| deployment.wait).max().unwrap_or_default()
     }
 }
@@ -244,7 +244,7 @@ pub(super) struct Permits {
     /// Each reservation, with the number of its worker.
     open: Mutex<BTreeMap<u64, (Held, u64)>>,
     next: AtomicU64,
-    meters: Meters,
+    wrapped: Deployments,
 }
 
 impl Permits {
@@ -254,7 +254,7 @@ impl Permits {
             declared: Mutex::default(),
             open: Mutex::default(),
             next: AtomicU64::new(first),
-            meters: Meters::default(),
+            wrapped: Deployments::default(),
         }
     }
 
@@ -266,7 +266,7 @@ impl Permits {
         }
         limits.register(limiter)?;
         let limiter = limiter.reconfigure(limits.add_to(Limiter::builder())?).map_err(|error| error.to_string())?;
-        self.meters.reconfigure(&limiter);
+        self.wrapped.reconfigure(&limiter);
         *declared = limits;
         Ok(limiter)
     }
@@ -284,7 +284,7 @@ impl Permits {
             Ok(source) => source.try_acquire(claim),
             Err(why) => return Reply::Wrong(why),
         };
-        self.keep(decision, worker)
+        decision.map_or_else(|refusal| Reply::Refused(*refusal), |held| self.keep(held, None, worker))
     }
 
     pub(super) async fn meter(
@@ -294,23 +294,18 @@ impl Permits {
         observer: Arc<dyn Observer>,
         worker: u64,
     ) -> Reply {
-        match limiter.handle(&estimate.deployment) {
-            Ok(handle) => self.keep(self.meters.reserve(handle, estimate, true, observer).await, worker),
-            Err(error) => Reply::Wrong(error.to_string()),
+        match self.wrapped.reserve(&limiter, estimate, observer).await {
+            Ok((held, until)) => self.keep(held, Some(until), worker),
+            Err(reply) => *reply,
         }
     }
 
-    fn keep(&self, decision: Result<Held, Box<Refusal>>, worker: u64) -> Reply {
-        match decision {
-            Ok(mut held) => {
-                // From here on the worker may send its request.
-                held.start();
-                let (id, waited) = (self.next.fetch_add(1, Ordering::Relaxed), held.waited());
-                lock(&self.open).insert(id, (held, worker));
-                Reply::Reserved { id, waited }
-            }
-            Err(refusal) => Reply::Refused(*refusal),
-        }
+    fn keep(&self, mut held: Held, until: Option<f64>, worker: u64) -> Reply {
+        // From here on the worker may send its request.
+        held.start();
+        let (id, waited) = (self.next.fetch_add(1, Ordering::Relaxed), held.waited());
+        lock(&self.open).insert(id, (held, worker));
+        Reply::Reserved { id, waited, until }
     }
 
     pub(super) fn end(&self, id: u64, end: End) {

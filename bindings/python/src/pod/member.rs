@@ -109,9 +109,8 @@ impl Member {
 
     pub(crate) async fn reserve(self: Arc<Self>, call: Call) -> PyResult<Remote> {
         match self.shared.ask(Ask::Direct(call)).await {
-            Reply::Reserved { id, waited } => Ok(Remote { member: self, id, waited, end: End::Refund }),
-            Reply::Refused(refusal) => Err(denied(refusal)),
-            other => Err(unexpected(other)),
+            Reply::Reserved { id, waited, until } => Ok(Remote { member: self, id, waited, until, end: End::Refund }),
+            other => Err(not_reserved(other)),
         }
     }
 
@@ -144,6 +143,8 @@ pub(crate) struct Remote {
     member: Arc<Member>,
     id: u64,
     pub(crate) waited: Duration,
+    /// The Unix time after which the request of a wrapped client must be reserved again.
+    pub(crate) until: Option<f64>,
     /// The outcome that is sent to the owner when this is dropped.
     pub(crate) end: End,
 }
@@ -164,6 +165,14 @@ impl Drop for Remote {
             // The owner is gone, and the reservation stays charged.
             Seat::Standing(_) => {}
         }
+    }
+}
+
+/// Returns the exception for a reply that holds no reservation.
+pub(crate) fn not_reserved(reply: Reply) -> PyErr {
+    match reply {
+        Reply::Refused(refusal) => denied(refusal),
+        other => unexpected(other),
     }
 }
 

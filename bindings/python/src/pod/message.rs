@@ -234,6 +234,8 @@ pub(crate) enum Reply {
     Reserved {
         id: u64,
         waited: Duration,
+        /// For the request of a wrapped client: as in `Granted`.
+        until: Option<f64>,
     },
     Standings(Vec<Standing>),
     Ready(bool),

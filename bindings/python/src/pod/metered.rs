@@ -3,75 +3,95 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use quotum::layer::parts::{Charge, Meter, Prompts};
-use quotum::layer::{Call, Metering, Observer, Reserve, Tokenizer};
-use quotum::{Handle, Limiter};
+use quotum::Limiter;
+use quotum::layer::parts::{Counting, Profile};
+use quotum::layer::{Metering, Observer, Reserve, Tokenizer};
+use quotum::pod::deployment::{Deployment, Settings};
+use quotum::pod::selector::Selector;
 use serde::{Deserialize, Serialize};
 
-use super::direct::{Held, class_handle};
-use super::message::Refusal;
+use super::asked::{Asked, Candidate};
+use super::book::refusal;
+use super::direct::Held;
+use super::message::{Reply, Request};
 use crate::process::lock;
 
 /// The size of a request, as the worker that sends it has counted it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Estimate {
     pub(crate) deployment: String,
-    pub(crate) class: Option<String>,
     pub(crate) reserve: Reserve,
     pub(crate) tokenizer: Tokenizer,
-    pub(crate) prompts: Prompts,
-    pub(crate) cap: Option<u64>,
-    pub(crate) choices: u64,
+    pub(crate) request: Request,
 }
 
-/// The meters of a deployment: one for each way in which its clients count.
-type Variants = Vec<(Metering, Arc<Meter>)>;
+/// One deployment, once for each way in which its clients count. All of them have the same limits.
+type Variants = Vec<(Metering, Arc<Deployment>)>;
 
-/// The meters of all deployments, which learn from the responses of all workers.
+/// The deployments of wrapped clients, which learn from the responses of all workers.
 #[derive(Debug, Default)]
-pub(crate) struct Meters(Mutex<BTreeMap<String, Variants>>);
+pub(crate) struct Deployments(Mutex<BTreeMap<String, Variants>>);
 
-impl Meters {
-    /// Reserves for a request. With `waits` it waits for up to the deployment's `wait`.
+impl Deployments {
+    /// Reserves for a request. Also returns the Unix time after which it must be reserved again before it is sent.
+    ///
+    /// # Errors
+    /// The reply to a request that is not admitted.
     pub(crate) async fn reserve(
         &self,
-        handle: Handle,
+        limiter: &Limiter,
         estimate: Estimate,
-        waits: bool,
         observer: Arc<dyn Observer>,
-    ) -> Result<Held, Box<Refusal>> {
-        let Estimate { deployment, class, reserve, tokenizer, prompts, cap, choices } = estimate;
-        let meter = self.meter(&handle, Metering { reserve, tokenizer, ..Metering::default() });
-        let prompt = prompts.by(Tokenizer::Bytes);
-        let call = Call { model: String::new(), prompt, cap, choices, body: bytes::Bytes::new(), hide_usage: false };
-        let handle = class_handle(handle, class.as_deref());
-        let (claim, outlook) = (meter.claim(&call, &prompts), || meter.outlook(&call, &prompts));
-        let decision = match waits {
-            true => handle.acquire(claim).in_bursts(handle.policy().wait, &outlook).await,
-            false => handle.try_acquire(claim),
-        };
-        let permit = decision.map_err(|denied| Refusal::of(&deployment, &denied))?.into_owned();
-        Ok(Held::Request(Box::new(Charge::new(permit, meter.clone(), observer, (&call, &prompts)))))
+    ) -> Result<(Held, f64), Box<Reply>> {
+        let Estimate { deployment: id, reserve, tokenizer, request } = estimate;
+        let metering = Metering { reserve, tokenizer, ..Metering::default() };
+        let deployment = self.find(limiter, &id, metering).map_err(Reply::Wrong)?;
+        let (levels, call) = ([[Candidate { id: &id, deployment }]], request.call());
+        let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(true);
+        let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
+        let asked = Asked::new(&granted, &request);
+        let until = asked.until(granted.permit.reserved_at());
+        Ok((Held::Request(Box::new(asked.charge(granted.permit, &observer))), until))
     }
 
-    fn meter(&self, handle: &Handle, metering: Metering) -> Arc<Meter> {
+    fn find(&self, limiter: &Limiter, id: &str, metering: Metering) -> Result<Arc<Deployment>, String> {
         let mut all = lock(&self.0);
-        let variants = all.entry(handle.deployment().to_owned()).or_default();
-        if let Some((_, meter)) = variants.iter().find(|(known, _)| *known == metering) {
-            return meter.clone();
+        if let Some((_, known)) = all.get(id).into_iter().flatten().find(|(known, _)| *known == metering) {
+            return Ok(known.clone());
         }
-        let meter = Arc::new(Meter::of(handle, metering));
-        variants.push((metering, meter.clone()));
-        meter
+        let new = deployment(limiter, id, metering, None)?;
+        all.entry(id.to_owned()).or_default().push((metering, new.clone()));
+        Ok(new)
     }
 
     /// Applies changed limits, and keeps what was learned.
     pub(super) fn reconfigure(&self, limiter: &Limiter) {
         for (id, variants) in lock(&self.0).iter_mut() {
-            let Ok(handle) = limiter.handle(id) else { continue };
-            for (metering, meter) in variants {
-                *meter = Arc::new(Meter::of(&handle, *metering).after(Some(meter)));
+            for (metering, known) in variants {
+                if let Ok(new) = deployment(limiter, id, *metering, Some(known)) {
+                    *known = new;
+                }
             }
         }
     }
+}
+
+fn deployment(
+    limiter: &Limiter,
+    id: &str,
+    metering: Metering,
+    previous: Option<&Deployment>,
+) -> Result<Arc<Deployment>, String> {
+    let (handle, classes) = (limiter.handle(id).map_err(|error| error.to_string())?, limiter.classes(id));
+    let settings = Settings {
+        quotas: handle.quotas().collect(),
+        classes: classes.iter().map(|class| class.name.as_str()).collect(),
+        metering,
+        counting: Counting::default(),
+        // A wrapped client sends the model of its request unchanged.
+        model: "",
+        burst_wait: handle.policy().wait,
+        profile: Profile::none(),
+    };
+    Ok(Arc::new(Deployment::new(handle, settings, previous)))
 }

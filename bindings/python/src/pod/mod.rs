@@ -45,14 +45,14 @@ use self::admin::Owner;
 use self::book::Book;
 use self::direct::{Call, Limits, Target};
 use self::link::Link;
-use self::message::{Ask, Declared, Reply};
+use self::message::{Ask, Declared};
 use self::scratch::{Scratch, Server};
 use crate::background;
 use crate::process::lock;
 use crate::settings::{self, Settings};
 
-pub(crate) use self::member::{LEAVE_WITHIN, Member, Membership, Remote};
-pub(crate) use self::message::{Mode, Refusal};
+pub(crate) use self::member::{LEAVE_WITHIN, Member, Membership, Remote, not_reserved};
+pub(crate) use self::message::{Mode, Refusal, Reply, Request};
 pub(crate) use self::python::Pod;
 
 /// How long a request waits for an owner: one that dies is followed within this.
