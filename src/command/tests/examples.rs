@@ -71,6 +71,7 @@ fn every_example_on_every_page_is_one_that_works() {
             "console" => can_be_typed(&example.text),
             "dockerfile" => installs_our_wheel(&example.text),
             "python" => is_run(&example.page),
+            "py" => is_run_with_the_stub(&example.page),
             other => Err(format!("say here how examples in `{other}` are tried")),
         };
         let known = unknown_variable(&example.text).map_or(Ok(()), |name| Err(format!("no {name} is read")));
@@ -84,6 +85,12 @@ fn every_example_on_every_page_is_one_that_works() {
 fn is_compiled(page: &str) -> Result<(), String> {
     let is_included = file("src/lib.rs").contains(&format!("#[doc = include_str!(\"../{page}\")]"));
     if is_included { Ok(()) } else { Err("src/lib.rs does not include this page, so nothing compiles it".into()) }
+}
+
+/// Checks that the wrapper's tests run the examples of this page, which need an upstream.
+fn is_run_with_the_stub(page: &str) -> Result<(), String> {
+    let tests = "bindings/python/tests/test_wrap.py";
+    if file(tests).contains(&format!("\"{page}\"")) { Ok(()) } else { Err(format!("{tests} does not run this page")) }
 }
 
 /// `bindings/python/tests/test_pages.py` runs the examples of these pages.
