@@ -62,7 +62,7 @@ pub(super) fn check(
     names.apply(&mut check, &mut deployments, knows_all_models);
     deployment::share_paired_buckets(&mut deployments);
     let rls = check.envoy(file.rls, flags.is_ratelimit);
-    let embedded_stub = deployments.is_empty() && rls.is_none();
+    let embedded_stub = deployments.is_empty() && rls.is_none() && !litellm.has_paused;
     let node = check.node(file.node.name, flags);
     let state_dir = check.pick(&None, "", "QUOTUM_STATE_DIR", file.node.state_dir, "node.state_dir");
     let state_dir = state_dir.map(|folder| PathBuf::from(folder.text));

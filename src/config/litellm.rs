@@ -93,6 +93,8 @@ pub(super) struct Read {
     pub(super) variables: BTreeMap<String, Secret>,
     /// Whether LiteLLM would ignore the proxy variables.
     pub(super) is_direct: bool,
+    /// Whether an entry has a limit of 0. Such a file is valid even if it has no other entry.
+    pub(super) has_paused: bool,
     pub(super) network_warnings: Vec<String>,
 }
 
@@ -139,7 +141,8 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
         Err(problem) => return Read { problems: vec![problem], ..Read::default() },
     };
     let file = Map::of(&whole.tree);
-    let variables = variables::of(file, env);
+    let mut variables = variables::of(file, env);
+    let ignored = variables::disable_proxy_switch(file, &mut variables).into_iter().collect();
     let read = Read { unseen: whole.unseen, files: whole.files, ..Read::default() };
     let mut reader = Reader {
         name,
@@ -152,7 +155,7 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
         shared: Shared::default(),
         tokens: Vec::new(),
         refuses_guardrails: false,
-        ignored: BTreeSet::new(),
+        ignored,
         tls_files: TlsFiles::default(),
         fallbacks: Arc::default(),
         paused: BTreeSet::new(),
@@ -274,7 +277,7 @@ impl<'a> Reader<'a> {
                 false => "no model is listed; list at least one",
             };
             self.problem(file.at, "model_list", message);
-        } else if self.read.deployments.is_empty() && self.read.problems.is_empty() {
+        } else if self.read.deployments.is_empty() && self.read.problems.is_empty() && !self.read.has_paused {
             let message = format!("no entry can be served: {}", skipped.join("; "));
             self.problem(file.at, "model_list", message);
         }
@@ -320,6 +323,7 @@ impl<'a> Reader<'a> {
         }
         if let Some(limit) = self.zero_limit(entry) {
             self.paused.insert(model);
+            self.read.has_paused = true;
             return Err(Some(format!("its {limit} is 0")));
         }
         let mut ways = self.ways(entry, &model, &named)?;

@@ -350,7 +350,6 @@ fn what_is_wrong_is_named_with_its_line_and_field() {
             one("      rpm: many\n"),
             "litellm.yaml:5:12: model_list[0].litellm_params.rpm: `many` is not a number between 1",
         ),
-        (one("      tpm: 0\n"), "no entry can be served: model_list[0] (m: its tpm is 0)"),
         (one("      tpm: [1]\n"), "model_list[0].litellm_params.tpm: is not a text"),
         (one("      timeout: -5\n"), "model_list[0].litellm_params.timeout: `-5` is not a number"),
         (one("      weight: heavy\n"), "model_list[0].litellm_params.weight"),

@@ -75,7 +75,7 @@ pub struct Config {
     pub admin: Listen,
     /// Envoy's rate limit service, if this pod answers as one.
     pub rls: Option<envoy::Service>,
-    /// The deployments; empty only if `embedded_stub` or `rls` is set.
+    /// The deployments; empty only if `embedded_stub` or `rls` is set, or if every LiteLLM entry has a limit of 0.
     pub deployments: Vec<Arc<Deployment>>,
     /// Whether the built-in stub upstream is served, because no deployment was configured.
     pub embedded_stub: bool,

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from file_proxy import MESSAGES, Upstream, check_config, post, serve
+from machine import until
 
 
 @pytest.fixture
@@ -96,6 +97,29 @@ def test_an_entry_with_any_limit_of_0_gets_no_traffic(upstream, tmp_path):
         assert [route(proxy, upstream, "m") for _ in range(10)] == [(200, ["ok"])] * 10
         assert route(proxy, upstream, "paused") == (200, ["ok"])
         assert route(proxy, upstream, "paused", disable_fallbacks=True) == (400, [])
+
+
+def test_a_file_whose_entries_all_have_a_limit_of_0_starts_and_serves_nothing(upstream, tmp_path):
+    config = {"model_list": [entry("m", "ok", upstream.base, tpm=0)]}
+    code, output = check_config(tmp_path, config)
+    assert code == 0 and "model_list[0] (m: its tpm is 0)" in output, output
+    with serve(tmp_path, config) as proxy:
+        assert [route(proxy, upstream, model) for model in ["m", "stub"]] == [(400, [])] * 2
+        for tpm, expected in [(100_000, 200), (0, 400)]:
+            (tmp_path / "new").write_text(json.dumps({"model_list": [entry("m", "ok", upstream.base, tpm=tpm)]}))
+            (tmp_path / "new").replace(tmp_path / "c.yaml")
+            until(lambda expected=expected: route(proxy, upstream, "m")[0] == expected)
+
+
+@pytest.mark.parametrize("value", [True, "os.environ/ON"])
+def test_use_litellm_proxy_in_a_form_that_was_ignored_is_a_warning(value, upstream, tmp_path):
+    variables = {"ON": "true", "USE_LITELLM_PROXY": value}
+    config = {"model_list": [entry("m", "ok", upstream.base)], "environment_variables": variables}
+    with serve(tmp_path, config) as proxy:
+        assert route(proxy, upstream, "m") == (200, ["ok"])
+    assert "environment_variables.USE_LITELLM_PROXY (requests go to" in (tmp_path / "log").read_text()
+    variables["USE_LITELLM_PROXY"] = "True"
+    assert check_config(tmp_path, config)[0] == 64
 
 
 def test_a_variable_can_refer_to_another(tmp_path):

@@ -83,7 +83,8 @@ impl<'a> Reader<'a> {
                 settings[name] = self.resolved(written, &format!("{SECTION}.{name}"));
             }
         }
-        let limits: Vec<_> = quotas.iter().map(|quota| (quota.unit(), quota.amount())).collect();
+        let limited = quotas.iter().filter(|quota| **quota != no_limit());
+        let limits: Vec<_> = limited.map(|quota| (quota.unit(), quota.amount())).collect();
         match class_weights(&settings, &limits) {
             Ok(mut weights) if !weights.is_empty() => {
                 // In the file's order, for `check-config`.
@@ -107,7 +108,12 @@ impl<'a> Reader<'a> {
                 .iter()
                 .map(|(name, value)| (name.clone(), self.resolved(value, &format!("{field}.{name}"))))
                 .collect(),
-            Tree::Text(_) => {
+            Tree::Text(text) => {
+                let variable = text.strip_prefix("os.environ/");
+                if let Some(unset) = variable.filter(|name| !self.is_offline && (self.env)(name).is_none()) {
+                    self.ignored.insert(format!("{field} (the environment variable {unset} is not set)"));
+                    return Value::Null;
+                }
                 let unseen = self.read.unseen.len();
                 self.text(Some(written), field).filter(|_| self.read.unseen.len() == unseen).into()
             }

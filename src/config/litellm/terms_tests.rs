@@ -79,3 +79,11 @@ fn no_term_is_ignored() {
     assert_eq!(units(&config.deployments[0]), [(Unit::Tokens, 5_000), (Unit::Requests, 60)]);
     assert!(quotas.iter().all(|quota| quota.kind() == crate::ledger::WindowKind::SLIDING), "{quotas:?}");
 }
+
+#[test]
+fn a_term_in_an_unset_variable_has_its_default_and_is_reported() {
+    let config = read(&one("      tpm: 5000\n    model_info: { quotum: { limit_id: os.environ/UNSET } }\n")).unwrap();
+    assert_eq!(config.deployments[0].limit_id, None);
+    let remarks = config.remarks.concat();
+    assert!(remarks.contains("quotum.limit_id (the environment variable UNSET is not set)"), "{remarks}");
+}
