@@ -290,3 +290,7 @@ where
         self.rejections.retain(|(other, _)| !std::ptr::eq(*other, candidate));
     }
 }
+
+#[cfg(test)]
+#[path = "selector_tests.rs"]
+mod tests;

@@ -1,0 +1,215 @@
+//! Upstream health and the counting of rejections. `bindings/python/tests/test_admission.py` has the cases that the
+//! proxy and the callback share.
+
+use super::Availability::{Available, Cooldown, Paused, Unreachable};
+use super::*;
+use crate::layer::Metering;
+use crate::layer::parts::{Counting, Profile};
+use crate::pod::deployment::Settings;
+use crate::{Clock, Limiter, Policy, Quota, Timestamp};
+
+/// Follows tokio's paused time, from the 30th second of a minute.
+struct Virtual(Instant);
+
+impl Clock for Virtual {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(1_700_000_010_000).plus(self.0.elapsed())
+    }
+}
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// A deployment that admits one request per window.
+#[derive(Debug)]
+struct Upstream {
+    limiter: Limiter,
+    deployment: Deployment,
+    availability: Availability,
+    /// What it reports after the reservation, without and with a wait before it.
+    on_entry: [Availability; 2],
+}
+
+impl Upstream {
+    fn new(name: &str, availability: Availability) -> Self {
+        Self::with(name, availability, secs(60), Duration::ZERO)
+    }
+
+    fn with(name: &str, availability: Availability, window: Duration, wait: Duration) -> Self {
+        let quotas = vec![Quota::new(crate::Unit::Requests, 1, window).unwrap()];
+        let builder = Limiter::builder().deployment_with(name, quotas.clone(), Policy { wait, ..Policy::default() });
+        let limiter = builder.clock(Virtual(Instant::now())).build().unwrap();
+        limiter.with_ledger(|ledger, _| ledger.drive());
+        tokio::spawn(crate::pod::alone::drive(limiter.clone()));
+        let settings = Settings {
+            quotas,
+            classes: Vec::new(),
+            metering: Metering::default(),
+            counting: Counting::default(),
+            model: "m",
+            burst_wait: wait,
+            profile: Profile::none(),
+        };
+        let deployment = Deployment::new(limiter.handle(name).unwrap(), settings, None);
+        Self { limiter, deployment, availability, on_entry: [Available; 2] }
+    }
+
+    fn full(self) -> Self {
+        self.deployment.handle.try_acquire(Claim::tokens(1)).unwrap().settle(1);
+        self
+    }
+
+    fn used(&self) -> u64 {
+        self.deployment.handle.standings()[0].used
+    }
+
+    fn rejections(&self) -> u64 {
+        self.limiter.status().limits[0].refused.values().sum()
+    }
+}
+
+impl Candidate for Upstream {
+    fn deployment(&self) -> &Deployment {
+        &self.deployment
+    }
+
+    fn availability(&self, _: &Request<'_>) -> Availability {
+        self.availability
+    }
+
+    fn enter(&self, _: &Request<'_>, has_waited: bool) -> Availability {
+        self.on_entry[usize::from(has_waited)]
+    }
+}
+
+fn call() -> Call {
+    Call { model: "m".into(), prompt: 1, cap: Some(1), choices: 1, body: bytes::Bytes::new(), hide_usage: false }
+}
+
+fn request<'a>(call: &'a Call, prompts: &'a Prompts) -> Request<'a> {
+    Request { call, prompts, class: None, caller: None, gateway_headers: None }
+}
+
+/// Selects among levels of `per_level` candidates. Returns the one that admits the request, or its rejection.
+async fn select(upstreams: &[Upstream], per_level: usize) -> String {
+    let (call, prompts) = (call(), Prompts::default());
+    let selector = Selector::new(upstreams.chunks(per_level), request(&call, &prompts), None);
+    let mut selector = selector.sole_option(upstreams.len() == 1);
+    let granted = match selector.next().await {
+        None => selector.wait().await,
+        granted => granted,
+    };
+    if let Some(granted) = granted {
+        granted.permit.settle(1);
+        return granted.handle.deployment().to_owned();
+    }
+    let (upstream, rejection) = selector.rejection().unwrap();
+    assert!(selector.rejection().is_none());
+    let name = upstream.deployment.handle.deployment();
+    match rejection {
+        Rejection::Denied(..) => format!("{name} is full"),
+        other => format!("{name} is {other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_in_cooldown_is_the_last_resort() {
+    let cooling = |name| Upstream::new(name, Cooldown);
+    for per_level in [1, 2] {
+        for (upstreams, expected) in [
+            ([cooling("a"), Upstream::new("b", Available)], "b"),
+            ([cooling("a"), cooling("b")], "a"),
+            ([Upstream::new("a", Unreachable(secs(1))), cooling("b")], "b"),
+            // A healthy upstream that has room later is the better choice.
+            ([cooling("a"), Upstream::new("b", Available).full()], "b is full"),
+            ([cooling("a"), Upstream::new("b", Paused(secs(9)))], "b is Paused(9s)"),
+            // The last resort has limits, too.
+            ([cooling("a").full(), Upstream::new("b", Unreachable(secs(99)))], "a is full"),
+        ] {
+            assert_eq!(select(&upstreams, per_level).await, expected);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_and_unreachable_candidates_are_skipped_and_not_charged() {
+    for per_level in [1, 3] {
+        let upstreams = [
+            Upstream::new("a", Paused(secs(1))),
+            Upstream::new("b", Unreachable(secs(1))),
+            Upstream::new("c", Available),
+        ];
+        assert_eq!(select(&upstreams, per_level).await, "c");
+        assert_eq!(upstreams.each_ref().map(Upstream::used), [0, 0, 1]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rejection_that_ends_first_is_named() {
+    // The full one has room in 30 s.
+    for (paused, unreachable, expected) in
+        [(10, 20, "a is Paused(10s)"), (20, 10, "b is Unreachable(10s)"), (40, 50, "c is full")]
+    {
+        let upstreams = [
+            Upstream::new("a", Paused(secs(paused))),
+            Upstream::new("b", Unreachable(secs(unreachable))),
+            Upstream::new("c", Available).full(),
+        ];
+        assert_eq!(select(&upstreams, 3).await, expected);
+        assert_eq!(upstreams[2].rejections(), u64::from(expected == "c is full"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejection_is_counted_once_and_only_if_no_candidate_admits() {
+    let full = |name, window| Upstream::with(name, Available, secs(window), secs(1)).full();
+    for per_level in [1, 2, 3] {
+        let upstreams = [full("a", 60), full("b", 10), Upstream::new("c", Available)];
+        assert_eq!(select(&upstreams, per_level).await, "c");
+        assert_eq!(upstreams.each_ref().map(Upstream::rejections), [0, 0, 0]);
+        assert_eq!(select(&upstreams, per_level).await, "b is full");
+        assert_eq!(upstreams.each_ref().map(Upstream::rejections), [0, 1, 0]);
+    }
+    let sole = [full("a", 60)];
+    assert_eq!((select(&sole, 1).await.as_str(), sole[0].rejections()), ("a is full", 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reservation_is_refunded_if_another_request_has_claimed_the_probe() {
+    let upstreams = [
+        Upstream { on_entry: [Unreachable(secs(1)); 2], ..Upstream::new("a", Available) },
+        Upstream::new("b", Available),
+    ];
+    assert_eq!(select(&upstreams, 2).await, "b");
+    assert_eq!(upstreams.each_ref().map(Upstream::used), [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_at_the_candidate_that_has_room_first() {
+    let full = |name, window| Upstream::with(name, Available, secs(window), secs(40)).full();
+    let begun = Instant::now();
+    assert_eq!(select(&[full("a", 60), full("b", 10)], 1).await, "b");
+    assert_eq!(begun.elapsed().as_secs(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_that_begins_during_the_wait_rejects_the_request() {
+    let full = Upstream::with("a", Available, secs(60), secs(40)).full();
+    let upstreams = [Upstream { on_entry: [Available, Paused(secs(7))], ..full }];
+    assert_eq!(select(&upstreams, 1).await, "a is Paused(7s)");
+    assert_eq!(upstreams[0].used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_failure_each_candidate_is_offered_once_with_cooldown_last() {
+    let upstreams = [Upstream::new("a", Cooldown), Upstream::new("b", Available), Upstream::new("c", Available)];
+    let (call, prompts) = (call(), Prompts::default());
+    let mut selector = Selector::new(upstreams.chunks(2), request(&call, &prompts), None);
+    let mut offered = Vec::new();
+    while let Some(granted) = selector.next().await {
+        offered.push(granted.handle.deployment());
+    }
+    assert_eq!(offered, ["b", "c", "a"]);
+    assert!(selector.rejection().is_none());
+}
