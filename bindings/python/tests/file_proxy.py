@@ -63,7 +63,14 @@ def check_config(folder: Path, config: dict[str, Any]) -> tuple[int, str]:
 
 @contextmanager
 def serve(folder: Path, config: dict[str, Any]) -> Iterator[str]:
-    """Runs `quotum serve` and yields its address. The log is the file `log`."""
+    """Runs `quotum serve` and yields the address of its proxy."""
+    with start(folder, config) as addresses:
+        yield addresses["proxy"]
+
+
+@contextmanager
+def start(folder: Path, config: dict[str, Any]) -> Iterator[dict[str, str]]:
+    """Runs `quotum serve` and yields its addresses by name. The log is the file `log`."""
     (folder / "c.yaml").write_text(json.dumps(config))
     command = [os.environ["QUOTUM"], "serve", "--config=c.yaml", "--proxy-listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0"]
     with (
@@ -74,7 +81,7 @@ def serve(folder: Path, config: dict[str, Any]) -> Iterator[str]:
             assert process.stdout is not None
             line = process.stdout.readline()
             assert line, (folder / "log").read_text()
-            yield json.loads(line)["proxy"]
+            yield json.loads(line)
         finally:
             process.kill()
 

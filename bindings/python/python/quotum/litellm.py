@@ -92,6 +92,8 @@ _asked: contextvars.ContextVar[tuple[str, str, int] | None] = contextvars.Contex
 _asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
 # Whether the request waits for answers to end if no deployment has room. One with fallbacks goes on to them instead.
 _waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)
+# The rejection of this request's first attempt, and the ids of the deployments that it covers.
+_rejected: contextvars.ContextVar[tuple[Denied, set[Any]] | None] = contextvars.ContextVar("quotum_rejected", default=None)
 # What the request holds of its caller's limits, through all of its attempts.
 _paying: contextvars.ContextVar[tuple[_caller_limits.Held, ...]] = contextvars.ContextVar("quotum_paying", default=())
 
@@ -106,6 +108,8 @@ class Callback(CustomLogger):
         # Of each deployment: what is declared of it.
         self._limits: dict[str, tuple[Any, ...]] = {}
         self._names: dict[str, str] = {}
+        # The deployments with a limit of 0, which get no traffic.
+        self._paused: set[str] = set()
         self._wrong: str | None = None
         self._look_again = 0.0
         self._is_declared = False
@@ -154,8 +158,13 @@ class Callback(CustomLogger):
         # Of two with one name, the later is the one that a request is about.
         by_name = {self._name(deployment): deployment for deployment in deployments}
         limits = {name: _limits(deployment) for name, deployment in by_name.items()}
+        self._paused = (self._paused - limits.keys()) | {name for name in limits if _is_paused(limits[name])}
+        for name, its in limits.items():
+            if its[-1] and not _is_limited(its) and self._limits.get(name) != its:
+                _log.warning("model_info.quotum of deployment %s has no effect without a limit. Set tpm or rpm.", name)
         try:
-            declared = [_declared(name, by_name[name], limits[name]) for name in by_name if _is_limited(limits[name])]
+            limited = [name for name in by_name if _is_limited(limits[name]) and name not in self._paused]
+            declared = [_declared(name, by_name[name], limits[name]) for name in limited]
             for one in declared if self._holds_callers else ():
                 one["priorities"] = _callers.priorities()
             self.pod.declare(json.dumps(declared))
@@ -247,9 +256,17 @@ class Callback(CustomLogger):
         request_kwargs: dict[str, Any] | None = None,
         parent_otel_span: Any = None,
     ) -> list[Any]:
+        steering, rejected = _private.steering(request_kwargs or {}), _rejected.get()
+        if steering.order is not None and rejected is not None and rejected[1].issuperset(map(_id, healthy_deployments)):
+            # After a rejection LiteLLM tries each further `order`, and reports the last one's error. The first attempt has
+            # already tried them all, and its rejection names the deployment that has room first.
+            raise _refusal(model, rejected[0])
+        _rejected.set(None)
         try:
             return await self._filter(model, healthy_deployments, messages, request_kwargs or {})
         except Denied as denied:
+            if steering.order is None and not steering.excluded and not steering.failed:
+                _rejected.set((denied, set(map(_id, healthy_deployments))))
             raise _refusal(model, denied) from None
         except Exception as error:
             if self._wrong is not None or not _HAS_LAST_HOOK:
@@ -269,6 +286,10 @@ class Callback(CustomLogger):
         if not limited:
             return deployments
         self._check()
+        if self._paused:
+            deployments = [deployment for deployment in deployments if self._name(deployment) not in self._paused]
+            if not deployments:
+                raise _limit_of_0(limited[0])
         api, body = _body(model, kwargs, messages)
         router, waits = _private.router(), _waits.get()
         if router is None or not _private.picks_by_weight(router, model, kwargs):
@@ -350,6 +371,8 @@ class Callback(CustomLogger):
     async def _reserve(self, name: str, api: str, body: str, waits: bool) -> _Attempt:
         self._check()
         self._supersede()
+        if name in self._paused:
+            raise _limit_of_0(name)
         attempt = _Attempt(*await self.pod.reserve([[name]], api, body, *_asker.get(), waits))
         _attempt.set(attempt)
         return attempt
@@ -421,7 +444,8 @@ class Callback(CustomLogger):
                     # A stream does not pass the hook above. For a settled reservation this does nothing.
                     self.pod.told(number, _private.told_in_event(logged))
                 if not self._used(number, _usage(logged)):
-                    self.pod.ended(number, "unreported")
+                    choices = getattr(response_obj, "choices", None) or []
+                    self.pod.unreported(number, json.dumps({"choices": choices}, default=_fields))
             paying = _private.carried(kwargs, _PAYING) or ()
             if not self._callers_used(paying, _usage(logged)):
                 _caller_limits.end(self.pod, paying, "rejected")
@@ -523,6 +547,14 @@ def _is_limited(limits: Sequence[Any]) -> bool:
     return any(amount is not None for amount in limits[: len(_LIMITS + _DAILY)])
 
 
+def _is_paused(limits: Sequence[Any]) -> bool:
+    return any(str(amount).strip() in ("0", "0.0") for amount in limits[: len(_LIMITS + _DAILY)])
+
+
+def _limit_of_0(name: str) -> Denied:
+    return Denied(f"deployment {json.dumps(name)} has a limit of 0. Raise it to send requests there.", deployment=name, reason="too_large")
+
+
 def _declared(name: str, deployment: Mapping[str, Any], limits: Sequence[Any]) -> dict[str, Any]:
     """Returns a deployment as the pod is told of it."""
     *amounts, reset, terms = limits
@@ -578,7 +610,7 @@ def _levels(deployments: Sequence[Any], kwargs: Mapping[str, Any]) -> list[list[
     left = [deployment for deployment in deployments if _id(deployment) not in steering.excluded]
     left = [deployment for deployment in left if _id(deployment) not in steering.failed] or left
     if steering.order is not None:
-        left = [deployment for deployment in left if _order(deployment) == steering.order]
+        left = [deployment for deployment in left if _order(deployment) == float(steering.order)]
     levels: dict[float, list[Any]] = {}
     for deployment in left:
         levels.setdefault(_order(deployment), []).append(deployment)
@@ -609,7 +641,7 @@ def _shuffled(level: list[Any], own_weights: Mapping[str, Mapping[str, float]]) 
 def _order(deployment: Mapping[str, Any]) -> float:
     places = (deployment.get("litellm_params") or {}, deployment.get("model_info") or {})
     order = next((place["order"] for place in places if place.get("order") is not None), None)
-    return math.inf if order is None else order
+    return math.inf if order is None else float(order)
 
 
 def _body(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None) -> tuple[str, str]:

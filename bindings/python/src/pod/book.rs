@@ -363,6 +363,10 @@ impl Book {
                 charge.settle();
             }
             Outcome::Unreported => charge.settle(),
+            Outcome::UnreportedText { bytes } => {
+                charge.streamed(bytes);
+                charge.settle();
+            }
             Outcome::Rejected => charge.settle_rejected(),
             Outcome::Failed => charge.settle_failed(),
             Outcome::Unsent => charge.settle_unanswered(),

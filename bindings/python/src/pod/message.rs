@@ -172,6 +172,8 @@ pub(crate) enum Outcome {
     Used { prompt: u64, cached: u64, completion: u64, total: u64 },
     /// It was answered, and nobody says with how many tokens.
     Unreported,
+    /// The same, for a response with this many bytes of text.
+    UnreportedText { bytes: u64 },
     /// The upstream would not work on it.
     Rejected,
     /// It failed when the upstream may have worked on it.

@@ -154,6 +154,11 @@ impl Pod {
         Some((usage.prompt, usage.cached, usage.completion, usage.total))
     }
 
+    /// Settles a reservation whose response has `choices` but no usage.
+    fn unreported(&self, id: u64, response: &str) {
+        self.settle(id, Outcome::UnreportedText { bytes: OpenAiChat.text_bytes(response.as_bytes()) });
+    }
+
     /// Settles a reservation otherwise: `unreported`, `rejected`, `failed` or `unsent`.
     fn ended(&self, id: u64, how: &str) -> PyResult<()> {
         let outcome = match how {
