@@ -246,4 +246,4 @@ def test_the_callback_reports_terms_that_have_no_limit_to_apply_to(upstream, cap
     entries = [entry("a", {"kind": "rolling"}, api_base=f"http://127.0.0.1:{upstream.server_port}/a/v1")]
     config = {"model_list": entries, "litellm_settings": {}, "router_settings": {}, "environment_variables": {}}
     assert through_callback(config, [SMALL] * 2, upstream).outcomes == ["a", "a"]
-    assert caplog.text.count("model_info.quotum of deployment a has no effect without a limit") == 1
+    assert caplog.text.count("A deployment of m has model_info.quotum but no limit") == 1

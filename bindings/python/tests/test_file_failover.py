@@ -104,8 +104,8 @@ def test_a_file_whose_entries_all_have_a_limit_of_0_starts_and_serves_nothing(up
     code, output = check_config(tmp_path, config)
     assert code == 0 and "model_list[0] (m: its tpm is 0)" in output, output
     with serve(tmp_path, config) as proxy:
-        assert [route(proxy, upstream, model) for model in ["m", "stub"]] == [(400, [])] * 2
-        for tpm, expected in [(100_000, 200), (0, 400)]:
+        assert [route(proxy, upstream, model) for model in ["m", "stub"]] == [(404, [])] * 2
+        for tpm, expected in [(100_000, 200), (0, 404)]:
             (tmp_path / "new").write_text(json.dumps({"model_list": [entry("m", "ok", upstream.base, tpm=tpm)]}))
             (tmp_path / "new").replace(tmp_path / "c.yaml")
             until(lambda expected=expected: route(proxy, upstream, "m")[0] == expected)

@@ -161,7 +161,8 @@ class Callback(CustomLogger):
         self._paused = (self._paused - limits.keys()) | {name for name in limits if _is_paused(limits[name])}
         for name, its in limits.items():
             if its[-1] and not _is_limited(its) and self._limits.get(name) != its:
-                _log.warning("model_info.quotum of deployment %s has no effect without a limit. Set tpm or rpm.", name)
+                model = by_name[name].get("model_name")
+                _log.warning("A deployment of %s has model_info.quotum but no limit, so it has no effect. Set tpm or rpm.", model)
         try:
             limited = [name for name in by_name if _is_limited(limits[name]) and name not in self._paused]
             declared = [_declared(name, by_name[name], limits[name]) for name in limited]
