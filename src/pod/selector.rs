@@ -15,7 +15,10 @@ use super::deployment::Deployment;
 use crate::layer::Call;
 use crate::layer::parts::Prompts;
 use crate::telemetry::Telemetry;
-use crate::{Acquire, Claim, Denied, Handle, Permit};
+use crate::{Acquire, Claim, Denied, Handle, Permit, Timestamp};
+
+/// Rejections that end within this time of one another keep their order, because the clock can tick between them.
+const TIE: Duration = Duration::from_millis(20);
 
 /// A request, as far as admission needs it.
 #[derive(Clone, Copy, Debug)]
@@ -115,8 +118,8 @@ pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     steps: Steps<L, I>,
     /// The first candidate in cooldown.
     last_resort: Option<&'a C>,
-    /// The latest rejection by each candidate, ordered by when it ends.
-    rejections: Vec<(&'a C, Rejection<'a>)>,
+    /// The latest rejection by each candidate, with the time at which it ends, and ordered by that.
+    rejections: Vec<(&'a C, Rejection<'a>, Timestamp)>,
     waited: Duration,
     is_sole_option: bool,
 }
@@ -166,7 +169,7 @@ where
         }
         // An upstream in cooldown is a worse choice than a healthy one that has room later.
         let candidate = self.last_resort.take()?;
-        if self.rejections.first().is_some_and(|(_, soonest)| !matches!(soonest, Rejection::Unreachable(_))) {
+        if self.rejections.first().is_some_and(|(_, soonest, _)| !matches!(soonest, Rejection::Unreachable(_))) {
             return None;
         }
         self.again(candidate).await
@@ -175,12 +178,12 @@ where
     /// Waits at the full candidates after [`Selector::next`] has found none with room, soonest first. It moves on as
     /// long as their `burst_wait` allows, so that a burst fills all of them.
     pub async fn wait(&mut self) -> Option<Granted<'a, C>> {
-        let Some((_, Rejection::Denied(_, _, soonest))) = self.rejections.first() else { return None };
+        let Some((_, Rejection::Denied(_, _, soonest), _)) = self.rejections.first() else { return None };
         if self.is_sole_option || matches!(soonest, Denied::TooLarge { .. }) {
             return None;
         }
-        let full = self.rejections.iter().filter(|(_, rejection)| matches!(rejection, Rejection::Denied(..)));
-        let full: Vec<&'a C> = full.map(|(candidate, _)| *candidate).collect();
+        let full = self.rejections.iter().filter(|(_, rejection, _)| matches!(rejection, Rejection::Denied(..)));
+        let full: Vec<&'a C> = full.map(|(candidate, ..)| *candidate).collect();
         for (turn, candidate) in full.into_iter().enumerate() {
             let deployment = candidate.deployment();
             if turn > 0 && self.waited.saturating_add(deployment.handle.policy().wait) >= deployment.burst_wait {
@@ -207,7 +210,7 @@ where
 
     /// Returns the rejection that ends first, and counts it if it is a limit's. `None` if nothing was rejected.
     pub fn rejection(&mut self) -> Option<(&'a C, Rejection<'a>)> {
-        let (candidate, rejection) = self.rejections.drain(..).next()?;
+        let (candidate, rejection, _) = self.rejections.drain(..).next()?;
         if let Rejection::Denied(handle, _, denied) = &rejection {
             handle.count_refusal(denied);
         }
@@ -282,12 +285,13 @@ where
 
     fn reject(&mut self, candidate: &'a C, rejection: Rejection<'a>) {
         self.forget(candidate);
-        let place = self.rejections.partition_point(|(_, other)| other.ends_in() <= rejection.ends_in());
-        self.rejections.insert(place, (candidate, rejection));
+        let end = candidate.deployment().handle.now().plus(rejection.ends_in());
+        let later = self.rejections.iter().position(|(.., other)| *other > end.plus(TIE));
+        self.rejections.insert(later.unwrap_or(self.rejections.len()), (candidate, rejection, end));
     }
 
     fn forget(&mut self, candidate: &C) {
-        self.rejections.retain(|(other, _)| !std::ptr::eq(*other, candidate));
+        self.rejections.retain(|(other, ..)| !std::ptr::eq(*other, candidate));
     }
 }
 

@@ -213,3 +213,15 @@ async fn after_a_failure_each_candidate_is_offered_once_with_cooldown_last() {
     assert_eq!(offered, ["b", "c", "a"]);
     assert!(selector.rejection().is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn of_two_rejections_that_end_together_the_first_is_named_although_time_passes() {
+    let upstreams = [Upstream::new("a", Available).full(), Upstream::new("b", Available).full()];
+    let (call, prompts) = (call(), Prompts::default());
+    let mut selector = Selector::new(upstreams.chunks(1), request(&call, &prompts), None);
+    for upstream in &upstreams {
+        assert!(selector.again(upstream).await.is_none());
+        tokio::time::advance(secs(1)).await;
+    }
+    assert_eq!(selector.rejection().unwrap().0.deployment.handle.deployment(), "a");
+}
