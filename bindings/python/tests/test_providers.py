@@ -105,6 +105,7 @@ OTHERS = set(
         "voyage",
         "watsonx",
         "watsonx_text",
+        "zoom_ai",
     ]
 )
 
