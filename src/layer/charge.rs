@@ -244,14 +244,21 @@ impl Charge {
         // Both the bytes that came and the cap are upper bounds of the output.
         let output = self.streamed.min(if self.is_unheard() { self.most() } else { self.most.unwrap_or(u64::MAX) });
         let prompt = self.tally.prompt().unwrap_or(self.reserved.amount(Unit::InputTokens));
-        self.settle_to(Claim::prompt_and_output(prompt, output));
+        let used = Claim::prompt_and_output(prompt, output);
+        self.settle_to(if output == 0 { self.as_counted(used) } else { used });
     }
 
     /// Charges one request and no tokens, because the upstream refused to work on it.
     pub fn settle_rejected(&mut self) {
         if self.ends() {
-            self.settle_to(Claim::tokens(0));
+            self.settle_to(self.as_counted(Claim::tokens(0)));
         }
+    }
+
+    /// Returns what a request without output costs the deployment, and so its caller. Some providers count
+    /// `max_tokens` whatever becomes of the request.
+    fn as_counted(&self, used: Claim) -> Claim {
+        self.meter.counts().settled(self.reserved, used)
     }
 
     /// Charges the caller one request, although deployments are paid already: the last one has refused what it asks.

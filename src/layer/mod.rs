@@ -89,7 +89,7 @@ pub mod parts {
     pub use super::dialect::{Prompt, field, read, with_model, with_unset, without};
     pub use super::metering::Meter;
     pub use super::payers::{Meters, Paid, Payer, Shown, reserve};
-    pub use super::profile::{Profile, is_paired_bucket, paired_bucket};
+    pub use super::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::prompts::Prompts;
     pub use super::reader::{Reader, Receipt};
     pub use super::refusal;

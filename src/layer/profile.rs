@@ -12,6 +12,7 @@ use super::burndown;
 use super::counting::{Counted, Counting};
 use super::told::{Says, resets_off_the_minute};
 use crate::ledger::Mark;
+use crate::limiter::rejections::Spread;
 use crate::quota::WindowKind;
 use crate::{Claim, Handle, Portion, Quota, Timestamp, Unit};
 
@@ -41,6 +42,17 @@ pub struct Profile {
     pub says: Says,
     /// Its API's hosts: whole ones or their ends; or their first name alone.
     pub hosts: &'static [&'static str],
+}
+
+/// A provider's limit that appears to be exhausted.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Shortage {
+    /// When to send again, unless the response gives a time itself.
+    pub until: Timestamp,
+    /// Set if the only evidence is one caller's 429s without figures, so that only that caller should pause. If a
+    /// second caller confirms it, pass this to [`Handle::learn`].
+    pub unconfirmed: Option<Mark>,
 }
 
 const fn counting(counted: Counted, output: u64) -> Counting {
@@ -132,6 +144,19 @@ impl Profile {
         refusal: Option<&str>,
         asked: Claim,
     ) -> Option<Timestamp> {
+        self.learn_from(None, handle, mark, (headers, refusal), asked).map(|shortage| shortage.until)
+    }
+
+    /// Like [`Profile::learn`], for the request of one of several callers. A 429 without figures may be about that
+    /// request alone, so it lowers the limit only if other callers get such responses too.
+    pub fn learn_from(
+        &self,
+        caller: Option<u64>,
+        handle: &Handle,
+        mark: Option<Mark>,
+        (headers, refusal): (&HeaderMap, Option<&str>),
+        asked: Claim,
+    ) -> Option<Shortage> {
         if *self == *Self::none() {
             return None;
         }
@@ -144,10 +169,17 @@ impl Profile {
         if let Some(mark) = mark.filter(|_| refusal.is_some() && told.is_empty()) {
             let is_used_up = is_nearly_used(handle, mark);
             let is_frequent = handle.rejections().count_rejection();
-            return (is_used_up || is_frequent).then(|| {
-                handle.learn(mark, &[]);
-                pause_end(handle.now(), self.refills, is_used_up)
-            });
+            let until = pause_end(handle.now(), self.refills, is_used_up);
+            return match caller.map_or(Spread::Several, |caller| handle.rejections().attribute(caller, handle.now())) {
+                Spread::Several if is_used_up || is_frequent => {
+                    handle.learn(mark, &[]);
+                    Some(Shortage { until, unconfirmed: None })
+                }
+                spread if is_used_up || (is_frequent && spread == Spread::ThisCaller) => {
+                    Some(Shortage { until, unconfirmed: Some(mark) })
+                }
+                _ => None,
+            };
         }
         if self.pairs_buckets() {
             // The reset time shows in which way the provider counts.
@@ -159,7 +191,8 @@ impl Profile {
         }
         // A request for most of a limit leaves little, and others may still fit.
         let low = told.iter().filter(|told| told.left < (2 * asked.amount(told.unit)).min(told.limit / 10));
-        low.map(|told| pause_end(handle.now(), told.refills, false)).max()
+        let until = low.map(|told| pause_end(handle.now(), told.refills, false)).max()?;
+        Some(Shortage { until, unconfirmed: None })
     }
 }
 

@@ -15,7 +15,7 @@ mod permit;
 mod policy;
 mod reconfigure;
 #[cfg(feature = "tower")]
-mod rejections;
+pub(crate) mod rejections;
 mod shared;
 mod state;
 

@@ -4,6 +4,10 @@
 //! more than one request in five is rejected. Five rejections in a row reach the threshold.
 
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::quota::Timestamp;
 
 /// The increase of the score for each rejection. Each request subtracts 1.
 const REJECTION: i64 = 5;
@@ -11,9 +15,27 @@ const REJECTION: i64 = 5;
 /// The highest score: that of five requests that were all rejected.
 const THRESHOLD: i64 = 5 * (REJECTION - 1);
 
+/// How long a rejection is remembered with its caller.
+const RECENT: Duration = Duration::from_secs(60);
+
+/// Which callers got the latest rejections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Spread {
+    /// At least two of them went to others than the caller that got the most.
+    Several,
+    /// This caller got several, and others at most one.
+    ThisCaller,
+    /// This caller got one, which may be chance.
+    Isolated,
+}
+
 /// The score of one limit's upstream on this replica.
 #[derive(Debug, Default)]
-pub(crate) struct Rejections(AtomicI64);
+pub(crate) struct Rejections {
+    score: AtomicI64,
+    /// The callers and times of the latest rejections.
+    latest: Mutex<[Option<(u64, Timestamp)>; 5]>,
+}
 
 impl Rejections {
     /// Counts a request that is about to be sent.
@@ -23,16 +45,30 @@ impl Rejections {
     /// quota.
     pub(crate) fn count_request(&self, starts_period: bool) {
         if starts_period {
-            self.0.fetch_max(0, Ordering::Relaxed);
+            self.score.fetch_max(0, Ordering::Relaxed);
         }
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.score.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Counts a rejection, and returns whether the score has reached the threshold.
     pub(crate) fn count_rejection(&self) -> bool {
-        let score = self.0.fetch_add(REJECTION, Ordering::Relaxed).saturating_add(REJECTION);
-        self.0.fetch_min(THRESHOLD, Ordering::Relaxed);
+        let score = self.score.fetch_add(REJECTION, Ordering::Relaxed).saturating_add(REJECTION);
+        self.score.fetch_min(THRESHOLD, Ordering::Relaxed);
         score >= THRESHOLD
+    }
+
+    /// Records which caller got a rejection.
+    pub(crate) fn attribute(&self, caller: u64, now: Timestamp) -> Spread {
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.rotate_right(1);
+        latest[0] = Some((caller, now));
+        let callers = || latest.iter().flatten().filter(|(_, at)| now.since(*at) < RECENT).map(|(caller, _)| *caller);
+        let count = |caller| callers().filter(|other| *other == caller).count();
+        match callers().count() - callers().map(count).max().unwrap_or(0) {
+            2.. => Spread::Several,
+            _ if count(caller) > 1 => Spread::ThisCaller,
+            _ => Spread::Isolated,
+        }
     }
 }
 

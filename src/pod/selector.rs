@@ -29,6 +29,8 @@ pub struct Request<'a> {
     pub class: Option<&'a str>,
     /// What distinguishes the caller from the others of its class.
     pub caller: Option<&'a [u8]>,
+    /// The identity under which the candidates count the request's failures, if they do.
+    pub sender: u64,
     /// The request's headers, if its sender is a gateway that may name a class in them.
     pub gateway_headers: Option<&'a HeaderMap>,
 }

@@ -88,7 +88,7 @@ fn call() -> Call {
 }
 
 fn request<'a>(call: &'a Call, prompts: &'a Prompts) -> Request<'a> {
-    Request { call, prompts, class: None, caller: None, gateway_headers: None }
+    Request { call, prompts, class: None, caller: None, sender: 0, gateway_headers: None }
 }
 
 /// Selects among levels of `per_level` candidates. Returns the one that admits the request, or its rejection.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::http::{Response, StatusCode};
 
 use super::callers::Held;
+use super::health::{Epoch, Rule};
 use super::proxy::{Head, Proxy};
 use super::pursuit::Fate;
 use super::reason::Failure;
@@ -14,12 +15,14 @@ use super::refused::{self, Seen, Why};
 use super::retry_after;
 use super::routing::Route;
 use super::search::Granted;
+use super::sender::Sender;
 use super::served::Served;
 use super::upstream::Target;
+use crate::MAX_PAUSE;
 use crate::config::Failing;
 use crate::layer::Call;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{Charge, Prompts};
+use crate::layer::parts::{Charge, Prompts, Shortage};
 
 /// An upstream's response.
 pub(super) type Answer = Response<Seen>;
@@ -27,6 +30,9 @@ pub(super) type Answer = Response<Seen>;
 /// How long a deployment rests if LiteLLM's file says how many failures are allowed and not how long it rests:
 /// LiteLLM's default.
 const COOLDOWN: Duration = Duration::from_secs(5);
+
+/// How many consecutive failures are tolerated by default. Every upstream has one or two now and then.
+const IN_A_ROW: u32 = 2;
 
 /// What is the same in every attempt of a request.
 #[derive(Clone, Copy)]
@@ -39,11 +45,13 @@ pub(super) struct Outgoing<'a> {
     pub(super) model: &'a str,
     /// Replaces the deployment's retries.
     pub(super) retries: Option<u32>,
+    pub(super) has_fallbacks: bool,
+    pub(super) sender: Sender,
 }
 
 /// The result of an attempt.
 pub(super) struct Attempt {
-    /// The deployment's reservation. It is settled already unless the upstream may have executed the request.
+    /// The reservations of the deployment and the caller. They are settled already if another attempt can follow.
     pub(super) charge: Charge,
     pub(super) sent: Result<Answer, Failure>,
     pub(super) why: Option<Why>,
@@ -54,6 +62,13 @@ pub(super) struct Attempt {
     pub(super) retries: u32,
 }
 
+impl Attempt {
+    /// Returns whether the upstream never saw the request, so that the caller still holds its reservation.
+    pub(super) fn was_free(&self) -> bool {
+        self.fate.is_unexecuted() && self.sent.is_err()
+    }
+}
+
 impl Proxy {
     /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if its window ended before the
     /// request could leave. `without_options` leaves out the `stream_options` that the proxy adds.
@@ -62,7 +77,7 @@ impl Proxy {
     /// If the caller's window ended and the new one has no room.
     pub(super) async fn attempt(
         &self,
-        Outgoing { head, call, prompts, to, model, retries: own_retries }: Outgoing<'_>,
+        Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender }: Outgoing<'_>,
         granted: Granted<'_>,
         held: &mut Held,
         without_options: bool,
@@ -88,15 +103,14 @@ impl Proxy {
                 return Ok(None);
             }
         }
-        // If the caller hangs up while the request is under way, its reservation stays charged with the deployment's.
+        // From here on the caller is charged whatever the deployment is, also if it hangs up.
         charge.pay_for_callers(std::mem::take(&mut held.paid));
+        let epoch = route.health.epoch();
         let mark = served.mark();
         let sent = match prepared {
             Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
             Err(failure) => Err(failure),
         };
-        // A caller pays for one response, however many attempts there are.
-        held.paid = charge.take_callers();
         let (sent, text) = match sent {
             Ok(answer) if served.reads(answer.status()) => refused::read(answer, served.upstream.idle()).await,
             sent => (sent.map(refused::unread), String::new()),
@@ -115,68 +129,86 @@ impl Proxy {
             self.outcomes.begun(&served.configured.id, &sent);
             // Providers limit token counting separately, so that limit's headers and 429s are not the deployment's.
             let only_counts = prompts.are_only_counted();
-            if !only_counts {
-                served.learn(mark, &sent, &text, claim);
-            }
-            if !(only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS)) {
-                pause = self.note(route, head, &sent, fate, charge.was_written());
+            let response = sent.as_ref().ok().filter(|_| !only_counts);
+            let shortage = response.and_then(|response| served.learn(sender, mark, (response, &text), claim));
+            match &sent {
+                Err(Failure::Unprocessed) => {}
+                Err(_) if !charge.was_written() => route.health.unreachable(),
+                Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
+                sent => pause = record(route, (sender, epoch), sent.as_ref().ok(), fate, shortage),
             }
         }
         let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
-        if fate.is_unexecuted() {
-            settle_unexecuted(&mut charge, &sent);
-        } else if fate == Fate::Failed && retries > 0 {
+        let mut attempt = Attempt { charge, sent, why, fate, pause, retries };
+        if attempt.was_free() {
+            held.paid = attempt.charge.take_callers();
+            attempt.charge.refund();
+        } else if fate.is_unexecuted() || fate == Fate::Rejected {
+            // The upstream may have counted the request.
+            attempt.charge.settle_rejected();
+        } else if fate == Fate::Failed && (retries > 0 || has_fallbacks) {
             // What it may have used stays charged. The rest is refunded, so that the next attempt can reserve it.
-            charge.settle_failed();
+            attempt.charge.settle_failed();
         }
-        Ok(Some(Attempt { charge, sent, why, fate, pause, retries }))
+        Ok(Some(attempt))
     }
+}
 
-    /// Notes what an answer, or a missing one, tells about the upstream: whether it can be reached, whether it works,
-    /// and for how long it wants no requests, which is returned.
-    fn note(
-        &self,
-        route: &Route<Served>,
-        head: &Head,
-        sent: &Result<Answer, Failure>,
-        fate: Fate,
-        was_written: bool,
-    ) -> Option<Duration> {
-        let served = &route.to;
-        let health = &route.health;
-        let pause =
-            sent.as_ref().ok().and_then(|answer| retry_after::of(answer).or_else(|| served.pause_after(answer)));
-        if let Some(pause) = pause {
-            tracing::debug!(deployment = %served.configured.id, ?pause, "the upstream asks for a pause");
-            served.limits.handle.pause(self.limiter.now().plus(pause));
-        }
-        let allowed = served.configured.failing.allowed;
-        let cooldown = served.configured.failing.cooldown;
-        let status = sent.as_ref().ok().map(Response::status);
-        match (status, allowed) {
-            (None, _) if matches!(sent, Err(Failure::Unprocessed)) => {}
-            (None, _) if !was_written => health.missed(),
-            // As in LiteLLM, a failure that the request itself has caused does not count.
-            (_, Some(allowed))
-                if !matches!(fate, Fate::Answered | Fate::Rejected | Fate::Elsewhere)
-                    && status != Some(StatusCode::FORBIDDEN) =>
-            {
-                health.count(allowed, cooldown.unwrap_or(COOLDOWN));
-            }
-            (Some(StatusCode::UNAUTHORIZED), _) => health.refused_us(cooldown),
-            (Some(StatusCode::TOO_MANY_REQUESTS), _) if cooldown.is_some() && pause.is_none() => {
-                health.refused_us(cooldown)
-            }
-            _ if fate == Fate::Failed && pause.is_none() => health.failed(self.caller(head), cooldown),
-            _ => health.well(),
-        }
-        pause
+/// Records the response to a request that was sent, or its absence, in the upstream's health and pauses. Returns how
+/// long the sender should wait before it tries this upstream again.
+fn record(
+    route: &Route<Served>,
+    (sender, epoch): (Sender, Epoch),
+    response: Option<&Answer>,
+    fate: Fate,
+    shortage: Option<Shortage>,
+) -> Option<Duration> {
+    let (served, health, handle) = (&route.to, &route.health, &route.to.limits.handle);
+    let status = response.map(Response::status);
+    if response.is_some() {
+        health.responded();
     }
+    // A time that the upstream gives takes precedence over the profile's guess.
+    let pause = response.and_then(retry_after::of).or_else(|| Some(shortage?.until.since(handle.now())));
+    let is_for_all = sender.is_only_caller
+        || shortage.is_some_and(|shortage| shortage.unconfirmed.is_none())
+        || response.is_some_and(retry_after::shows_exhaustion);
+    let own_pause = pause.filter(|_| !is_for_all).map(|pause| pause.min(MAX_PAUSE));
+    let rule = cooldown_rule(&served.configured.failing, status, fate, pause.is_some());
+    let mut shared_pause = pause.filter(|_| is_for_all);
+    if rule.is_none() && own_pause.is_none() {
+        health.succeeded(sender.id, epoch);
+    } else if let Some(confirmed) = health.failed(sender.id, rule, own_pause) {
+        shared_pause = Some(confirmed);
+        if let Some(mark) = shortage.and_then(|shortage| shortage.unconfirmed) {
+            handle.learn(mark, &[]);
+        }
+    }
+    if let Some(pause) = shared_pause {
+        tracing::debug!(deployment = %served.configured.id, ?pause, "the upstream asks for a pause");
+        handle.pause(handle.now().plus(pause));
+    }
+    pause.or_else(|| served.pause().filter(|_| status == Some(StatusCode::TOO_MANY_REQUESTS)))
+}
 
-    /// Returns a number for the caller: of its credential if callers have different ones, else of its address.
-    fn caller(&self, head: &Head) -> u64 {
-        self.credentials.caller(&head.parts.headers).unwrap_or_else(|| self.credentials.hash(&head.from))
+/// Returns the rule by which a result counts towards cooldown, or `None` if it does not count.
+fn cooldown_rule(failing: &Failing, status: Option<StatusCode>, fate: Fate, pauses: bool) -> Option<Rule> {
+    let cooldown = failing.cooldown;
+    if let Some(allowed) = failing.allowed {
+        // As in LiteLLM, an invalid or forbidden request does not count.
+        let is_exempt =
+            matches!(fate, Fate::Answered | Fate::Rejected | Fate::Elsewhere) || status == Some(StatusCode::FORBIDDEN);
+        let cooldown = cooldown.or(Some(COOLDOWN));
+        return (!is_exempt).then_some(Rule { allowed, window: cooldown, cooldown });
     }
+    let allowed = match status {
+        _ if pauses => return None,
+        Some(StatusCode::UNAUTHORIZED) => 0,
+        Some(StatusCode::TOO_MANY_REQUESTS) if cooldown.is_some() => 0,
+        _ if matches!(fate, Fate::Failed | Fate::NotNow) => IN_A_ROW,
+        _ => return None,
+    };
+    Some(Rule { allowed, window: None, cooldown })
 }
 
 /// Returns how often the configuration allows to send a request again after such an answer or failure.
@@ -187,13 +219,4 @@ fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
         Err(_) => return failing.retries,
     };
     failing.retries_after.get(&status.as_u16()).copied().unwrap_or(failing.retries)
-}
-
-/// Gives back what was reserved for a request that was not executed. If the upstream answered it may have counted the
-/// request, so only the tokens are given back.
-fn settle_unexecuted(charge: &mut Charge, sent: &Result<Answer, Failure>) {
-    match sent {
-        Ok(_) => charge.settle_rejected(),
-        Err(_) => charge.refund(),
-    }
 }

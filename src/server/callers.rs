@@ -142,7 +142,7 @@ impl Callers {
         Ok(Held { asker, payers, paid })
     }
 
-    /// Refunds a reservation whose window has ended, and reserves again in the current one.
+    /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
     ///
     /// # Errors
     /// As [`Callers::reserve`].
@@ -155,6 +155,13 @@ impl Callers {
         held.paid.clear();
         held.paid = parts::reserve(&held.payers, (call, prompts), &*self.telemetry).await?;
         Ok(())
+    }
+
+    /// Returns the number of callers, or `usize::MAX` if the only key is a gateway's that names users.
+    pub(super) fn count(&self) -> usize {
+        let keys = &self.known().keys;
+        let names_users = keys.len() == 1 && keys.values().any(|key| key.known.headers.contains_key(USER));
+        if names_users { usize::MAX } else { keys.len() }
     }
 
     /// Returns whether callers have limits that depend on the requested model.

@@ -50,11 +50,16 @@ impl Credentials {
         presented(headers).any(|presented| self.knows(presented))
     }
 
-    /// Returns a number for the caller who presented an accepted credential. `None` if there is only one credential,
-    /// because then all callers share it.
+    /// Returns the number of credentials.
+    pub(crate) fn count(&self) -> usize {
+        self.hashes.read().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    /// Returns a keyed hash of the credential with which a request was accepted.
     pub(crate) fn caller(&self, headers: &HeaderMap) -> Option<u64> {
-        let are_several = self.hashes.read().unwrap_or_else(PoisonError::into_inner).len() > 1;
-        let accepted = presented(headers).find(|presented| are_several && self.knows(presented))?;
+        // A request's only credential must be the accepted one, which saves a second search.
+        let has_one = presented(headers).nth(1).is_none();
+        let accepted = presented(headers).find(|presented| has_one || self.knows(presented))?;
         Some(self.keys[0].hash_one(accepted))
     }
 

@@ -1,6 +1,6 @@
 //! One request from admission to its response, over as many attempts as it takes.
 //!
-//! Every attempt has a reservation of its own at its deployment. The caller's reservation lasts for all of them.
+//! Every attempt that reaches an upstream is reserved and charged separately, at its deployment and for its caller.
 
 use std::sync::Arc;
 
@@ -73,7 +73,8 @@ impl Proxy {
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
         let (class, gateway_headers) = (asker.class.as_deref(), asker.is_gateway.then_some(headers));
-        let request = Request { call, prompts, class, caller: Some(&asker.name), gateway_headers };
+        let (sender, has_fallbacks) = (self.sender(head, &asker), !overrides.fallbacks.is_empty());
+        let request = Request { call, prompts, class, caller: Some(&asker.name), sender: sender.id, gateway_headers };
         let mut pursuit = Pursuit::new(models, routes, &overrides.fallbacks, request, &self.telemetry);
         let mut granted = pursuit.begin().await;
         // The deployment that has rejected `stream_options`.
@@ -83,8 +84,9 @@ impl Proxy {
         while let Some(current) = granted {
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
-            let outgoing = Outgoing { head, call, prompts, to, model: pursuit.model(), retries: overrides.retries };
-            let Some(mut attempt) = self.attempt(outgoing, current, &mut held, without_options).await? else {
+            let (model, retries) = (pursuit.model(), overrides.retries);
+            let outgoing = Outgoing { head, call, prompts, to, model, retries, has_fallbacks, sender };
+            let Some(attempt) = self.attempt(outgoing, current, &mut held, without_options).await? else {
                 renewals += 1;
                 if renewals > MAX_RENEWALS {
                     return Err(failed(&Failure::Slow));
@@ -92,7 +94,8 @@ impl Proxy {
                 granted = Box::pin(pursuit.once_more(route)).await;
                 continue;
             };
-            let step = next_step(attempt.fate, attempt.why, attempt.sent.as_ref().ok().map(Response::status));
+            let status = attempt.sent.as_ref().ok().map(Response::status);
+            let step = next_step(attempt.fate, attempt.why, status);
             strict_route = (step == Step::RetryWithoutOptions).then_some(route);
             granted = match step {
                 Step::Return => None,
@@ -103,16 +106,23 @@ impl Proxy {
             if granted.is_none() && matches!(attempt.sent, Err(Failure::Unprocessed)) && !was_unprocessed {
                 (granted, was_unprocessed) = (Box::pin(pursuit.again(route)).await, true);
             }
-            if granted.is_some() || step == Step::RetryWithoutOptions {
+            let renewed = match granted.is_some() && !attempt.was_free() {
+                true => Box::pin(self.callers.renew(&mut held, call, prompts)).await,
+                false => Ok(()),
+            };
+            if let Err((denied, claim)) = renewed {
+                // These responses are about the proxy's own field and key, and would mislead the caller.
+                if step == Step::RetryWithoutOptions || status == Some(StatusCode::UNAUTHORIZED) {
+                    return Err(refusal::denied_caller(&denied, &call.model, claim, family));
+                }
+                drop(granted);
+            } else if granted.is_some() || step == Step::RetryWithoutOptions {
                 continue;
-            }
-            attempt.charge.pay_for_callers(std::mem::take(&mut held.paid));
-            if attempt.fate == Fate::Elsewhere {
-                attempt.charge.settle_callers();
-            }
-            if let Some(refusal) = (step == Step::FailOverOrReject).then(|| pursuit.refusal(family)).flatten() {
+            } else if let Some(refusal) = (step == Step::FailOverOrReject).then(|| pursuit.refusal(family)).flatten() {
                 return Err(refusal);
             }
+            // Refunds the reservation of a request that no upstream saw.
+            held.paid.clear();
             let mut response = self.respond(attempt, dialect, call, &route.to, &held);
             refusal::set_wait(response.headers_mut(), pursuit.waited());
             return Ok(response);

@@ -1,217 +1,294 @@
-//! Whether an upstream can be reached, and whether it answers as it should.
+//! Circuit breakers for one upstream: one for connections, one for all callers, and one for each caller that fails.
 //!
-//! Knows when the upstream was last tried in vain, and for how many callers it failed. Must not know how it is tried.
-//! The invariants it keeps: while an upstream rests, one request at a time tries it, at longer and longer intervals;
-//! and one caller alone cannot make it rest.
+//! A request can cause its own failure, so one caller's failures affect only that caller (docs/decisions/0058). While
+//! a breaker is open, one request at a time probes the upstream, at growing intervals.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long an upstream gets no requests after the first attempt failed: a fifth of the usual time to connect, and long
-/// enough for a proxy in front of it to restart.
+use crate::pod::selector::Availability;
+
+/// The time until the first probe: 20% of the usual connect timeout, and long enough for a proxy in front of the
+/// upstream to restart.
 const FIRST: Duration = Duration::from_secs(1);
 
-/// The longest time without an attempt, so that an upstream that works again is noticed within half a minute.
+/// The longest time between probes, so that a recovered upstream is noticed within half a minute.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// After so many failures in a row, of more than one caller, the upstream rests. One or two failures happen to every
-/// upstream now and then.
-const IN_A_ROW: u32 = 3;
+/// The most failing callers that are tracked. One more replaces the record that expires first.
+const MAX_CALLERS: usize = 1_024;
+
+/// How long a caller's record outlives its last failure, cooldown and pause.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// When failures open a breaker, and for how long.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rule {
+    /// One failure more than this opens it.
+    pub(super) allowed: u32,
+    /// The period in which failures add up. With `None` they must be consecutive.
+    pub(super) window: Option<Duration>,
+    /// The default is [`FIRST`].
+    pub(super) cooldown: Option<Duration>,
+}
+
+/// The number of failures before a request was sent. A success shows only that these earlier ones were no outage.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Epoch(u64);
 
 /// One upstream's health, as this pod sees it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Health {
-    since: Instant,
-    /// When it is tried again, in milliseconds after `since`; 0 while it works.
-    try_at_ms: AtomicU64,
-    /// How often it was tried in vain.
-    tries: AtomicU32,
-    /// Whether it rests because of its answers, and not because it could not be reached.
-    answers: AtomicBool,
-    /// How many requests in a row failed.
-    failed: AtomicU32,
-    /// The caller of the first of them; 0 if none failed, and `u64::MAX` if several callers' requests did.
-    first_caller: AtomicU64,
-    /// How many failures there were since `counted_since_ms`. Used only if LiteLLM's file says how many are allowed.
-    counted: AtomicU32,
-    counted_since_ms: AtomicU64,
+    /// While this is false, `state` is empty and requests do not lock it.
+    has_state: AtomicBool,
+    failures: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    connections: Breaker,
+    shared: Breaker,
+    tally: Tally,
+    callers: BTreeMap<u64, Record>,
+    /// The latest [`Epoch`] of a request that succeeded.
+    worked_after: u64,
+    next_sweep: Option<Instant>,
+}
+
+/// The recent failures of one caller.
+#[derive(Debug)]
+struct Record {
+    breaker: Breaker,
+    tally: Tally,
+    /// The numbers of the first and the last of its failures since its last success.
+    streak: Option<(u64, u64)>,
+    paused_until: Option<Instant>,
+    expires: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Breaker {
+    /// `None` while it is closed.
+    next_probe: Option<Instant>,
+    probes: u32,
+}
+
+/// Failures that count towards opening a breaker, by caller.
+#[derive(Debug, Default)]
+struct Tally {
+    counts: BTreeMap<u64, u32>,
+    /// The end of [`Rule::window`].
+    until: Option<Instant>,
 }
 
 impl Health {
-    pub(super) fn new() -> Self {
-        Self {
-            since: Instant::now(),
-            try_at_ms: AtomicU64::new(0),
-            tries: AtomicU32::new(0),
-            answers: AtomicBool::new(false),
-            failed: AtomicU32::new(0),
-            first_caller: AtomicU64::new(0),
-            counted: AtomicU32::new(0),
-            counted_since_ms: AtomicU64::new(0),
+    /// Returns how much longer this caller's own pause lasts.
+    pub(super) fn pause_of(&self, caller: u64) -> Option<Duration> {
+        left(self.existing()?.callers.get(&caller)?.paused_until, Instant::now())
+    }
+
+    /// Returns what the breakers say about a request of this caller.
+    pub(super) fn availability(&self, caller: u64) -> Availability {
+        self.existing().map_or(Availability::Available, |state| state.availability(caller, Instant::now()))
+    }
+
+    /// The same for a request that will be sent if it is available. It becomes the probe of open breakers.
+    pub(super) fn enter(&self, caller: u64) -> Availability {
+        let Some(mut state) = self.existing() else { return Availability::Available };
+        let (state, now) = (&mut *state, Instant::now());
+        let availability = state.availability(caller, now);
+        if availability == Availability::Available {
+            state.connections.probe(now);
+            // A caller that keeps failing must not use up the probe that would end everybody's cooldown.
+            let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
+            own.filter(|own| own.is_open()).unwrap_or(&mut state.shared).probe(now);
+        }
+        availability
+    }
+
+    /// Returns the value that [`Health::succeeded`] needs for a request that is about to be sent.
+    pub(super) fn epoch(&self) -> Epoch {
+        Epoch(self.failures.load(Ordering::Relaxed))
+    }
+
+    /// Records a connection failure. Concurrent ones count once, and a probe was counted when it entered.
+    pub(super) fn unreachable(&self) {
+        let mut state = self.create();
+        if !state.connections.is_open() {
+            state.connections.open(Instant::now(), FIRST);
         }
     }
 
-    /// Returns for how long it still gets no requests because it could not be reached.
-    pub(super) fn down(&self) -> Option<Duration> {
-        self.left().filter(|_| !self.answers.load(Ordering::Relaxed))
-    }
-
-    /// Returns whether it rests because of its answers. Then other deployments are asked first.
-    pub(super) fn rests(&self) -> bool {
-        self.answers.load(Ordering::Relaxed) && self.left().is_some()
-    }
-
-    fn left(&self) -> Option<Duration> {
-        let try_at_ms = Some(self.try_at_ms.load(Ordering::Relaxed)).filter(|at| *at > 0)?;
-        let left = Duration::from_millis(try_at_ms).checked_sub(self.since.elapsed())?;
-        (!left.is_zero()).then_some(left)
-    }
-
-    /// Returns whether a request may go there. While it works all may; while it rests, one may each time it is to be
-    /// tried again.
-    pub(super) fn enter(&self) -> bool {
-        let try_at = self.try_at_ms.load(Ordering::Relaxed);
-        if try_at == 0 {
-            return true;
-        }
-        if self.left().is_some() {
-            return false;
-        }
-        let tries = self.tries.fetch_add(1, Ordering::Relaxed).min(16);
-        let next = self.after((FIRST * (1 << tries)).min(LONGEST));
-        self.try_at_ms.compare_exchange(try_at, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-    }
-
-    /// Notes a good answer.
-    pub(super) fn well(&self) {
-        if self.failed.load(Ordering::Relaxed) != 0 {
-            self.failed.store(0, Ordering::Relaxed);
-            self.first_caller.store(0, Ordering::Relaxed);
-        }
-        if self.try_at_ms.load(Ordering::Relaxed) != 0 {
-            self.try_at_ms.store(0, Ordering::Relaxed);
-            self.tries.store(0, Ordering::Relaxed);
+    /// Records a response of any status.
+    pub(super) fn responded(&self) {
+        if let Some(mut state) = self.existing() {
+            state.connections = Breaker::default();
         }
     }
 
-    /// Notes that no connection could be made. Requests that find out at the same time count once, and one that [tried
-    /// again](Self::enter) was counted then.
-    pub(super) fn missed(&self) {
-        self.answers.store(false, Ordering::Relaxed);
-        self.rest(FIRST);
-    }
-
-    /// Notes an answer that no caller can have caused, such as a refusal of our key. The upstream rests for `cooldown`,
-    /// or as long as after a [missed](Self::missed) connection.
-    pub(super) fn refused_us(&self, cooldown: Option<Duration>) {
-        self.answers.store(true, Ordering::Relaxed);
-        self.rest(cooldown.unwrap_or(FIRST));
-    }
-
-    /// Notes a failure that the request of this caller may have caused.
-    pub(super) fn failed(&self, caller: u64, cooldown: Option<Duration>) {
-        let caller = caller.max(1);
-        let first = self.first_caller.compare_exchange(0, caller, Ordering::Relaxed, Ordering::Relaxed);
-        let failed = self.failed.fetch_add(1, Ordering::Relaxed) + 1;
-        let for_several = first.is_err_and(|first| first != caller);
-        // From now on failures count as those of several callers, even if only one of them fails next.
-        if for_several {
-            self.first_caller.store(u64::MAX, Ordering::Relaxed);
+    /// Records a response that is no failure of the upstream.
+    pub(super) fn succeeded(&self, caller: u64, Epoch(sent_after): Epoch) {
+        let Some(mut state) = self.existing() else { return };
+        let now = Instant::now();
+        state.worked_after = state.worked_after.max(sent_after);
+        if std::mem::take(&mut state.shared).is_open() || !state.tally.outlasts_success(now) {
+            state.tally = Tally::default();
         }
-        if for_several && failed >= IN_A_ROW {
-            self.refused_us(cooldown);
+        if let Some(record) = state.callers.get_mut(&caller) {
+            (record.breaker, record.streak) = (Breaker::default(), None);
+            if !record.tally.outlasts_success(now) {
+                record.tally = Tally::default();
+                if left(record.paused_until, now).is_none() {
+                    state.callers.remove(&caller);
+                }
+            }
+        }
+        if left(state.next_sweep, now).is_none() {
+            state.callers.retain(|_, record| record.expires > now);
+            state.next_sweep = Some(now + LONGEST);
+        }
+        if state.callers.is_empty() && state.tally.counts.is_empty() && !state.connections.is_open() {
+            self.has_state.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Counts a failure against the number that LiteLLM's file allows within a cool-down. It does not matter whose
-    /// request failed.
-    pub(super) fn count(&self, allowed: u32, cooldown: Duration) {
-        let now = self.after(Duration::ZERO);
-        let since = self.counted_since_ms.load(Ordering::Relaxed);
-        if since == 0 || u128::from(now - since.min(now)) >= cooldown.as_millis() {
-            self.counted_since_ms.store(now, Ordering::Relaxed);
-            self.counted.store(0, Ordering::Relaxed);
+    /// Records a failure that the request may have caused. It counts towards cooldown if there is a `rule`, and with
+    /// `pause` the caller's requests are not sent for that long.
+    ///
+    /// Returns how long everybody should pause, which is as long as a second caller is paused too.
+    pub(super) fn failed(&self, caller: u64, rule: Option<Rule>, pause: Option<Duration>) -> Option<Duration> {
+        let (mut state, now) = (self.create(), Instant::now());
+        let number = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        let record = state.record(caller, now);
+        record.streak = Some((record.streak.map_or(number, |(first, _)| first), number));
+        record.paused_until = record.paused_until.max(pause.map(|pause| now + pause));
+        if let Some(rule) = rule
+            && record.tally.add(caller, rule, now) > rule.allowed
+        {
+            record.tally = Tally::default();
+            record.breaker.open(now, rule.cooldown.unwrap_or(FIRST));
         }
-        if self.counted.fetch_add(1, Ordering::Relaxed) >= allowed {
-            self.counted_since_ms.store(0, Ordering::Relaxed);
-            self.refused_us(Some(cooldown));
+        let ends = [record.paused_until, record.breaker.next_probe, record.tally.until];
+        record.expires = ends.into_iter().flatten().fold(now, Instant::max) + RETENTION;
+        if let Some(rule) = rule {
+            state.count_for_all(caller, rule, now);
+        }
+        let pause = pause.filter(|_| state.is_evidence(caller, now))?;
+        let others = state.callers.iter().filter(|(other, _)| **other != caller && state.is_evidence(**other, now));
+        others.filter_map(|(_, other)| left(other.paused_until, now)).max().map(|other| other.min(pause))
+    }
+
+    fn existing(&self) -> Option<MutexGuard<'_, State>> {
+        self.has_state.load(Ordering::Relaxed).then(|| self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn create(&self) -> MutexGuard<'_, State> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_state.store(true, Ordering::Relaxed);
+        state
+    }
+}
+
+impl State {
+    fn availability(&self, caller: u64, now: Instant) -> Availability {
+        let own = self.callers.get(&caller).and_then(|record| record.breaker.next_probe);
+        match left(self.connections.next_probe, now) {
+            Some(left) => Availability::Unreachable(left),
+            None if left(self.shared.next_probe.max(own), now).is_some() => Availability::Cooldown,
+            None => Availability::Available,
         }
     }
 
-    /// Lets it rest, unless it rests already.
-    fn rest(&self, length: Duration) {
-        let next = self.after(length);
-        if self.try_at_ms.compare_exchange(0, next, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
-            self.tries.store(1, Ordering::Relaxed);
+    fn record(&mut self, caller: u64, now: Instant) -> &mut Record {
+        if self.callers.len() >= MAX_CALLERS && !self.callers.contains_key(&caller) {
+            let oldest = self.callers.iter().min_by_key(|(_, record)| record.expires).map(|(caller, _)| *caller);
+            oldest.and_then(|oldest| self.callers.remove(&oldest));
+        }
+        let (breaker, tally) = Default::default();
+        self.callers.entry(caller).or_insert(Record { breaker, tally, streak: None, paused_until: None, expires: now })
+    }
+
+    /// Returns whether a caller's failures say something about the upstream. They do not if it keeps failing, or is
+    /// kept away, while the upstream has served others.
+    fn is_evidence(&self, caller: u64, now: Instant) -> bool {
+        self.callers.get(&caller).is_some_and(|record| {
+            let is_kept_away = record.breaker.is_open() || left(record.paused_until, now).is_some();
+            !record.streak.is_some_and(|(first, last)| first <= self.worked_after && (last > first || is_kept_away))
+        })
+    }
+
+    /// Counts a failure towards the shared breaker.
+    fn count_for_all(&mut self, caller: u64, rule: Rule, now: Instant) {
+        let mut tally = std::mem::take(&mut self.tally);
+        tally.add(caller, rule, now);
+        tally.counts.retain(|caller, _| self.is_evidence(*caller, now));
+        let (total, worst) = (tally.total(), tally.counts.values().copied().max().unwrap_or(0));
+        let cooldown = rule.cooldown.unwrap_or(FIRST);
+        if total <= rule.allowed || total == worst {
+            self.tally = tally;
+        } else if worst > 1 && total - worst == 1 {
+            // The second caller may just have been unlucky, so a probe decides soon.
+            if !self.shared.is_open() {
+                self.shared.open(now, cooldown.min(FIRST));
+            }
+            self.tally = tally;
+        } else {
+            self.shared.open(now, cooldown);
+        }
+    }
+}
+
+impl Breaker {
+    fn is_open(&self) -> bool {
+        self.next_probe.is_some()
+    }
+
+    /// Keeps requests away for at least this long.
+    fn open(&mut self, now: Instant, length: Duration) {
+        if !length.is_zero() {
+            self.next_probe = self.next_probe.max(Some(now + length));
         }
     }
 
-    fn after(&self, length: Duration) -> u64 {
-        // 0 would mean that it works.
-        u64::try_from((self.since.elapsed() + length).as_millis()).unwrap_or(u64::MAX).max(1)
+    /// Lets one request through if it is open, and doubles the time until the next one.
+    fn probe(&mut self, now: Instant) {
+        if self.is_open() {
+            self.probes = (self.probes + 1).min(16);
+            self.next_probe = Some(now + (FIRST * (1 << self.probes)).min(LONGEST));
+        }
     }
+}
+
+impl Tally {
+    /// Counts a failure, and returns the total.
+    fn add(&mut self, caller: u64, rule: Rule, now: Instant) -> u32 {
+        if let Some(window) = rule.window.filter(|_| left(self.until, now).is_none()) {
+            *self = Self { counts: BTreeMap::new(), until: Some(now + window) };
+        }
+        let count = self.counts.entry(caller).or_default();
+        *count = count.saturating_add(1);
+        self.total()
+    }
+
+    fn total(&self) -> u32 {
+        self.counts.values().copied().fold(0, u32::saturating_add)
+    }
+
+    fn outlasts_success(&self, now: Instant) -> bool {
+        left(self.until, now).is_some()
+    }
+}
+
+/// Returns the time until an instant that is still ahead.
+fn left(until: Option<Instant>, now: Instant) -> Option<Duration> {
+    until?.checked_duration_since(now).filter(|left| !left.is_zero())
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn one_request_at_a_time_finds_out_and_ever_more_seldom() {
-        let health = Health::new();
-        assert!(health.enter() && health.enter());
-        health.missed();
-        health.missed();
-        assert_eq!(health.down(), Some(FIRST));
-        for seconds in [2, 4, 8, 16, 30, 30] {
-            assert!(!health.enter());
-            tokio::time::advance(health.down().unwrap()).await;
-            assert!(health.enter());
-            assert!(!health.enter(), "the second must not wait for a connection");
-            health.missed();
-            assert_eq!(health.down(), Some(Duration::from_secs(seconds)));
-        }
-        tokio::time::advance(LONGEST).await;
-        assert!(health.enter());
-        health.well();
-        assert!(health.enter() && health.enter());
-        health.missed();
-        assert_eq!(health.down(), Some(FIRST), "it begins anew");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn no_caller_alone_makes_an_upstream_rest() {
-        let health = Health::new();
-        (0..100).for_each(|_| health.failed(7, None));
-        assert!(!health.rests());
-        health.failed(8, None);
-        assert!(health.rests() && health.down().is_none());
-        tokio::time::advance(FIRST).await;
-        assert!(!health.rests() && health.enter());
-        assert!(health.rests(), "one finds out, the others go elsewhere");
-        health.well();
-        assert!(!health.rests());
-        for caller in [7, 8] {
-            health.failed(caller, None);
-            assert!(!health.rests(), "two failures have every upstream");
-        }
-        health.failed(7, None);
-        assert!(health.rests());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn where_failures_are_allowed_one_more_within_the_time_is_too_many() {
-        let (health, minute) = (Health::new(), Duration::from_secs(60));
-        health.count(1, minute);
-        tokio::time::advance(minute + FIRST).await;
-        health.count(1, minute);
-        assert!(!health.rests());
-        health.count(1, minute);
-        tokio::time::advance(minute - FIRST).await;
-        assert!(health.rests());
-        tokio::time::advance(FIRST).await;
-        assert!(!health.rests() && health.enter());
-    }
-}
+#[path = "health_tests.rs"]
+mod tests;

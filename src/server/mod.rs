@@ -33,6 +33,7 @@ mod reread;
 mod retry_after;
 mod routing;
 mod search;
+mod sender;
 mod served;
 mod signature;
 mod start_error;

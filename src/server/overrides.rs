@@ -11,7 +11,7 @@ use crate::config::Deployment;
 use crate::layer::parts::Prompt;
 use crate::layer::{BadRequest, Call};
 
-/// The most retries that a caller can request. It pays for one response, however many attempts there are.
+/// The most retries that a caller can request.
 const MAX_RETRIES: u64 = 10;
 
 /// The largest value of a field that is honoured, in bytes.

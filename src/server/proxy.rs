@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
 
 use super::address::{Address, BASES};
-use super::callers::Callers;
+use super::callers::{Asker, Callers};
 use super::client::Client;
 use super::credentials::Credentials;
 use super::identity::Tokens;
@@ -30,6 +30,7 @@ use super::models::Models;
 use super::outcome::Outcomes;
 use super::overrides::Overrides;
 use super::routing::Place;
+use super::sender::{Addresses, Sender};
 use super::served::Served;
 use super::start_error::StartError;
 use super::upstream::{Target, Upstream};
@@ -50,9 +51,9 @@ const CORS_MAX_AGE: Duration = Duration::from_secs(3_600);
 #[derive(Debug)]
 pub(crate) struct Proxy {
     models: RwLock<Arc<Models>>,
-    pub(super) limiter: Limiter,
     /// Whether callers must present a key. It is fixed at startup, so that no reloaded file can open the proxy.
     requires_key: bool,
+    addresses: Addresses,
     pub(super) credentials: Arc<Credentials>,
     pub(super) callers: Arc<Callers>,
     pub(super) intake: Intake,
@@ -85,8 +86,8 @@ impl Proxy {
     ) -> Result<Arc<Self>, StartError> {
         let proxy = Self {
             models: RwLock::default(),
-            limiter: limiter.clone(),
             requires_key: config.callers_file.is_some() || !credentials.is_empty(),
+            addresses: Addresses::default(),
             credentials,
             callers: Arc::new(Callers::new(limiter.clone(), &config.callers, telemetry.clone())?),
             intake: Intake::new(config),
@@ -248,6 +249,17 @@ impl Proxy {
         let mut refusal = Refusal::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
         refusal.headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         Err(refusal)
+    }
+
+    /// Returns the sender of an authenticated request.
+    pub(super) fn sender(&self, head: &Head, asker: &Asker) -> Sender {
+        if !self.requires_key {
+            let id = self.credentials.hash(&head.from);
+            return Sender { id, is_only_caller: self.addresses.is_only(id) };
+        }
+        let listed = asker.name.is_empty().then(|| self.credentials.caller(&head.parts.headers)).flatten();
+        let id = listed.unwrap_or_else(|| self.credentials.hash(&asker.name));
+        Sender { id, is_only_caller: self.callers.count().saturating_add(self.credentials.count()) == 1 }
     }
 
     fn refuse_headers(&self, headers: &HeaderMap) -> Result<(), Refusal> {

@@ -37,6 +37,20 @@ pub(super) fn of<B>(answer: &Response<B>) -> Option<Duration> {
     pause.filter(|pause| !pause.is_zero())
 }
 
+/// Returns whether a response's figures show that one of the provider's limits is used up. A `retry-after` alone does
+/// not, because providers also send it for a single request that is too large.
+pub(super) fn shows_exhaustion<B>(response: &Response<B>) -> bool {
+    exhausted(response.headers()).next().is_some()
+}
+
+/// Returns the names of the headers that report a remainder of 0.
+fn exhausted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let zero = headers.iter().filter(|(_, left)| left.to_str().is_ok_and(|left| left.trim() == "0"));
+    // OpenAI has `remaining-tokens`, Anthropic `tokens-remaining`.
+    zero.map(|(name, _)| name.as_str())
+        .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && name.contains("remaining"))
+}
+
 fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
     let ms = text(headers, "retry-after-ms").and_then(|text| number(text, 0.001, now));
     ms.or_else(|| time(text(headers, header::RETRY_AFTER.as_str())?, now))
@@ -44,13 +58,7 @@ fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
 
 /// Returns when all limits that are used up are full again.
 fn reset(headers: &HeaderMap, now: Duration) -> Option<Duration> {
-    let spent = headers.iter().filter(|(_, left)| left.to_str().is_ok_and(|left| left.trim() == "0"));
-    let resets = spent.filter_map(|(name, _)| {
-        let name = name.as_str();
-        // OpenAI has `remaining-tokens`, Anthropic `tokens-remaining`.
-        let is_left = PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && name.contains("remaining");
-        time(text(headers, &is_left.then(|| name.replace("remaining", "reset"))?)?, now)
-    });
+    let resets = exhausted(headers).filter_map(|name| time(text(headers, &name.replace("remaining", "reset"))?, now));
     resets.max().map(|reset| reset.min(LONGEST_RESET))
 }
 

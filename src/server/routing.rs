@@ -71,7 +71,7 @@ impl<T> Level<T> {
     fn new(mut deployments: Vec<(Box<T>, u32)>) -> Self {
         deployments.sort_by_key(|(_, weight)| *weight == 0);
         let weights: Vec<u32> = deployments.iter().map(|(_, weight)| *weight).filter(|weight| *weight > 0).collect();
-        let all: Vec<_> = deployments.into_iter().map(|(to, _)| Route { to, health: Health::new() }).collect();
+        let all: Vec<_> = deployments.into_iter().map(|(to, _)| Route { to, health: Health::default() }).collect();
         // If none has a weight, all are equal.
         let weights = if weights.is_empty() { vec![1; all.len()] } else { weights };
         Self { all, weighted: weights.len(), turns: turns(&weights), next: AtomicUsize::new(0) }

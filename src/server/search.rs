@@ -28,27 +28,19 @@ impl Candidate for Route<Served> {
     }
 
     fn availability(&self, request: &Request<'_>) -> Availability {
-        let down = || self.health.down().map(Availability::Unreachable);
-        let cooldown = || self.health.rests().then_some(Availability::Cooldown);
-        pause(&self.to, request).or_else(down).or_else(cooldown).unwrap_or(Availability::Available)
+        pause(self, request).unwrap_or_else(|| self.health.availability(request.sender))
     }
 
     fn enter(&self, request: &Request<'_>, has_waited: bool) -> Availability {
-        match has_waited.then(|| pause(&self.to, request)).flatten() {
-            Some(paused) => paused,
-            None if self.health.enter() => Availability::Available,
-            // Another request is the circuit breaker's probe.
-            None if self.health.rests() => Availability::Cooldown,
-            None => Availability::Unreachable(self.health.down().unwrap_or_default()),
-        }
+        has_waited.then(|| pause(self, request)).flatten().unwrap_or_else(|| self.health.enter(request.sender))
     }
 }
 
-fn pause(served: &Served, request: &Request<'_>) -> Option<Availability> {
-    let handle = &served.limits.handle;
+/// Returns the longer of the fleet's pause and the sender's own.
+fn pause(route: &Route<Served>, request: &Request<'_>) -> Option<Availability> {
+    let left = route.to.pause().max(route.health.pause_of(request.sender));
     // Providers limit token counting separately.
-    let until = handle.paused_until().filter(|_| !request.prompts.are_only_counted())?;
-    Some(Availability::Paused(until.since(handle.now())))
+    left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
 }
 
 /// Returns the response for a request that no deployment admits, and counts it. `None` if none has rejected it.

@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use axum::http::{Response, StatusCode};
 
-use super::reason::Failure;
 use super::refused::Why;
-use super::retry_after;
+use super::sender::Sender;
 use super::upstream::Upstream;
 use crate::config::Deployment;
-use crate::layer::parts::Says;
+use crate::layer::parts::{Says, Shortage};
 use crate::layer::{Call, Metering};
 use crate::ledger::Mark;
 use crate::pod::deployment;
@@ -73,22 +72,23 @@ impl Served {
         Why::may_be_told(status) || tells_limits && status == StatusCode::TOO_MANY_REQUESTS
     }
 
-    /// Learns from an answer what the upstream lets through now. `text`: that of a refusal.
-    pub(super) fn learn<B>(&self, mark: Option<Mark>, answer: &Result<Response<B>, Failure>, text: &str, asked: Claim) {
-        let Ok(answer) = answer else { return };
-        let refusal = (answer.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
-        let pause = self.limits.profile.learn(&self.limits.handle, mark, answer.headers(), refusal, asked);
-        // A time that the upstream gives takes precedence over the profile's guess.
-        if let Some(until) = pause.filter(|_| retry_after::of(answer).is_none()) {
-            self.limits.handle.pause(until);
-        }
+    /// Learns from a response what the upstream lets through now. `text` is that of a rejection.
+    pub(super) fn learn<B>(
+        &self,
+        sender: Sender,
+        mark: Option<Mark>,
+        (response, text): (&Response<B>, &str),
+        asked: Claim,
+    ) -> Option<Shortage> {
+        let refusal = (response.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
+        let caller = (!sender.is_only_caller).then_some(sender.id);
+        self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), asked)
     }
 
-    /// Returns for how long the upstream is left alone after a refusal that does not say so itself.
-    pub(super) fn pause_after<B>(&self, answer: &Response<B>) -> Option<Duration> {
-        let is_refused = answer.status() == StatusCode::TOO_MANY_REQUESTS;
-        let until = is_refused.then(|| self.limits.handle.paused_until()).flatten()?;
-        Some(until.since(self.limits.handle.now()))
+    /// Returns how much longer the pause for all callers lasts.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        let handle = &self.limits.handle;
+        handle.paused_until().map(|until| until.since(handle.now()))
     }
 
     pub(super) fn takes_stream_options(&self) -> bool {

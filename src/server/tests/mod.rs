@@ -2,6 +2,7 @@
 //! is the stub on loopback, and the clock stands still.
 
 mod admin;
+mod attempts;
 mod callers;
 mod charged;
 mod classes;
@@ -12,6 +13,7 @@ mod guardrails;
 mod http1_upstreams;
 mod http2_upstreams;
 mod input;
+mod isolation;
 mod kept;
 mod keys;
 mod late;

@@ -51,7 +51,7 @@ async fn one_caller_cannot_make_a_deployment_rest_and_several_can() {
     let extra = Extra { more: &more(&["500"]), credentials: &["first", "second"], ..Extra::default() };
     let bench = Bench::with(extra).await;
     let first = statuses(&bench, 10, &callers[..1]).await;
-    assert_eq!(first.iter().filter(|status| **status == 500).count(), 5, "{first:?}");
+    assert_eq!(first.iter().filter(|status| **status == 500).count(), 3, "{first:?}");
     let second = statuses(&bench, 4, &callers[1..]).await;
     assert_eq!(second.iter().filter(|status| **status == 500).count(), 1, "{second:?}");
     assert_eq!(second[2..], [200, 200]);

@@ -1,5 +1,6 @@
 //! LiteLLM's deployments as candidates of the shared selector, and the request behind a reservation.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use quotum::layer::parts::{Charge, Prompts};
@@ -33,12 +34,16 @@ pub(super) struct Asked {
     call: Call,
     prompts: Prompts,
     pub(super) claim: Claim,
+    /// A hash of the team or key, if the request has one.
+    pub(super) caller: Option<u64>,
 }
 
 impl Asked {
     pub(super) fn new(granted: &selector::Granted<'_, Candidate<'_>>, request: &Request) -> Self {
         let (deployment, handle) = (Arc::clone(&granted.candidate.deployment), granted.handle.clone());
-        Self { deployment, handle, call: request.call(), prompts: request.prompts, claim: granted.permit.claim() }
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let (claim, caller) = (granted.permit.claim(), request.caller.as_ref().map(|caller| hasher.hash_one(caller)));
+        Self { deployment, handle, call: request.call(), prompts: request.prompts, claim, caller }
     }
 
     /// Returns until when a request may leave whose reservation was made `at`, in Unix seconds: as long as it is charged
@@ -78,6 +83,6 @@ impl Request {
     /// Returns the request as the selector takes it. `call` is [`Request::call`].
     pub(super) fn for_selector<'a>(&'a self, call: &'a Call) -> selector::Request<'a> {
         let (class, caller) = (self.class.as_deref(), self.caller.as_deref().map(str::as_bytes));
-        selector::Request { call, prompts: &self.prompts, class, caller, gateway_headers: None }
+        selector::Request { call, prompts: &self.prompts, class, caller, sender: 0, gateway_headers: None }
     }
 }

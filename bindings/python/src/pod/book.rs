@@ -338,8 +338,10 @@ impl Book {
         let Some((asked, mark)) = found else { return };
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
         let headers = headers.collect();
-        if let Some(until) = asked.deployment.profile.learn(&asked.handle, mark, &headers, refusal, asked.claim) {
-            asked.handle.pause(until);
+        let profile = asked.deployment.profile;
+        let shortage = profile.learn_from(asked.caller, &asked.handle, mark, (&headers, refusal), asked.claim);
+        if let Some(shortage) = shortage.filter(|shortage| shortage.unconfirmed.is_none()) {
+            asked.handle.pause(shortage.until);
         }
     }
 
