@@ -11,18 +11,19 @@ use super::counting::Counting;
 use super::dialect::{Call, Report, Tally, Usage};
 use super::experience::Used;
 use super::flight::Load;
-use super::metering::{Meter, NOTHING, Unreported};
+use super::metering::{Meter, Metering, NOTHING, Unreported};
 use super::observer::Observer;
 use super::payers::Paid;
 use super::prompts::Prompts;
 use super::sizes::Sizes;
-use super::tuning::TOKENS_PER_BYTE;
-use crate::{Claim, Permit, Unit};
+use super::tuning::{LONGEST_OUTPUT, TOKENS_PER_BYTE};
+use crate::{Claim, Mode, Permit, Unit};
 
 /// The permit of a request that is under way, and the usage that is known so far.
 ///
-/// Dropped before it is settled, it charges nothing if nothing was sent, the text so far if a stream was under way, and
-/// else everything.
+/// Dropped before it is settled, it charges nothing if nothing was sent. Otherwise the deployment is charged the text so
+/// far if a stream was under way, and else the whole output. Callers are charged their bound whenever the upstream may
+/// have generated output that it has not reported.
 #[derive(Debug)]
 pub struct Charge {
     /// What it holds of a deployment's limits.
@@ -48,6 +49,20 @@ pub struct Charge {
     tally: Tally,
     /// Whether it has reported numbers that cannot be true.
     lied: bool,
+    /// Whether the latest event had text. Usage in such an event is a running count.
+    had_text: bool,
+    /// Whether the usage was reported after the last text.
+    is_usage_final: bool,
+    failure: Option<Failure>,
+}
+
+/// How an attempt failed before any output arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Failure {
+    /// The upstream responded with an error in place of output.
+    Error,
+    /// A timeout or a lost connection. The upstream may go on generating.
+    Lost,
 }
 
 impl Charge {
@@ -68,14 +83,9 @@ impl Charge {
         charge
     }
 
-    /// Returns the charge of a call whose caller alone has limits. `meter` says what an answer costs that tells no
-    /// usage.
-    pub fn of_callers(
-        callers: Vec<Paid>,
-        meter: Arc<Meter>,
-        observer: Arc<dyn Observer>,
-        call: (&Call, &Prompts),
-    ) -> Self {
+    /// Returns the charge of a call whose caller alone has limits.
+    pub fn of_callers(callers: Vec<Paid>, observer: Arc<dyn Observer>, call: (&Call, &Prompts)) -> Self {
+        let meter = Arc::new(Meter::new(Metering::default(), Mode::Strict, Vec::new()));
         let reserved = callers.first().map_or(NOTHING, Paid::claim);
         let mut charge = Self::of_nothing(reserved, meter, observer, call);
         charge.callers = callers;
@@ -104,6 +114,9 @@ impl Charge {
             streaming: false,
             tally: Tally::default(),
             lied: false,
+            had_text: false,
+            is_usage_final: false,
+            failure: None,
         }
     }
 
@@ -143,6 +156,28 @@ impl Charge {
         self.callers.drain(..).for_each(|caller| caller.settle(actual, &*self.observer));
     }
 
+    /// Charges callers the most that the upstream may have generated, unless it responded with an error. Reasoning and
+    /// text in socket buffers are invisible, so the text that came is only a lower bound.
+    fn charge_callers_their_bound(&mut self, seen: u64) {
+        if self.is_settled || self.failure == Some(Failure::Error) {
+            return;
+        }
+        for caller in self.callers.drain(..) {
+            let most = caller.most(self.tally.prompt(), seen);
+            caller.settle(most, &*self.observer);
+        }
+    }
+
+    /// Notes the status of the upstream's response, or that none arrived.
+    pub fn responded(&mut self, status: Option<u16>) {
+        self.failure = match status {
+            Some(200..=299) => None,
+            // Gateways in front of a model report their own timeouts with these.
+            None | Some(408 | 504 | 524) => Some(Failure::Lost),
+            Some(_) => Some(Failure::Error),
+        };
+    }
+
     /// Returns the flag that is set when the request is handed to a connection.
     pub fn written(&self) -> Arc<AtomicBool> {
         self.written.clone()
@@ -166,13 +201,15 @@ impl Charge {
     /// Notes text that was received.
     pub fn streamed(&mut self, text_bytes: u64) {
         self.streamed = self.streamed.saturating_add(text_bytes);
+        self.had_text = text_bytes > 0;
+        self.is_usage_final &= !self.had_text;
     }
 
     /// Notes the usage that the answer reports.
     pub fn told(&mut self, report: Report) {
         match report {
             Report::None => {}
-            Report::Told(tally) => self.tally = self.tally.then(tally),
+            Report::Told(tally) => (self.tally, self.is_usage_final) = (self.tally.then(tally), !self.had_text),
             // If one report cannot be true, the earlier ones are not believed either.
             Report::Lie => (self.tally, self.lied) = (Tally::default(), true),
         }
@@ -195,7 +232,7 @@ impl Charge {
         }
         self.unreported(if self.lied { "lie" } else { "silent" });
         match self.meter.terms().unreported {
-            Unreported::Counted => self.settle_failed(),
+            Unreported::Counted => self.settle_counted(),
             // The reservation may be less than the text that came, because it may have been an expectation.
             Unreported::Reserved => self.keep_what_came(),
         }
@@ -220,7 +257,6 @@ impl Charge {
             let output = (self.most != Some(0)).then(|| usage.completion.div_ceil(self.choices.max(1)));
             let used = Used { bound: self.bound, prompt: usage.prompt - free, output };
             self.meter.learn(used, &self.sizes);
-            self.callers.iter().for_each(|caller| caller.learn(used, &self.sizes));
         }
         let claim = Claim::prompt_and_output(usage.prompt - free, usage.completion);
         self.settle_to(claim.with(Unit::Tokens, usage.total - free));
@@ -233,19 +269,30 @@ impl Charge {
     }
 
     /// Charges an answer that failed or broke off: the usage that it reported, or else the prompt and the text that
-    /// came.
+    /// came. Callers pay their bound unless the usage is final.
     pub fn settle_failed(&mut self) {
-        if let Some(usage) = self.tally.usage() {
-            return self.settle_usage(usage);
+        let usage = self.tally.usage();
+        if !usage.is_some_and(|usage| self.is_usage_final && (usage.completion > 0 || !self.streaming)) {
+            self.charge_callers_their_bound(usage.map_or(self.counted(), |usage| usage.completion));
         }
-        if !self.ends() {
-            return;
+        match usage {
+            Some(usage) => self.settle_usage(usage),
+            None => self.settle_counted(),
         }
-        // Both the bytes that came and the cap are upper bounds of the output.
-        let output = self.streamed.min(if self.is_unheard() { self.most() } else { self.most.unwrap_or(u64::MAX) });
-        let prompt = self.tally.prompt().unwrap_or(self.reserved.amount(Unit::InputTokens));
-        let used = Claim::prompt_and_output(prompt, output);
-        self.settle_to(if output == 0 { self.as_counted(used) } else { used });
+    }
+
+    /// Charges the prompt and the text that came.
+    fn settle_counted(&mut self) {
+        if self.ends() {
+            let prompt = self.tally.prompt().unwrap_or(self.reserved.amount(Unit::InputTokens));
+            let used = Claim::prompt_and_output(prompt, self.counted());
+            self.settle_to(if self.counted() == 0 { self.as_counted(used) } else { used });
+        }
+    }
+
+    /// Returns an upper bound of the output that came: its bytes, or the cap.
+    fn counted(&self) -> u64 {
+        self.streamed.min(if self.is_unheard() { self.most() } else { self.most.unwrap_or(u64::MAX) })
     }
 
     /// Charges one request and no tokens, because the upstream refused to work on it.
@@ -297,11 +344,17 @@ impl Charge {
 
     /// Leaves everything charged, and more if more text came than was expected.
     fn keep_what_came(&mut self) {
-        let came = ((self.streamed as f64 * TOKENS_PER_BYTE) as u64).min(self.most());
-        let came = Claim::prompt_and_output(self.reserved.amount(Unit::InputTokens), came);
+        let tokens = |bytes: u64| (bytes as f64 * TOKENS_PER_BYTE) as u64;
+        self.charge_callers_their_bound(tokens(self.counted()));
+        self.keep_at_least(tokens(self.streamed).min(self.most()));
+    }
+
+    /// Leaves everything charged, and at least the prompt with this output.
+    fn keep_at_least(&mut self, output: u64) {
+        let least = Claim::prompt_and_output(self.reserved.amount(Unit::InputTokens), output);
         let mut charged = self.meter.counts().plain(self.reserved);
         for unit in [Unit::Tokens, Unit::OutputTokens] {
-            charged = charged.with(unit, charged.amount(unit).max(came.amount(unit)));
+            charged = charged.with(unit, charged.amount(unit).max(least.amount(unit)));
         }
         if self.ends() {
             self.settle_to(charged);
@@ -310,9 +363,12 @@ impl Charge {
 
     /// Leaves everything charged.
     fn keep(&mut self) {
+        self.charge_callers_their_bound(0);
         if self.ends() {
             self.permit.take().iter_mut().for_each(Permit::start);
-            self.callers.drain(..).for_each(|caller| caller.keep(&*self.observer));
+            // Callers that are left got an error, which costs them what it costs the deployment.
+            let [prompt, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| self.reserved.amount(unit));
+            self.settle_to(Claim::prompt_and_output(prompt, output));
         }
     }
 }
@@ -321,11 +377,14 @@ impl Drop for Charge {
     fn drop(&mut self) {
         if self.streaming {
             self.settle_failed();
-        } else if self.was_written() {
-            // The caller hung up, which does not stop the upstream: it may use everything that was reserved.
+        } else if !self.was_written() {
+            self.refund();
+        } else if self.failure.is_some() {
             self.keep();
         } else {
-            self.settle_unanswered();
+            // The caller hung up, which does not stop the upstream: it may generate the whole output.
+            self.charge_callers_their_bound(0);
+            self.keep_at_least(self.most().min(LONGEST_OUTPUT.saturating_mul(self.choices)));
         }
     }
 }

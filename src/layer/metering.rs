@@ -86,8 +86,6 @@ pub struct Meter {
     mode: Mode,
     quotas: Vec<Quota>,
     experience: Experience,
-    /// The output of a small request without a cap, until enough answers are known.
-    unknown_output: u64,
     pub(super) flight: Arc<Flight>,
 }
 
@@ -104,7 +102,6 @@ impl Meter {
             mode,
             quotas,
             experience: Experience::new(first),
-            unknown_output: metering.default_max_tokens,
             flight: Arc::default(),
         }
     }
@@ -112,12 +109,6 @@ impl Meter {
     /// Returns the meter of a handle's deployment.
     pub fn of(handle: &Handle, metering: Metering) -> Self {
         Self::new(metering, handle.policy().mode, handle.quotas().collect())
-    }
-
-    /// Returns the meter of callers with these quotas. Their requests wait for no answers, so small ones begin with the first guess, too.
-    pub(super) fn of_callers(quotas: Vec<Quota>) -> Self {
-        let meter = Self::new(Metering::default(), Mode::Strict, quotas);
-        Self { unknown_output: meter.experience.output(), ..meter }
     }
 
     /// Returns the meter of a provider that counts otherwise than by what was used.
@@ -166,6 +157,16 @@ impl Meter {
         }
     }
 
+    /// Returns the tokenizer of the deployment's model, which callers' token limits need in any case.
+    pub const fn model_tokenizer(&self) -> Tokenizer {
+        self.metering.tokenizer
+    }
+
+    /// Returns the upper bound of a prompt at this deployment.
+    pub(super) fn prompt_bound(&self, prompts: &Prompts) -> u64 {
+        prompts.bound(self.metering.tokenizer, self.sight)
+    }
+
     /// Returns the claim that is reserved for a request.
     pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
         self.claim_by(call, prompts, self.experience.long_output())
@@ -190,7 +191,7 @@ impl Meter {
     /// Returns what is known of a request that does not fit now, for [`Acquire::in_bursts`](crate::Acquire::in_bursts).
     pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
         let (mean, in_flight) = (self.experience.mean(), self.flight.sum());
-        let most = self.unknown_output.max(self.experience.long_output().unwrap_or(0));
+        let most = self.metering.default_max_tokens.max(self.experience.long_output().unwrap_or(0));
         let long_output = self.experience.long_output_behind(in_flight.choices, most);
         let claim = self.claim_by(call, prompts, long_output);
         let likely = |Load { reserved, bound, choices }| {
@@ -211,7 +212,7 @@ impl Meter {
             (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
             (Reserve::Bound | Reserve::Auto, Some(most)) => most,
             (Reserve::Learned, _) | (Reserve::Auto, None) => {
-                let estimate = long_output.unwrap_or(self.unknown_output).saturating_mul(call.choices);
+                let estimate = long_output.unwrap_or(self.metering.default_max_tokens).saturating_mul(call.choices);
                 self.fitting(prompt.bound, most.map_or(estimate, |most| most.min(estimate)))
             }
         };
@@ -243,7 +244,7 @@ impl Meter {
     }
 
     fn prompt(&self, prompts: &Prompts) -> Tokens {
-        let (bound, sizes) = (prompts.bound(self.metering.tokenizer, self.sight), self.sizes(prompts));
+        let (bound, sizes) = (self.prompt_bound(prompts), self.sizes(prompts));
         let (learned, room) = (self.experience.densities(), self.room(&[Unit::Tokens, Unit::InputTokens]));
         let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
         // What was learned may be of other requests. It neither refuses one nor is charged for good.
@@ -367,12 +368,6 @@ mod tests {
         assert_eq!(tokens(200), 200 + 4_096);
         learn(&meter, 1, 400);
         assert_eq!(tokens(200), 200 + 400);
-    }
-
-    #[test]
-    fn a_caller_without_a_cap_reserves_the_first_guess() {
-        let meter = Meter::of_callers(vec![Quota::tokens(100_000).per_minute()]);
-        assert_eq!(claim(&meter, &call(200, None, 1)).amount(Unit::Tokens), 200 + 500);
     }
 
     #[test]

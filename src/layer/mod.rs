@@ -32,6 +32,7 @@ mod burndown;
 mod charge;
 mod counting;
 mod date;
+mod demand;
 mod dialect;
 mod experience;
 mod flight;
@@ -43,8 +44,10 @@ mod prompts;
 mod reader;
 #[doc(hidden)]
 pub mod refusal;
+mod rejected;
 mod settle;
 mod sizes;
+mod slots;
 mod sse;
 mod tokenizer;
 mod told;
@@ -86,14 +89,17 @@ pub mod parts {
     pub use super::charge::Charge;
     pub use super::counting::{Counted, Counting};
     pub use super::date::parse_go_duration;
+    pub use super::demand::Demand;
     pub use super::dialect::{Prompt, field, read, with_model, with_unset, without};
     pub use super::metering::Meter;
-    pub use super::payers::{Meters, Paid, Payer, Shown, reserve};
+    pub use super::payers::{Paid, Payer, Shown, reserve};
     pub use super::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::prompts::Prompts;
     pub use super::reader::{Reader, Receipt};
     pub use super::refusal;
+    pub use super::rejected::Rejected;
     pub use super::settle::Settle;
+    pub use super::slots::Slots;
     pub use super::told::Says;
 }
 

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use crate::{CallerDenied, Claim, Denied, Quota, Standing, Unit};
+use crate::{Claim, Denied, Quota, Standing, Unit};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
 use super::date;
+use super::rejected::Rejected;
 
 /// The provider whose forms of errors, credentials and headers an API has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,8 +137,14 @@ pub fn denied(denied: &Denied, model: &str, deployment: &str, claim: Claim) -> R
 }
 
 /// Returns the answer to a request that a limit of its caller refused.
-pub fn denied_caller(denied: &CallerDenied, model: &str, claim: Claim, family: Family) -> Refusal {
+pub fn denied_caller(
+    Rejected { denied, explanation }: &Rejected,
+    model: &str,
+    claim: Claim,
+    family: Family,
+) -> Refusal {
     let mut refusal = refused(&denied.denied, model, ("each", &denied.template), claim);
+    refusal.message.extend(explanation.iter().flat_map(|explanation| [" ", *explanation]));
     set_standings(&mut refusal.headers, std::slice::from_ref(denied.denied.standing()), family);
     refusal
 }

@@ -52,7 +52,7 @@ impl Sizes {
     }
 
     /// Returns the tokens that the prompt is expected to have.
-    fn expected(&self, densities: &Densities) -> u64 {
+    pub(super) fn expected(&self, densities: &Densities) -> u64 {
         KINDS.iter().fold(self.tokens, |sum, kind| sum.saturating_add(self.expected_of(*kind, densities)))
     }
 

@@ -22,6 +22,14 @@ pub(super) const UNSEEN: u64 = 3;
 /// a little above the mean. Not tuned on a workload.
 pub(super) const DOUBT: u64 = 5;
 
+/// Divisor of a caller's limit: while 10% of it is left, a request that reserves an estimate is admitted even if the
+/// estimate is larger. So a caller that sends one request at a time reaches 90% with requests of any size.
+pub(super) const LAST_PART: u64 = 10;
+
+/// Output tokens of one choice that a hang-up costs a deployment at most. Few models generate more, and one request with
+/// an absurd `max_tokens` must not use up everybody's limit.
+pub(super) const LONGEST_OUTPUT: u64 = 128_000;
+
 /// Responses that are remembered. Workload: 8% of responses are 80 times as long as the others.
 pub(super) const HISTORY: usize = 1_000;
 

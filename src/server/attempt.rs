@@ -95,7 +95,7 @@ impl Proxy {
         if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
             self.telemetry.late();
             if !held.is_current() {
-                let renewed = Box::pin(self.callers.renew(held, call, prompts)).await;
+                let renewed = Box::pin(self.callers.renew(held)).await;
                 renewed.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, to.family))?;
             }
             if !(charge.is_current() && held.is_current()) {
@@ -116,6 +116,7 @@ impl Proxy {
             sent => (sent.map(refused::unread), String::new()),
         };
         let status = sent.as_ref().map(Response::status);
+        charge.responded(status.ok().map(|status| status.as_u16()));
         let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
         // Only after a success, because some upstreams repeat the whole request in every rejection. Azure rejects
         // `stream_options` only in requests with `data_sources`.

@@ -14,10 +14,9 @@ use ring::digest::{SHA256, digest};
 
 use super::credentials::presented;
 use crate::config::callers::{self, CLASS, KEY, KeyHash, MODEL, USER};
-use crate::layer::Call;
-use crate::layer::parts::{self, Meter, Meters, Paid, Payer, Prompts, Shown};
+use crate::layer::parts::{self, Demand, Paid, Payer, Rejected, Shown, Slots};
 use crate::telemetry::Telemetry;
-use crate::{CallerDenied, CallersError, Claim, Limiter, Quota, Standing};
+use crate::{CallersError, Claim, Limiter, Quota, Standing, Unit};
 
 /// Operators are shown so many bytes of a key's hash, which find its line in the file.
 const KEY_SHOWN: usize = 4;
@@ -26,7 +25,7 @@ const KEY_SHOWN: usize = 4;
 pub(crate) struct Callers {
     limiter: Limiter,
     telemetry: Arc<Telemetry>,
-    meters: Meters,
+    slots: Arc<Slots>,
     known: RwLock<Arc<Known>>,
 }
 
@@ -36,6 +35,7 @@ struct Known {
     keys: BTreeMap<KeyHash, Key>,
     /// Every header in which a gateway says for whom it asks.
     naming: HashSet<HeaderName>,
+    limits_tokens: bool,
 }
 
 struct Template {
@@ -43,11 +43,11 @@ struct Template {
     limits: Limits,
 }
 
-/// The limits that each of some callers has, and how their requests are metered.
+/// The limits that each of some callers has.
 struct Limits {
     each: Arc<str>,
     callers: crate::Callers,
-    meter: Arc<Meter>,
+    slots: Arc<Slots>,
 }
 
 struct Key {
@@ -71,6 +71,7 @@ pub(super) struct Asker {
 pub(super) struct Held {
     pub(super) asker: Asker,
     payers: Vec<Payer>,
+    demand: Demand,
     pub(super) paid: Vec<Paid>,
 }
 
@@ -84,7 +85,7 @@ impl Callers {
         read: &callers::Callers,
         telemetry: Arc<Telemetry>,
     ) -> Result<Self, CallersError> {
-        let callers = Self { limiter, telemetry, meters: Meters::default(), known: RwLock::default() };
+        let callers = Self { limiter, telemetry, slots: Arc::default(), known: RwLock::default() };
         callers.replace(read)?;
         Ok(callers)
     }
@@ -105,14 +106,17 @@ impl Callers {
             keys.push((*hash, Key { known: known.clone(), own }));
         }
         let naming = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
-        let known = Known { templates, keys: keys.into_iter().collect(), naming };
+        let own = read.keys.values().flat_map(|known| &known.quotas);
+        let mut quotas = read.templates.iter().flat_map(|template| &template.quotas).chain(own);
+        let limits_tokens = quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
+        let known = Known { templates, keys: keys.into_iter().collect(), naming, limits_tokens };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         Ok(())
     }
 
     fn limits(&self, name: &str, quotas: &[Quota]) -> Result<Limits, CallersError> {
         let callers = self.limiter.callers(name, quotas.iter().copied())?;
-        Ok(Limits { each: name.into(), callers, meter: self.meters.of(quotas.to_vec()) })
+        Ok(Limits { each: name.into(), callers, slots: Arc::clone(&self.slots) })
     }
 
     /// Returns whether a request carries the credential of a caller that is known.
@@ -127,33 +131,28 @@ impl Callers {
     pub(super) async fn reserve(
         &self,
         headers: &HeaderMap,
-        call: &Call,
-        prompts: &Prompts,
-    ) -> Result<Held, (CallerDenied, Claim)> {
+        model: &str,
+        demand: Demand,
+    ) -> Result<Held, (Rejected, Claim)> {
         let known = self.known();
         let found = known.find(headers);
         if known.ignores_a_name(found, headers) {
             self.telemetry.ignored_name();
         }
         let Some((hash, key)) = found else { return Ok(Held::default()) };
-        let payers = known.payers((hash, key), headers, &call.model);
+        let payers = known.payers((hash, key), headers, model);
         let asker = key.asker(hash, headers);
-        let paid = parts::reserve(&payers, (call, prompts), &*self.telemetry).await?;
-        Ok(Held { asker, payers, paid })
+        let paid = parts::reserve(&payers, &demand, &*self.telemetry).await?;
+        Ok(Held { asker, payers, demand, paid })
     }
 
     /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
     ///
     /// # Errors
     /// As [`Callers::reserve`].
-    pub(super) async fn renew(
-        &self,
-        held: &mut Held,
-        call: &Call,
-        prompts: &Prompts,
-    ) -> Result<(), (CallerDenied, Claim)> {
+    pub(super) async fn renew(&self, held: &mut Held) -> Result<(), (Rejected, Claim)> {
         held.paid.clear();
-        held.paid = parts::reserve(&held.payers, (call, prompts), &*self.telemetry).await?;
+        held.paid = parts::reserve(&held.payers, &held.demand, &*self.telemetry).await?;
         Ok(())
     }
 
@@ -162,6 +161,11 @@ impl Callers {
         let keys = &self.known().keys;
         let names_users = keys.len() == 1 && keys.values().any(|key| key.known.headers.contains_key(USER));
         if names_users { usize::MAX } else { keys.len() }
+    }
+
+    /// Returns whether any caller has a limit that counts prompt tokens.
+    pub(super) fn limits_tokens(&self) -> bool {
+        self.known().limits_tokens
     }
 
     /// Returns whether callers have limits that depend on the requested model.
@@ -252,7 +256,7 @@ impl Limits {
         });
         let who = shown.collect::<Vec<Cow<'_, str>>>().join(" x ");
         let shown = Shown { each: Arc::clone(&self.each), who: who.into() };
-        Payer { caller: self.callers.caller(values), meter: Arc::clone(&self.meter), shown }
+        Payer { caller: self.callers.caller(values), slots: Arc::clone(&self.slots), shown }
     }
 }
 

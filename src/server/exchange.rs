@@ -20,7 +20,7 @@ use super::routing::{Route, Routes};
 use super::served::Served;
 use super::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{self, Charge, Metered, Prompt, Prompts};
+use crate::layer::parts::{self, Charge, Demand, Metered, Prompt, Prompts};
 use crate::layer::{Call, Dialect};
 use crate::pod::selector::Request;
 
@@ -65,11 +65,14 @@ impl Proxy {
         (models, routes, overrides): (&Models, &Routes<Served>, &Overrides<'_>),
     ) -> Result<Response<Body>, Refusal> {
         let (family, headers) = (dialect.family(), &head.parts.headers);
-        let all = std::iter::once(routes).chain(overrides.fallbacks.iter().filter_map(|to| models.get(to)));
-        let tokenizers = all.flat_map(Routes::all).map(|served| served.limits.meter.tokenizer());
+        let all = || std::iter::once(routes).chain(overrides.fallbacks.iter().filter_map(|to| models.get(to)));
+        let meters = || all().flat_map(Routes::all).map(|served| &*served.limits.meter);
+        let for_callers = self.callers.limits_tokens();
+        let tokenizers = meters().map(|meter| if for_callers { meter.model_tokenizer() } else { meter.tokenizer() });
         let prompts = &Prompts::count(dialect, (call, prompt), tokenizers).await;
         // First, because a caller's own limits reject most often, and at once.
-        let held = self.callers.reserve(headers, call, prompts).await;
+        let demand = Demand::new((call, prompts), meters());
+        let held = self.callers.reserve(headers, &call.model, demand).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
         let (class, gateway_headers) = (asker.class.as_deref(), asker.is_gateway.then_some(headers));
@@ -107,7 +110,7 @@ impl Proxy {
                 (granted, was_unprocessed) = (Box::pin(pursuit.again(route)).await, true);
             }
             let renewed = match granted.is_some() && !attempt.was_free() {
-                true => Box::pin(self.callers.renew(&mut held, call, prompts)).await,
+                true => Box::pin(self.callers.renew(&mut held)).await,
                 false => Ok(()),
             };
             if let Err((denied, claim)) = renewed {

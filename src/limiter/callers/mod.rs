@@ -10,6 +10,8 @@ mod permit;
 mod refusal;
 mod registry;
 mod reserve;
+#[cfg(feature = "tower")]
+mod single;
 mod template;
 #[cfg(test)]
 mod tests;

@@ -22,10 +22,10 @@ pub(super) const UNCHARGED: Timestamp = Timestamp::NEVER;
 #[must_use = "a permit that is dropped at once refunds itself"]
 pub struct CallerPermit {
     /// `None` once it is settled.
-    of: Option<Arc<Template>>,
-    caller: CallerId,
+    pub(super) of: Option<Arc<Template>>,
+    pub(super) caller: CallerId,
     claim: Claim,
-    starts: Starts,
+    pub(super) starts: Starts,
     is_started: bool,
 }
 

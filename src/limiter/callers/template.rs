@@ -26,6 +26,11 @@ pub struct Caller {
 }
 
 impl Caller {
+    #[inline]
+    pub(super) const fn new(id: CallerId, of: Arc<Template>) -> Self {
+        Self { id, of, kept: OnceLock::new(), is_used: AtomicBool::new(false) }
+    }
+
     /// Returns the template by which a request reserves: with tills, unless it is the handle's first.
     #[inline]
     pub(super) fn for_request(&self) -> &Arc<Template> {
@@ -154,7 +159,7 @@ impl Callers {
     #[inline]
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Caller {
         let id = name_of(&self.0.name, values);
-        Caller { id, of: Arc::clone(&self.0), kept: OnceLock::new(), is_used: AtomicBool::new(false) }
+        Caller::new(id, Arc::clone(&self.0))
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod admin;
 mod attempts;
+mod caller_bounds;
 mod callers;
 mod charged;
 mod classes;

@@ -6,18 +6,20 @@ maps them to quotum's counters, and counts tokens as LiteLLM does. A limit that 
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
+import httpx
 import litellm
 
 from . import _callers, _private
 from ._callers import Payer
 from ._quotum import Pod
 
-__all__ = ["TOOL_CALL", "CallerLimits", "Held", "end", "reserve", "settle"]
+__all__ = ["TOOL_CALL", "CallerLimits", "Held", "Payment", "end", "generates_text", "is_hang_up", "may_have_generated", "settle"]
 
 _log = logging.getLogger("quotum")
 
@@ -184,17 +186,60 @@ def _add(payers: list[Payer], new: Payer) -> None:
     payers.append(new)
 
 
-async def reserve(pod: Pod, limits: Limits, api: str, body: str) -> tuple[Held, ...]:
-    """Reserves in all limits or in none. Raises Denied if one has no room."""
-    held: list[Held] = []
-    try:
-        for counting, payers in limits.items():
-            counted = json.dumps([{**payer, "counts": counting.tokens} for payer in payers])
-            held.append(Held(await pod.pay(counted, api, body), counting))
-    except BaseException:
-        end(pod, held, "unsent")
-        raise
-    return tuple(held)
+class Payment:
+    """One request's reservations in its caller's limits. All tasks of the request share this object."""
+
+    def __init__(self, pod: Pod, limits: Limits, api: str, body: str, deployments: list[str]) -> None:
+        self._pod, self._limits, self._request = pod, limits, (api, body, deployments)
+        self.held: tuple[Held, ...] = ()
+        # LiteLLM's log entry of the request, once an attempt has started.
+        self.event: Mapping[str, Any] = {}
+
+    async def reserve(self) -> None:
+        """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one has no room."""
+        if self.held:
+            return
+        held: list[Held] = []
+        try:
+            for counting, payers in self._limits.items():
+                counted = json.dumps([{**payer, "counts": counting.tokens} for payer in payers])
+                held.append(Held(await self._pod.pay(counted, *self._request), counting))
+        except BaseException:
+            end(self._pod, held, "unsent")
+            raise
+        self.held = tuple(held)
+
+    def charge_bound(self) -> None:
+        """Charges what the upstream may have generated. Another attempt has to reserve again."""
+        end(self._pod, self.held, "unreported")
+        self.held = ()
+
+    def task_ended(self, task: asyncio.Task[Any]) -> None:
+        """Settles a request whose client has hung up. LiteLLM calls no hook if that happens before the first chunk."""
+        if task.cancelled() or _private.has_hung_up(self.event):
+            end(self._pod, self.held, "unreported" if self.event else "unsent")
+
+
+def is_hang_up(error: BaseException) -> bool:
+    """Whether LiteLLM cancelled the call because its client disconnected."""
+    return getattr(error, "status_code", None) == 499
+
+
+def may_have_generated(error: BaseException) -> bool:
+    """Whether a call that was sent ended in a hang-up, a timeout or a lost connection, and not in an error response."""
+    if is_hang_up(error) or getattr(error, "status_code", None) in (408, 504, 524):
+        return True
+    cause: BaseException | None = error
+    for _ in range(8):
+        if cause is None or isinstance(cause, (httpx.ReadError, httpx.ReadTimeout, httpx.RemoteProtocolError)):
+            return cause is not None
+        cause = cause.__cause__ or cause.__context__
+    return False
+
+
+def generates_text(call_type: Any) -> bool:
+    """Whether a response to such a call has used tokens, even if it reports none."""
+    return str(call_type).endswith(("completion", "responses", "messages"))
 
 
 def settle(pod: Pod, held: Sequence[Held], prompt: int, cached: int, completion: int, total: int) -> None:
@@ -209,7 +254,7 @@ def settle(pod: Pod, held: Sequence[Held], prompt: int, cached: int, completion:
             pod.used(number, prompt - free, completion, max(total - free, 0))
 
 
-def end(pod: Pod, held: Sequence[Held], outcome: Literal["unsent", "rejected"]) -> None:
-    """Ends reservations without tokens: `rejected` counts the request, and `unsent` counts nothing."""
+def end(pod: Pod, held: Sequence[Held], outcome: Literal["unsent", "rejected", "unreported"]) -> None:
+    """Ends reservations without usage: `unsent` counts nothing, `rejected` the request, and `unreported` its bound."""
     for number, _ in held:
         pod.ended(number, outcome)

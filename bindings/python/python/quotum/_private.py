@@ -7,6 +7,7 @@ answer for when none of them works: that costs accuracy, and never refuses a req
 
 from __future__ import annotations
 
+import fnmatch
 import functools
 import importlib.metadata
 import importlib.util
@@ -33,10 +34,13 @@ __all__ = [
     "end_in_order",
     "falls_back",
     "filters_later",
+    "has_hung_up",
     "is_from_cache",
     "limiter_has",
     "limits_fallbacks",
     "limits_sessions",
+    "log_entry",
+    "may_serve",
     "picks_by_weight",
     "route",
     "router",
@@ -169,6 +173,54 @@ falls_back = _Question(
     lambda router, request: True,
     lambda router, request: _falls_back(router.settings().fallbacks, request),  # 1.109 and later
     lambda router, request: _falls_back(router.fallbacks, request),
+)
+
+
+def _named(everything: Sequence[Any], model: str) -> list[Any]:
+    """Returns the deployments that a model name selects: by name or id, or else by a wildcard."""
+
+    def names(one: Any) -> tuple[Any, ...]:
+        about = one.get("model_info") or {}
+        return one.get("model_name"), about.get("id"), about.get("team_public_model_name")
+
+    def matches(one: Any) -> bool:
+        pattern = str(one.get("model_name"))
+        is_wildcard = "*" in pattern and any(fnmatch.fnmatchcase(model, it) for it in (pattern, pattern.partition("/")[2]))
+        return is_wildcard or (one.get("litellm_params") or {}).get("model") == model
+
+    return [one for one in everything if model in names(one)] or [one for one in everything if matches(one)]
+
+
+def _may_serve(router: Any, settings: Any, resolve: Callable[[str], Any], request: Mapping[str, Any]) -> list[Any]:
+    from litellm.router_utils.fallback_event_handlers import get_fallback_model_group
+
+    kinds = () if request.get("disable_fallbacks") else ("fallbacks", "context_window_fallbacks", "content_policy_fallbacks")
+    of_the_key = request.get("router_settings_override") or {}
+    rules = [request.get(kind) or of_the_key.get(kind) or getattr(settings, kind, None) or [] for kind in kinds]
+    # A request may list its fallbacks as names, or as objects with a model.
+    listed = [one for rule in rules for one in rule if isinstance(one, str) or isinstance(one.get("model"), str)]
+    rules = [[one for one in rule if one not in listed] for rule in rules]
+    pending, models = [*str(request.get("model")).split(","), *listed], set[str]()
+    while pending:
+        entry = pending.pop()
+        model = (entry if isinstance(entry, str) else str(entry.get("model"))).strip()
+        if model not in models:
+            models.add(model)
+            pending.append(resolve(model) or model)
+            pending += [to for rule in rules if rule for to in get_fallback_model_group(rule, model)[0] or ()]
+    everything = deployments(router)
+    return [one for model in models for one in _named(everything, model)]
+
+
+# The deployments of a request's model and of all its fallbacks.
+may_serve = _Question(
+    "a caller's request reserves as if any deployment could serve it",
+    lambda router, request: deployments(router),
+    # 1.109 and later
+    lambda router, request: _may_serve(
+        router, router.settings(), lambda model: router.registry().resolve(model, kind="alias"), request
+    ),
+    lambda router, request: _may_serve(router, router, router.get_model_from_alias, request),
 )
 
 
@@ -317,6 +369,18 @@ def carried(event: Mapping[str, Any], name: str) -> Any:
     return event.get(name)
 
 
+def log_entry(request: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns what LiteLLM will pass to the request's success event. It changes while the request runs."""
+    return getattr(request.get("litellm_logging_obj"), "model_call_details", None) or request
+
+
+def has_hung_up(event: Mapping[str, Any]) -> bool:
+    """Whether LiteLLM has noted that the client disconnected from a stream."""
+    places = (event, event.get("litellm_params") or {})
+    notes = (place.get(name) for place in places for name in ("metadata", "litellm_metadata"))
+    return any(isinstance(note, Mapping) and note.get("client_disconnected") for note in notes)
+
+
 def is_from_cache(response: Any) -> bool:
     """Whether LiteLLM's cache gave an answer, and no deployment."""
     return bool((getattr(response, "_hidden_params", None) or {}).get("cache_hit"))
@@ -380,4 +444,5 @@ def try_all(router: Any) -> None:
     deployment(router, str((first.get("model_info") or {}).get("id")))
     picks_by_weight(router, model, {})
     falls_back(router, {"model": model})
+    may_serve(router, {"model": model})
     _has_notes(router)

@@ -95,7 +95,7 @@ _waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", de
 # The rejection of this request's first attempt, and the ids of the deployments that it covers.
 _rejected: contextvars.ContextVar[tuple[Denied, set[Any]] | None] = contextvars.ContextVar("quotum_rejected", default=None)
 # What the request holds of its caller's limits, through all of its attempts.
-_paying: contextvars.ContextVar[tuple[_caller_limits.Held, ...]] = contextvars.ContextVar("quotum_paying", default=())
+_paying: contextvars.ContextVar[_caller_limits.Payment | None] = contextvars.ContextVar("quotum_paying", default=None)
 
 
 class Callback(CustomLogger):
@@ -220,30 +220,40 @@ class Callback(CustomLogger):
     # --- before the call: reserve
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: dict[str, Any], call_type: str) -> None:
-        """LiteLLM calls this once a request, before its router: who asks pays once, however many attempts there are."""
+        """LiteLLM calls this once a request, before its router. The reservation lasts until an attempt may have generated output."""
         if call_type == _caller_limits.TOOL_CALL:
             # It may be part of a model's request, whose state must stay. No later hook would settle it, and it uses no tokens.
-            _caller_limits.end(self.pod, await self._pay(user_api_key_dict, data, call_type, False), "rejected")
+            _caller_limits.end(self.pod, _held(await self._pay(user_api_key_dict, data, call_type, False)), "rejected")
             return
-        _paying.set(())
+        _paying.set(None)
         _asker.set(_callers.asker(user_api_key_dict) if self._holds_callers else (None, None))
         router = _private.router()
         falls_back = router is not None and _private.falls_back(router, data)
         _waits.set(router is not None and not falls_back)
-        _paying.set(await self._pay(user_api_key_dict, data, call_type, falls_back))
+        payment, task = await self._pay(user_api_key_dict, data, call_type, falls_back), asyncio.current_task()
+        _paying.set(payment)
+        if payment is not None and task is not None:
+            task.add_done_callback(payment.task_ended)
 
-    async def _pay(self, who: Any, data: dict[str, Any], call_type: str, falls_back: bool) -> tuple[_caller_limits.Held, ...]:
+    async def _pay(self, who: Any, data: dict[str, Any], call_type: str, falls_back: bool) -> _caller_limits.Payment | None:
         """Reserves in the caller's limits."""
         if not self._holds_callers:
-            return ()
+            return None
         model = str(data.get("model") or "")
         try:
             limits = await self._caller_limits.find(who, data, call_type, falls_back)
             if not limits:
-                return ()
+                return None
             if not self._is_declared:
                 self._declare(_model_list())
-            return await _caller_limits.reserve(self.pod, limits, *_body(model, data, data.get("messages")))
+            router = _private.router()
+            serving = _private.may_serve(router, data) if router is not None and call_type != _caller_limits.TOOL_CALL else []
+            # Also declares those that have changed.
+            self._limited(serving)
+            names = [self._name(deployment) for deployment in serving]
+            payment = _caller_limits.Payment(self.pod, limits, *_body(model, data, data.get("messages")), names)
+            await payment.reserve()
+            return payment
         except Denied as denied:
             raise _refusal(model, denied) from None
         except Exception as error:
@@ -327,9 +337,14 @@ class Callback(CustomLogger):
             raise self._broken(model, error) from error
 
     async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> None:
-        paying = _paying.get()
-        if paying:
-            _private.carry(kwargs, _PAYING, paying)
+        payment = _paying.get()
+        if payment is not None:
+            try:
+                await payment.reserve()
+            except Denied as denied:
+                raise _refusal(str(kwargs.get("model")), denied) from None
+            payment.event = _private.log_entry(kwargs)
+            _private.carry(kwargs, _PAYING, payment.held)
         about = kwargs.get("model_info")
         if not isinstance(about, Mapping) or not about.get("id"):
             return
@@ -424,7 +439,7 @@ class Callback(CustomLogger):
             elif attempt is not None:
                 self._tell(attempt, response)
                 self._used(attempt.number, usage)
-            self._callers_used(_paying.get(), usage)
+            self._callers_used(_held(_paying.get()), usage)
         except Exception:
             # It stays open, and the success event settles it.
             _log.exception("an answer's usage cannot be read")
@@ -448,8 +463,13 @@ class Callback(CustomLogger):
                     choices = getattr(response_obj, "choices", None) or []
                     self.pod.unreported(number, json.dumps({"choices": choices}, default=_fields))
             paying = _private.carried(kwargs, _PAYING) or ()
-            if not self._callers_used(paying, _usage(logged)):
-                _caller_limits.end(self.pod, paying, "rejected")
+            is_cached = logged.get("cache_hit") or kwargs.get("cache_hit")
+            if _private.has_hung_up(kwargs) and not is_cached:
+                # LiteLLM may have counted only the text that it received.
+                _caller_limits.end(self.pod, paying, "unreported")
+            elif not self._callers_used(paying, _usage(logged)):
+                has_generated = _caller_limits.generates_text(logged.get("call_type")) and not is_cached
+                _caller_limits.end(self.pod, paying, "unreported" if has_generated else "rejected")
         except Exception:
             _log.exception("an answer's usage cannot be read; what was reserved for it stays charged")
 
@@ -478,7 +498,9 @@ class Callback(CustomLogger):
     async def async_post_call_failure_deployment_hook(
         self, request_data: Any, exception: Exception, call_type: Any, fallback_depth: int | None = None
     ) -> None:
-        attempt = _attempt.get()
+        attempt, payment = _attempt.get(), _paying.get()
+        if payment is not None and _outcome(exception) != "unsent" and _caller_limits.may_have_generated(exception):
+            payment.charge_bound()
         if attempt is not None:
             self._tell(attempt, exception)
             self.pod.ended(attempt.number, _outcome(exception))
@@ -487,16 +509,24 @@ class Callback(CustomLogger):
     async def async_post_call_failure_hook(
         self, request_data: Any, original_exception: Exception, user_api_key_dict: Any, traceback_str: str | None = None
     ) -> None:
-        attempt, paying = _attempt.get(), _paying.get()
+        attempt, payment = _attempt.get(), _paying.get()
         outcome = _outcome(original_exception) if attempt is None or attempt.sent else "unsent"
         if attempt is not None:
             self.pod.ended(attempt.number, outcome)
             _attempt.set(None)
         # LiteLLM counts a failed request, but no tokens except those of a stream that broke off.
-        partial = request_data.get("combined_usage_object") if paying else None
-        if not (getattr(partial, "completion_tokens", 0) and self._callers_used(paying, partial)):
-            _caller_limits.end(self.pod, paying, "unsent" if outcome == "unsent" else "rejected")
-        _paying.set(())
+        has_streamed = getattr(request_data.get("combined_usage_object"), "completion_tokens", 0)
+        if outcome == "unsent":
+            _caller_limits.end(self.pod, _held(payment), "unsent")
+        elif payment is not None and (has_streamed or (payment.event and _caller_limits.may_have_generated(original_exception))):
+            payment.charge_bound()
+        else:
+            _caller_limits.end(self.pod, _held(payment), "rejected")
+        _paying.set(None)
+
+
+def _held(payment: _caller_limits.Payment | None) -> tuple[_caller_limits.Held, ...]:
+    return () if payment is None else payment.held
 
 
 class _Metrics:
@@ -677,8 +707,10 @@ def _usage(logged: Mapping[str, Any]) -> dict[str, Any]:
     return {**((logged.get("metadata") or {}).get("usage_object") or {}), **totals}
 
 
-def _outcome(error: BaseException) -> Literal["unsent", "rejected", "failed"]:
+def _outcome(error: BaseException) -> Literal["unsent", "rejected", "failed", "abandoned"]:
     """Returns what a failed attempt costs: docs/algorithm.md, section 4."""
+    if _caller_limits.is_hang_up(error):
+        return "abandoned"
     cause: BaseException | None = error
     for _ in range(8):
         if isinstance(cause, (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)):

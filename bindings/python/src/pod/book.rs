@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use quotum::layer::parts::{self, Charge, Meters};
+use quotum::layer::parts::{self, Charge, Demand, Slots};
 use quotum::layer::{Observer, Report, Usage};
 use quotum::ledger::{Mark, WindowLength};
 use quotum::pod::deployment::Deployment;
@@ -45,8 +45,7 @@ pub(crate) struct Book {
     next: AtomicU64,
     late: AtomicU64,
     observer: Arc<dyn Observer>,
-    /// How requests are metered for their callers. Each value of [`Counts`] learns separately.
-    meters: [Meters; 3],
+    slots: Arc<Slots>,
     /// Until when no caller is served, in Unix milliseconds: an earlier owner may have spent what they have.
     no_callers_before: AtomicU64,
 }
@@ -117,7 +116,7 @@ impl Book {
             next,
             late: AtomicU64::new(0),
             observer,
-            meters: Default::default(),
+            slots: Arc::default(),
             no_callers_before: AtomicU64::new(0),
         })
     }
@@ -235,7 +234,7 @@ impl Book {
         (barred > 0).then(|| Refusal::barred(why, Duration::from_millis(barred)))
     }
 
-    /// Reserves in the limits of who asks.
+    /// Reserves in the caller's limits. The request's `levels` are all deployments that may serve it.
     pub(crate) async fn pay(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
         let limiter = self.limiter();
         if let Some(refusal) = self.callers_barred() {
@@ -243,32 +242,30 @@ impl Book {
         }
         let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
         // Tokens that do not count are not reserved. The callback leaves them out of the usage, too.
-        let meters = match (counts, &self.meters) {
-            (Counts::Total, [meters, _, _]) => meters,
-            (Counts::Input, [_, meters, _]) => {
-                request.cap = Some(0);
-                meters
-            }
-            (Counts::Output, [_, _, meters]) => {
-                if !request.prompts.are_only_counted() {
-                    request.prompts = parts::Prompts::default();
-                }
-                meters
-            }
-        };
-        let found = payers.iter().map(|payer| payer.find(&limiter, meters)).collect::<Result<Vec<_>, _>>();
+        match counts {
+            Counts::Input => request.cap = Some(0),
+            Counts::Output if !request.prompts.are_only_counted() => request.prompts = parts::Prompts::default(),
+            Counts::Output | Counts::Total => {}
+        }
+        let found = payers.iter().map(|payer| payer.find(&limiter, &self.slots)).collect::<Result<Vec<_>, _>>();
         let payers = match found {
             Ok(payers) => payers,
             Err(why) => return Reply::Wrong(why),
         };
         let call = request.call();
-        match parts::reserve(&payers, (&call, &request.prompts), &*self.observer).await {
+        let candidates = self.candidates(&request);
+        let meters = candidates.iter().flatten().map(|candidate| &*candidate.deployment.meter);
+        let demand = Demand::new((&call, &request.prompts), meters);
+        match parts::reserve(&payers, &demand, &*self.observer).await {
             Ok(paid) => {
-                let charge =
-                    Charge::of_callers(paid, meters.of(Vec::new()), self.observer.clone(), (&call, &request.prompts));
+                let charge = Charge::of_callers(paid, self.observer.clone(), (&call, &request.prompts));
                 self.opened(charge, None, worker).map_or_else(|| Reply::Wrong(GONE.to_owned()), |id| Reply::Paid { id })
             }
-            Err((denied, _)) => Reply::Refused(Refusal::of_caller(&denied)),
+            Err((rejected, _)) => {
+                let mut refusal = Refusal::of_caller(&rejected.denied);
+                refusal.message.extend(rejected.explanation.iter().flat_map(|explanation| [". ", *explanation]));
+                Reply::Refused(refusal)
+            }
         }
     }
 
@@ -372,6 +369,7 @@ impl Book {
             Outcome::Rejected => charge.settle_rejected(),
             Outcome::Failed => charge.settle_failed(),
             Outcome::Unsent => charge.settle_unanswered(),
+            Outcome::Abandoned => drop(charge),
         }
     }
 
@@ -444,7 +442,7 @@ impl Payer {
     ///
     /// # Errors
     /// Says which limit cannot be kept.
-    fn find(&self, limiter: &Limiter, meters: &Meters) -> Result<parts::Payer, String> {
+    fn find(&self, limiter: &Limiter, slots: &Arc<Slots>) -> Result<parts::Payer, String> {
         let wrong = |why: &dyn std::fmt::Display| format!("the limits of each {}: {why}", self.each);
         let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
         let written = written.filter_map(|(unit, amount)| Some((unit, amount?)));
@@ -453,7 +451,7 @@ impl Payer {
         let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
         let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
         let shown = parts::Shown { each: self.each.as_str().into(), who: self.shown.as_str().into() };
-        Ok(parts::Payer { caller: callers.caller(&self.values), meter: meters.of(quotas), shown })
+        Ok(parts::Payer { caller: callers.caller(&self.values), slots: Arc::clone(slots), shown })
     }
 }
 

@@ -180,6 +180,8 @@ pub(crate) enum Outcome {
     Failed,
     /// It never left.
     Unsent,
+    /// Its client hung up, and the upstream may generate the whole output.
+    Abandoned,
 }
 
 /// What a worker wants.

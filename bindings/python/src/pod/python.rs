@@ -107,11 +107,19 @@ impl Pod {
     }
 
     /// Reserves in the limits of who asks, a JSON list, or in none of them: the number of the reservation, awaited.
-    /// Raises Denied.
-    fn pay<'py>(&self, py: Python<'py>, payers: &str, api: &str, body: &str) -> PyResult<Bound<'py, PyAny>> {
+    /// `deployments` are those that may serve the request. Raises Denied.
+    #[pyo3(signature = (payers, api, body, deployments = None))]
+    fn pay<'py>(
+        &self,
+        py: Python<'py>,
+        payers: &str,
+        api: &str,
+        body: &str,
+        deployments: Option<Vec<String>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
         let payers: Vec<Payer> =
             serde_json::from_str(payers).map_err(|error| PyValueError::new_err(error.to_string()))?;
-        self.asked(py, Vec::new(), api, body, move |request| Ask::Pay { request, payers })
+        self.asked(py, Vec::from_iter(deployments), api, body, move |request| Ask::Pay { request, payers })
     }
 
     /// Returns which of these deployments have room, awaited. Raises Denied if none has, unless the request `waits`.
@@ -159,13 +167,14 @@ impl Pod {
         self.settle(id, Outcome::UnreportedText { bytes: OpenAiChat.text_bytes(response.as_bytes()) });
     }
 
-    /// Settles a reservation otherwise: `unreported`, `rejected`, `failed` or `unsent`.
+    /// Settles a reservation otherwise: `unreported`, `rejected`, `failed`, `unsent` or `abandoned`.
     fn ended(&self, id: u64, how: &str) -> PyResult<()> {
         let outcome = match how {
             "unreported" => Outcome::Unreported,
             "rejected" => Outcome::Rejected,
             "failed" => Outcome::Failed,
             "unsent" => Outcome::Unsent,
+            "abandoned" => Outcome::Abandoned,
             _ => return Err(PyValueError::new_err(format!("{how:?} is no outcome"))),
         };
         self.settle(id, outcome);

@@ -1,0 +1,54 @@
+//! Operations on a single one of a caller's limits, for use that is charged later than it was reserved.
+
+use std::sync::Arc;
+
+use super::permit::CallerPermit;
+use super::template::{Caller, Limited, Template};
+use crate::quota::{CallerId, Claim, Quota, Timestamp};
+
+fn single(id: CallerId, of: &Template, limited: &Limited) -> Caller {
+    let limits = Box::new([Limited { till: None, ..limited.clone() }]);
+    Caller::new(id, Arc::new(Template { inner: Arc::clone(&of.inner), name: Arc::clone(&of.name), limits }))
+}
+
+impl Caller {
+    pub(crate) const fn id(&self) -> CallerId {
+        self.id
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        self.of.inner.now_for_callers()
+    }
+
+    /// Returns the same caller with only its limit that has the unit and the windows of `quota`.
+    pub(crate) fn only(&self, quota: Quota) -> Option<Self> {
+        let slice = quota.for_callers()?;
+        let is_it = |limited: &&Limited| limited.quota.unit() == slice.unit() && limited.table.grid == slice.grid();
+        self.of.limits.iter().find(is_it).map(|limited| single(self.id, &self.of, limited))
+    }
+}
+
+impl CallerPermit {
+    /// As [`CallerPermit::settle_claim`], but sliding windows and buckets never go into debt: use beyond the reservation
+    /// is taken from their running part, and `owe` receives what this replica has no rights for.
+    pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(Quota, u64, Timestamp)) {
+        let Some(of) = self.of.take() else { return };
+        for (place, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {
+            let (quota, unit) = (limited.quota, limited.quota.unit());
+            let (reserved, used) = (self.claim().amount(unit), actual.amount(unit));
+            if used <= reserved || quota.looks_back().is_zero() {
+                super::permit::give_back(&of, self.caller, place, start, (reserved, used));
+                continue;
+            }
+            let (caller, excess) = (single(self.caller, &of, limited), used - reserved);
+            let here = caller.standings().iter().fold(excess, |most, standing| most.min(standing.spendable));
+            let paid = caller.try_acquire(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
+                permit.start();
+                here
+            });
+            if paid < excess {
+                owe(quota, excess - paid, caller.now());
+            }
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! A caller's token limit bounds what the upstream counts for it.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::*;
+
+/// The start of a minute.
+const MINUTE: u64 = 1_700_000_040_000;
+
+/// SHA-256 of `alice` and `bob`.
+const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
+const BOB: &str = "81b637d8fcd2c6da6359e6963113a1170de795e4b725b84d1e0b4cfd9ec58ce9";
+
+const PLENTY: &str = "upstream: 'STUB/v1', wait: 0s, limits: [{ unit: tokens, amount: 100000000, window: 60s }]";
+const LIMIT: &str = "unit: tokens, amount: 20000, window: 60s";
+
+#[derive(Clone)]
+struct Manual(Arc<AtomicU64>);
+
+impl Clock for Manual {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(self.0.load(Ordering::Relaxed))
+    }
+}
+
+struct Tenants {
+    bench: Bench,
+    clock: Manual,
+}
+
+impl Tenants {
+    /// `fields` are those of the deployment of `m`. The deployment of `strict` has `reserve: bound`.
+    async fn new(limit: &str, fields: &str) -> Self {
+        let text = format!(
+            "deployments:\n  - {{ id: a, model: m, {PLENTY}, {fields} }}\n\
+             \x20 - {{ id: b, model: strict, {PLENTY}, reserve: bound }}\n"
+        );
+        let clock = Manual(Arc::new(AtomicU64::new(MINUTE + 1_000)));
+        let extra = Extra { has_callers_file: true, ..Extra::default() };
+        let this = Self { bench: Bench::with_clock(stub().await, &text, extra, clock.clone()), clock };
+        this.load(limit);
+        this
+    }
+
+    fn load(&self, limit: &str) {
+        let keys = format!("keys: [{{ sha256: {ALICE} }}, {{ sha256: {BOB} }}]");
+        let text = format!("callers: [{{ each: key, limits: [{{ {limit} }}] }}]\n{keys}");
+        let callers = crate::config::read_callers(Path::new("callers.yaml"), text.as_bytes()).unwrap();
+        self.bench.proxy.callers.replace(&callers).unwrap();
+    }
+
+    /// Returns a response that stays in flight until its body is read or dropped.
+    async fn start(&self, key: &str, body: &Value, (prompt, output): (u64, u64)) -> Response<Body> {
+        let (prompt, output) = (prompt.to_string(), output.to_string());
+        let headers = [("x-api-key", key), ("x-stub-prompt-tokens", &prompt), ("x-stub-completion-tokens", &output)];
+        self.bench.send(chat(body.clone(), &headers)).await
+    }
+
+    /// Sends requests one at a time until one is rejected, and returns how many were admitted.
+    async fn in_turn(&self, key: &str, body: &Value, usage: (u64, u64)) -> u64 {
+        let mut admitted = 0;
+        while Answer::of(self.start(key, body, usage).await).await.status == StatusCode::OK {
+            admitted += 1;
+        }
+        admitted
+    }
+
+    /// Starts 30 requests before any ends, and returns how many were admitted.
+    async fn at_once(&self, body: &Value, usage: (u64, u64)) -> u64 {
+        let (mut responses, mut admitted) = (Vec::new(), 0);
+        for _ in 0..30 {
+            responses.push(self.start("alice", body, usage).await);
+        }
+        for response in responses {
+            admitted += u64::from(Answer::of(response).await.status == StatusCode::OK);
+        }
+        admitted
+    }
+
+    /// Returns what Alice was charged of [`LIMIT`].
+    fn charged(&self) -> u64 {
+        let keys = self.bench.limiter.callers("key", [crate::Quota::tokens(20_000).per_minute()]).unwrap();
+        keys.caller([ring::digest::digest(&ring::digest::SHA256, b"alice")]).standings()[0].used
+    }
+}
+
+/// Returns a request whose prompt has a bound of 15 tokens more than its bytes.
+fn ask(bytes: usize, max_tokens: Option<u64>) -> Value {
+    json!({"model": "m", "messages": [{"role": "user", "content": "x".repeat(bytes)}], "max_tokens": max_tokens})
+}
+
+#[tokio::test]
+async fn a_burst_exceeds_the_limit_by_one_request_at_most_and_not_at_all_with_reserve_bound() {
+    for (fields, expected) in [("", 5), ("reserve: learned", 5), ("reserve: bound", 4), ("fallbacks: [strict]", 4)] {
+        for unit in ["tokens", "output_tokens"] {
+            let amount = if unit == "tokens" { 20_000 } else { 19_999 };
+            let tenants = Tenants::new(&format!("unit: {unit}, amount: {amount}, window: 60s"), fields).await;
+            assert_eq!(tenants.at_once(&ask(10, Some(4_000)), (10, 4_000)).await, expected, "{fields} {unit}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_bound_covers_all_choices_and_prompts_of_one_token_per_byte() {
+    let mut body = ask(10, Some(1_000));
+    body["n"] = json!(8);
+    assert_eq!(Tenants::new(LIMIT, "").await.at_once(&body, (10, 1_000)).await, 3);
+    let tenants = Tenants::new("unit: input_tokens, amount: 20000, window: 60s", "").await;
+    assert_eq!(tenants.at_once(&ask(6_000, Some(10)), (6_000, 10)).await, 4);
+}
+
+#[tokio::test]
+async fn one_request_at_a_time_uses_90_percent_and_stops_after_the_limit() {
+    for (bytes, cap, usage) in [
+        (200_000, Some(32_000), (50_000, 1_000)),
+        (120_000, Some(32_000), (28_000, 300)),
+        (10, Some(32_000), (10, 32_000)),
+        (8_000, None, (2_000, 900)),
+    ] {
+        let tenants = Tenants::new("unit: tokens, amount: 100000, window: 60s", "").await;
+        let each = usage.0 + usage.1;
+        let used = each * tenants.in_turn("alice", &ask(bytes, cap), usage).await;
+        assert!((90_000..100_000 + each).contains(&used), "{bytes}: {used}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_behind_the_slots_holder_is_asked_to_retry_soon() {
+    let (tenants, body) = (Tenants::new(LIMIT, "").await, ask(10, Some(32_000)));
+    let first = tenants.start("alice", &body, (10, 100)).await;
+    // A reload does not free the slot, and other callers have their own.
+    tenants.load(LIMIT);
+    assert_eq!(tenants.start("bob", &body, (10, 100)).await.status(), StatusCode::OK);
+    let second = Answer::of(tenants.start("alice", &body, (10, 100)).await).await;
+    assert_eq!((second.status.as_u16(), second.header("retry-after")), (429, Some("1")));
+    assert!(second.text.contains("in flight") && !second.text.contains("too large"), "{}", second.text);
+    assert_eq!(Answer::of(first).await.status, StatusCode::OK);
+    let third = tenants.start("alice", &body, (10, 100)).await;
+    assert_eq!(third.status(), StatusCode::OK);
+    // A request of the window before does not keep the slot.
+    tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
+    assert_eq!(tenants.start("alice", &body, (10, 100)).await.status(), StatusCode::OK);
+    // That one hung up, which has used up the window.
+    let last = Answer::of(tenants.start("alice", &body, (10, 100)).await).await;
+    assert_eq!((last.status.as_u16(), last.header("retry-after")), (429, Some("59")));
+}
+
+#[tokio::test]
+async fn a_request_is_too_large_only_if_it_cannot_fit_alone() {
+    for (fields, body) in [("reserve: bound", ask(10, Some(32_000))), ("", ask(100_000, Some(10)))] {
+        let response = Answer::of(Tenants::new(LIMIT, fields).await.start("alice", &body, (1, 1)).await).await;
+        assert_eq!((response.status.as_u16(), response.header("retry-after")), (429, None));
+        assert!(response.text.contains("too large"), "{}", response.text);
+        assert_eq!(response.text.contains("reserve: bound"), !fields.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn the_bound_is_counted_with_the_deployments_tokenizer() {
+    let mut body = ask(0, Some(100));
+    body["messages"][0]["content"] = json!("word ".repeat(6_000));
+    for (tokenizer, status) in [("bytes", 429), ("o200k", 200)] {
+        let tenants = Tenants::new(LIMIT, &format!("reserve: bound, tokenizer: {tokenizer}")).await;
+        assert_eq!(tenants.start("alice", &body, (6_000, 10)).await.status(), status);
+    }
+}
+
+#[tokio::test]
+async fn another_callers_long_response_changes_no_reservation() {
+    let (tenants, body) = (Tenants::new(LIMIT, "").await, ask(1_200, None));
+    assert_eq!(tenants.in_turn("bob", &body, (10, 19_900)).await, 1);
+    assert_eq!(tenants.in_turn("alice", &body, (300, 100)).await, 49);
+}
+
+#[tokio::test]
+async fn concurrent_requests_without_max_tokens_fit_under_a_small_limit() {
+    let tenants = Tenants::new("unit: tokens, amount: 4000, window: 60s", "").await;
+    assert_eq!(tenants.at_once(&ask(10, None), (10, 100)).await, 18);
+}
+
+#[tokio::test]
+async fn sliding_windows_and_buckets_are_exceeded_by_one_request_and_not_by_one_for_each_part() {
+    for (kind, allowed) in [("kind: sliding", 20_000), ("kind: bucket, burst: 4000", 24_000)] {
+        let (tenants, mut used) = (Tenants::new(&format!("{LIMIT}, {kind}"), "").await, Vec::new());
+        for _ in 0..100 {
+            used.push(9_010 * tenants.in_turn("alice", &ask(10, Some(9_000)), (10, 9_000)).await);
+            tenants.clock.0.fetch_add(3_000, Ordering::Relaxed);
+        }
+        let most = used.windows(20).map(|minute| minute.iter().sum::<u64>()).max().unwrap();
+        assert!(most <= allowed + 9_025, "{kind}: {most}");
+        assert!(used.iter().sum::<u64>() >= 5 * 15_000, "{kind}: {used:?}");
+    }
+}
+
+#[tokio::test]
+async fn output_that_is_not_reported_costs_the_caller_its_bound() {
+    for (fault, stream, expected) in [
+        ("no-usage", false, 4_025),
+        ("no-usage", true, 4_025),
+        ("gzip", false, 4_025),
+        ("cut", false, 4_025),
+        ("cut", true, 4_025),
+        ("error-event", true, 4_025),
+        ("hang", false, 4_025),
+        ("500", false, 25),
+    ] {
+        let fields = if fault == "hang" { "timeouts: { first_byte: 200ms }" } else { "" };
+        let (tenants, mut body) = (Tenants::new(LIMIT, fields).await, ask(10, Some(4_000)));
+        body["stream"] = json!(stream);
+        tenants.bench.chat(body, &[("x-api-key", "alice"), ("x-stub-fault", fault)]).await;
+        assert_eq!(tenants.charged(), expected, "{fault} {stream}");
+    }
+}
+
+#[tokio::test]
+async fn a_hang_up_costs_the_caller_its_bound_in_every_dialect() {
+    let messages = json!([{"role": "user", "content": "hello"}]);
+    for (path, mut body) in [
+        ("/v1/chat/completions", json!({"messages": messages, "max_tokens": 4_000})),
+        ("/v1/completions", json!({"prompt": "hello", "max_tokens": 4_000})),
+        ("/v1/responses", json!({"input": "hello", "max_output_tokens": 4_000})),
+        ("/v1/messages", json!({"messages": messages, "max_tokens": 4_000})),
+    ] {
+        for stream in [false, true] {
+            (body["model"], body["stream"]) = (json!("m"), json!(stream));
+            let tenants = Tenants::new(LIMIT, "").await;
+            let response = tenants.bench.send(request("POST", path, &[("x-api-key", "alice")], body.to_string())).await;
+            assert_eq!(response.status(), StatusCode::OK);
+            drop(response);
+            assert!((4_005..4_100).contains(&tenants.charged()), "{path} {stream}: {}", tenants.charged());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_hang_up_costs_the_deployment_the_whole_output() {
+    for (cap, output) in [(2_000_000_000, 128_000), (32_000, 32_000)] {
+        let tenants = Tenants::new(LIMIT, "reserve: learned").await;
+        drop(tenants.start("alice", &ask(10, Some(cap)), (10, 10)).await);
+        assert_eq!(tenants.bench.tokens(), 25 + output);
+    }
+}
