@@ -130,3 +130,23 @@ def test_a_retry_names_the_deployment_that_refused(monkeypatch):
 
 def test_the_proxys_start_misses_nothing_of_a_router():
     _private.try_all(router())
+
+
+@pytest.mark.parametrize(
+    ("settings", "asked", "expected"),
+    [
+        ({}, {"model": "alias"}, {"a"}),
+        ({}, {"model": "openai/o3"}, {"openai/*"}),
+        ({"fallbacks": [{"a": ["b"]}, {"b": ["c", "a"]}]}, {}, {"a", "b", "c"}),
+        ({"fallbacks": [{"a": ["b"]}]}, {"disable_fallbacks": True}, {"a"}),
+        ({"default_fallbacks": ["c"]}, {}, {"a", "c"}),
+        ({"context_window_fallbacks": [{"a": ["b"]}]}, {}, {"a", "b"}),
+        ({}, {"fallbacks": ["b", {"model": "c"}]}, {"a", "b", "c"}),
+        ({}, {"router_settings_override": {"fallbacks": [{"a": ["c"]}]}}, {"a", "c"}),
+    ],
+)
+def test_the_deployments_that_may_serve_a_request_include_its_fallbacks(settings, asked, expected):
+    params = {"model": "openai/gpt-4o", "api_key": "sk"}
+    models = [{"model_name": name, "litellm_params": dict(params)} for name in ("a", "b", "c", "openai/*")]
+    real = litellm.Router(model_list=models, model_group_alias={"alias": "a"}, **settings)
+    assert {one["model_name"] for one in _private.may_serve(real, {"model": "a", **asked})} == expected

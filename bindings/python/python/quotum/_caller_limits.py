@@ -19,7 +19,17 @@ from . import _callers, _private
 from ._callers import Payer
 from ._quotum import Pod
 
-__all__ = ["TOOL_CALL", "CallerLimits", "Held", "Payment", "end", "generates_text", "is_hang_up", "may_have_generated", "settle"]
+__all__ = [
+    "TOOL_CALL",
+    "CallerLimits",
+    "Held",
+    "Payment",
+    "end",
+    "generates_text",
+    "is_hang_up",
+    "may_have_generated",
+    "settle",
+]
 
 _log = logging.getLogger("quotum")
 

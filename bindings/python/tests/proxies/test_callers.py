@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 
+import httpx
 import pytest
 
 from fleet import Fleet, config, deployment
-from machine import in_a_window_with, starting
+from machine import in_a_window_with, starting, until
 
 # Sets what LiteLLM's database would: the limits of each key, and those of its team. `sk-red-alice` is of the team red.
 AUTH = """
@@ -19,7 +20,13 @@ async def check(request, api_key):
 
 
 def written(base: str) -> dict[str, object]:
-    whole = config(deployment(base, number="one"))
+    whole = config(
+        deployment(base, number="one"),
+        deployment(base, number="two", model="strict", tpm=10**6, about={"quotum": {"reserve": "bound"}}),
+        deployment(base, number="three", model="backed"),
+        deployment(base, number="four", model="impatient", timeout=0.5, max_retries=0),
+        router={"fallbacks": [{"backed": ["strict"]}]},
+    )
     whole["general_settings"]["custom_auth"] = "auth.check"
     return whole
 
@@ -61,3 +68,38 @@ def test_a_callers_tokens_are_charged_as_they_are_used(fleet):
     )
     assert (refused.status_code, refused.headers["x-quotum-reason"]) == (429, "too_large")
     assert "each key" in refused.text and "carol" not in refused.text
+
+
+# Its bound is above the key's 2,000 tokens, and its estimate is half of them.
+LONG = {"model": "gpt", "messages": [{"role": "user", "content": "word " * 600}], "max_tokens": 100}
+
+
+@pytest.mark.parametrize(("model", "status"), [("gpt", 200), ("strict", 429), ("backed", 429)])
+def test_a_caller_reserves_its_bound_if_a_deployment_or_fallback_asks_for_that(fleet, model, status):
+    response = fleet.pods[0].post("/v1/chat/completions", {**LONG, "model": model}, authorization=f"Bearer sk-{model}-dave")
+    assert response.status_code == status, response.text
+    assert ("reserve: bound" in response.text) == (status == 429)
+
+
+@pytest.mark.parametrize("how", ["in_a_stream", "before_a_stream", "timeout"])
+def test_output_that_is_not_reported_costs_the_caller_its_bound(fleet, how):
+    pod, key = fleet.pods[0], {"authorization": f"Bearer sk-{how}-erin"}
+    url = f"{pod.url}/v1/chat/completions"
+    if how == "timeout":
+        body = {**LONG, "model": "impatient", "extra_headers": {"x-stub-fault": "hang"}}
+        assert pod.post("/v1/chat/completions", body, **key).status_code in (408, 429)
+    elif how == "in_a_stream":
+        body = {**LONG, "stream": True, "extra_headers": {"x-stub-body-ms": "2000", "x-stub-completion-tokens": "50"}}
+        with httpx.stream("POST", url, json=body, headers=key, timeout=30.0) as response:
+            next(response.iter_text())
+    else:
+        body = {**LONG, "stream": True, "extra_headers": {"x-stub-first-byte-ms": "2000"}}
+        with pytest.raises(httpx.ReadTimeout):
+            httpx.post(url, json=body, headers=key, timeout=1.0)
+
+    def charged() -> list[int]:
+        kinds = httpx.get(f"http://127.0.0.1:{fleet.admin[0]}/status", timeout=5.0).json()["callers"]
+        return [one["tokens"] for kind in kinds for one in kind["busiest"] if one["who"] == how and one["requests"]]
+
+    [tokens] = until(charged, 20.0, "the charge")
+    assert tokens > 3_100
