@@ -209,7 +209,7 @@ def _may_serve(router: Any, settings: Any, resolve: Callable[[str], Any], reques
             pending.append(resolve(model) or model)
             pending += [to for rule in rules if rule for to in get_fallback_model_group(rule, model)[0] or ()]
     everything = deployments(router)
-    return [one for model in models for one in _named(everything, model)]
+    return [one for model in {resolve(model) or model for model in models} for one in _named(everything, model)]
 
 
 # The deployments of a request's model and of all its fallbacks.
