@@ -91,6 +91,8 @@ pub struct Access {
     pub litellm: Option<Arc<Fallbacks>>,
     /// Whether this is a fallback that is served under the name of a model whose limit is 0.
     pub is_fallback: bool,
+    /// The model that this deployment's name is an alias of.
+    pub alias_of: Option<String>,
 }
 
 /// The parameters that can have a default, and the endpoints that know them.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use axum::http::HeaderName;
 
@@ -16,7 +17,7 @@ pub type KeyHash = [u8; 32];
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Callers {
     pub templates: Vec<Template>,
-    pub keys: BTreeMap<KeyHash, Known>,
+    pub keys: BTreeMap<KeyHash, Arc<Known>>,
 }
 
 impl Callers {
@@ -26,7 +27,7 @@ impl Callers {
         if self.keys.is_empty() {
             return vec![format!("{file} lists no keys. Only the proxy's other credentials, if any, are accepted.")];
         }
-        let label_sets: BTreeSet<BTreeSet<&str>> = self.keys.values().map(Known::label_names).collect();
+        let label_sets: BTreeSet<BTreeSet<&str>> = self.keys.values().map(|known| known.label_names()).collect();
         let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
         let in_use = Vec::from_iter(in_use).join(", ");
         let warning = |(i, template): (usize, &Template)| {
@@ -53,7 +54,7 @@ pub struct Template {
 /// Whose a credential is.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
-    pub labels: BTreeMap<String, String>,
+    pub labels: Labels,
     /// Its own limits, in the place of those that each key has.
     pub quotas: Vec<Quota>,
     /// A gateway's: these headers of its requests say for whom they are, by label.
@@ -63,8 +64,24 @@ pub struct Known {
 impl Known {
     /// Returns the labels that requests with this key can have.
     fn label_names(&self) -> BTreeSet<&str> {
-        let own = self.labels.keys().chain(self.headers.keys()).map(String::as_str);
+        let own = self.labels.0.iter().map(|(name, _)| name).chain(self.headers.keys()).map(String::as_str);
         own.chain([MODEL]).chain(self.headers.is_empty().then_some(KEY)).collect()
+    }
+}
+
+/// A key's labels with their values. A `BTreeMap` would take more than 500 bytes for each key.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Labels(Box<[(String, String)]>);
+
+impl Labels {
+    pub fn get(&self, name: &str) -> Option<&String> {
+        self.0.iter().find_map(|(label, value)| (label == name).then_some(value))
+    }
+}
+
+impl<T: IntoIterator<Item = (String, String)>> From<T> for Labels {
+    fn from(labels: T) -> Self {
+        Self(labels.into_iter().collect())
     }
 }
 

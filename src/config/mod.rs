@@ -26,7 +26,9 @@ pub(crate) mod summary;
 mod tests;
 mod told;
 mod tree;
+mod yaml;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt;
@@ -247,9 +249,17 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    /// Returns this deployment under another model name. Both have one limit.
-    fn under_alias(&self, alias: &str) -> Self {
+    /// Returns the model whose per-caller limits a request is charged to, if it reaches this deployment as `asked`.
+    pub(crate) fn charged_model<'a>(&'a self, asked: &'a str) -> Cow<'a, str> {
+        let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(asked));
+        of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(asked).into(), Cow::from)
+    }
+
+    /// Returns this deployment, which serves `model`, under another name. Both have one limit.
+    fn under_alias(&self, alias: &str, model: &str) -> Self {
+        let alias_of = Some(self.charged_model(model).into_owned());
         Self {
+            access: Access { wildcard: None, alias_of, ..(*self.access).clone() }.into(),
             id: format!("{}/{alias}", self.id),
             model: alias.to_owned(),
             upstream_model: Some(self.upstream_model.as_ref().unwrap_or(&self.model).clone()),

@@ -42,6 +42,19 @@ impl Wildcard {
         (provider == *meant).then_some(model)
     }
 
+    /// Returns one name for all the names that lead to the same upstream model as `asked`.
+    pub(crate) fn canonical(&self, asked: &str) -> Option<String> {
+        if self.provider.is_some() {
+            return self.upstream_model(asked);
+        }
+        if !self.upstream.contains('*') {
+            return Some(self.name.clone());
+        }
+        let prefixed = with_provider(asked);
+        let segments = segments(&self.name, asked).or_else(|| segments(&self.name, prefixed.as_deref()?))?;
+        Some(segments.into_iter().fold(self.name.clone(), |name, segment| name.replacen('*', segment, 1)))
+    }
+
     /// Returns whether two patterns match the same names.
     pub(crate) fn is_beside(&self, other: &Self) -> bool {
         (&self.name, &self.provider) == (&other.name, &other.provider)

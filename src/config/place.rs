@@ -13,11 +13,8 @@ use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 /// `deployments[1].limits[0].window`. If none begins exactly there, returns the nearest one before it; `None` if the
 /// text is no YAML, or there is no field before the place.
 pub(super) fn field_at(text: &str, at: Location, is_name: bool) -> Option<String> {
-    let options = serde_saphyr::options! {
-        with_snippet: false,
-        duplicate_keys: DuplicateKeyPolicy::PassThrough,
-        non_finite_float_policy: NonFiniteFloatPolicy::AsString,
-    };
+    let mut options = super::yaml::options(text, DuplicateKeyPolicy::PassThrough);
+    options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
     let root: Node = serde_saphyr::from_str_with_options(text, options).ok()?;
     let mut search = Search { at: (at.line(), at.column()), is_name, found: None };
     search.look(&root, "");

@@ -12,7 +12,7 @@ use super::named::FileError;
 const MAX_PROBLEMS: usize = 5;
 
 /// A part of a problem's message, and the cause to show for it. The first match wins.
-const CAUSES: [(&str, &str); 20] = [
+const CAUSES: [(&str, &str); 21] = [
     ("unknown field", "unknown field"),
     ("No such file", "the file does not exist"),
     ("Permission denied", "permission denied"),
@@ -20,7 +20,8 @@ const CAUSES: [(&str, &str); 20] = [
     ("Is a directory", "the file is a directory"),
     ("save it as UTF-8", "the file is not UTF-8"),
     ("no deployment is listed", "no deployment is listed"),
-    ("budget breached", "the file is too large"),
+    ("is too large", "the file is too large"),
+    ("lists more than 100,000 keys", "more than 100,000 keys"),
     ("is no SHA-256", "not a SHA-256 hash"),
     ("is no number", "not a number"),
     ("is no list", "not a list"),

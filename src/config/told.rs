@@ -3,13 +3,19 @@
 //! Knows the messages of the YAML library. Must not know which values are right. The invariant it keeps: a value that
 //! may be a key is never repeated.
 
-use serde::de::DeserializeOwned;
-use serde_saphyr::{Error, Location};
+use std::borrow::Cow;
 
-use super::{Deployment, Failing, Problem, place};
+use serde::de::DeserializeOwned;
+use serde_saphyr::{DuplicateKeyPolicy, Error, Location};
+
+use super::{Deployment, Failing, Problem, place, yaml};
 
 /// The most mistakes that are reported at once.
 const MOST: usize = 20;
+
+/// In a text of more bytes, only the first mistake is reported, by line and column. Each further mistake, and each
+/// field's path, would cost another pass over the text.
+const LARGE: usize = 1 << 20;
 
 /// Names that other programs have for a field, and what to write here.
 const ELSEWHERE: [(&str, &str); 13] = [
@@ -30,12 +36,9 @@ const ELSEWHERE: [(&str, &str); 13] = [
 
 /// Reads a text of quotum's own format. If the YAML library does not understand it, returns all mistakes.
 pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Result<T, Vec<Problem>> {
-    let options = serde_saphyr::options! {
-        // A snippet of the file could show an api_key.
-        with_snippet: false,
-    };
+    let options = yaml::options(text, DuplicateKeyPolicy::Error);
     let mut problems = Vec::new();
-    let mut rest = text.to_owned();
+    let mut rest = Cow::from(text);
     while problems.len() < MOST {
         let read: Result<Option<T>, _> = serde_saphyr::from_str_with_options(&rest, options.clone());
         let error = match read {
@@ -49,6 +52,9 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Re
             break;
         }
         problems.push(problem);
+        if text.len() > LARGE {
+            break;
+        }
         if at.is_some_and(|at| foreign(&rest, at.line()).is_some()) {
             // What follows is misread because of it.
             break;
@@ -56,7 +62,7 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Re
         // The library stops at the first mistake. So it gets the text again without that field, if the line is a
         // field's.
         match at.and_then(|at| without(&rest, at)) {
-            Some(shorter) => rest = shorter,
+            Some(shorter) => rest = shorter.into(),
             None => break,
         }
     }
@@ -67,10 +73,9 @@ fn problem(text: &str, name: &str, error: &Error, at: Option<Location>) -> Probl
     use Error::{DuplicateMappingKey, SerdeUnknownField};
     let place = at.map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line(), at.column()));
     let is_name = matches!(error.without_snippet(), SerdeUnknownField { .. } | DuplicateMappingKey { .. });
-    let field = at.and_then(|at| place::field_at(text, at, is_name)).unwrap_or_else(|| "(the file)".into());
-    let message = error.render().lines().next().unwrap_or("not YAML").to_owned();
-    // The place is reported separately.
-    let message = plain(message.split(" at line ").next().unwrap_or(&message), &field);
+    let path = |at| if text.len() > LARGE { Some("(this line)".into()) } else { place::field_at(text, at, is_name) };
+    let field = at.and_then(path).unwrap_or_else(|| "(the file)".into());
+    let message = plain(&yaml::message(error), &field);
     let message = at.and_then(|at| foreign(text, at.line())).unwrap_or(message);
     Problem { place, field, message, unreadable: false }
 }

@@ -51,7 +51,7 @@ struct Limits {
 }
 
 struct Key {
-    known: callers::Known,
+    known: Arc<callers::Known>,
     /// Limits of its own.
     own: Option<Limits>,
 }

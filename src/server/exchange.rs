@@ -72,7 +72,8 @@ impl Proxy {
         let prompts = &Prompts::count(dialect, (call, prompt), tokenizers).await;
         // First, because a caller's own limits reject most often, and at once.
         let demand = Demand::new((call, prompts), meters());
-        let held = self.callers.reserve(headers, &call.model, demand).await;
+        let model = routes.all().next().map(|served| served.configured.charged_model(&call.model));
+        let held = self.callers.reserve(headers, model.as_deref().unwrap_or(&call.model), demand).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
         let (class, gateway_headers) = (asker.class.as_deref(), asker.is_gateway.then_some(headers));

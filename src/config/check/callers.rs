@@ -4,9 +4,12 @@
 //! hash alone, and no message repeats a value of the file that could be one.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 
 use serde::Deserialize;
+use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use serde_saphyr::{Location, Spanned};
 
 use super::{Check, deployment};
@@ -23,7 +26,40 @@ use crate::layer::parts::Profile;
 struct Written {
     // Optional, because removing the last entry of a block list leaves `keys:` with a null value.
     callers: Option<Vec<Spanned<WrittenTemplate>>>,
-    keys: Option<Vec<Spanned<WrittenKey>>>,
+    keys: Option<WrittenKeys>,
+}
+
+/// The most keys in a file. A limit also tracks this many callers in each window.
+const MAX_KEYS: usize = 100_000;
+
+/// A list of at most [`MAX_KEYS`] keys. Parsing stops at the first one too many.
+#[derive(Debug, Default)]
+struct WrittenKeys(Vec<Spanned<WrittenKey>>);
+
+impl<'de> Deserialize<'de> for WrittenKeys {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for WrittenKeys {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list of keys")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut keys: A) -> Result<Self, A::Error> {
+        while let Some(key) = keys.next_element()? {
+            if self.0.len() == MAX_KEYS {
+                return Err(A::Error::custom(
+                    "lists more than 100,000 keys. Remove unused keys, or let a gateway name its users in a header",
+                ));
+            }
+            self.0.push(key);
+        }
+        Ok(self)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -77,12 +113,12 @@ fn without_unknown_name(mut problem: Problem) -> Problem {
 }
 
 fn callers(check: &mut Check<'_>, written: Written) -> Callers {
-    let mut keys: BTreeMap<KeyHash, Known> = BTreeMap::new();
-    for (i, key) in written.keys.into_iter().flatten().enumerate() {
+    let mut keys: BTreeMap<KeyHash, Arc<Known>> = BTreeMap::new();
+    for (i, key) in written.keys.unwrap_or_default().0.into_iter().enumerate() {
         let at = key.referenced;
         let field = format!("keys[{i}]");
         let Some((hash, known)) = key_of(check, key.value, at, &field) else { continue };
-        if keys.insert(hash, known).is_some() {
+        if keys.insert(hash, Arc::new(known)).is_some() {
             check.problem(at, field, "its sha256 stands twice; keep one");
         }
     }
@@ -154,7 +190,7 @@ fn key_of(check: &mut Check<'_>, written: WrittenKey, at: Location, field: &str)
         }
     }
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
-    Some((hash?, Known { labels, quotas, headers }))
+    Some((hash?, Known { labels: labels.into(), quotas, headers }))
 }
 
 fn quotas(

@@ -109,7 +109,7 @@ impl ModelNames {
                 deployment.failing.fallbacks = texts(fallbacks);
             }
             let own = by_model.get(deployment.model.as_str()).into_iter().flatten();
-            added.extend(own.map(|alias| deployment.under_alias(alias)));
+            added.extend(own.map(|alias| deployment.under_alias(alias, &deployment.model)));
         }
         let ids: BTreeSet<&str> = all.iter().map(|one| one.id.as_str()).collect();
         for taken in added.iter().filter(|one| ids.contains(one.id.as_str())) {

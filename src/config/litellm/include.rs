@@ -10,6 +10,7 @@ use serde_saphyr::{DuplicateKeyPolicy, Location, Spanned};
 use super::section::{Map, text_of};
 use crate::config::told::foreign;
 use crate::config::tree::Tree;
+use crate::config::yaml;
 use crate::config::{Problem, named, stamp_of};
 
 /// The most files that one configuration may be made of.
@@ -28,13 +29,11 @@ pub(super) struct Whole {
 
 /// Returns a text's tree. Of a section that stands twice the last holds, as there.
 pub(super) fn parse(text: &str, name: &str) -> Result<Spanned<Tree>, Problem> {
-    let options = serde_saphyr::options! { with_snippet: false, duplicate_keys: DuplicateKeyPolicy::LastWins };
+    let options = yaml::options(text, DuplicateKeyPolicy::LastWins);
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let at = error.location().filter(|at| at.line() > 0);
         let place = at.map_or_else(|| name.to_owned(), |at| place(Path::new(name), at));
-        let message = error.render().lines().next().unwrap_or("not YAML").to_owned();
-        let message = message.split(" at line ").next().unwrap_or(&message).to_owned();
-        let message = at.and_then(|at| foreign(text, at.line())).unwrap_or(message);
+        let message = at.and_then(|at| foreign(text, at.line())).unwrap_or_else(|| yaml::message(&error));
         Problem { place, field: "(the file)".into(), message, unreadable: false }
     })
 }

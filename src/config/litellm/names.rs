@@ -11,9 +11,9 @@ use serde_saphyr::Spanned;
 
 use super::section::{Map, text_of};
 use super::{Entry, Reader, provider};
+use crate::config::Deployment;
 use crate::config::pattern::{self, Wildcard};
 use crate::config::tree::Tree;
-use crate::config::{Access, Deployment};
 
 impl<'a> Reader<'a> {
     /// Returns the providers among whose models those of a pattern are, where each model's own name says whose it is:
@@ -133,7 +133,9 @@ impl<'a> Reader<'a> {
             self.by_name(name, first);
             for added in &mut self.read.deployments[before..] {
                 added.failing.fallbacks = rest.to_vec();
-                Arc::make_mut(&mut added.access).is_fallback = true;
+                let access = Arc::make_mut(&mut added.access);
+                // Like any fallback, it is charged to the model that was requested.
+                (access.is_fallback, access.alias_of) = (true, None);
             }
         }
     }
@@ -160,9 +162,8 @@ impl<'a> Reader<'a> {
             }
         }
         for (i, upstream_model) in &found {
-            let mut one = self.read.deployments[*i].under_alias(alias);
+            let mut one = self.read.deployments[*i].under_alias(alias, name);
             one.upstream_model = Some(upstream_model.clone());
-            one.access = Access { wildcard: None, ..(*one.access).clone() }.into();
             one.failing.fallbacks = self.fallbacks.chain(alias);
             self.read.weights.push(self.read.weights[*i]);
             self.read.deployments.push(one);

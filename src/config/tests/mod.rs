@@ -6,6 +6,7 @@ mod gossip;
 mod mistakes;
 mod offline;
 mod providers;
+mod sizes;
 
 use super::*;
 

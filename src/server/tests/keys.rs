@@ -44,6 +44,40 @@ async fn each_key_has_its_limit_and_strangers_have_none() {
 }
 
 #[tokio::test]
+async fn all_names_of_a_model_share_a_per_model_limit() {
+    let litellm = "
+model_list:
+  - { model_name: large, litellm_params: { model: openai/large, api_base: 'STUB/v1' } }
+  - { model_name: 'openai/*', litellm_params: { model: 'openai/*', api_base: 'STUB/v1' } }
+  - { model_name: 'any-*', litellm_params: { model: openai/fixed, api_base: 'STUB/v1' } }
+  - { model_name: 'x-*-mini', litellm_params: { model: 'openai/mini-*', api_base: 'STUB/v1' } }
+router_settings: { model_group_alias: { best: large, omni: gpt-4o } }
+litellm_settings: { model_alias_map: { finest: best } }
+";
+    let own = "deployments: [{ model: large, aliases: [best], upstream: 'STUB/v1', unlimited: true }]";
+    let litellm_models = [
+        &["large", "best", "finest"][..],
+        &["openai/gpt-4o", "gpt-4o", "omni"],
+        &["openai/o3", "o3"],
+        &["any-1", "any-2"],
+        &["x-a-mini", "x-a-mini-2"],
+    ];
+    let callers = format!(
+        "callers: [{{ each: [key, model], limits: [{{ unit: requests, amount: 1, window: 60s }}] }}]\n\
+         keys: [{{ sha256: {ALICE} }}]"
+    );
+    for (file, models) in [(litellm, &litellm_models[..]), (own, &[&["best", "large"][..]])] {
+        let bench = Bench::before(stub().await, file, Extra { has_callers_file: true, ..Extra::default() });
+        let read = config::read_callers(Path::new("callers.yaml"), callers.as_bytes()).unwrap();
+        bench.proxy.callers.replace(&read).unwrap();
+        for (place, name) in models.iter().flat_map(|names| names.iter().enumerate()) {
+            let body = json!({"model": name, "messages": [{"role": "user", "content": "x"}], "max_tokens": 5});
+            assert_eq!(bench.chat(body, &[AS_ALICE]).await.status, if place == 0 { 200 } else { 429 }, "{name}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_key_has_windows_of_every_kind() {
     for limit in [
         "amount: 10, window: 60s, kind: sliding",
