@@ -343,7 +343,7 @@ def test_every_limit_that_litellm_has_for_a_caller_is_found():
     assert quotum.litellm._callers.payers(SimpleNamespace(), "gpt") == []
 
 
-def test_a_caller_pays_once_for_all_attempts_and_nothing_for_what_fails(callback):
+def test_a_caller_pays_nothing_for_a_request_that_cannot_connect(callback):
     who = SimpleNamespace(api_key="hash", rpm_limit=2, tpm_limit=1_000)
     one = a_deployment("one", tpm=10_000)
     callback.router.model_list = [one]
@@ -365,6 +365,31 @@ def test_a_caller_pays_once_for_all_attempts_and_nothing_for_what_fails(callback
         asyncio.run(request(works))
     with pytest.raises(litellm.RateLimitError, match="the limit of each key"):
         asyncio.run(request(True))
+
+
+@pytest.mark.parametrize(("connects", "expected"), [(True, 3), (False, 10)])
+def test_each_retry_of_a_request_that_was_sent_counts_against_its_caller(callback, connects, expected):
+    one = a_deployment("one", tpm=10_000)
+    callback.router.model_list = [one]
+    sent = []
+
+    async def request() -> None:
+        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 10}
+        await callback.hooks.async_pre_call_hook(SimpleNamespace(api_key="hash", rpm_limit=3), None, data, "completion")
+        kwargs = {**one["litellm_params"], "model_info": one["model_info"], **data}
+        error = litellm.InternalServerError(message="x", llm_provider="", model="gpt")
+        error.__cause__ = None if connects else quotum.litellm.httpx.ConnectError("refused")
+        for _ in range(10):
+            await callback.hooks.async_filter_deployments("gpt", [one], MESSAGES, data)
+            await callback.hooks.async_pre_call_deployment_hook(kwargs, "acompletion")
+            sent.append(kwargs)
+            await callback.hooks.async_post_call_failure_deployment_hook(kwargs, error, "acompletion")
+
+    try:
+        asyncio.run(request())
+    except litellm.RateLimitError as rejection:
+        assert "the limit of each key" in str(rejection) and "retry-after" not in rejection.headers
+    assert len(sent) == expected
 
 
 def test_limits_of_callers_can_be_left_to_litellm(monkeypatch):
@@ -471,6 +496,26 @@ def test_only_repeated_429s_without_figures_lower_the_limit(callback):
     for _ in range(20):
         exchanged(callback, deployment, None)
     assert json.loads(callback.pod.status())["limits"][0]["learned"]
+
+
+def test_one_keys_429s_do_not_lower_the_limit(callback):
+    deployment = a_deployment("one", {"quotum": {"provider": "vertex"}}, tpm=100_000)
+    callback.router.model_list.append(deployment)
+
+    async def rejected(key: str) -> None:
+        kwargs = {**deployment["litellm_params"], "model_info": deployment["model_info"], "messages": MESSAGES, "max_tokens": 100}
+        await callback.hooks.async_pre_call_hook(SimpleNamespace(api_key=key), None, kwargs, "completion")
+        await callback.hooks.async_pre_call_deployment_hook(kwargs, "acompletion")
+        error = litellm.RateLimitError("Resource exhausted", llm_provider="vertex_ai", model="gemini")
+        await callback.hooks.async_post_call_failure_deployment_hook(kwargs, error, "acompletion")
+
+    # Nothing is learned in the first and last 3 s of a minute.
+    in_a_window_with(8.0)
+    until(lambda: time.time() % 60 > 3.1)
+    for keys, is_lowered in [("a" * 20, False), ("ab" * 10, True)]:
+        for key in keys:
+            asyncio.run(rejected(key))
+        assert bool(json.loads(callback.pod.status())["limits"][0].get("learned")) == is_lowered
 
 
 def test_a_limit_that_is_shared_with_azure_has_its_bucket(callback):

@@ -204,9 +204,14 @@ class Payment:
         self.held: tuple[Held, ...] = ()
         # LiteLLM's log entry of the request, once an attempt has started.
         self.event: Mapping[str, Any] = {}
+        # Whether an attempt has got an error response with this reservation, so that another one needs its own.
+        self.has_failed = False
 
     async def reserve(self) -> None:
         """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one has no room."""
+        if self.has_failed:
+            end(self._pod, self.held, "rejected")
+            self.held, self.has_failed = (), False
         if self.held:
             return
         held: list[Held] = []

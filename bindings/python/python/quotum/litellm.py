@@ -220,7 +220,7 @@ class Callback(CustomLogger):
     # --- before the call: reserve
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: dict[str, Any], call_type: str) -> None:
-        """LiteLLM calls this once a request, before its router. The reservation lasts until an attempt may have generated output."""
+        """LiteLLM calls this once a request, before its router. The reservation lasts until an attempt has reached an upstream."""
         if call_type == _caller_limits.TOOL_CALL:
             # It may be part of a model's request, whose state must stay. No later hook would settle it, and it uses no tokens.
             _caller_limits.end(self.pod, _held(await self._pay(user_api_key_dict, data, call_type, False)), "rejected")
@@ -273,6 +273,8 @@ class Callback(CustomLogger):
             # already tried them all, and its rejection names the deployment that has room first.
             raise _refusal(model, rejected[0])
         _rejected.set(None)
+        # Here, because a rejection in a later hook would put the deployment into LiteLLM's cooldown.
+        await self._pay_for_retry(model)
         try:
             return await self._filter(model, healthy_deployments, messages, request_kwargs or {})
         except Denied as denied:
@@ -287,6 +289,19 @@ class Callback(CustomLogger):
                 _log.warning("limits are held behind LiteLLM's pick, where a refusal costs a cooldown: %s", error, exc_info=error)
             # The hook before the call asks nothing of LiteLLM's router. It reserves, or refuses.
             return healthy_deployments
+
+    async def _pay_for_retry(self, model: str) -> None:
+        """Reserves in the caller's limits again, if an earlier attempt has used the reservation."""
+        payment = _paying.get()
+        try:
+            if payment is not None:
+                await payment.reserve()
+        except Denied as denied:
+            # With a `retry-after`, LiteLLM's retry loop would keep the client waiting until the caller's window ends.
+            denied.retry_after = None
+            raise _refusal(model, denied) from None
+        except Exception as error:
+            raise self._broken(model, error) from error
 
     async def _filter(
         self, model: str, deployments: list[Any], messages: list[Any] | None, kwargs: dict[str, Any]
@@ -339,10 +354,7 @@ class Callback(CustomLogger):
     async def async_pre_call_deployment_hook(self, kwargs: dict[str, Any], call_type: Any) -> None:
         payment = _paying.get()
         if payment is not None:
-            try:
-                await payment.reserve()
-            except Denied as denied:
-                raise _refusal(str(kwargs.get("model")), denied) from None
+            await self._pay_for_retry(str(kwargs.get("model")))
             payment.event = _private.log_entry(kwargs)
             _private.carry(kwargs, _PAYING, payment.held)
         about = kwargs.get("model_info")
@@ -499,8 +511,11 @@ class Callback(CustomLogger):
         self, request_data: Any, exception: Exception, call_type: Any, fallback_depth: int | None = None
     ) -> None:
         attempt, payment = _attempt.get(), _paying.get()
-        if payment is not None and _outcome(exception) != "unsent" and _caller_limits.may_have_generated(exception):
-            payment.charge_bound()
+        is_ours = "x-quotum-refused-by" in (getattr(exception, "headers", None) or ())
+        if payment is not None and not is_ours and _outcome(exception) != "unsent":
+            payment.has_failed = True
+            if _caller_limits.may_have_generated(exception):
+                payment.charge_bound()
         if attempt is not None:
             self._tell(attempt, exception)
             self.pod.ended(attempt.number, _outcome(exception))
