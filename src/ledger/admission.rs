@@ -185,7 +185,7 @@ impl Ledger {
         let ask = match self.choose_wait(limit, &ask, short, now) {
             None => return Admission::Denied(self.refusal(limit, short, &ask, now)),
             Some(Wait::Burst) => {
-                self.limits[limit].crowded.came(now);
+                self.limits[limit].crowded.entry(ask.class).or_default().came(now);
                 self.mark_full(limit, &ask, now);
                 ask
             }
@@ -208,7 +208,8 @@ impl Ledger {
         if may_hold && self.joins_burst(limit, ask, now) {
             return Some(Wait::Burst);
         }
-        if !self.waiting.has_room(limit) || ask.wait.is_zero() {
+        let classes = self.limits[limit].classes.configured().count();
+        if !self.waiting.has_room(limit, ask.class, classes) || ask.wait.is_zero() {
             return None;
         }
         if may_hold && self.is_worth_waiting(limit, ask, now) {
@@ -349,7 +350,7 @@ impl Ledger {
         }
         self.mark_full(limit, ask, now);
         if ask.policy.is_last() {
-            self.limits[limit].crowded.refused(ask.burst().is_some(), now);
+            self.limits[limit].crowded.entry(ask.class).or_default().refused(ask.burst().is_some(), now);
         }
         for key in &self.limits[limit].keys {
             let state = &self.limits.keys[*key];

@@ -12,12 +12,15 @@ use super::waiting::{Ask, Ticket};
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
 
 impl Ledger {
-    /// Says whether a request comes in a burst, and the limit will most likely have room for it.
+    /// Says whether a request comes in a burst, and the limit will most likely have room for it. Each class
+    /// has its own bursts.
     pub(super) fn joins_burst(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
+        let state = &self.limits[limit];
+        let first_refused = state.crowded.get(&ask.class).and_then(|crowded| crowded.first_refused(now));
         ask.burst().is_some()
-            && self.limits[limit].crowded.first_refused(now).is_none_or(|first| now.since(first) <= ask.wait)
-            && self.waiting.longest_ms(limit, self.time.clock).is_none_or(|waited| waited < LASTING_MS)
-            && self.waiting.has_room_in_burst(limit)
+            && first_refused.is_none_or(|first| now.since(first) <= ask.wait)
+            && self.waiting.waited_ms(limit, ask.class, self.time.clock).is_none_or(|ms| u64::from(ms) < LASTING_MS)
+            && self.waiting.has_room_in_burst(limit, ask.class, state.classes.configured().count())
             && self.limits.in_force(limit, now).any(|key| self.back(key, ask, now) > 0)
             && self.will_have_room(limit, ask, self.waiting.likely(limit, ask.class), now)
     }

@@ -54,7 +54,11 @@ impl Ledger {
         if firsts.is_empty() {
             return;
         }
-        for (_, Ask { class, .. }) in firsts {
+        // A peer has one open request per window. The class that began to wait last goes first, so that a long queue
+        // of another class does not occupy all peers.
+        let waited = firsts.last().and_then(|(_, ask)| self.waiting.waited_ms(limit, ask.class, self.time.clock));
+        let waited = u64::from(waited.unwrap_or(0));
+        for (_, Ask { class, .. }) in firsts.into_iter().rev() {
             for position in 0..self.limits[limit].keys.len() {
                 let key = self.limits[limit].keys[position];
                 for window in self.limits.keys[key].windows(now, self.waiting.edge(limit)) {
@@ -65,7 +69,6 @@ impl Ledger {
         let keys = &self.limits[limit].keys;
         let rtt = keys.iter().map(|key| self.slowest_asked(*key, now)).max().unwrap_or_default();
         // What is kept for other classes, and what answers give back, comes in its time: peers are asked ever more seldom for it.
-        let waited = self.waiting.longest_ms(limit, self.time.clock).unwrap_or(0);
         let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
             true => waited / 8,
             false if Duration::from_millis(waited) > FETCH => (waited / 8).min(LONGEST_PAUSE_MS),

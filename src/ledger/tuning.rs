@@ -15,7 +15,8 @@ pub(super) const FETCH_NEAR: Duration = Duration::from_millis(20);
 /// Milliseconds between requests for rights during a wait for refunds, at most. Matches the default gossip interval.
 pub(super) const LONGEST_PAUSE_MS: u64 = 100;
 
-/// Requests that may wait for one limit. It bounds memory and was not tuned on a workload.
+/// Requests that may wait for one limit. It bounds memory and was not tuned on a workload. In a full queue each class
+/// still has its part of this number.
 pub(super) const MAX_PARKED: usize = 1_000;
 
 /// Requests that may wait for one limit in a burst. Workload: requests of 200 tokens that fill 1,000,000 at one pod.

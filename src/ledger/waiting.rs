@@ -177,14 +177,24 @@ impl Waiting {
         firsts
     }
 
-    /// Says whether another request may wait for a limit.
-    pub(super) fn has_room(&self, limit: LimitNo) -> bool {
-        self.is_driven && self.len(limit) < MAX_PARKED
+    /// Returns whether another request may wait for a limit that has so many `classes`.
+    pub(super) fn has_room(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
+        self.has_place(limit, class, classes, MAX_PARKED)
     }
 
-    /// Says the same of a request in a burst.
-    pub(super) fn has_room_in_burst(&self, limit: LimitNo) -> bool {
-        self.is_driven && self.len(limit) < MAX_IN_BURST
+    /// Returns the same for a request in a burst.
+    pub(super) fn has_room_in_burst(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
+        self.has_place(limit, class, classes, MAX_IN_BURST)
+    }
+
+    /// Any class may fill the `places`. In a full queue each class still gets its equal part of them, and the requests
+    /// of its heavy callers do not count against its other callers. So a queue stays below three times `places`.
+    fn has_place(&self, limit: LimitNo, class: ClassNo, classes: usize, places: usize) -> bool {
+        let own = || {
+            let light = if class.is_heavy() { self.count_of(limit, ClassNo::at(class.place())) } else { 0 };
+            self.count_of(limit, class) + light
+        };
+        self.is_driven && (self.len(limit) < places || own() < places / classes.max(1))
     }
 
     /// Adds a request to the end of a limit's queue.
@@ -298,11 +308,6 @@ impl Waiting {
     pub(super) fn waited_ms(&self, limit: LimitNo, class: ClassNo, clock: Timestamp) -> Option<u32> {
         let first = self.of(limit, class).next()?;
         Some(clock.since(first.since).as_millis().min(u128::from(u32::MAX)) as u32)
-    }
-
-    /// Returns for how many milliseconds a limit's first request has waited, of whatever class.
-    pub(super) fn longest_ms(&self, limit: LimitNo, clock: Timestamp) -> Option<u64> {
-        self.parked(limit).next().map(|first| clock.since(first.since).as_millis() as u64)
     }
 
     /// Says whether the first request of a class waits in a burst, for answers that are in flight here.

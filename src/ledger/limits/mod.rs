@@ -23,7 +23,7 @@ use super::message::ReplicaId;
 use super::outlook::Crowded;
 use super::table::Table;
 use super::upstream::Upstream;
-use crate::quota::{Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
+use crate::quota::{ClassNo, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
 use crate::wallet::Counter;
 
 /// The most quotas that a configuration can name, over all its limits, together with those it
@@ -54,7 +54,7 @@ pub(crate) struct Limit {
     /// Refused requests by reason.
     pub(crate) refused: BTreeMap<&'static str, u64>,
     /// Since when it refuses requests that no other limit takes.
-    pub(crate) crowded: Crowded,
+    pub(crate) crowded: BTreeMap<ClassNo, Crowded>,
     /// When a peer last fetched, reserved or refunded something of it.
     pub(crate) peers_busy: Timestamp,
     /// Requests that [`Mode::Observe`] let through.
@@ -260,7 +260,7 @@ impl Limits {
             slots: Vec::new(),
             dealt: Dealt::default(),
             refused: BTreeMap::new(),
-            crowded: Crowded::default(),
+            crowded: BTreeMap::new(),
             peers_busy: Timestamp::ZERO,
             observed: 0,
             upstream: Upstream::default(),
