@@ -4,7 +4,9 @@ mod fleet;
 
 mod classes {
     mod edges;
+    mod guarantees;
     pub(crate) mod load;
+    mod queues;
     mod study;
 }
 

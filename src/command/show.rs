@@ -151,10 +151,13 @@ fn show_limit(limit: &Limit, all_answer: bool, lines: &mut String) -> Result {
 fn show_class(class: &Class, lines: &mut String) -> Result {
     write!(lines, "  {} (weight {}):", class.name, class.weight)?;
     for quota in &class.quotas {
-        let ClassQuota { unit, used, stake, lent_percent } = quota;
+        let ClassQuota { unit, used, stake, lent_percent, guaranteed } = quota;
         write!(lines, " {} {} used", grouped(*used), unit.replace('_', " "))?;
         if *stake > 0 {
             write!(lines, " of {} kept for it, {lent_percent} % of them lent", grouped(*stake))?;
+        }
+        if *guaranteed > 0 {
+            write!(lines, ", {} guaranteed", grouped(*guaranteed))?;
         }
         write!(lines, ";")?;
     }
@@ -263,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_status_says_what_each_class_has() {
-        let part = ClassQuota { unit: "tokens".into(), used: 320_000, stake: 700_000, lent_percent: 12 };
+        let part = ClassQuota { unit: "tokens".into(), used: 320_000, stake: 700_000, lent_percent: 12, guaranteed: 0 };
         let prod = Class { name: "prod".into(), weight: 7, waiting: 3, refused_total: 1_204, quotas: vec![part] };
         let limit = Limit { limit_id: "gpt".into(), classes: vec![prod], ..Limit::default() };
         let lines = show(&PodStatus { limits: vec![limit], ..PodStatus::default() });

@@ -155,7 +155,7 @@ pub(super) struct Deployment {
     pub(super) unlimited: Option<Spanned<bool>>,
     pub(super) tls: Option<Spanned<UpstreamTls>>,
     pub(super) limit_id: Text,
-    pub(super) classes: Option<Spanned<BTreeMap<String, Spanned<i64>>>>,
+    pub(super) classes: Option<Spanned<BTreeMap<String, Spanned<Tree>>>>,
     pub(super) class_from: Text,
     pub(super) mode: Option<Spanned<Tree>>,
     pub(super) wait: Text,

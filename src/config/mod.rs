@@ -279,6 +279,16 @@ fn no_limit() -> Quota {
 pub struct Classes {
     pub weights: Vec<(String, u32)>,
     pub from: ClassFrom,
+    /// The classes with a guaranteed share, and that share in millionths.
+    guarantees: Vec<(String, u32)>,
+}
+
+impl Classes {
+    /// Returns the classes with a guaranteed share, and that share in percent.
+    pub fn guarantees(&self) -> impl Iterator<Item = (&str, f64)> {
+        let percent = |millionths: u32| crate::quota::Guarantee::percent_of(millionths.into());
+        self.guarantees.iter().map(move |(class, millionths)| (class.as_str(), percent(*millionths)))
+    }
 }
 
 /// What tells the class of a request.

@@ -193,7 +193,9 @@ pub(super) fn understood(deployment: &Deployment) -> String {
         String::new()
     };
     let failover = failover(&deployment.failing);
-    format!("  {model}: {address}{provider}{name}{key}, {limits}{weight}{failover} [{id}]")
+    let guarantees = deployment.classes.guarantees();
+    let guarantees: String = guarantees.map(|(class, percent)| format!(", {percent}% guaranteed to {class}")).collect();
+    format!("  {model}: {address}{provider}{name}{key}, {limits}{guarantees}{weight}{failover} [{id}]")
 }
 
 /// Returns the retry, cooldown and fallback settings that are not the default.

@@ -156,7 +156,8 @@ impl Ledger {
         // The wallet of a window that has ended stays shut: a hit would find it if the clock steps back.
         let is_shut = self.roster.is_leaving()
             || state.is_shut_to_hits(window, self.time.now)
-            || state.ring.is_in_debt(window.number());
+            || state.ring.is_in_debt(window.number())
+            || self.limits[state.limit].classes.has_guarantees();
         for class in state.ring.classes() {
             let parked = is_shut || !self.waiting.is_empty_of(state.limit, class);
             state.ring.of(class).set_parked(window.number(), parked);
@@ -290,6 +291,13 @@ impl Ledger {
 
     /// Takes all amounts of a request or none.
     fn take_all(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
+        let is_open = |(key, number, amount): (KeyNo, u64, u64)| {
+            let state = &self.limits.keys[key];
+            !state.has_guarantees(number) || state.open_to(ask.class, number, now) >= amount
+        };
+        if self.limits[limit].classes.has_guarantees() && !self.charges(limit, ask, now).all(is_open) {
+            return false;
+        }
         for (done, (key, number, amount)) in self.charges(limit, ask, now).enumerate() {
             if self.limits.keys[key].ring.take(ask.class, number, amount).is_err() {
                 for (key, number, amount) in self.charges(limit, ask, now).take(done) {
@@ -326,7 +334,7 @@ impl Ledger {
             let state = &self.limits.keys[*key];
             let amount = ask.claim.amount(state.key.quota.unit()) as i64;
             for window in state.windows(now, ask.edge) {
-                if state.balance_of(ask.class, window.number()) >= amount {
+                if state.balance_of(ask.class, window.number(), now) >= amount {
                     continue;
                 }
                 let short = Short { key: *key, window };

@@ -56,6 +56,12 @@ impl Carry {
         (dealt + late) as i64 - gone.max(self.expired(running))
     }
 
+    /// Returns the sum of the shares from slice `from` on that were dealt before `slice` and can still be spent in it.
+    pub(super) fn shares_alive(&self, from: u64, slice: u64) -> u64 {
+        let from = from.max((slice + 1).saturating_sub(self.lifetime)).min(slice);
+        self.shares.range(from..slice).map(|(_, share)| share).sum()
+    }
+
     /// Notes this replica's share of a slice, or that it has none. To be called in the order of slices.
     pub(super) fn deal(&mut self, slice: u64, share: Option<u64>) {
         self.next = self.next.max(slice + 1);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::stakes::{Stakes, Term};
-use crate::quota::{Class, ClassId, ClassNo, DEFAULT_CLASS, Window};
+use crate::quota::{Class, ClassId, ClassNo, DEFAULT_CLASS, Guarantee, Window};
 use crate::wallet::Crowd;
 
 /// The most numbers that one limit gives to classes, those of classes that are configured no more among them.
@@ -26,6 +26,8 @@ struct Known {
     id: ClassId,
     /// `None`: it is configured no more.
     weight: Option<u32>,
+    /// Its guaranteed fraction of the limit, in millionths.
+    guaranteed: u32,
     refused: u64,
     crowd: Arc<Crowd>,
 }
@@ -93,6 +95,28 @@ impl Classes {
         self.0.iter().flat_map(|known| [known.weight.unwrap_or(0); 2])
     }
 
+    /// Replaces the guarantees of all classes.
+    pub(crate) fn guarantee(&mut self, guarantees: &[Guarantee]) {
+        for known in &mut self.0 {
+            let own = guarantees.iter().find(|guarantee| guarantee.class == known.name);
+            known.guaranteed = own.map_or(0, |guarantee| guarantee.millionths);
+        }
+    }
+
+    pub(crate) fn has_guarantees(&self) -> bool {
+        self.0.iter().any(|known| known.guaranteed > 0)
+    }
+
+    /// Returns the guarantee of each number's class, in millionths.
+    pub(crate) fn guarantees(&self) -> Vec<u64> {
+        self.0.iter().flat_map(|known| [u64::from(known.guaranteed); 2]).collect()
+    }
+
+    /// Returns the guarantee of the class with this name, in millionths.
+    pub(crate) fn guarantee_of(&self, class: &str) -> u32 {
+        self.0.iter().find(|known| *known.name == *class).map_or(0, |known| known.guaranteed)
+    }
+
     /// Counts a request that was refused.
     pub(crate) fn count_refusal(&mut self, class: ClassNo) {
         if let Some(known) = self.0.get_mut(class.place()) {
@@ -113,6 +137,7 @@ impl Known {
             name: Arc::clone(&class.name),
             id: ClassId::of(&class.name),
             weight: Some(class.weight),
+            guaranteed: 0,
             refused: 0,
             crowd,
         }
@@ -131,12 +156,24 @@ struct SharedWindow {
     /// This replica's part of the last instalment.
     share: Option<u64>,
     stakes: Option<Stakes>,
+    /// The stakes of an earlier instalment, until the next ones take over their floors.
+    previous: Option<Stakes>,
+    /// The sum of the shares that no stakes have covered yet.
+    uncovered: Option<u64>,
 }
 
 impl Shared {
     /// Notes what this replica was dealt of the window with this number. Its stakes are parts of that, and begin anew.
     pub(crate) fn deal(&mut self, number: u64, share: u64) {
-        self.open.insert(number, SharedWindow { share: Some(share), stakes: None });
+        self.restore(number, share);
+        let window = self.open.entry(number).or_default();
+        window.share = Some(share);
+        window.previous = window.stakes.take().or(window.previous.take());
+    }
+
+    /// Adds a share to those of which the next stakes of a window guarantee a fraction.
+    pub(crate) fn restore(&mut self, number: u64, share: u64) {
+        *self.open.entry(number).or_default().uncovered.get_or_insert(0) += share;
     }
 
     /// Returns what was dealt last of a window, if that was noted.
@@ -152,8 +189,16 @@ impl Shared {
         self.open.get_mut(&number)?.stakes.as_mut()
     }
 
-    pub(crate) fn set_stakes(&mut self, number: u64, stakes: Stakes) {
-        self.open.entry(number).or_default().stakes = Some(stakes);
+    pub(crate) fn all_stakes(&mut self) -> impl Iterator<Item = &mut Stakes> {
+        self.open.values_mut().flat_map(|window| window.stakes.iter_mut().chain(&mut window.previous))
+    }
+
+    /// Sets the stakes of a window's latest instalment. `used`: what each class has used here by now.
+    pub(crate) fn set_stakes(&mut self, number: u64, mut stakes: Stakes, used: &[i64]) {
+        let window = self.open.entry(number).or_default();
+        let previous = window.stakes.take().or(window.previous.take());
+        stakes.continue_floors(previous.as_ref(), window.uncovered.take(), used);
+        window.stakes = Some(stakes);
     }
 
     /// Forgets a window that has closed.

@@ -217,6 +217,10 @@ impl Ledger {
                     continue;
                 }
                 self.spread(key, window.number(), owned as u64);
+                if self.limits[self.limits.keys[key].limit].classes.has_guarantees() {
+                    // A window that was opened only to be handed over has no stakes yet.
+                    self.begin_stakes(key, window.number());
+                }
                 let mut heirs: Vec<(u64, ReplicaId)> = Vec::new();
                 let peers: Vec<ReplicaId> = self.roster.peers().map(|(id, _)| id).collect();
                 for id in peers {

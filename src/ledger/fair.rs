@@ -43,7 +43,10 @@ pub struct ClassPart {
 
 impl KeyState {
     /// Returns what can be spent in the window with this number by a class that asks for nothing more. Negative is debt.
-    pub(super) fn balance_of(&self, class: ClassNo, number: u64) -> i64 {
+    pub(super) fn balance_of(&self, class: ClassNo, number: u64, now: Timestamp) -> i64 {
+        if self.has_guarantees(number) {
+            return self.balance(number).min(self.open_to(class, number, now) as i64);
+        }
         if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
     }
 
@@ -77,8 +80,15 @@ impl KeyState {
     /// Returns what a class may spend of what is left here in the window with this number, its own part included.
     pub(super) fn open_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
         let left = self.balance(number).max(0) as u64;
-        let stakes = self.stakes(number);
-        stakes.map_or(left, |stakes| stakes.open_to(class, left, &self.used_by_class(number), now))
+        let Some(stakes) = self.stakes(number) else { return left };
+        let used = self.used_by_class(number);
+        let open = stakes.open_to(class, left, &used, now);
+        if !stakes.has_guarantees() {
+            return open;
+        }
+        let has_rights = self.open.get(&number).is_some_and(|account| account.mode.has_rights());
+        let rights = if has_rights { self.owned(number).max(0) as u64 } else { left };
+        stakes.within_floors(class, open, (left, rights), &used)
     }
 
     /// Returns what a class can expect of an amount that becomes free: its part beside those that are short.
@@ -104,6 +114,12 @@ impl Ledger {
         self.begin_stakes(key, number);
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
+        if state.has_guarantees(number) {
+            // The rule is checked when the request takes from the wallet.
+            self.spread(key, number, wanted);
+            self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
+            return;
+        }
         let others = state.ring.classes().filter(|other| *other != class);
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
         self.spread(key, number, wanted.saturating_add(theirs as u64));
@@ -214,7 +230,12 @@ impl Ledger {
         let uses: Vec<Use> = uses.collect();
         let handed = to.map(|(actor, _)| stakes.handed_to(actor));
         let classes = &self.limits[state.limit].classes;
-        let said = uses.iter().enumerate().filter(|(place, own)| place % 2 == 0 || own.asked > 0);
+        // What a guarantee has carried over is stored with the heavy callers, also if there are none.
+        let is_handed = |place: usize| {
+            let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(place as u8)));
+            stakes.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
+        };
+        let said = uses.iter().enumerate().filter(|(place, own)| place % 2 == 0 || own.asked > 0 || is_handed(*place));
         let shares = said.filter_map(|(place, own)| {
             let class = ClassNo(place as u8);
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&class)).copied().unwrap_or(0);
@@ -309,11 +330,15 @@ impl Ledger {
             // Of a window that an earlier process began, this one knows what was left.
             _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
         };
-        let stakes = Stakes::begin(instalment, amount, share, &terms, &state.used_by_class(number));
-        let stakes = if common.is_some() { stakes.in_common() } else { stakes };
-        if let Some(shared) = &mut self.limits.keys[key].shared {
-            shared.set_stakes(number, stakes);
+        let used = state.used_by_class(number);
+        let stakes = Stakes::begin(instalment, amount, share, &terms, &used);
+        let mut stakes = if common.is_some() { stakes.in_common() } else { stakes };
+        stakes.set_guarantees(&classes.guarantees());
+        let state = &mut self.limits.keys[key];
+        if let Some(shared) = &mut state.shared {
+            shared.set_stakes(number, stakes, &used);
         }
+        state.refill_floors(state.window_at(now).number());
     }
 
     /// Moves rights to a class, as far as the other classes have more than is kept for them.

@@ -128,6 +128,11 @@ impl Kept {
         (!is_dealt).then_some(Place { replicas: *replicas, rank: None })
     }
 
+    /// Returns how many replicas count in windows that start then, if that is stored.
+    pub(super) fn replicas_at(&self, start: Timestamp) -> Option<u64> {
+        self.census.get(&start).map(|(_, replicas)| *replicas)
+    }
+
     /// Returns what the process before left of a window, if it touched it and this one has not yet.
     pub(super) fn left_of(&self, key: &Key, window: Window) -> Option<u64> {
         let found = self.found.get(&(key.limit, key.quota.unit()))?;

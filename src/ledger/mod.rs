@@ -43,6 +43,7 @@ mod exchange;
 mod fair;
 mod few;
 mod forecast;
+mod guarantees;
 mod hear;
 mod kept;
 mod learned;

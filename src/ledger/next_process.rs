@@ -72,6 +72,7 @@ impl Ledger {
             let instalment = slices.instalment_of(account.window, index);
             dealt.note(Shape::of(&account.key), state.own, instalment, now);
         }
+        self.restore_floors(key, number);
     }
 
     /// Sees to it that a window's wallet holds `wanted`, if this replica has as much; see [`Kept::spread`].

@@ -196,6 +196,7 @@ impl Ledger {
         let running = state.window_at(now).number();
         if let Some(carry) = state.carry.as_mut().filter(|_| state.ring.is_in_force(now)) {
             carry.move_on(running, &mut state.open, &state.ring);
+            state.refill_floors(running);
             if state.owned(running) < 0 {
                 self.limits.indebted.insert((key, running));
             }

@@ -3,6 +3,8 @@
 //! Only who may spend rights is decided here, and never how many there are. So a mistake is unfair, and never over the
 //! limit. What a class has used here is told at every call, because hits change it without a lock.
 
+mod floors;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,6 +37,10 @@ pub(crate) struct Stakes {
     /// What all peers were told last, and how many more times they are told it, in case it was lost.
     told: Vec<Use>,
     repeat: u8,
+    /// How many more times each peer is sent what went over to it. Empty without guarantees.
+    unconfirmed: BTreeMap<Actor, u8>,
+    /// Whether the floors include what the earlier slices of a bucket left.
+    is_refilled: bool,
 }
 
 /// By what classes are ordered: the smallest comes first.
@@ -56,6 +62,10 @@ struct Stake {
     /// Its part of the limit, and what of that is lent to the others. Both in millionths.
     part: u64,
     lent: u64,
+    /// The guaranteed fraction of the limit, in millionths.
+    guaranteed: u64,
+    /// What earlier instalments or slices add to the floor.
+    carried: i64,
     /// What was used here when the instalment began.
     before: i64,
     /// What is not counted as taken any more, because the class asked for nothing for long.
@@ -120,6 +130,8 @@ impl Stakes {
             handed: BTreeMap::new(),
             told: Vec::new(),
             repeat: 0,
+            unconfirmed: BTreeMap::new(),
+            is_refilled: false,
         }
     }
 
@@ -188,6 +200,7 @@ impl Stakes {
                 weights += u64::from(self.classes[place].term.weight);
             }
         }
+        let split = self.split_by_weight(weights);
         let length_ms = self.instalment.length().as_millis().max(1);
         let passed = (now.since(self.instalment.start()).as_millis() * u128::from(WHOLE) / length_ms) as u64;
         for place in 0..self.classes.len() {
@@ -195,7 +208,7 @@ impl Stakes {
             let all = if number(place).is_heavy() { place - 1..=place } else { place..=place };
             let used_by_all: u128 = all.clone().map(|place| u128::from(self.used(number(place), used))).sum();
             let asked = all.map(|place| self.classes[place].term.asked).sum();
-            let part = self.part_for(asked, place, weights);
+            let part = self.part_for(asked, place, split);
             let taken = self.taken(number(place), used);
             let stake = &mut self.classes[place];
             stake.part = part;
@@ -205,18 +218,20 @@ impl Stakes {
             let used_here = used.get(place).copied().unwrap_or(0);
             stake.asked_at = if used_here > stake.seen { now } else { stake.asked_at };
             stake.seen = used_here;
-            if taken < 0 && now.since(stake.asked_at).as_millis() >= length_ms / 6 {
+            if taken < 0 && stake.guaranteed == 0 && now.since(stake.asked_at).as_millis() >= length_ms / 6 {
                 stake.forgiven += taken;
             }
         }
     }
 
     /// Returns the part of the limit for callers of a class who are known to ask for so much: a quarter more than that, and at most
-    /// the class' part by weight.
-    fn part_for(&self, asked: u64, place: usize, weights: u64) -> u64 {
-        let by_weight = (u64::from(self.classes[place].term.weight) * WHOLE).checked_div(weights).unwrap_or(0);
+    /// the class' part by weight. The part of a whole class is at least its guarantee.
+    fn part_for(&self, asked: u64, place: usize, (rest, weights): (u64, u64)) -> u64 {
+        let Stake { term, guaranteed, .. } = self.classes[place];
+        let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
         let asked = u128::from(asked) * 5 / 4 * u128::from(WHOLE) / u128::from(self.amount);
-        by_weight.min(asked.min(u128::from(WHOLE)) as u64)
+        let least = if number(place).is_heavy() { guaranteed } else { 0 };
+        by_weight.min(asked.min(u128::from(WHOLE)) as u64).max(least)
     }
 
     /// Returns what is kept here for a class.
@@ -224,6 +239,8 @@ impl Stakes {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         let whole = i128::from(WHOLE);
         let left = i128::from(self.share) * i128::from(stake.part) / whole * i128::from(WHOLE - stake.lent) / whole;
+        let is_floored = class.is_heavy() && stake.guaranteed > 0;
+        let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
         let light = ClassNo::at(class.place());
         let before = if class.is_heavy() { self.taken(light, used) + self.kept(light, used) as i64 } else { 0 };
         (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
@@ -250,10 +267,12 @@ impl Stakes {
         let rivals = (0..self.classes.len()).map(number).filter(|other| *other == class || self.is_short(*other, now));
         let weight =
             |class: ClassNo| self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
-        match rivals.map(weight).sum() {
+        let by_weight = match rivals.map(weight).sum() {
             0 => amount,
             all => (u128::from(amount) * u128::from(weight(class)) / u128::from(all)) as u64,
-        }
+        };
+        let stake = self.classes.get(usize::from(class.0));
+        by_weight.max(stake.map_or(0, |stake| stake.guaranteed_of(amount as i64) as u64))
     }
 
     /// Returns by what classes are ordered: what all replicas used, by weight. Those of weight 0 come last, and heavy callers
@@ -287,7 +306,9 @@ impl Stakes {
     /// Returns what a class finds of the window, and what of that is lent to the others, in percent.
     pub(crate) fn stake(&self, class: ClassNo) -> (u64, u64) {
         let stake = self.classes.get(usize::from(class.heavy().0)).copied().unwrap_or_default();
-        ((u128::from(self.amount) * u128::from(stake.part) / u128::from(WHOLE)) as u64, stake.lent * 100 / WHOLE)
+        let lendable = WHOLE.saturating_sub((stake.guaranteed * WHOLE).checked_div(stake.part).unwrap_or(0));
+        let lent = stake.lent.min(lendable);
+        ((u128::from(self.amount) * u128::from(stake.part) / u128::from(WHOLE)) as u64, lent * 100 / WHOLE)
     }
 
     /// Notes that a peer was given rights that a class there asked for.
@@ -295,6 +316,9 @@ impl Stakes {
         *self.handed.entry(peer).or_default().taken.entry(class).or_default() -= amount as i64;
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
             stake.moved += amount as i64;
+        }
+        if amount > 0 {
+            self.note_transfer(peer);
         }
     }
 
@@ -311,6 +335,7 @@ impl Stakes {
             *handed.taken.entry(number(place)).or_default() += taken;
             self.classes[place].moved -= taken;
         }
+        self.note_transfer(peer);
     }
 
     /// Returns what went over to a peer by now.
@@ -322,9 +347,11 @@ impl Stakes {
     fn taken(&self, class: ClassNo, used: &[i64]) -> i64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         if self.is_common {
-            return self.used(class, used).min(i64::MAX as u64) as i64;
+            return (self.used(class, used).min(i64::MAX as u64) as i64).saturating_sub(stake.carried);
         }
-        used.get(usize::from(class.0)).map_or(0, |used| used - stake.before) + stake.moved - stake.forgiven
+        used.get(usize::from(class.0)).map_or(0, |used| used - stake.before) + stake.moved
+            - stake.forgiven
+            - stake.carried
     }
 
     fn is_short(&self, class: ClassNo, now: Timestamp) -> bool {

@@ -64,6 +64,7 @@ impl Ledger {
                     account.changed = self.sending.changes.note(RowAt { key, window: number, actor: Actor::ME });
                 }
                 let window = account.window;
+                self.repeat_transfers(key, window);
                 if self.attached && self.tell_shares(key, window, None) {
                     room = room.saturating_sub(2);
                 }
@@ -93,7 +94,12 @@ impl Ledger {
         let total = account.given_to(actor);
         let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
         let row = own_row(me, state, &state.open[&window.number()], given);
+        // The peer must know which rights are guaranteed before its waiting requests can spend them.
+        if state.has_guarantees(window.number()) {
+            self.tell_shares(key, window, Some((actor, id)));
+        }
         self.sending.send(Target::Replica(id), Message::Row(row));
+        // Also after the row, which may be what opens the window there.
         self.tell_shares(key, window, Some((actor, id)));
     }
 

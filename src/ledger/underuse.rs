@@ -37,7 +37,7 @@ impl Ledger {
             if unit == Unit::Requests || state.carry.is_some() {
                 continue;
             }
-            let is_short = state.balance_of(ask.class, number) < ask.claim.amount(unit) as i64;
+            let is_short = state.balance_of(ask.class, number, now) < ask.claim.amount(unit) as i64;
             if let Some(account) = state.open.get_mut(&number).filter(|account| is_short && !account.was_full) {
                 account.was_full = u128::from(account.used(&state.ring)) * 100 >= capacity(account) * FULL_PERCENT;
             }

@@ -16,12 +16,14 @@ use super::policy::Policy;
 use super::shared::{Clock, ClockSource, Core, Inner, Limiter};
 use super::state::StateFile;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
+use crate::quota::Guarantee;
 
 /// Collects deployments; see [`Limiter::builder`].
 #[derive(Default)]
 pub struct Builder {
     deployments: Vec<(String, Vec<Quota>, Policy)>,
     classes: BTreeMap<String, Vec<Class>>,
+    guarantees: BTreeMap<String, BTreeMap<String, f64>>,
     clock: Option<Box<dyn Clock>>,
     seed: Option<u64>,
     node: String,
@@ -52,9 +54,10 @@ impl Builder {
     /// reserves with the handle of its class, [`Handle::class`](crate::Handle::class), and who has none is in `default`, which has
     /// weight 1 unless it is named here.
     ///
-    /// While there is room, nobody is refused. In a window that others want to use up, a class finds its part whenever it comes,
-    /// less what it did not use in its time. A class of weight 0 has what the others leave. Deployments that share a limit share
-    /// its classes, so they are named for one of them.
+    /// Each window reserves a share for a class: its weighted part, but at most 1.25 times its highest demand in a
+    /// window of the last five to ten minutes. The unused part is lent to the others as the window passes. So a class
+    /// that was idle has no reserved share unless it has a [`guarantee`](Self::guarantee). A class of weight 0 has what
+    /// the others leave. Deployments that share a limit share its classes, so they are named for one of them.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -77,6 +80,32 @@ impl Builder {
     ) -> Self {
         let classes = classes.into_iter().map(|(name, weight)| Class { name: name.as_ref().into(), weight });
         self.classes.entry(deployment.into()).or_default().extend(classes);
+        self
+    }
+
+    /// Guarantees one of a deployment's [classes](Self::classes) a fixed share of each quota, from 0 to 100 percent.
+    /// The guarantees of a limit may add up to at most 100.
+    ///
+    /// The share does not depend on the class's traffic and is never lent, so it is lost in a window in which the class
+    /// does not use it. Every reservation in a limit with a guarantee takes the limiter's lock.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use quotum::{Claim, Limiter, Quota};
+    ///
+    /// let limiter = Limiter::builder()
+    ///     .deployment("gpt", [Quota::tokens(100_000).per_minute()])
+    ///     .classes("gpt", [("interactive", 9), ("batch", 1)])
+    ///     .guarantee("gpt", "interactive", 50.0)
+    ///     .build()?;
+    /// let batch = limiter.handle("gpt")?.class("batch").expect("it was named above");
+    /// assert!(batch.try_acquire(Claim::tokens(50_001)).is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn guarantee(mut self, deployment: impl Into<String>, class: impl Into<String>, percent: f64) -> Self {
+        self.guarantees.entry(deployment.into()).or_default().insert(class.into(), percent);
         self
     }
 
@@ -179,7 +208,8 @@ impl Builder {
                 let modes = (*mode, policy.mode);
                 return Err(BuildError::SharedMode { limit, first: first.clone(), second: id, modes });
             }
-            if deployments.insert(id.clone(), Settled { limit, quotas, policy, classes: Vec::new() }).is_some() {
+            let settled = Settled { limit, quotas, policy, classes: Vec::new(), guarantees: Vec::new() };
+            if deployments.insert(id.clone(), settled).is_some() {
                 return Err(BuildError::DuplicateDeployment(id));
             }
         }
@@ -195,6 +225,17 @@ impl Builder {
                 settled.classes.clone_from(&classes);
             }
         }
+        for (id, percents) in self.guarantees {
+            let wrong = |why| BuildError::Classes { deployment: id.clone(), why };
+            let own = deployments.get(&id).ok_or_else(|| wrong("no deployment has this id".into()))?;
+            let (limit, guarantees) = (own.limit.clone(), guarantees(percents, &own.classes).map_err(wrong)?);
+            for (other, settled) in deployments.iter_mut().filter(|(_, settled)| settled.limit == limit) {
+                if !settled.guarantees.is_empty() && settled.guarantees != guarantees {
+                    return Err(wrong(format!("it shares its limit with {other:?}, which has other guarantees")));
+                }
+                settled.guarantees.clone_from(&guarantees);
+            }
+        }
         Ok(deployments)
     }
 }
@@ -206,6 +247,7 @@ pub(super) struct Settled {
     pub(super) quotas: Vec<Quota>,
     pub(super) policy: Policy,
     pub(super) classes: Vec<Class>,
+    pub(super) guarantees: Vec<Guarantee>,
 }
 
 impl fmt::Debug for Builder {
@@ -231,6 +273,21 @@ fn check_classes(classes: &[Class]) -> Result<(), String> {
         return Err("a class has no name".into());
     }
     Ok(())
+}
+
+/// Checks the guaranteed percentages of a limit's classes.
+fn guarantees(percents: BTreeMap<String, f64>, classes: &[Class]) -> Result<Vec<Guarantee>, String> {
+    let mut guarantees = Vec::new();
+    for (name, percent) in percents {
+        if classes.is_empty() || name != DEFAULT_CLASS && classes.iter().all(|class| *class.name != name) {
+            return Err(format!("{name:?} has a guarantee but is not a class. Add it to the classes"));
+        }
+        let millionths = Guarantee::millionths_of(percent)
+            .ok_or_else(|| format!("the guarantee of {name:?} is {percent}%. Use a percentage from 0 to 100"))?;
+        guarantees.push(Guarantee { class: name.into(), millionths });
+    }
+    Guarantee::check_sum(guarantees.iter().map(|guarantee| guarantee.millionths))?;
+    Ok(guarantees)
 }
 
 fn check(id: &str, quotas: &[Quota], policy: &Policy) -> Result<(), BuildError> {

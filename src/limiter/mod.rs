@@ -81,6 +81,15 @@ impl Limiter {
         self.inner.lock().ledger.classes(&handle.deployment.name, now)
     }
 
+    /// Returns the amount that is [guaranteed](Builder::guarantee) to a class, for each quota in the order of
+    /// [`ClassStatus::quotas`]: of a window, of a sliding window's part, or of what a bucket holds. It is 0 without a
+    /// guarantee.
+    pub fn guaranteed(&self, deployment: &str, class: &str) -> Vec<u64> {
+        let Ok(handle) = self.get(deployment) else { return Vec::new() };
+        let now = self.now();
+        self.inner.lock().ledger.guaranteed(&handle.deployment.name, class, now)
+    }
+
     /// Declares a replica dead, by id, or an address at which nobody ever answered: an
     /// operator's proof of death. Wrongly used it can cost up to that replica's share.
     ///

@@ -93,6 +93,7 @@ impl Core {
                 let name: Arc<str> = deployment.limit.as_str().into();
                 let configured = self.ledger.configure(&name, &deployment.quotas, deployment.policy.mode, now);
                 self.ledger.configure_classes(configured.0, &deployment.classes, now);
+                self.ledger.configure_guarantees(configured.0, &deployment.guarantees);
                 limits.insert(name, configured);
             }
         }

@@ -168,7 +168,12 @@ fn sharers(limiter: &Limiter) -> BTreeMap<&str, Vec<&Handle>> {
 
 /// Returns the classes of callers that share the limit of a deployment, and what each has of it.
 fn classes(limiter: &Limiter, deployment: &Handle) -> Vec<Class> {
-    limiter.classes(deployment.deployment()).iter().map(Class::from).collect()
+    let mut classes: Vec<Class> = limiter.classes(deployment.deployment()).iter().map(Class::from).collect();
+    for class in &mut classes {
+        let guaranteed = limiter.guaranteed(deployment.deployment(), &class.name);
+        class.quotas.iter_mut().zip(guaranteed).for_each(|(quota, guaranteed)| quota.guaranteed = guaranteed);
+    }
+    classes
 }
 
 fn limit_of(handle: &Handle) -> &str {

@@ -20,6 +20,38 @@ pub struct Class {
     pub weight: u32,
 }
 
+/// A fixed share of a limit that only one class may use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Guarantee {
+    pub(crate) class: Arc<str>,
+    pub(crate) millionths: u32,
+}
+
+impl Guarantee {
+    /// A whole limit, in millionths.
+    pub(crate) const WHOLE: u32 = 1_000_000;
+
+    /// Converts a percentage. Returns `None` unless it is 0, or from one millionth to 100%.
+    pub(crate) fn millionths_of(percent: f64) -> Option<u32> {
+        (percent == 0.0 || (0.000_1..=100.0).contains(&percent)).then(|| (percent * 10_000.0).round() as u32)
+    }
+
+    /// Returns millionths as a percentage.
+    pub(crate) fn percent_of(millionths: u64) -> f64 {
+        millionths as f64 / 10_000.0
+    }
+
+    /// Checks that shares in millionths fit into one limit.
+    pub(crate) fn check_sum(shares: impl Iterator<Item = u32>) -> Result<(), String> {
+        let sum: u64 = shares.map(u64::from).sum();
+        if sum > u64::from(Self::WHOLE) {
+            let sum = Self::percent_of(sum);
+            return Err(format!("the guaranteed shares add up to {sum}%. Lower them to at most 100% in total"));
+        }
+        Ok(())
+    }
+}
+
 /// The name of a class, as replicas tell it to one another: a stable hash of its name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClassId(u32);

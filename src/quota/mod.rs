@@ -21,6 +21,7 @@ mod window;
 mod zone;
 
 pub use self::amount::{Quota, QuotaAmount};
+pub(crate) use self::class::Guarantee;
 pub use self::class::{Class, ClassId, DEFAULT_CLASS, MAX_CLASSES};
 pub use self::decision::{Claim, Denied, Obstacle, Standing};
 pub use self::error::QuotaError;

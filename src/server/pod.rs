@@ -180,6 +180,9 @@ pub fn builder(deployments: &[Arc<Deployment>]) -> Builder {
     deployments.iter().fold(Limiter::builder(), |builder, deployment| {
         let quotas = deployment.quotas.iter().copied();
         let builder = builder.deployment_with(&deployment.id, quotas, policy(deployment));
+        let guarantees = deployment.classes.guarantees();
+        let builder =
+            guarantees.fold(builder, |builder, (class, percent)| builder.guarantee(&deployment.id, class, percent));
         match &deployment.classes.weights[..] {
             [] => builder,
             classes => builder.classes(&deployment.id, classes.iter().map(|(class, weight)| (class, *weight))),

@@ -34,6 +34,8 @@ pub struct ClassQuota {
     pub stake: u64,
     /// What of that is lent to others, in percent, because it was not used in its time.
     pub lent_percent: u64,
+    /// Its guaranteed share, which is never lent. 0 without a guarantee.
+    pub guaranteed: u64,
 }
 
 impl From<&ClassStatus> for Class {
@@ -43,6 +45,7 @@ impl From<&ClassStatus> for Class {
             used: part.used,
             stake: part.stake,
             lent_percent: part.lent_percent,
+            guaranteed: 0,
         });
         Self {
             name: class.name.clone(),

@@ -124,6 +124,8 @@ pub struct Fleet {
     pub deployment: &'static str,
     /// The classes of callers that share it, with their weights.
     pub classes: Vec<(&'static str, u32)>,
+    /// The guaranteed shares of classes, in percent.
+    pub guarantees: Vec<(&'static str, f64)>,
     /// Directed links that lose everything.
     pub cut: BTreeSet<(usize, usize)>,
     /// Everything ever sent, if a test wants to play it again.
@@ -146,6 +148,7 @@ impl Fleet {
             policy,
             deployment: DEPLOYMENT,
             classes: Vec::new(),
+            guarantees: Vec::new(),
             cut: BTreeSet::new(),
             sent: Vec::new(),
             offsets: BTreeMap::new(),
@@ -189,6 +192,10 @@ impl Fleet {
             true => builder,
             false => builder.classes(self.deployment, self.classes.iter().copied()),
         };
+        let guarantee = |builder: quotum::Builder, (class, percent): &(&str, f64)| {
+            builder.guarantee(self.deployment, *class, *percent)
+        };
+        let builder = self.guarantees.iter().fold(builder, guarantee);
         let builder = match &self.state {
             Some(folder) => builder.state_dir(folder.join(slot.to_string())),
             None => builder,

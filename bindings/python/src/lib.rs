@@ -6,6 +6,7 @@
 
 mod background;
 mod callers;
+mod classes;
 mod denied;
 mod exchange;
 mod limiter;

@@ -231,17 +231,19 @@ impl Limiter {
         mode: Option<&Bound<'_, PyAny>>,
         wait: f64,
         edge: f64,
-        classes: Option<BTreeMap<String, u32>>,
+        classes: Option<BTreeMap<String, Bound<'_, PyAny>>>,
     ) -> PyResult<Self> {
         let mode = mode.map_or(Ok(Mode::Strict), mode_of)?;
         let (wait, edge) = (seconds("wait", wait)?, seconds("edge", edge)?);
+        let (classes, guarantees) = crate::classes::read(classes.unwrap_or_default())?;
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
             let id: String = id.extract()?;
             let quotas = quotas_of(&id, &quotas)?;
-            limits
-                .deployments
-                .insert(id, Deployment { quotas, mode, wait, edge, classes: classes.clone().unwrap_or_default() });
+            limits.deployments.insert(
+                id,
+                Deployment { quotas, mode, wait, edge, classes: classes.clone(), guarantees: guarantees.clone() },
+            );
         }
         // Only to report wrong input now.
         build(&limits)?;

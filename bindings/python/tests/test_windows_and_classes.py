@@ -124,6 +124,30 @@ def test_a_class_cannot_take_the_share_of_another(wrapped):
         limiter.acquire("gpt", 1, priority="bulk")
 
 
+def test_a_guaranteed_share_is_there_in_the_first_window():
+    quota = Quota("requests", 100, 100 * 86_400, at_once=True)
+    limiter = Limiter({"gpt": quota}, classes={"prod": {"weight": 9, "guaranteed": "40%"}, "batch": 1})
+    for priority, count in [("batch", 60), ("prod", 40)]:
+        for _ in range(count):
+            limiter.acquire("gpt", 1, priority=priority).settle(1)
+        with pytest.raises(Denied):
+            limiter.acquire("gpt", 1, priority=priority)
+
+
+@pytest.mark.parametrize(
+    ("classes", "text"),
+    [
+        ({"a": {"guaranteed": 0.5}}, "classes.a.guaranteed: `0.5` is not a share"),
+        ({"a": {"guarantee": "5%"}}, "classes.a.guarantee: unknown field"),
+        ({"a": {"weight": -1}}, "classes.a.weight: -1 is out of range"),
+        ({"a": {"guaranteed": "60%"}, "b": {"guaranteed": "60%"}}, "add up to 120%"),
+    ],
+)
+def test_a_wrong_guarantee_is_named(classes, text):
+    with pytest.raises(ValueError, match=text):
+        Limiter({"gpt": {"tpm": 1_000}}, classes=classes)
+
+
 def test_a_request_that_is_too_large_is_not_blamed_on_a_margin(build):
     with pytest.raises(Denied, match="at most 1000 at once$"):
         build({"tpm": 1_000}).acquire("gpt", 1_001)

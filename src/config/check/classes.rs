@@ -6,15 +6,18 @@ use serde_saphyr::{Location, Spanned};
 
 use crate::config::file::Text;
 use crate::config::setting::{Check, name};
+use crate::config::tree::{Tree, json_of, locate};
 use crate::config::{ClassFrom, Classes};
 use crate::ledger::{DEFAULT_CLASS, MAX_CLASSES};
+use crate::pod::terms;
+use crate::quota::Guarantee;
 
 /// What stands before the name of a header that tells the class.
 const HEADER: &str = "header ";
 
 pub(super) fn classes(
     check: &mut Check<'_>,
-    weights: Option<Spanned<BTreeMap<String, Spanned<i64>>>>,
+    weights: Option<Spanned<BTreeMap<String, Spanned<Tree>>>>,
     from: Text,
     at: Location,
     field: &str,
@@ -30,18 +33,32 @@ pub(super) fn classes(
         None => Err(format!("`{text}` is not one of: key, header NAME")),
     });
     let at = weights.as_ref().map_or(at, |weights| weights.referenced);
-    let mut known = Vec::new();
-    for (class, weight) in weights.map(|weights| weights.value).unwrap_or_default() {
+    let (mut known, mut guarantees) = (Vec::new(), Vec::new());
+    for (class, written) in weights.map(|weights| weights.value).unwrap_or_default() {
         let path = format!("{path}.{class}");
         if let Err(message) = name(&class) {
-            check.problem(weight.referenced, &path, message);
+            check.problem(written.referenced, &path, message);
         }
+        let terms = match terms::class(&json_of(&written.value)) {
+            Ok(terms) => terms,
+            Err(problem) => {
+                check.problem(locate(&written, &problem.path), problem.field_in(&path), problem.message);
+                continue;
+            }
+        };
+        let guaranteed = terms.guaranteed.and_then(Guarantee::millionths_of).filter(|millionths| *millionths > 0);
+        guarantees.extend(guaranteed.map(|millionths| (class.clone(), millionths)));
+        let path = if matches!(written.value, Tree::Map(_)) { format!("{path}.weight") } else { path };
+        let weight = Spanned::new(terms.weight, locate(&written, &["weight"]), written.defined);
         known.extend(check.small(Some(&weight), &path, 0).map(|weight| (class, weight)));
+    }
+    if let Err(message) = Guarantee::check_sum(guarantees.iter().map(|(_, millionths)| *millionths)) {
+        check.problem(at, &path, message);
     }
     if known.iter().filter(|(class, _)| class != DEFAULT_CLASS).count() > MAX_CLASSES {
         let message =
             format!("there can be {MAX_CLASSES} besides `{DEFAULT_CLASS}`; put callers with equal parts into one");
         check.problem(at, path, message);
     }
-    Classes { weights: known, from: from.unwrap_or_default() }
+    Classes { weights: known, from: from.unwrap_or_default(), guarantees }
 }

@@ -82,9 +82,13 @@ impl Shared {
             format!("shares the limit `{limit}` with deployment `{sharer}` but names other limits; make them equal")
         });
         let limits = limits.or_else(|| {
-            (classes.weights != deployment.classes.weights).then(|| {
-                format!("shares the limit `{limit}` with deployment `{sharer}` but not its `classes`; make them equal")
-            })
+            (classes.weights != deployment.classes.weights || classes.guarantees != deployment.classes.guarantees).then(
+                || {
+                    format!(
+                        "shares the limit `{limit}` with deployment `{sharer}` but not its `classes`; make them equal"
+                    )
+                },
+            )
         });
         let mode = (*mode != deployment.mode).then(|| {
             format!("shares the limit `{limit}` with deployment `{sharer}`, which is {mode}; make them equal")

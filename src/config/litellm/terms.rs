@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
                 weights.sort_by_key(|(class, _)| {
                     written.entries().position(|(name, _)| name == class).unwrap_or(usize::MAX)
                 });
-                return Classes { weights, from: ClassFrom::Key };
+                return Classes { weights, from: ClassFrom::Key, guarantees: Vec::new() };
             }
             Ok(_) => {}
             Err(problem) => self.report(section, SECTION, &problem),

@@ -269,12 +269,26 @@ fn a_check_names_the_provider_that_would_fit() {
 fn classes_that_cannot_be_are_named() {
     let classes = |text: &str| one_deployment(&format!("    {text}\n"));
     let read_classes = read(&classes("classes: { prod: 7, default: 2 }\n    class_from: header X-Tier")).unwrap();
-    let Classes { weights, from } = &read_classes.deployments[0].classes;
+    let Classes { weights, from, .. } = &read_classes.deployments[0].classes;
     assert_eq!(weights[..], [("default".to_owned(), 2), ("prod".to_owned(), 7)]);
     assert_eq!(*from, ClassFrom::Header("x-tier".parse().unwrap()));
     let nine: Vec<String> = (1..=9).map(|number| format!("c{number}: 1")).collect();
     for (wrong, why) in [
         ("classes: { prod: -1 }", "q.yaml:7:22: deployments[0].classes.prod: -1 is out of range"),
+        ("classes: { a: { weight: -1 } }", "classes.a.weight: -1 is out of range"),
+        ("classes: { a: 50% }", "classes.a: `50%` is not a weight. Write a whole number, or a map"),
+        ("classes: { a: 1.5 }", "classes.a: `1.5` is not a weight"),
+        ("classes: { a: { guarantee: 5% } }", "classes.a.guarantee: unknown field. A class has `weight` and"),
+        (
+            "classes: { a: { guaranteed: 0.5 } }",
+            "q.yaml:7:33: deployments[0].classes.a.guaranteed: `0.5` is not a share",
+        ),
+        ("classes: { a: { guaranteed: 101% } }", "`101%` is not a share of the limit. Write a percentage"),
+        ("classes: { a: { guaranteed: nan% } }", "`nan%` is not a share"),
+        (
+            "classes: { a: { guaranteed: 60% }, b: { guaranteed: 40.5% } }",
+            "classes: the guaranteed shares add up to 100.5%",
+        ),
         ("classes: { a: 1 }\n    class_from: user", "`user` is not one of: key, header NAME"),
         (&format!("classes: {{ {} }}", nine.join(", ")), "deployments[0].classes: there can be 8 besides `default`"),
     ] {
@@ -287,6 +301,8 @@ fn classes_that_cannot_be_are_named() {
             "  - {{ id: {id}, model: m, upstream: 'http://h/v1', limit_id: l, {limit}, classes: {{ {classes} }} }}\n"
         )
     };
+    let told = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: { guaranteed: 5% }")));
+    assert!(told.contains("but not its `classes`"), "{told}");
     let told = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: 2")));
     assert!(
         told.contains("deployments[1].limits: shares the limit `l` with deployment `a` but not its `classes`"),

@@ -53,7 +53,7 @@ pub(crate) struct Limit {
     pub(crate) dealt: Dealt,
     /// Refused requests by reason.
     pub(crate) refused: BTreeMap<&'static str, u64>,
-    /// Since when it refuses requests that no other limit takes.
+    /// For each class, since when it rejects requests that no other limit takes.
     pub(crate) crowded: BTreeMap<ClassNo, Crowded>,
     /// When a peer last fetched, reserved or refunded something of it.
     pub(crate) peers_busy: Timestamp,

@@ -3,6 +3,7 @@
 //! The input is JSON, because the proxy has it from YAML and the callback from Python. quotum's own file shares the
 //! readers of `kind` and `mode`.
 
+mod class;
 mod kind;
 mod mode;
 mod priority;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
+pub use self::class::{ClassTerms, class};
 pub use self::kind::kind;
 pub use self::mode::mode;
 pub use self::priority::class_weights;

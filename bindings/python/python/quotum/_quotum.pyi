@@ -22,6 +22,10 @@ class _Limits(TypedDict, total=False):
     tpd: int
     rpd: int
 
+class _Class(TypedDict, total=False):
+    weight: int
+    guaranteed: str
+
 class _Elastic(TypedDict):
     elastic: float
 
@@ -169,6 +173,8 @@ class Limiter:
     into both, in seconds. Raises ValueError for limits that cannot be kept.
 
     `classes` maps names to weights, by which they share each deployment. A request names its class with `priority`.
+    A weight reserves a share only for a class with recent traffic. `{"weight": 9, "guaranteed": "50%"}` also gives a
+    class a fixed share that is never lent to others.
 
     After `join()` all workers of a pod share it, also forked ones. Without `join()` its rights belong to the process that
     reserves first.
@@ -181,7 +187,7 @@ class Limiter:
         mode: Literal["strict", "observe"] | _Elastic | None = None,
         wait: float = 0.02,
         edge: float = 0.05,
-        classes: Mapping[str, int] | None = None,
+        classes: Mapping[str, int | _Class] | None = None,
     ) -> None: ...
     def wrap(
         self,

@@ -34,6 +34,9 @@ pub(crate) struct Deployment {
     pub(crate) edge: Duration,
     /// The weights of the classes that share it.
     pub(crate) classes: BTreeMap<String, u32>,
+    /// The guaranteed shares of classes, in percent.
+    #[serde(default)]
+    pub(crate) guarantees: BTreeMap<String, f64>,
 }
 
 /// A per-caller limit.
@@ -53,9 +56,12 @@ impl Limits {
     }
 
     fn add_to(&self, builder: Builder) -> Result<Builder, String> {
-        self.deployments.iter().try_fold(builder, |builder, (id, Deployment { quotas, mode, wait, edge, classes })| {
+        self.deployments.iter().try_fold(builder, |builder, (id, deployment)| {
+            let Deployment { quotas, mode, wait, edge, classes, guarantees } = deployment;
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
             let builder = builder.deployment_with(id, quotas.iter().map(|quota| quota.quota), policy);
+            let builder =
+                guarantees.iter().fold(builder, |builder, (class, percent)| builder.guarantee(id, class, *percent));
             let weights = classes.iter().map(|(class, weight)| (class, *weight));
             Ok(if classes.is_empty() { builder } else { builder.classes(id, weights) })
         })

@@ -1,0 +1,123 @@
+//! The requests of one class never keep those of another from waiting.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use quotum::ledger::Outlook;
+use quotum::{Claim, Denied, Handle, Permit};
+
+use super::load::{Load, fleet, take};
+use crate::fleet::{WakeCount, poll};
+
+type Request = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
+
+/// One pod with a limit of 1,000,000 tokens, at which requests may wait 5 s.
+fn pod() -> Load {
+    let mut fleet = fleet(&[("a", 1), ("b", 1)], 1_000_000);
+    fleet.policy.wait = Duration::from_secs(5);
+    Load::on(fleet, 1)
+}
+
+fn class(load: &Load, name: &str) -> Handle {
+    load.fleet.pods[0].handle.class(name).expect("it is configured")
+}
+
+/// Sends requests for one token and returns those that wait. In a burst they expect the whole limit to be refunded.
+fn waiting(handle: &Handle, count: usize, in_burst: bool) -> Vec<Request> {
+    let wakes = Arc::new(WakeCount::default());
+    let requests = (0..count).map(|_| {
+        let handle = handle.clone();
+        Box::pin(async move {
+            let claim = Claim::tokens(1);
+            let outlook = move || Outlook { claim, likely: claim, back: Claim::tokens(1_000_000) };
+            let acquire = handle.acquire(claim).at_last();
+            let acquire = if in_burst { acquire.in_bursts(Duration::from_secs(50), &outlook) } else { acquire };
+            acquire.await.map(Permit::into_owned)
+        }) as Request
+    });
+    requests.filter_map(|mut request| poll(&mut request, &wakes).is_pending().then_some(request)).collect()
+}
+
+#[test]
+fn a_full_queue_has_places_for_each_class() {
+    let mut load = pod();
+    take(&load, 0, "a", 10_000);
+    load.fleet.run(580);
+    let queues = ["a", "b"].map(|name| waiting(&class(&load, name), 1_010, false));
+    assert_eq!(queues.each_ref().map(Vec::len), [1_000, 333]);
+}
+
+#[test]
+fn a_burst_leaves_places_for_another_class() {
+    let mut load = pod();
+    take(&load, 0, "a", 10_000);
+    load.fleet.run(580);
+    let burst = waiting(&class(&load, "a"), 1_010, true);
+    assert_eq!([burst.len(), waiting(&class(&load, "b"), 5, false).len()], [1_010, 5]);
+}
+
+#[test]
+fn heavy_callers_leave_places_for_the_others_of_their_class() {
+    let mut load = pod();
+    let a = class(&load, "a");
+    for caller in 0..20 {
+        a.for_caller([caller], Claim::tokens(10));
+    }
+    a.for_caller("heavy", Claim::tokens(2_000_000));
+    take(&load, 0, "a", 10_000);
+    load.fleet.run(610);
+    let heavy = a.for_caller("heavy", Claim::tokens(1)).clone();
+    load.fleet.run(560);
+    take(&load, 0, "a", 10_000);
+    take(&load, 0, "a", 100);
+    take(&load, 0, "a", 1);
+    let queues = [&heavy, &a].map(|handle| waiting(handle, 1_010, false));
+    assert_eq!(queues.each_ref().map(Vec::len), [1_000, 333]);
+}
+
+#[test]
+fn the_overload_of_one_class_does_not_end_the_bursts_of_another() {
+    for has_queue in [false, true] {
+        let mut load = pod();
+        take(&load, 0, "a", 10_000);
+        let a = class(&load, "a");
+        let queue = waiting(&a, usize::from(has_queue), true);
+        assert_eq!(queue.len(), usize::from(has_queue));
+        for _ in 0..21 {
+            load.fleet.run(10);
+            if !has_queue {
+                let mut request = a.acquire(Claim::tokens(900_000)).at_last();
+                assert!(matches!(poll(&mut request, &Arc::default()), Poll::Ready(Err(_))));
+            }
+        }
+        assert_eq!(waiting(&a, 1, true).len(), 0, "its own load is no burst any more");
+        let mut burst = waiting(&class(&load, "b"), 1, true);
+        load.fleet.run(60);
+        assert!(burst.pop().is_some_and(|mut request| poll(&mut request, &Arc::default()).is_pending()), "{has_queue}");
+    }
+}
+
+#[test]
+fn a_long_wait_of_one_class_does_not_delay_another_class_asking_peers_again() {
+    let mut fleet = fleet(&[("a", 1), ("b", 1)], 2_000);
+    fleet.policy.wait = Duration::from_secs(59);
+    fleet.guarantees = vec![("b", 50.0)];
+    let mut load = Load::on(fleet, 2);
+    for (pod, name) in [(0, "a"), (1, "a"), (0, "b")] {
+        take(&load, pod, name, 100);
+    }
+    load.fleet.run(20);
+    let long = waiting(&class(&load, "a"), 1, false);
+    assert_eq!(long.len(), 1);
+    load.fleet.run(400);
+    take(&load, 0, "b", 100);
+    let (b, wakes) = (class(&load, "b"), Arc::default());
+    let mut request = b.acquire(Claim::tokens(100));
+    assert!(poll(&mut request, &wakes).is_pending());
+    assert!(!load.fleet.collect().is_empty(), "its first request for rights is lost");
+    load.fleet.run(2);
+    assert!(matches!(poll(&mut request, &wakes), Poll::Ready(Ok(_))));
+}
