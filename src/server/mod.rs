@@ -164,6 +164,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
             tokio::spawn(envoy::follow(rls, from, merges, move || towards(&secured, &state)));
         }
     }
+    let alone = cluster.is_none().then(|| pod.limiter.clone());
     let reload = reload::Reload {
         state: reload::State::new(config, pod.clients),
         source,
@@ -190,6 +191,10 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
             std::process::exit(128 + number);
         }
         () = serving.leave() => {}
+    }
+    if let Some(limiter) = alone {
+        // In a fleet, leaving does this. Rights that stay in the wallets are lost to the next process.
+        limiter.with_ledger(|ledger, _| ledger.close_state());
     }
     stop_admin.send_replace(true);
     admin_task.abort();
