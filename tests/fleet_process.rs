@@ -41,6 +41,27 @@ fn three_pods_hold_one_limit_by_the_upstreams_own_count() {
 }
 
 #[test]
+fn a_callers_headers_and_rejections_have_the_figures_of_the_fleet() {
+    let folder = Folder::new();
+    let callers = json!({
+        "callers": [{"each": "user", "limits": [{"unit": "requests", "amount": 3, "window": "1h"}]}],
+        // The hash of `gateway`.
+        "keys": [{"sha256": "4ea5ee68fea05586106890ded5733820bb77d919cda27bc4b8139b7cd33b8889", "gateway": {"user": "x-user"}}],
+    });
+    let settings = format!("proxy: {{ callers_file: {} }}\n", folder.write("callers.yaml", &callers.to_string()));
+    let fleet = Fleet::start_with(&[1_000 * LIMIT; 3], &settings);
+    let mut user = 0;
+    // An hour may end, or a reply may come too late on a busy machine. Then another user tries.
+    until("three pods count down together", || {
+        user += 1;
+        let headers = format!("authorization: Bearer gateway\r\nx-user: {user}\r\n");
+        let responses = [0, 1, 2, 0].map(|pod| fleet.pods[pod].chat(&headers));
+        let shows = |(response, left): (&String, u8)| response.contains(&format!("remaining-requests: {left}\r\n"));
+        responses.iter().zip([2, 1, 0, 0]).all(shows) && responses[3].contains("Limit 3, Used 3, Requested 1. Please")
+    });
+}
+
+#[test]
 fn after_kill_9_the_others_serve_and_show_it_and_a_new_process_takes_the_slot() {
     let mut fleet = Fleet::start(&[LIMIT; 3]);
     for pod in &fleet.pods {

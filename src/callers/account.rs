@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::report::Usage;
 use crate::ledger::{Holders, ReplicaId, Say};
 use crate::quota::{Timestamp, Window};
 use crate::wallet::Till;
@@ -44,7 +45,7 @@ pub(super) struct Account {
     /// What kept handles take from without a lock. It is emptied before the balance is given away, because its part is not in it.
     till: Option<Arc<Till>>,
     /// What was put into the till; zero while it is closed.
-    filled: u64,
+    pub(super) filled: u64,
     /// Reserved here and not refunded, but for what the till has served since it was filled.
     pub(super) used: u64,
     /// How many requests the balance has served, up to 255.
@@ -64,6 +65,25 @@ pub(super) struct Account {
     /// Requests that lack so much or more are refused until then, and why: the home has said so.
     refused: Option<(u64, No, Timestamp)>,
     pub(super) others: Vec<Other>,
+    /// The part of `used` that requests in flight have reserved.
+    pub(super) in_flight: u64,
+    /// Boxed, because an account that exchanges no messages needs none.
+    pub(super) reports: Option<Box<Reports>>,
+}
+
+/// The state of an account's exchange of figures with the caller's home.
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    /// The figures that this replica sent last.
+    pub(super) sent: Option<Usage>,
+    /// The figures of all other replicas, as the home sent them last.
+    pub(super) received: Option<Usage>,
+    /// From then on `received` is out of date.
+    pub(super) expires: Timestamp,
+    /// When the oldest query without a reply was sent.
+    pub(super) queried_at: Option<Timestamp>,
+    /// `received` came with rights, so the request that waited for them needs no query.
+    pub(super) came_with_rights: bool,
 }
 
 /// Another replica, as far as this caller and window go.
@@ -87,6 +107,12 @@ pub(super) struct Other {
     pub(super) unplaced: Unplaced,
     /// This caller was handed over, by it or to it.
     pub(super) is_handed_over: bool,
+    /// Its latest report.
+    pub(super) usage: Option<Usage>,
+    /// It has sent a message about rights.
+    pub(super) is_heard: bool,
+    /// It has sent a report or a summary, which earlier releases never do.
+    pub(super) sends_usage: bool,
 }
 
 /// Amounts that pass between two replicas, each way in all, so that no message counts twice.
@@ -151,6 +177,8 @@ impl Account {
             is_collected: false,
             refused: None,
             others: Vec::new(),
+            in_flight: 0,
+            reports: None,
         }
     }
 
@@ -296,6 +324,9 @@ impl Account {
                 asked_at: None,
                 unplaced: Unplaced::default(),
                 is_handed_over: false,
+                usage: None,
+                is_heard: false,
+                sends_usage: false,
             });
             self.others.len() - 1
         })
@@ -371,6 +402,9 @@ impl Account {
         if let Some((least, ..)) = &mut self.refused {
             // Its home has this now, and refuses only what needs more than before.
             *least = least.saturating_add(gift);
+        }
+        if let Some(elsewhere) = self.reports.as_mut().and_then(|reports| reports.received.as_mut()) {
+            elsewhere.left = elsewhere.left.saturating_add(gift);
         }
         let other = &mut self.others[place];
         other.given = other.given.saturating_add(gift);

@@ -5,6 +5,7 @@
 //! window any more, so no share is dealt and no gift counted twice.
 
 mod ahead;
+mod figures;
 mod heir;
 mod outside;
 
@@ -12,9 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::figures::Figures;
 use super::account::{Account, No};
 use super::book::{Book, Name};
 use super::queue::{Parked, Queue, Ticket};
+use super::report;
 use super::shares::Shares;
 use crate::ledger::{Fleet, Holders, ReplicaId, Say, Shared, Totals};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
@@ -47,6 +50,8 @@ pub(crate) struct Accounts {
     tickets: u64,
     /// What was to be given back from outside, and was not charged as far as is known.
     unplaced: u64,
+    /// Whether usage reports are exchanged.
+    reports_usage: bool,
 }
 
 /// What a reservation becomes when it is settled.
@@ -69,7 +74,7 @@ pub(crate) struct Request {
     pub(crate) wait: Duration,
 }
 
-/// What is left of a caller's limit, as far as one replica knows.
+/// What is left of a caller's limit, by the messages about rights alone.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Left {
     pub(crate) here: u64,
@@ -105,6 +110,7 @@ impl Accounts {
             decided: Vec::new(),
             tickets: 0,
             unplaced: 0,
+            reports_usage: false,
         }
     }
 
@@ -241,6 +247,12 @@ impl Accounts {
             return;
         }
         let name = Name { start, caller: totals.caller };
+        if let Some(report) = report::decode(totals) {
+            if self.reports_usage && self.open(name, totals.key.quota.amount(), fleet) {
+                self.hear_usage(from, name, report, fleet);
+            }
+            return;
+        }
         match totals.say {
             Say::HandedOver { callers, seats } => return self.hear_handed_over(from, name, (callers, seats), fleet),
             Say::Received { callers } => return self.hear_received(start, callers),
@@ -255,6 +267,7 @@ impl Accounts {
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.empty_till(start);
         let place = account.place_of(from);
+        account.others[place].is_heard |= !matches!(totals.say, Say::Recall | Say::Unplaced { .. } | Say::Full);
         let unknown = account.hear(place, totals.given, totals.had);
         account.others[place].owed = totals.owed;
         let (mut denied, mut again) = (None, false);
@@ -267,7 +280,7 @@ impl Accounts {
                 if unknown >= need {
                     // A gift was lost, or is on its way: it is told again, and not given again.
                     let say = Say::Give { left: account.known(), denied: 0, alone: !account.is_crowded() };
-                    self.tell(name, place, say);
+                    self.tell(name, place, say, fleet);
                 }
             }
             Say::Recall => {
@@ -280,11 +293,14 @@ impl Accounts {
                 };
                 account.give(place, gift);
                 let left = if waits { 0 } else { account.free() };
-                self.tell(name, place, Say::Return { left });
+                self.tell(name, place, Say::Return { left }, fleet);
             }
             Say::Give { left, denied: least, alone } => {
                 account.others[place].asked_at = None;
                 (account.left, account.is_shared) = (left, !alone);
+                if let Some(reports) = &mut account.reports {
+                    reports.came_with_rights = true;
+                }
                 denied = (least > 0).then_some((least, No::Exhausted));
             }
             Say::Full => {
@@ -459,7 +475,7 @@ impl Accounts {
         }
         let gives_back = refused && account.is_shared && queue.parked.is_empty();
         for (place, say) in say {
-            self.tell(name, place, say);
+            self.tell(name, place, say, fleet);
         }
         if waits && (!queue.parked.is_empty() || self.accounts.get(name).is_some_and(|account| account.owed() > 0)) {
             self.waiting.insert(name, queue);
@@ -479,10 +495,11 @@ impl Accounts {
         let place = account.place_of(home);
         account.give(place, most);
         let left = account.free();
-        self.tell(name, place, Say::Return { left });
+        self.tell(name, place, Say::Return { left }, fleet);
     }
 
-    fn tell(&mut self, name: Name, place: usize, say: Say) {
+    fn tell(&mut self, name: Name, place: usize, say: Say, fleet: &Fleet) {
+        self.attach_usage(name, place, say, fleet);
         let Some(account) = self.accounts.get(name) else { return };
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         let (given, had) = account.totals(place);

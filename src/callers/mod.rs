@@ -17,10 +17,13 @@ mod account;
 mod accounts;
 mod book;
 mod queue;
+mod report;
 mod shares;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 pub(crate) use self::account::No;
-pub(crate) use self::accounts::{Accounts, Admission, Charge, Left, Request};
+pub(crate) use self::accounts::{Accounts, Admission, Charge, Figures, Request};
 pub(crate) use self::queue::Ticket;
+pub(crate) use self::report::Usage;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use axum::http::Method;
+use quotum::pod::terminal;
 use serde_json::{Value, json};
 
 use crate::client::Client;
@@ -20,7 +21,7 @@ async fn status(admin: &str, as_json: bool) -> anyhow::Result<String> {
     let admin = base(admin);
     let answer = in_time(&admin, Client::new().get(&format!("{admin}/status"))).await?;
     if as_json {
-        return Ok(String::from_utf8_lossy(&answer).trim_end().to_owned());
+        return Ok(terminal::json(String::from_utf8_lossy(&answer).trim_end()));
     }
     let status = serde_json::from_slice(&answer).with_context(|| format!("{admin} does not answer with a status"))?;
     Ok(show::show(&status))
@@ -35,7 +36,7 @@ pub(crate) async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyh
     let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
     loop {
         let shown = status(admin, as_json).await.unwrap_or_else(|error| format!("quotum: {error:#}"));
-        if !is_read(format_args!("{clear}{shown}"))? {
+        if !is_read(clear, format_args!("{shown}"))? {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -50,9 +51,9 @@ pub(crate) async fn forget(replica: &str, admin: &str) -> anyhow::Result<()> {
     let (status, answer) = in_time(&admin, Client::new().ask(Method::POST, &url, body.into())).await?;
     let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
     if !status.is_success() {
-        anyhow::bail!("{status}: {}", answer["error"]["message"].as_str().unwrap_or("no reason given"));
+        anyhow::bail!("{status}: {}", terminal::line(answer["error"]["message"].as_str().unwrap_or("no reason given")));
     }
-    Ok(print(format_args!("forgotten: {}", answer["forgotten"].as_str().unwrap_or(replica)))?)
+    Ok(print(format_args!("forgotten: {}", terminal::line(answer["forgotten"].as_str().unwrap_or(replica))))?)
 }
 
 /// Returns where a pod's admin endpoints are: `host:port` is plain HTTP.

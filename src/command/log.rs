@@ -3,12 +3,29 @@
 //! Knows where the log goes and how it is filtered. Must not know what is logged. The
 //! invariant it keeps: a log that cannot be written stops nothing.
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 
+use quotum::pod::terminal;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt;
+use tracing_subscriber::fmt::format::debug_fn;
 
 /// What is logged unless `RUST_LOG` says otherwise.
 const USUAL: &str = "info,chitchat=warn";
+
+/// Standard error for JSON events, which `kubectl logs` shows on a terminal too. Each write is one whole event.
+struct JsonLog;
+
+impl Write for JsonLog {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(terminal::json(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
 
 /// Starts logging to standard error: lines for people on a terminal, else JSON.
 pub(crate) fn start(filter: Option<&str>) {
@@ -19,11 +36,16 @@ pub(crate) fn start(filter: Option<&str>) {
         Err(error) => (None, Some(error)),
     };
     let filter = filter.unwrap_or_else(|| EnvFilter::new(USUAL));
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let logs = tracing_subscriber::fmt().with_env_filter(filter);
     // Otherwise a log that cannot be written would be reported in the log, which panics. A full disk must not stop a
     // pod.
     let logs = logs.log_internal_errors(false);
-    let _ = if std::io::stderr().is_terminal() { logs.try_init() } else { logs.json().flatten_event(true).try_init() };
+    let _ = if io::stderr().is_terminal() {
+        let fields = debug_fn(|out, field, value| terminal::log_field(out, field.name(), value));
+        logs.fmt_fields(fields.delimited(" ")).with_writer(io::stderr).try_init()
+    } else {
+        logs.json().flatten_event(true).with_writer(|| JsonLog).try_init()
+    };
     if let Some(error) = unread {
         tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG cannot be read: this log is as without it, {USUAL}");
     }

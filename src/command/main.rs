@@ -24,6 +24,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
 use quotum::config::Flags;
+use quotum::pod::terminal;
 use quotum::{config, server, stub};
 
 /// Bad usage or configuration.
@@ -292,12 +293,12 @@ fn done(result: anyhow::Result<()>) -> ExitCode {
 
 /// Prints a command's output. If its reader has gone, as in `quotum status | head -1`, that is no error.
 fn print(text: std::fmt::Arguments<'_>) -> std::io::Result<()> {
-    is_read(text).map(drop)
+    is_read("", text).map(drop)
 }
 
-/// Prints, and returns whether the output is still read.
-fn is_read(text: std::fmt::Arguments<'_>) -> std::io::Result<bool> {
-    let text = format!("{text}\n");
+/// Prints a control sequence and escaped text, and returns whether the output is still read.
+fn is_read(control: &'static str, text: std::fmt::Arguments<'_>) -> std::io::Result<bool> {
+    let text = format!("{control}{}\n", terminal::lines(&text.to_string()));
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
@@ -319,7 +320,7 @@ fn end_with_stdin() -> std::io::Result<()> {
 
 /// Tells people what is wrong. If that cannot be written, the exit code still tells it.
 fn complain(what: std::fmt::Arguments<'_>) {
-    let _ = writeln!(std::io::stderr(), "{what}");
+    let _ = writeln!(std::io::stderr(), "{}", terminal::lines(&what.to_string()));
 }
 
 async fn serve(serve: Serve) -> ExitCode {

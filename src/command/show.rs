@@ -7,9 +7,11 @@
 use std::fmt::{Result, Write};
 use std::time::Duration;
 
+use quotum::pod::terminal;
 use quotum::telemetry::{
     Asked, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, Peer, PodStatus, QuotaStatus, ShownMode,
 };
+use serde_json::Value;
 
 /// How many peers are named. Of the others only the number is shown.
 const NAMED: usize = 12;
@@ -18,8 +20,34 @@ const NAMED: usize = 12;
 pub(crate) fn show(status: &PodStatus) -> String {
     let mut lines = String::new();
     // Writing to a string cannot fail.
-    let _ = write_status(status, &mut lines);
+    let _ = write_status(&escaped(status), &mut lines);
     lines.trim_end().to_owned()
+}
+
+/// Returns the status with all of its text escaped, because callers, peers and upstreams supply much of it.
+fn escaped(status: &PodStatus) -> PodStatus {
+    fn escape(value: &mut Value) {
+        match value {
+            Value::String(text) => *text = terminal::line(text),
+            Value::Array(values) => values.iter_mut().for_each(escape),
+            Value::Object(fields) => fields.values_mut().for_each(escape),
+            _ => {}
+        }
+    }
+    let mut value = serde_json::to_value(status).unwrap_or_default();
+    escape(&mut value);
+    // These are lists of lines, each of which is printed behind a prefix.
+    let [config_refused, credentials_failing] =
+        [&status.config_refused, &status.credentials_failing].map(|text| text.as_deref().map(terminal::lines));
+    PodStatus { config_refused, credentials_failing, ..serde_json::from_value(value).unwrap_or_default() }
+}
+
+/// Returns the label of figures that leave out the other pods. It is empty if there are none.
+fn this_pod_only(status: &PodStatus) -> String {
+    match status.peers.iter().filter(|peer| peer.gone_from_unix_ms.is_none()).count() {
+        0 => String::new(),
+        peers => format!(" (this pod only, 1 of {})", peers + 1),
+    }
 }
 
 fn write_status(status: &PodStatus, lines: &mut String) -> Result {
@@ -29,22 +57,24 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "shares its limits with {}", sharers(status))?;
     }
     wrong(status, lines)?;
+    let only = this_pod_only(status);
     let all_answer = status.peers.iter().all(|peer| peer.reachable);
     for limit in &status.limits {
-        show_limit(limit, all_answer, lines)?;
+        show_limit(limit, all_answer, &only, lines)?;
         for other in &limit.mismatches {
             let peer = status.peers.iter().find(|peer| peer.replica == other.peer);
             let who = peer.map_or(&other.peer, |peer| &peer.node);
             writeln!(lines, "  {who} has another limit: {}; give all pods the same configuration", other.theirs)?;
         }
     }
-    status.callers.iter().try_for_each(|kind| show_callers(kind, lines))
+    status.callers.iter().try_for_each(|kind| show_callers(kind, &only, lines))
 }
 
-fn show_callers(kind: &CallersStatus, lines: &mut String) -> Result {
-    writeln!(lines, "\neach {}: {} by this pod", kind.each, did(&kind.total))?;
+fn show_callers(kind: &CallersStatus, only: &str, lines: &mut String) -> Result {
+    let (total, each) = if only.is_empty() { ("by this pod", "") } else { ("since its start", " on this pod") };
+    writeln!(lines, "\neach {}{only}: {} {total}", kind.each, did(&kind.total))?;
     for caller in &kind.busiest {
-        writeln!(lines, "  {}: {} in the last 10 to 20 minutes", caller.who, did(&caller.asked))?;
+        writeln!(lines, "  {}: {}{each} in the last 10 to 20 minutes", caller.who, did(&caller.asked))?;
     }
     Ok(())
 }
@@ -90,7 +120,7 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "silent  {}, {}; {}", silent.who, silent.why, silent.resolve)?;
     }
     for upstream in &status.upstreams {
-        writeln!(lines, "upstream of {upstream}")?;
+        writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
     }
     for problem in status.credentials_failing.iter().flat_map(|problems| problems.lines()) {
         writeln!(lines, "credential refresh failed: {problem}")?;
@@ -112,7 +142,7 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
     Ok(())
 }
 
-fn show_limit(limit: &Limit, all_answer: bool, lines: &mut String) -> Result {
+fn show_limit(limit: &Limit, all_answer: bool, only: &str, lines: &mut String) -> Result {
     let refused: u64 = limit.refused.values().sum();
     let refused = if refused > 0 { format!("; {} refused by this pod", grouped(refused)) } else { String::new() };
     let paused = limit.upstream_paused_ms.map(|left| format!("; its upstream wants no requests for {}", length(left)));
@@ -140,7 +170,7 @@ fn show_limit(limit: &Limit, all_answer: bool, lines: &mut String) -> Result {
         };
         writeln!(lines, "  its upstream lets {} {unit} a minute through{others}", grouped(*limit))?;
     }
-    limit.classes.iter().try_for_each(|class| show_class(class, lines))?;
+    limit.classes.iter().try_for_each(|class| show_class(class, only, lines))?;
     for switch in &limit.switches {
         let from = switch.from.as_deref().unwrap_or("no limit");
         writeln!(lines, "  changes from {from} to {} at {}", switch.to, instant(switch.at_unix_ms))?;
@@ -148,7 +178,7 @@ fn show_limit(limit: &Limit, all_answer: bool, lines: &mut String) -> Result {
     Ok(())
 }
 
-fn show_class(class: &Class, lines: &mut String) -> Result {
+fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
     write!(lines, "  {} (weight {}):", class.name, class.weight)?;
     for quota in &class.quotas {
         let ClassQuota { unit, used, stake, lent_percent, guaranteed } = quota;
@@ -161,7 +191,8 @@ fn show_class(class: &Class, lines: &mut String) -> Result {
         }
         write!(lines, ";")?;
     }
-    writeln!(lines, " {} wait, {} refused by this pod", class.waiting, grouped(class.refused_total))
+    let scope = if only.is_empty() { " by this pod" } else { only };
+    writeln!(lines, " {} wait, {} refused{scope}", class.waiting, grouped(class.refused_total))
 }
 
 fn show_quota(quota: &QuotaStatus, all_answer: bool, lines: &mut String) -> Result {
@@ -283,6 +314,44 @@ mod tests {
         let advice = "\n  limit is full of reservations, only 13% was used; \
                       consider `reserve: learned` or a lower `max_tokens`";
         assert_eq!(shown(Some(13)), shown(None) + advice);
+    }
+
+    #[test]
+    fn figures_of_one_pod_of_several_say_so() {
+        let asked = Asked { requests: 10, tokens: 1_000, refused: 0 };
+        let busiest = vec![CallerStatus { who: "data".into(), asked }];
+        let gone = Peer { gone_from_unix_ms: Some(5), ..Peer::default() };
+        let lines = show(&PodStatus {
+            peers: vec![Peer::default(), Peer::default(), gone],
+            callers: vec![CallersStatus { each: "team".into(), total: asked, busiest }],
+            limits: vec![Limit { classes: vec![Class::default()], ..Limit::default() }],
+            ..PodStatus::default()
+        });
+        for text in [
+            "0 wait, 0 refused (this pod only, 1 of 3)",
+            "each team (this pod only, 1 of 3): 10 requests",
+            "data: 10 requests, 1,000 tokens, 0 refused on this pod",
+        ] {
+            assert!(lines.contains(text), "{lines}");
+        }
+    }
+
+    #[test]
+    fn names_from_callers_and_peers_cannot_forge_lines_or_control_the_terminal() {
+        let shown = |name: &str| {
+            let busiest = vec![CallerStatus { who: name.into(), ..CallerStatus::default() }];
+            let mismatches = vec![Mismatch { peer: name.into(), theirs: name.into() }];
+            show(&PodStatus {
+                addr: Some(name.into()),
+                peers: vec![Peer { node: name.into(), reachable: true, ..Peer::default() }],
+                limits: vec![Limit { limit_id: name.into(), mismatches, ..Limit::default() }],
+                callers: vec![CallersStatus { each: name.into(), busiest, ..CallersStatus::default() }],
+                ..PodStatus::default()
+            })
+        };
+        let escaped = r"x\u{1b}[2J\nsilent  pod-b\u{202e}";
+        assert_eq!(shown("x\x1b[2J\nsilent  pod-b\u{202e}"), shown("NAME").replace("NAME", escaped));
+        assert_eq!(shown("NAME").matches("NAME").count(), 7);
     }
 
     #[test]

@@ -14,6 +14,9 @@ use crate::config::rules::{Found, Limit, Period, Rate, Rules};
 use crate::telemetry::{Asked, ReloadState, Telemetry};
 use crate::{Caller, CallerDenied, Callers, CallersError, Claim, Denied, Limiter, Quota, Unit};
 
+/// How long a response waits for the fleet's figures: half of Envoy's default timeout.
+const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(10);
+
 /// The rate limit service of one pod.
 pub(crate) struct Service {
     limiter: Limiter,
@@ -114,19 +117,27 @@ impl Service {
             let found = found.filter(|found| found.limit.name.is_empty() || !replaced.contains(&found.limit.name));
             counted.push(found.and_then(|found| known.counted(&request.domain, found)));
         }
-        let mut statuses = Vec::with_capacity(counted.len());
+        let mut fit = Vec::with_capacity(counted.len());
         for (descriptor, counted) in request.descriptors.iter().zip(&counted) {
-            statuses.push(match counted {
+            fit.push(match counted {
                 Some(counted) => self.charge(request, descriptor, counted).await,
-                None => Status { code: Code::Ok.into(), ..Status::default() },
+                None => true,
             });
         }
+        let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
+        let shown: Vec<&Caller> = shown.filter(|it| it.rate.hits > 0).map(|counted| &counted.caller).collect();
+        Caller::refresh_all(&shown, FIGURES_WITHIN).await;
+        let statuses = counted.iter().zip(fit).map(|(counted, fits)| match counted {
+            Some(counted) => counted.status(fits),
+            None => Status { code: Code::Ok.into(), ..Status::default() },
+        });
+        let statuses = statuses.collect();
         Ok(self.conclude(request, &counted, &is_unlimited, statuses))
     }
 
-    /// Charges one descriptor and says how it stands.
-    async fn charge(&self, request: &Request, descriptor: &Descriptor, counted: &Counted<'_>) -> Status {
-        let Counted { limit, rate, caller } = counted;
+    /// Charges one descriptor and returns whether it is within its limit.
+    async fn charge(&self, request: &Request, descriptor: &Descriptor, counted: &Counted<'_>) -> bool {
+        let Counted { rate, caller, .. } = counted;
         let hits = descriptor.hits_addend.unwrap_or_else(|| request.hits_addend.max(1).into());
         let claim = hits_of(hits);
         let charge = self.answers.charges.get(&request.domain).copied().unwrap_or_default();
@@ -144,20 +155,8 @@ impl Service {
             }
             reserved.is_ok()
         };
-        let standing = caller.standings().into_iter().next();
-        let left = standing.as_ref().filter(|_| fits && rate.hits > 0).map_or(0, |standing| standing.remaining());
-        let resets_in = standing.map(|standing| standing.resets_in.as_millis().div_ceil(1_000).max(1) as i64);
         self.note(&request.domain, descriptor, if fits { hits } else { 0 }, fits);
-        Status {
-            code: if fits || limit.shadow_mode { Code::Ok } else { Code::OverLimit }.into(),
-            current_limit: Some(CurrentLimit {
-                requests_per_unit: rate.hits,
-                unit: rate.per as i32,
-                name: limit.name.clone(),
-            }),
-            limit_remaining: u32::try_from(left).unwrap_or(u32::MAX),
-            duration_until_reset: resets_in.map(|seconds| Duration { seconds, nanos: 0 }),
-        }
+        fits
     }
 
     /// Shows operators which descriptors ask most, and which are refused most. Their values are left out: one may be a
@@ -204,6 +203,26 @@ impl Service {
     }
 }
 
+impl Counted<'_> {
+    /// Returns the status of a descriptor that has been charged.
+    fn status(&self, fits: bool) -> Status {
+        let Self { limit, rate, caller } = self;
+        let standing = caller.standings().into_iter().next();
+        let left = standing.as_ref().filter(|_| fits && rate.hits > 0).map_or(0, |standing| standing.remaining());
+        let resets_in = standing.map(|standing| standing.resets_in.as_millis().div_ceil(1_000).max(1) as i64);
+        Status {
+            code: if fits || limit.shadow_mode { Code::Ok } else { Code::OverLimit }.into(),
+            current_limit: Some(CurrentLimit {
+                requests_per_unit: rate.hits,
+                unit: rate.per as i32,
+                name: limit.name.clone(),
+            }),
+            limit_remaining: u32::try_from(left).unwrap_or(u32::MAX),
+            duration_until_reset: resets_in.map(|seconds| Duration { seconds, nanos: 0 }),
+        }
+    }
+}
+
 impl Known {
     /// Returns the limit of a descriptor, if it has one.
     fn limit_of<'a>(&'a self, domain: &str, descriptor: &Descriptor) -> Result<Option<Limited<'a>>, Unanswered> {
@@ -240,7 +259,7 @@ fn accounts(limiter: &Limiter, domain: &str) -> Result<Accounts, CallersError> {
     let name = format!("rate limit service, {domain}");
     let [second, minute, hour, day] =
         Period::ALL.map(|period| limiter.callers(&name, [Quota::requests(1).per(period.length())]));
-    Ok([second?, minute?, hour?, day?])
+    Ok([second?, minute?, hour?, day?].map(Callers::with_fleet_figures))
 }
 
 /// Returns whether not more was used than the limit: who charges at the end looks so at the start.

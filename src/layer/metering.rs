@@ -188,6 +188,12 @@ impl Meter {
         }
     }
 
+    /// Returns how much the requests in flight at this pod would refund if they used nothing.
+    pub fn refundable(&self) -> Claim {
+        let reserved = self.flight.sum().reserved;
+        reserved.each(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
+    }
+
     /// Returns what is known of a request that does not fit now, for [`Acquire::in_bursts`](crate::Acquire::in_bursts).
     pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
         let (mean, in_flight) = (self.experience.mean(), self.flight.sum());

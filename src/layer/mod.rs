@@ -46,6 +46,7 @@ mod reader;
 pub mod refusal;
 mod rejected;
 mod settle;
+mod shortfall;
 mod sizes;
 mod slots;
 mod sse;

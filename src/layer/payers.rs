@@ -10,6 +10,7 @@ use super::observer::Observer;
 use super::rejected::Rejected;
 use super::slots::{Slots, Ticket, span};
 use super::tuning::LAST_PART;
+use crate::limiter::InFlight;
 use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Standing, Timestamp, Unit};
 
 /// When to try again if the caller's own requests in flight are in the way.
@@ -40,6 +41,8 @@ pub struct Shown {
 pub struct Paid {
     /// Before `ticket`, so that it is refunded before the slot is freed.
     permit: CallerPermit,
+    /// After `permit`, so that its report includes the refund.
+    _in_flight: Option<InFlight>,
     /// `None` if the payer has no token limits.
     ticket: Option<Ticket>,
     demand: Demand,
@@ -67,7 +70,7 @@ pub async fn reserve(
         let shown = &payer.shown;
         let (permit, ticket) =
             payer.reserve(demand).await.inspect_err(|_| observer.refused_to(&shown.each, &shown.who))?;
-        paid.push(Paid { permit, ticket, demand: *demand, shown: shown.clone() });
+        paid.push(Paid { _in_flight: permit.in_flight(), permit, ticket, demand: *demand, shown: shown.clone() });
     }
     Ok(paid)
 }

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::date;
 use super::rejected::Rejected;
+use super::shortfall::{self, Scope};
 
 /// The provider whose forms of errors, credentials and headers an API has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +134,18 @@ pub fn encoded(encoding: &[u8]) -> Refusal {
 
 /// Returns the answer to a request that a limit refused.
 pub fn denied(denied: &Denied, model: &str, deployment: &str, claim: Claim) -> Refusal {
-    refused(denied, model, ("deployment", deployment), claim)
+    denied_in_flight(denied, (model, deployment), claim, Claim::NOTHING)
+}
+
+/// Does the same for a deployment whose requests in flight at this pod may still refund so much.
+pub(crate) fn denied_in_flight(
+    denied: &Denied,
+    (model, deployment): (&str, &str),
+    claim: Claim,
+    refundable: Claim,
+) -> Refusal {
+    let refundable = refundable.amount(denied.by().unit());
+    refused(denied, model, (Scope::Deployment { refundable }, deployment), claim)
 }
 
 /// Returns the answer to a request that a limit of its caller refused.
@@ -143,14 +155,18 @@ pub fn denied_caller(
     claim: Claim,
     family: Family,
 ) -> Refusal {
-    let mut refusal = refused(&denied.denied, model, ("each", &denied.template), claim);
+    let mut refusal = refused(&denied.denied, model, (Scope::Caller, &denied.template), claim);
     refusal.message.extend(explanation.iter().flat_map(|explanation| [" ", *explanation]));
-    set_standings(&mut refusal.headers, std::slice::from_ref(denied.denied.standing()), family);
+    // Quota that is out of reach does not count as remaining.
+    let standing = denied.denied.standing();
+    let used = standing.used.saturating_add(standing.margin_unreachable);
+    set_standings(&mut refusal.headers, &[Standing { used, ..*standing }], family);
     refusal
 }
 
 /// Returns the refusal of a deployment's limit, or of the limit that each of something has.
-fn refused(denied: &Denied, model: &str, (what, name): (&str, &str), claim: Claim) -> Refusal {
+fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim) -> Refusal {
+    let what = if of == Scope::Caller { "each" } else { "deployment" };
     let quota = denied.by();
     let standing = denied.standing();
     let kind = if quota.unit() == Unit::Requests { "requests" } else { "tokens" };
@@ -158,21 +174,17 @@ fn refused(denied: &Denied, model: &str, (what, name): (&str, &str), claim: Clai
     let limit = standing.limit;
     let used = standing.used;
     let requested = claim.amount(quota.unit());
+    let retry_after = shortfall::retry_after(denied, requested, of);
     let message = match denied {
         Denied::TooLarge { .. } => format!(
             "Request too large for {model} ({what} {name}) on {on}: Limit {limit}, Requested {requested}. \
              The input or output tokens must be reduced in order to run successfully."
         ),
-        Denied::Unreachable { why, retry_after, .. } => format!(
-            "Rate limit reached for {model} ({what} {name}) on {on}: Limit {limit}, Used {used}, Requested \
-             {requested}; the rest cannot be reached now ({why}). Please try again in {}.",
-            go_duration(*retry_after)
-        ),
         _ => format!(
             "Rate limit reached for {model} ({what} {name}) on {on}: Limit {limit}, Used {used}, Requested \
              {requested}{}. Please try again in {}.",
-            standing.vesting(),
-            go_duration(denied.retry_after().unwrap_or_default())
+            shortfall::explain(denied, requested, of),
+            go_duration(retry_after.unwrap_or_default())
         ),
     };
     let mut headers = Box::<HeaderMap>::default();
@@ -188,7 +200,7 @@ fn refused(denied: &Denied, model: &str, (what, name): (&str, &str), claim: Clai
     // This status is used even if the request can never fit: after a 413 Claude Code says that images must be removed.
     let status = StatusCode::TOO_MANY_REQUESTS;
     let mut refusal = Refusal { status, message, kind, param: None, code, headers };
-    if let Some(after) = denied.retry_after() {
+    if let Some(after) = retry_after {
         return refusal.retry_after(after);
     }
     // OpenAI's SDKs repeat a request after every 429, unless this header says that they should not.
@@ -403,7 +415,7 @@ fn write_number(text: &mut String, number: u64, unit: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Clock, Limiter, Timestamp};
+    use crate::{Clock, Limiter, Obstacle, Timestamp};
 
     /// Twenty minutes into a window of an hour.
     struct Third;
@@ -446,6 +458,59 @@ mod tests {
             let refusal = denied(&refused, "m", "d", claim);
             assert!(refusal.message.contains(on), "{}", refusal.message);
             assert_eq!(refusal.headers[LIMIT], which);
+        }
+    }
+
+    /// Returns the standing of 3,000 tokens an hour, with so much used, spendable, reachable and unreachable.
+    fn standing([used, spendable, margin_reachable, margin_unreachable]: [u64; 4]) -> Box<Standing> {
+        let hour = Quota::tokens(3_000).per(Duration::from_secs(3_600)).at_once();
+        let limiter = Limiter::builder().clock(Third).deployment("d", [hour]).build().unwrap();
+        let standing = limiter.handle("d").unwrap().standings()[0];
+        Box::new(Standing { used, spendable, margin_reachable, margin_unreachable, ..standing })
+    }
+
+    #[test]
+    fn figures_that_leave_room_for_the_request_are_explained() {
+        for (figures, text) in [
+            ([2_950, 50, 0, 0], "Used 2950, Requested 100. Please"),
+            ([1_000, 0, 0, 0], "Requested 100; 2000 of the rest are reserved for other classes. Please"),
+            ([2_000, 0, 1_000, 0], "Requested 100; the rest is held by other pods and has not arrived yet. Please"),
+            ([2_000, 1_000, 0, 0], "Requested 100; the rest is held for requests that are waiting"),
+            ([2_000, 10, 0, 990], "Requested 100; 990 of the rest are in transit"),
+        ] {
+            let refused = Denied::Exhausted { standing: standing(figures), retry_after: Duration::from_secs(1) };
+            let message = denied(&refused, "m", "d", Claim::tokens(100)).message;
+            assert!(message.contains(text), "{message}");
+        }
+    }
+
+    #[test]
+    fn reservations_in_flight_are_named_if_their_refund_can_make_room() {
+        let standing = standing([3_000, 0, 0, 0]);
+        let refused = Denied::Exhausted { retry_after: standing.resets_in, standing };
+        let text = |held| denied_in_flight(&refused, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
+        assert!(text(99).ends_with("Requested 100. Please try again in 40m0s."), "{}", text(99));
+        assert!(text(100).ends_with("in flight, whose unused part is refunded. Please try again in 1m6s."));
+    }
+
+    #[test]
+    fn a_callers_quota_that_is_out_of_reach_is_neither_used_nor_remaining() {
+        let denied = Denied::Exhausted { standing: standing([0, 0, 0, 3_000]), retry_after: Duration::from_secs(1) };
+        let refused = crate::CallerDenied { template: "team".into(), denied }.into();
+        let Refusal { message, headers, .. } = denied_caller(&refused, "m", Claim::tokens(100), Family::Anthropic);
+        assert!(message.contains("Used 0, Requested 100; 3000 of the rest are held or were used by pods"), "{message}");
+        assert_eq!(headers["x-ratelimit-remaining-tokens"], "0");
+        assert_eq!(headers["anthropic-ratelimit-tokens-remaining"], "0");
+    }
+
+    #[test]
+    fn a_pod_that_cannot_reach_quota_does_not_send_clients_away_until_the_window_ends() {
+        for (why, seconds) in [(Obstacle::Leaving, "1"), (Obstacle::NotJoined, "1"), (Obstacle::PeersSilent, "5")] {
+            let standing = standing([0, 0, 0, 3_000]);
+            let refused = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
+            let refusal = denied(&refused, "m", "d", Claim::tokens(100));
+            assert_eq!(refusal.headers[header::RETRY_AFTER], seconds);
+            assert!(refusal.message.ends_with(&format!("try again in {seconds}s.")), "{}", refusal.message);
         }
     }
 

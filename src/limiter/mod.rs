@@ -25,6 +25,8 @@ use std::time::Duration;
 
 pub use self::acquire::Acquire;
 pub use self::builder::Builder;
+#[cfg(feature = "tower")]
+pub(crate) use self::callers::InFlight;
 pub use self::callers::{Caller, CallerDenied, CallerPermit, Callers, CallersError, DEFAULT_CALLERS};
 pub use self::error::BuildError;
 pub use self::pause::MAX_PAUSE;

@@ -14,6 +14,7 @@ pub mod kubernetes;
 pub mod reread;
 pub mod selector;
 pub mod settings;
+pub mod terminal;
 pub mod terms;
 pub mod zone;
 

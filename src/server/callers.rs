@@ -16,7 +16,7 @@ use super::credentials::presented;
 use crate::config::callers::{self, CLASS, KEY, KeyHash, MODEL, USER};
 use crate::layer::parts::{self, Demand, Paid, Payer, Rejected, Shown, Slots};
 use crate::telemetry::Telemetry;
-use crate::{CallersError, Claim, Limiter, Quota, Standing, Unit};
+use crate::{Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
 
 /// Operators are shown so many bytes of a key's hash, which find its line in the file.
 const KEY_SHOWN: usize = 4;
@@ -115,7 +115,7 @@ impl Callers {
     }
 
     fn limits(&self, name: &str, quotas: &[Quota]) -> Result<Limits, CallersError> {
-        let callers = self.limiter.callers(name, quotas.iter().copied())?;
+        let callers = self.limiter.callers(name, quotas.iter().copied())?.with_fleet_figures();
         Ok(Limits { each: name.into(), callers, slots: Arc::clone(&self.slots) })
     }
 
@@ -142,8 +142,11 @@ impl Callers {
         let Some((hash, key)) = found else { return Ok(Held::default()) };
         let payers = known.payers((hash, key), headers, model);
         let asker = key.asker(hash, headers);
-        let paid = parts::reserve(&payers, &demand, &*self.telemetry).await?;
-        Ok(Held { asker, payers, demand, paid })
+        let mut paid = parts::reserve(&payers, &demand, &*self.telemetry).await;
+        if let Err((rejected, _)) = &mut paid {
+            Box::pin(rejected.denied.refresh(&callers_of(&payers), FIGURES_WITHIN)).await;
+        }
+        Ok(Held { asker, payers, demand, paid: paid? })
     }
 
     /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
@@ -178,10 +181,25 @@ impl Callers {
     }
 }
 
+/// How long a response waits for the fleet's figures of its caller.
+const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(50);
+
+fn callers_of(payers: &[Payer]) -> Vec<&Caller> {
+    payers.iter().map(|payer| &payer.caller).collect()
+}
+
 impl Held {
     /// Returns whether none of the windows that the caller was charged for has ended.
     pub(super) fn is_current(&self) -> bool {
         self.paid.iter().all(Paid::is_current)
+    }
+
+    /// Brings [`Held::standings`] up to date with the fleet.
+    pub(super) async fn refresh(&self) {
+        if !self.payers.is_empty() {
+            // Boxed, because requests without caller limits would carry its memory.
+            Box::pin(Caller::refresh_all(&callers_of(&self.payers), FIGURES_WITHIN)).await;
+        }
     }
 
     /// Returns where the caller's limits stand.

@@ -127,6 +127,7 @@ impl Proxy {
             }
             // Refunds the reservation of a request that no upstream saw.
             held.paid.clear();
+            held.refresh().await;
             let mut response = self.respond(attempt, dialect, call, &route.to, &held);
             refusal::set_wait(response.headers_mut(), pursuit.waited());
             return Ok(response);

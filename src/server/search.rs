@@ -48,7 +48,9 @@ pub(super) fn refusal(search: &mut Search<'_>, model: &str, family: Family, tele
     let (route, rejection) = search.rejection()?;
     let id = &route.to.configured.id;
     let mut refusal = match rejection {
-        Rejection::Denied(_, claim, denied) => refusal::denied(&denied, model, id, claim),
+        Rejection::Denied(_, claim, denied) => {
+            refusal::denied_in_flight(&denied, (model, id), claim, route.to.limits.meter.refundable())
+        }
         Rejection::Paused(left) => {
             telemetry.refused(id, "upstream_paused");
             refusal::cooling(model, id, left)

@@ -18,6 +18,9 @@ const COUNTED: usize = 1_000;
 /// So many are shown that use most, and so many that are refused most.
 const SHOWN: usize = 10;
 
+/// A longer name is cut after so many characters. Callers choose some names, such as those of wildcard models.
+const LONGEST_NAME: usize = 200;
+
 /// One kind of callers, such as each key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -78,7 +81,8 @@ struct Kind {
 impl BusyCallers {
     /// Notes what a caller did.
     pub fn note(&self, each: &str, who: &str, asked: Asked) {
-        self.note_at(each, who, asked, Instant::now());
+        let end = who.char_indices().nth(LONGEST_NAME).map_or(who.len(), |(at, _)| at);
+        self.note_at(each, &who[..end], asked, Instant::now());
     }
 
     fn note_at(&self, each: &str, who: &str, asked: Asked, now: Instant) {
@@ -165,6 +169,13 @@ mod tests {
         assert!(users.busiest.iter().any(|caller| caller.who == "mallory" && caller.asked.refused == 5_000));
         assert_eq!(users.busiest.len(), 1 + SHOWN);
         assert!(callers.0.lock().unwrap()["user"].now.len() <= COUNTED);
+    }
+
+    #[test]
+    fn a_long_name_is_cut() {
+        let callers = BusyCallers::default();
+        callers.note("model", &"é".repeat(100_000), USED);
+        assert_eq!(callers.list()[0].busiest[0].who, "é".repeat(LONGEST_NAME));
     }
 
     #[test]

@@ -13,6 +13,8 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
+use tracing_subscriber::field::MakeExt;
+use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -56,7 +58,9 @@ pub(crate) fn start_log() {
             // The variable may be set for another library.
             filter = filter.with_default(LevelFilter::WARN);
         }
+        let fields = debug_fn(|out, field, value| quotum::pod::terminal::log_field(out, field.name(), value));
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+        let lines = lines.fmt_fields(fields.delimited(" "));
         let _ = tracing_subscriber::registry().with(lines).with(filter).try_init();
     });
 }

@@ -46,7 +46,7 @@ impl Accounts {
             if missing > 0 {
                 seek(account, name, (missing, missing), (false, self.now), (fleet, Holders::Two), &mut say);
             }
-            say.into_iter().for_each(|(place, say)| self.tell(name, place, say));
+            say.into_iter().for_each(|(place, say)| self.tell(name, place, say, fleet));
         }
     }
 }

@@ -34,7 +34,7 @@ impl Accounts {
             if *room == 0 {
                 return false;
             }
-            *room = room.saturating_sub(self.tell_heir(start, leaving.heir, now));
+            *room = room.saturating_sub(self.tell_heir(start, leaving.heir, fleet, now));
         }
         self.shares.handed.is_empty()
     }
@@ -65,14 +65,14 @@ impl Accounts {
     }
 
     /// Tells the heir of all callers that were listed in a window, with what was refunded since. Returns how many they are.
-    fn tell_heir(&mut self, start: Timestamp, heir: ReplicaId, now: Timestamp) -> usize {
+    fn tell_heir(&mut self, start: Timestamp, heir: ReplicaId, fleet: &Fleet, now: Timestamp) -> usize {
         let listed = self.accounts.callers(start, |account| account.is_handed_over(heir));
         for caller in &listed {
             let name = Name { start, caller: *caller };
             let Some(account) = self.accounts.get_mut(name) else { continue };
             let place = account.place_of(heir);
             account.give(place, u64::MAX);
-            self.tell(name, place, Say::HandOver);
+            self.tell(name, place, Say::HandOver, fleet);
         }
         if let Some(handed) = self.shares.handed.get_mut(&start) {
             handed.pause *= 2;

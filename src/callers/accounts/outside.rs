@@ -99,7 +99,7 @@ impl Accounts {
         for (place, part, asked) in told {
             let Some(account) = self.accounts.get_mut(name) else { return };
             let total = account.others[place].unplaced.tell(part);
-            self.tell(name, place, Say::Unplaced { total, asked });
+            self.tell(name, place, Say::Unplaced { total, asked }, fleet);
         }
         self.unplaced += rest;
     }

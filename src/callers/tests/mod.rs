@@ -1,6 +1,7 @@
 //! Replicas whose messages are lost, doubled and reordered, and an oracle beside them that counts.
 
 mod ahead;
+mod figures;
 mod model;
 mod outside;
 mod schedules;

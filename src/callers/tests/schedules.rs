@@ -11,6 +11,7 @@ enum Step {
     Request { replica: usize, caller: u128, amount: u64, waits: bool },
     Settle { place: usize, used: u64 },
     GiveBack { replica: usize, amount: u64 },
+    Refresh { replica: usize, caller: u128 },
     Deliver(usize),
     Repeat(usize),
     Lose(usize),
@@ -29,6 +30,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(replica, caller, amount, waits)| Step::Request { replica, caller, amount, waits }),
         6 => (place(), 0u64..13).prop_map(|(place, used)| Step::Settle { place, used }),
         2 => (place(), 1u64..13).prop_map(|(replica, amount)| Step::GiveBack { replica, amount }),
+        2 => (place(), 0u128..2).prop_map(|(replica, caller)| Step::Refresh { replica, caller }),
         24 => place().prop_map(Step::Deliver),
         3 => place().prop_map(Step::Repeat),
         3 => place().prop_map(Step::Lose),
@@ -61,6 +63,12 @@ fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
                 let start = Timestamp::from_unix_ms(world.now(replica % all).unix_ms() / WINDOW * WINDOW);
                 let charged = world.used.get(&(start, CallerId::from_bits(1))).map_or(0, |used| *used as u64);
                 world.give_back(replica % all, 1, amount.min(charged));
+            }
+            Step::Refresh { replica, caller } if world.replicas[replica % all].lives => {
+                world.on(replica % all, |accounts, fleet, now| {
+                    accounts.report_usage();
+                    accounts.refresh((CallerId::from_bits(caller), limit), fleet, now);
+                });
             }
             Step::Deliver(place) if !world.mail.is_empty() => world.deliver(place % mail),
             Step::Repeat(place) if !world.mail.is_empty() => world.mail.push(world.mail[place % mail]),

@@ -144,10 +144,43 @@ impl Fleet {
     /// Returns whom to ask for a caller's rights: the first in its order that answers. That is this replica only if it
     /// stays, or if nobody else answers.
     pub(crate) fn home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
+        self.first_that_answers(caller, start, true)
+    }
+
+    /// Returns the replica that collects a caller's usage reports: its home, as the window's members see it. A replica
+    /// that joined later may take itself for the home, but gets no reports.
+    pub(crate) fn usage_home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
+        self.first_that_answers(caller, start, self.first <= start)
+    }
+
+    /// Returns the number of replicas that answer, including this one.
+    pub(crate) fn size(&self) -> u64 {
+        1 + self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).count() as u64
+    }
+
+    /// Returns the other holders that answer, each with its contact and its share. Returns none while the first in the
+    /// caller's order is silent, because the holders' reports went there.
+    pub(crate) fn other_shares(&self, limit: Shared) -> impl Iterator<Item = (ReplicaId, ReplicaId, u64)> {
+        let Shared { caller, start, .. } = limit;
+        let mut order: Vec<_> = self.counted(start).map(|it| (place(it.hash, caller), it.id, it.contact)).collect();
+        if !order.is_empty() && (self.first..self.end).contains(&start) {
+            order.push((place(self.hash, caller), self.me, Some(self.me)));
+        }
+        order.sort_unstable();
+        if order.first().is_some_and(|(.., contact)| contact.is_none()) {
+            order.clear();
+        }
+        let (me, replicas) = (self.me, order.len() as u64);
+        order.into_iter().zip(0..limit.holders.of_replicas(replicas)).filter_map(move |((_, id, contact), rank)| {
+            Some((id, contact.filter(|contact| *contact != me)?, share(limit, replicas, rank)))
+        })
+    }
+
+    fn first_that_answers(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
         // A replica that has announced its end still returns what it holds, but only its heir is asked for more.
         let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
         let answering = staying.filter_map(|peer| Some((place(peer.hash, caller), peer.id, peer.contact?)));
-        let me = (self.end == Timestamp::NEVER).then_some((place(self.hash, caller), self.me, self.me));
+        let me = (with_me && self.end == Timestamp::NEVER).then_some((place(self.hash, caller), self.me, self.me));
         answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
     }
 

@@ -155,6 +155,8 @@ impl Inner {
             let fleet = self.fleet(totals.window.start(), now);
             let mut part = table.part(totals.caller);
             part.accounts.handle(from, &totals, &fleet, now);
+            let readers = part.readers.range((totals.caller, 0)..=(totals.caller, u64::MAX));
+            news.wake.extend(readers.map(|(_, waker)| waker.clone()));
             news.add(part.news());
         }
         self.publish(news);

@@ -5,6 +5,7 @@
 //! or none; and no value leaves this room but as a hash.
 
 mod drive;
+mod figures;
 mod outside;
 mod permit;
 mod refusal;
@@ -16,6 +17,8 @@ mod template;
 #[cfg(test)]
 mod tests;
 
+#[cfg(feature = "tower")]
+pub(crate) use self::figures::InFlight;
 pub use self::permit::CallerPermit;
 pub use self::refusal::{CallerDenied, CallersError};
 pub use self::registry::DEFAULT_CALLERS;

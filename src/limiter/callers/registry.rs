@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
 use crate::callers::{Accounts, No, Ticket};
@@ -26,11 +26,15 @@ pub(super) struct Table {
     pub(super) key: Key,
     pub(super) grid: Grid,
     pub(super) parts: Box<[Mutex<Part>]>,
+    /// Done once all parts exchange usage reports.
+    reports_usage: Once,
 }
 
 pub(super) struct Part {
     pub(super) accounts: Accounts,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
+    /// Tasks that wait for a caller's figures.
+    pub(super) readers: BTreeMap<(CallerId, u64), Waker>,
 }
 
 pub(super) enum Waiter {
@@ -52,9 +56,9 @@ impl Table {
     fn new(key: Key) -> Self {
         let parts = (0..PARTS).map(|part| {
             let accounts = Accounts::new(key, room(DEFAULT_CALLERS), first_of(part));
-            Mutex::new(Part { accounts, waiters: BTreeMap::new() })
+            Mutex::new(Part { accounts, waiters: BTreeMap::new(), readers: BTreeMap::new() })
         });
-        Self { key, grid: key.quota.grid(), parts: parts.collect() }
+        Self { key, grid: key.quota.grid(), parts: parts.collect(), reports_usage: Once::new() }
     }
 
     #[inline]
@@ -65,6 +69,10 @@ impl Table {
     /// Returns whether its windows last longer than a minute.
     pub(super) fn is_long(&self) -> bool {
         Holders::of(self.key.quota.window()) == Holders::All
+    }
+
+    pub(super) fn report_usage(&self) {
+        self.reports_usage.call_once(|| self.parts.iter().for_each(|part| lock(part).accounts.report_usage()));
     }
 
     pub(super) fn set_most(&self, callers: usize) {

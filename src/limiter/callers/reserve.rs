@@ -11,14 +11,14 @@ use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
 use super::registry::{MAX_LIMITS, Waiter};
 use super::template::{Caller, Limited, Template};
-use crate::callers::{Admission, Left, No, Request, Ticket};
+use crate::callers::{Admission, Figures, No, Request, Ticket, Usage};
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
 
 /// How long a request waits for the replica that holds its caller's rights. That is one replica and not any
 /// of many: with one of 30 standing still for 100 ms of each second, 20 ms refuse 0.4 % of all requests and these 0.01 %.
 const WAIT: Duration = Duration::from_millis(250);
 
-/// When to come back if the replica that holds the rest did not answer.
+/// When to come back if the rest is held by a replica that did not answer, is on its way, or may be refunded.
 const RETRY: Duration = Duration::from_secs(1);
 
 impl Caller {
@@ -100,38 +100,38 @@ impl Caller {
         self.of.limits.iter().map(|limited| limited.quota)
     }
 
-    /// Returns where the caller's limits stand, as far as this replica knows: what others have reserved since they
-    /// last told it is still in `margin_reachable`.
+    /// Returns where the caller's limits stand, as far as this replica knows. What others have reserved since they
+    /// last reported is still in `margin_reachable`, and what is out of reach counts as `used`.
     pub fn standings(&self) -> Vec<Standing> {
-        self.of.limits.iter().map(|limited| self.standing(limited)).collect()
+        self.of.limits.iter().map(|limited| self.standing(limited, false).0).collect()
     }
 
-    fn standing(&self, limited: &Limited) -> Standing {
+    /// Returns a limit's standing, and the fleet's figures behind it.
+    fn standing(&self, limited: &Limited, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
         let window = limited.table.grid.window_at(now);
         let limit = limited.amount;
+        let fleet = self.of.inner.fleet(window.start(), now);
         // Nobody has asked for a caller that is new.
-        let left = limited.table.part(self.id).accounts.left(self.id, now).unwrap_or(Left {
-            here: limit,
-            elsewhere: 0,
-            owed: 0,
-        });
-        let spendable = left.here.min(limit);
-        let margin_reachable = left.elsewhere.min(limit - spendable);
-        Standing {
+        let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
+        let figures = limited.table.part(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new);
+        let spendable = figures.here.min(limit);
+        let left = figures.fleet.left.min(limit);
+        let standing = Standing {
             quota,
             window_start: window.start(),
             window_end: window.end(),
             limit,
             vested: limit,
-            used: limit - spendable - margin_reachable,
-            margin_reachable,
+            used: limit - left,
+            margin_reachable: left.saturating_sub(spendable),
             margin_unreachable: 0,
             spendable,
-            debt: left.owed,
+            debt: figures.owed,
             resets_in: window.end().since(now),
-        }
+        };
+        (standing, figures.fleet)
     }
 
     /// Reserves in one of the limits; with a waker the request may wait.
@@ -168,8 +168,10 @@ impl Caller {
 
     #[cold]
     fn denied(&self, limited: &Limited, claim: Claim, no: No) -> CallerDenied {
-        let standing = Box::new(self.standing(limited));
         let requested = claim.amount(limited.quota.unit());
+        let (standing, usage) = self.standing(limited, no == No::Exhausted && requested <= limited.amount);
+        let used = usage.used.min(standing.used);
+        let standing = Box::new(Standing { used, margin_unreachable: standing.used - used, ..standing });
         let retry_after = standing.resets_in;
         let (inner, start) = (&self.of.inner, standing.window_start);
         // While it is open which replicas hold a long window, the limit is not known to be used up.
@@ -178,7 +180,12 @@ impl Caller {
         };
         let denied = match no {
             No::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
-            No::Exhausted if !is_pending() => Denied::Exhausted { standing, retry_after },
+            No::Exhausted if !is_pending() => {
+                let settled = usage.used.saturating_sub(usage.in_flight).min(used);
+                let may_fit_soon = settled.saturating_add(requested.max(1)) <= standing.limit;
+                let retry_after = if may_fit_soon { retry_after.min(RETRY) } else { retry_after };
+                Denied::Exhausted { standing, retry_after }
+            }
             No::Exhausted | No::Unanswered => {
                 let retry_after = retry_after.min(RETRY);
                 Denied::Unreachable { standing, retry_after, why: Obstacle::PeersSilent }

@@ -14,7 +14,7 @@ use crate::wallet::Till;
 /// A template: a quota for each value of some labels, as "20,000 tokens a minute for each api key".
 /// See [`Limiter::callers`].
 #[derive(Clone)]
-pub struct Callers(Arc<Template>);
+pub struct Callers(pub(super) Arc<Template>);
 
 /// Reserves for one caller. Cheap to clone; keep it where the caller's requests come often.
 pub struct Caller {
@@ -146,7 +146,7 @@ impl Callers {
         Self(self.0.with(|limited| Limited { quota: limited.quota.with_amount(amount), amount, ..limited }))
     }
 
-    /// Has room for so many callers in each window, instead of [`DEFAULT_CALLERS`](crate::DEFAULT_CALLERS): 200 bytes for
+    /// Has room for so many callers in each window, instead of [`DEFAULT_CALLERS`](crate::DEFAULT_CALLERS): about 200 bytes for
     /// each, and as many again for two seconds of each window.
     #[must_use]
     pub fn at_most(self, callers: usize) -> Self {

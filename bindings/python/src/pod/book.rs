@@ -451,7 +451,7 @@ impl Payer {
         let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
         let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
         let shown = parts::Shown { each: self.each.as_str().into(), who: self.shown.as_str().into() };
-        Ok(parts::Payer { caller: callers.caller(&self.values), slots: Arc::clone(slots), shown })
+        Ok(parts::Payer { caller: callers.with_fleet_figures().caller(&self.values), slots: Arc::clone(slots), shown })
     }
 }
 

@@ -1,0 +1,175 @@
+//! Usage reports and queries between a caller's home and the replicas that serve its requests.
+//!
+//! Every message about rights carries the sender's figures. The messages here cover requests that were served from
+//! local rights, and go to the home only (docs/decisions/0061).
+
+use std::time::Duration;
+
+use super::{Accounts, Left};
+use crate::callers::account::Account;
+use crate::callers::book::Name;
+use crate::callers::report::{self, Kind, Usage};
+use crate::ledger::{Fleet, ReplicaId, Say, Shared};
+use crate::quota::{CallerId, Key, Timestamp, WindowId};
+
+/// How long the home's figures are used without a new query.
+const FRESH: Duration = Duration::from_millis(250);
+
+/// A query that is older is taken for lost, and nobody waits for its reply.
+const REPLY_WITHIN: Duration = Duration::from_millis(50);
+
+/// All replicas together leave at most the limit divided by this unreported.
+const RESOLUTION: u64 = 32;
+
+/// A caller's figures in the running window.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Figures {
+    pub(crate) fleet: Usage,
+    /// The part of `fleet.left` that this replica holds.
+    pub(crate) here: u64,
+    /// Usage beyond all rights.
+    pub(crate) owed: u64,
+}
+
+impl Accounts {
+    /// Returns a caller's figures, if it has an account. `was_exhausted`: the home has just found too few rights.
+    pub(crate) fn figures(
+        &self,
+        caller: CallerId,
+        was_exhausted: bool,
+        fleet: &Fleet,
+        now: Timestamp,
+    ) -> Option<Figures> {
+        let Left { here, elsewhere, owed } = self.left(caller, now)?;
+        let name = self.running_name(caller, now);
+        let account = self.accounts.get(name)?;
+        let reported = || account.fleet_usage(name.start, self.shared(name, account, fleet), fleet);
+        // Without reports, rights that were given away count as used, and so do shares that the home could not recall.
+        let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
+        let by_rights = Usage { used: account.limit.saturating_sub(left), left, in_flight: 0 };
+        Some(Figures { fleet: self.reports_usage.then(reported).flatten().unwrap_or(by_rights), here, owed })
+    }
+
+    /// Exchanges usage reports from now on.
+    pub(crate) const fn report_usage(&mut self) {
+        self.reports_usage = true;
+    }
+
+    /// Reports to the caller's home and queries it, if the figures on either side are out of date.
+    pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Fleet, now: Timestamp) {
+        let now = self.advance(now);
+        let name = self.running_name(caller, now);
+        if self.accounts.get(name).is_some() || self.open(name, limit, fleet) {
+            self.report(name, true, fleet);
+        }
+    }
+
+    /// Returns whether the reply to a query is worth waiting for.
+    pub(crate) fn awaits_reply(&self, caller: CallerId, now: Timestamp) -> bool {
+        let account = self.accounts.get(self.running_name(caller, now));
+        let queried_at = account.and_then(|account| account.reports.as_ref()?.queried_at);
+        queried_at.is_some_and(|at| now.since(at) < REPLY_WITHIN)
+    }
+
+    /// Records that a request with this reservation has started.
+    pub(crate) fn begin_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
+        let name = Name { start, caller };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        account.in_flight = account.in_flight.saturating_add(amount);
+        self.report(name, true, fleet);
+    }
+
+    /// Records that the request has been settled.
+    pub(crate) fn end_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
+        let name = Name { start, caller };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        account.in_flight = account.in_flight.saturating_sub(amount);
+        if start == self.running.start() {
+            self.report(name, false, fleet);
+        }
+    }
+
+    /// Sends figures ahead of a message about rights.
+    pub(super) fn attach_usage(&mut self, name: Name, place: usize, say: Say, fleet: &Fleet) {
+        match say {
+            _ if !self.reports_usage => {}
+            Say::Give { .. } => self.send_usage(name, place, Kind::Summary, fleet),
+            Say::Ask { .. } | Say::Return { .. } | Say::HandOver => self.send_usage(name, place, Kind::Attached, fleet),
+            _ => {}
+        }
+    }
+
+    /// Stores a report, and replies if it is a query.
+    pub(super) fn hear_usage(&mut self, from: ReplicaId, name: Name, (kind, usage): (Kind, Usage), fleet: &Fleet) {
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        let known = account.others.len();
+        let place = account.place_of(from);
+        let other = &mut account.others[place];
+        other.sends_usage = true;
+        if kind == Kind::Summary {
+            let reports = account.reports();
+            (reports.received, reports.expires, reports.queried_at) = (Some(usage), self.now.plus(FRESH), None);
+            return;
+        }
+        other.usage = Some(usage);
+        // Its account is open, so it may have taken a share that the home has to recall later.
+        other.holds |= kind != Kind::Attached && (place == known || usage.left > 0);
+        if kind == Kind::Query {
+            self.send_usage(name, place, Kind::Summary, fleet);
+        }
+    }
+
+    fn send_usage(&mut self, name: Name, place: usize, kind: Kind, fleet: &Fleet) {
+        let Some(account) = self.accounts.get(name) else { return };
+        let (to, own) = (account.others[place].id, account.own_usage(name.start));
+        let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
+        let usage = match kind {
+            Kind::Summary => own.plus(account.sum_reports(Some(place), self.shared(name, account, fleet), fleet)),
+            _ => Usage { used: own.used.saturating_add(account.inherited(Some(place))), ..own },
+        };
+        if let Some(account) = self.accounts.get_mut(name).filter(|_| kind != Kind::Summary) {
+            account.reports().sent = Some(usage);
+        }
+        self.outbox.push((to, report::encode(key, WindowId::starting(name.start), name.caller, kind, usage)));
+    }
+
+    fn report(&mut self, name: Name, may_query: bool, fleet: &Fleet) {
+        if !self.reports_usage {
+            return;
+        }
+        let home = fleet.usage_home(name.caller, fleet.basis(&self.key, name.start));
+        let Some(account) = self.accounts.get_mut(name).filter(|_| home != fleet.me()) else { return };
+        let (own, limit, now) = (account.own_usage(name.start), account.limit, self.now);
+        // A replica that holds the whole limit has exact figures, and others get them when they recall its rights.
+        let holds_all = own.used.saturating_add(own.left) >= limit;
+        let is_in_debt = account.owed() > 0;
+        let reports = account.reports();
+        let step = (limit / RESOLUTION / fleet.size()).min(own.left).max(1);
+        let differs = |sent: Usage| sent.left.abs_diff(own.left) >= step || (is_in_debt && sent.used != own.used);
+        let has_changed = !holds_all && reports.sent.is_none_or(differs);
+        let has_settled = reports.sent.is_some_and(|sent| sent.in_flight > 0) && own.in_flight == 0;
+        let is_current = may_query && std::mem::take(&mut reports.came_with_rights);
+        let wants_reply = may_query && !holds_all && (now >= reports.expires || (has_changed && !is_current));
+        if wants_reply {
+            reports.expires = now.plus(FRESH);
+            reports.queried_at.get_or_insert(now);
+        } else if !has_changed && !has_settled {
+            return;
+        }
+        let place = account.place_of(home);
+        let sent = self.outbox.len();
+        self.send_usage(name, place, if wants_reply { Kind::Query } else { Kind::Update }, fleet);
+        if !wants_reply && !has_changed {
+            self.unhurried.extend(self.outbox.drain(sent..));
+        }
+    }
+
+    fn running_name(&self, caller: CallerId, now: Timestamp) -> Name {
+        Name { start: self.window_at(self.now.max(now)).start(), caller }
+    }
+
+    fn shared(&self, name: Name, account: &Account, fleet: &Fleet) -> Shared {
+        let start = fleet.basis(&self.key, name.start);
+        Shared { caller: name.caller, start, amount: account.limit, holders: self.shares.holders }
+    }
+}

@@ -1,0 +1,57 @@
+//! Usage reports as messages (docs/decisions/0061).
+//!
+//! A report travels as a [`Say::Received`] with a count that no handoff reaches, which earlier releases ignore. Its
+//! figures take the places of `given`, `had` and `owed`.
+
+use crate::ledger::{Say, Totals};
+use crate::quota::{CallerId, Key, WindowId};
+
+/// The count that stands for the first [`Kind`].
+const FIRST_KIND: u64 = 1 << 34;
+
+/// Figures of a caller's window. The latest ones replace earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Usage {
+    /// Reserved and not refunded.
+    pub(crate) used: u64,
+    /// Rights that can still be spent.
+    pub(crate) left: u64,
+    /// The part of `used` that is reserved by requests in flight.
+    pub(crate) in_flight: u64,
+}
+
+impl Usage {
+    pub(super) const fn plus(self, other: Self) -> Self {
+        Self {
+            used: self.used.saturating_add(other.used),
+            left: self.left.saturating_add(other.left),
+            in_flight: self.in_flight.saturating_add(other.in_flight),
+        }
+    }
+}
+
+/// The purpose of a report. The numbers are part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The sender's figures, ahead of a message about rights.
+    Attached = 0,
+    /// The sender's figures, which have changed.
+    Update = 1,
+    /// The same, and a request for a summary.
+    Query = 2,
+    /// From the home: the sum over all replicas except the receiver.
+    Summary = 3,
+}
+
+pub(super) const fn encode(key: Key, window: WindowId, caller: CallerId, kind: Kind, usage: Usage) -> Totals {
+    let say = Say::Received { callers: FIRST_KIND + kind as u64 };
+    Totals { key, window, caller, given: usage.used, had: usage.left, owed: usage.in_flight, say }
+}
+
+/// Returns `None` if the message is not a report.
+pub(super) fn decode(totals: &Totals) -> Option<(Kind, Usage)> {
+    let Say::Received { callers } = totals.say else { return None };
+    let mut kinds = [Kind::Attached, Kind::Update, Kind::Query, Kind::Summary].into_iter();
+    let kind = kinds.find(|kind| FIRST_KIND + *kind as u64 == callers)?;
+    Some((kind, Usage { used: totals.given, left: totals.had, in_flight: totals.owed }))
+}

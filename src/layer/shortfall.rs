@@ -1,0 +1,93 @@
+//! The cause of a 429 where Limit, Used and Requested do not show it, and the time to retry that follows from it.
+
+use std::time::Duration;
+
+use crate::{Denied, Obstacle, Standing};
+
+/// When to retry after a pod that is joining or leaving has rejected a request. The next one may reach another pod.
+const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
+
+/// When to retry while quota is held by a pod that does not respond, which may end at any moment.
+const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
+
+/// The latest retry while refunds may make room: a minute and its spread, so only longer windows are affected.
+const RETRY_AFTER_REFUNDS: Duration = Duration::from_secs(66);
+
+/// The kind of limit that rejected a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// A deployment's, of which requests in flight at this pod may refund so much.
+    Deployment {
+        refundable: u64,
+    },
+    Caller,
+}
+
+/// Returns when the client should try again. `None` means never.
+pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Option<Duration> {
+    let latest = match denied {
+        Denied::Unreachable { why: Obstacle::NotJoined | Obstacle::Leaving, .. } => RETRY_ELSEWHERE,
+        Denied::Unreachable { why: Obstacle::PeersSilent, .. } => RETRY_UNREACHABLE,
+        _ if refunds_can_make_room(denied, requested, scope) => RETRY_AFTER_REFUNDS,
+        _ => Duration::MAX,
+    };
+    Some(denied.retry_after()?.min(latest))
+}
+
+fn refunds_can_make_room(denied: &Denied, requested: u64, scope: Scope) -> bool {
+    let standing = denied.standing();
+    match scope {
+        Scope::Deployment { refundable } => {
+            refundable > 0 && standing.used.saturating_sub(refundable).saturating_add(requested) <= standing.vested
+        }
+        // A caller's limit names an earlier time than the end of its window only in that case.
+        Scope::Caller => denied.retry_after().is_some_and(|after| after < standing.resets_in),
+    }
+}
+
+/// Returns the clause that follows the figures. It is empty if `Used + Requested > Limit` says everything.
+pub(super) fn explain(denied: &Denied, requested: u64, scope: Scope) -> String {
+    let standing = denied.standing();
+    if let Denied::Unreachable { why, .. } = denied {
+        return format!("; the rest cannot be reached now ({why})");
+    }
+    // A caller's request may be admitted with less than it asks for, once the quota that is out of reach is back.
+    let is_missing_some =
+        scope == Scope::Caller && standing.margin_unreachable > 0 && denied.retry_after() < Some(standing.resets_in);
+    if is_missing_some || standing.vested.saturating_sub(standing.used) >= requested.max(1) {
+        return unavailable(standing, requested, scope);
+    }
+    if refunds_can_make_room(denied, requested, scope) {
+        return standing.vesting()
+            + "; Used includes reservations of requests in flight, whose unused part is refunded";
+    }
+    standing.vesting()
+}
+
+/// Explains why unused quota is not available to the request.
+fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
+    let available = standing.spendable.saturating_add(standing.margin_reachable);
+    if standing.spendable >= requested.max(1) {
+        return "; the rest is held for requests that are waiting ahead of this one".to_owned();
+    }
+    if available >= requested.max(1) {
+        return "; the rest is held by other pods and has not arrived yet".to_owned();
+    }
+    let for_classes = standing.remaining().saturating_sub(available).saturating_sub(standing.margin_unreachable);
+    let out_of_reach = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
+    let mut text = String::new();
+    if for_classes > 0 {
+        text += &format!("; {for_classes} of the rest are reserved for other classes");
+    }
+    if out_of_reach > 0 {
+        let cause = match scope {
+            Scope::Caller => "are held or were used by pods that are restarting, have stopped or cannot be reached",
+            Scope::Deployment { .. } => {
+                "are in transit between pods, belong to a pod that has stopped, or are held back as a safety margin or \
+                 to match the upstream's own limit"
+            }
+        };
+        text += &format!("; {out_of_reach} of the rest {cause}");
+    }
+    text + &standing.vesting()
+}
