@@ -150,10 +150,16 @@ impl Charge {
     }
 
     fn settle_to(&mut self, actual: Claim) {
+        let counting = self.meter.counts();
         if let Some(permit) = self.permit.take() {
-            permit.settle_claim(self.meter.counts().settled(self.reserved, actual));
+            permit.settle_claim(counting.settled(self.reserved, actual));
         }
-        self.callers.drain(..).for_each(|caller| caller.settle(actual, &*self.observer));
+        // Some providers count `max_tokens` whatever the request uses. Its caller pays that too, up to its bound.
+        let on_arrival = counting.settled(self.reserved, Claim::tokens(0)).amount(Unit::Tokens);
+        for caller in self.callers.drain(..) {
+            let least = on_arrival.min(caller.most(None, 0).amount(Unit::Tokens));
+            caller.settle(actual.with(Unit::Tokens, actual.amount(Unit::Tokens).max(least)), &*self.observer);
+        }
     }
 
     /// Charges callers the most that the upstream may have generated, unless it responded with an error. Reasoning and
@@ -285,8 +291,7 @@ impl Charge {
     fn settle_counted(&mut self) {
         if self.ends() {
             let prompt = self.tally.prompt().unwrap_or(self.reserved.amount(Unit::InputTokens));
-            let used = Claim::prompt_and_output(prompt, self.counted());
-            self.settle_to(if self.counted() == 0 { self.as_counted(used) } else { used });
+            self.settle_to(Claim::prompt_and_output(prompt, self.counted()));
         }
     }
 
@@ -298,14 +303,8 @@ impl Charge {
     /// Charges one request and no tokens, because the upstream refused to work on it.
     pub fn settle_rejected(&mut self) {
         if self.ends() {
-            self.settle_to(self.as_counted(Claim::tokens(0)));
+            self.settle_to(Claim::tokens(0));
         }
-    }
-
-    /// Returns what a request without output costs the deployment, and so its caller. Some providers count
-    /// `max_tokens` whatever becomes of the request.
-    fn as_counted(&self, used: Claim) -> Claim {
-        self.meter.counts().settled(self.reserved, used)
     }
 
     /// Charges the caller one request, although deployments are paid already: the last one has refused what it asks.

@@ -102,6 +102,17 @@ async fn a_burst_exceeds_the_limit_by_one_request_at_most_and_not_at_all_with_re
 }
 
 #[tokio::test]
+async fn a_caller_pays_the_max_tokens_that_its_provider_counts() {
+    // Azure adds its estimate of the prompt, whose bound is 25.
+    let cases = [("provider: openai", 9_000..=9_000), ("provider: azure", 9_001..=9_025), ("provider: groq", 15..=15)];
+    for (fields, charged) in cases {
+        let tenants = Tenants::new(LIMIT, fields).await;
+        assert_eq!(Answer::of(tenants.start("alice", &ask(10, Some(9_000)), (10, 5)).await).await.status, 200);
+        assert!(charged.contains(&tenants.charged()), "{fields}: {}", tenants.charged());
+    }
+}
+
+#[tokio::test]
 async fn the_bound_covers_all_choices_and_prompts_of_one_token_per_byte() {
     let mut body = ask(10, Some(1_000));
     body["n"] = json!(8);
