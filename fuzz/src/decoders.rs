@@ -11,10 +11,10 @@ use quotum::cluster::frame::{Frames, MAX_PAYLOAD};
 use quotum::cluster::inbox::{Content, Inbox};
 use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::config::pattern::Wildcard;
-use quotum::layer::parts::{Abridged, Profile};
+use quotum::layer::parts::{Abridged, MAX_INLINE, Profile, boundary, outline};
 use quotum::layer::{
     AnthropicMessages, Dialect, Estimate, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other,
-    ReadUsage, Report,
+    ReadUsage, Report, Tokenizer,
 };
 use quotum::ledger::{
     Contact, Directory, Gone, Keep, Message, PART, ReplicaId, RosterSettings, Saved, Slot, Timestamp,
@@ -145,7 +145,23 @@ pub fn usage(bytes: &[u8]) {
         }
         if let Ok((call, _)) = quotum::layer::parts::read(dialect, Bytes::copy_from_slice(bytes)) {
             assert!(call.choices > 0 && !call.body.is_empty());
+            assert_eq!(dialect.prompt(&call, Tokenizer::Bytes), call.prompt);
         }
+    }
+    outlined(dialects[bytes.len() % dialects.len()], bytes, None);
+}
+
+/// A body that blanks make large: its outline is read and edited like the whole of it.
+fn outlined(dialect: &dyn Dialect, bytes: &[u8], boundary: Option<&str>) {
+    let body = Bytes::from([bytes, &[b' '; MAX_INLINE + 1]].concat());
+    let Ok((outline, bulk)) = outline(&body, boundary) else { return };
+    assert!(bulk.pieces(outline.clone()).concat() == body);
+    let Ok((call, prompt)) = dialect.read_outline(outline, &bulk) else { return };
+    let edited = bulk.pieces(call.body_for(Some("another"))).concat();
+    // A form whose first line is not its boundary may be read differently.
+    if boundary.is_none_or(|boundary| bytes.starts_with(format!("--{boundary}\r\n").as_bytes())) {
+        let (whole, expected) = dialect.read(body).expect("its outline was read");
+        assert!(prompt == expected && call.model == whole.model && edited == whole.body_for(Some("another")));
     }
 }
 
@@ -156,6 +172,7 @@ pub fn form(bytes: &[u8]) {
     if let Ok(call) = Other::new("/images/edits", &kind).call(Bytes::copy_from_slice(body)) {
         assert!(!call.model.is_empty() && !call.body_for(Some("another")).is_empty());
     }
+    outlined(&Other::new("/images/edits", &kind), body, boundary(&kind).as_deref());
 }
 
 /// A config file, ours or LiteLLM's: understood or refused with a place, and shown without secrets.

@@ -10,8 +10,12 @@ const MAX_STRING: usize = 256;
 /// The longest array that is kept, counted without its long strings.
 const MAX_ARRAY: usize = 16 << 10;
 
+/// The longest object that is kept directly below the top. In an event it holds the whole response, with its usage.
+/// Deeper objects count as arrays.
+const MAX_OBJECT: usize = 96 << 10;
+
 /// The most bytes that are kept in all. No known API sends an object with so many fields.
-const MAX_KEPT: usize = 1 << 20;
+const MAX_KEPT: usize = 128 << 10;
 
 /// A JSON text that is shortened while it comes in.
 #[derive(Debug, Default)]
@@ -21,6 +25,8 @@ pub struct Abridged {
     depth: usize,
     /// Where the outermost open array begins in `kept`, and at which depth.
     array: Option<(usize, usize)>,
+    /// Where the open object directly below the top begins in `kept`.
+    object: Option<usize>,
     /// Whether that array is too long, so that nothing is kept until it ends.
     leaving_out: bool,
 }
@@ -85,8 +91,10 @@ impl Abridged {
             b'"' => self.at = At::String { start: self.kept.len() },
             b'[' | b'{' => {
                 self.depth += 1;
-                if byte == b'[' && self.array.is_none() {
-                    self.array = Some((self.kept.len(), self.depth));
+                match (self.array, byte, self.depth) {
+                    (Some(_), ..) | (None, b'{', 1) => {}
+                    (None, b'{', 2) => self.object = Some(self.kept.len()),
+                    _ => self.array = Some((self.kept.len(), self.depth)),
                 }
             }
             b']' | b'}' => {
@@ -96,10 +104,14 @@ impl Abridged {
                     (self.array, self.leaving_out) = (None, false);
                 }
                 self.depth = self.depth.saturating_sub(1);
+                self.object = self.object.filter(|_| self.depth >= 2);
             }
             _ => {}
         }
         self.keep(&[byte]);
+        if let Some(start) = self.object.take_if(|start| self.kept.len() - *start > MAX_OBJECT) {
+            self.array = Some((start, 2));
+        }
         if let Some((start, _)) = self.array
             && self.kept.len() - start > MAX_ARRAY
         {
@@ -153,6 +165,14 @@ mod tests {
         for size in [1, 2, 3, 7, 1_000, text.len()] {
             assert_eq!(abridged(text.as_bytes().chunks(size)), left, "pieces of {size}");
         }
+    }
+
+    #[test]
+    fn usage_is_kept_behind_objects_with_many_fields() {
+        let many = format!(r#"{{{}"z":0}}"#, r#""a":{"b":"c"},"#.repeat(20_000));
+        let text = format!(r#"{{"metadata":{many},"response":{{"schema":{many},"usage":{{"n":1}}}},"usage":7}}"#);
+        let left = r#"{"metadata":{},"response":{"schema":{},"usage":{"n":1}},"usage":7}"#;
+        assert_eq!(abridged(text.as_bytes().chunks(999)), left);
     }
 
     #[test]

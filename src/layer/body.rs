@@ -13,6 +13,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep};
 
 use super::abridged::{Abridged, without_bulk};
+use super::allowance::Allowance;
 use super::charge::Charge;
 use super::dialect::Dialect;
 use super::settle::Settle;
@@ -21,9 +22,9 @@ use super::sse::Events;
 /// Why a body broke off.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The longest answer of which every byte is kept, to read its usage at the end. A longer one is shortened, as
-/// [`Abridged`] does.
-const MAX_ANSWER: usize = 8 << 20;
+/// The longest response of which every byte is kept, to read its usage at the end. A longer one is shortened, as
+/// [`Abridged`] does, and so is one that the [`Allowance`] has no room for.
+const MAX_ANSWER: usize = 1 << 20;
 
 /// How long a broken answer stays open after its last words. When a body fails, hyper throws away everything that it
 /// has not written yet, even the head; on a connection that is read this is long enough to write it.
@@ -56,18 +57,21 @@ pub struct Came {
     text: Vec<u8>,
     long: Option<Abridged>,
     bytes: u64,
+    allowance: Allowance,
 }
 
 impl Came {
     fn push(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
-        if self.long.is_none() && self.text.len() + bytes.len() <= MAX_ANSWER {
+        let length = self.text.len() + bytes.len();
+        if self.long.is_none() && length <= MAX_ANSWER && self.allowance.resize(length) {
             return self.text.extend_from_slice(bytes);
         }
         let before = std::mem::take(&mut self.text);
         let long = self.long.get_or_insert_default();
         long.push(&before);
         long.push(bytes);
+        self.allowance.resize(0);
     }
 
     fn text(&self) -> &[u8] {
@@ -76,7 +80,8 @@ impl Came {
 
     /// Returns an upper bound of the tokens that were generated.
     fn text_bytes(&self, dialect: &dyn Dialect) -> u64 {
-        if self.long.is_some() { self.bytes } else { dialect.text_bytes(self.text()) }
+        let kept = dialect.text_bytes(self.text());
+        if self.long.is_some() { kept.max(self.bytes) } else { kept }
     }
 }
 
@@ -320,6 +325,27 @@ where
         match self.form {
             Form::Whole { .. } | Form::Unreadable => self.inner.size_hint(),
             Form::Stream { .. } => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use allocation_counter::measure;
+
+    use super::*;
+    use crate::layer::{OpenAiChat, ReadUsage, Report};
+
+    #[test]
+    fn a_long_response_is_not_held_and_its_usage_is_read() {
+        for (allowance, bytes, most) in
+            [(Allowance::default(), 7 << 20, 2 << 20), (Allowance::exhausted(), 900_000, 80_000)]
+        {
+            let text = format!(r#"{{"choices":[{{"text":"{}"}}],"usage":{{"total_tokens":7}}}}"#, "x".repeat(bytes));
+            let mut came = Came { allowance, ..Came::default() };
+            assert!(measure(|| text.as_bytes().chunks(8 << 10).for_each(|piece| came.push(piece))).bytes_max < most);
+            assert!(matches!(OpenAiChat.report(came.text()), Report::Told(_)));
+            assert!(came.text_bytes(&OpenAiChat) >= bytes as u64);
         }
     }
 }

@@ -26,6 +26,7 @@
 //! APIs implements both, and so can yours.
 
 mod abridged;
+mod allowance;
 mod answer;
 mod body;
 mod burndown;
@@ -38,6 +39,7 @@ mod experience;
 mod flight;
 mod metering;
 mod observer;
+mod offload;
 mod payers;
 mod profile;
 mod prompts;
@@ -91,8 +93,11 @@ pub mod parts {
     pub use super::counting::{Counted, Counting};
     pub use super::date::parse_go_duration;
     pub use super::demand::Demand;
-    pub use super::dialect::{Prompt, field, read, with_model, with_unset, without};
+    pub use super::dialect::{
+        Bulk, MAX_INLINE, Prompt, boundary, field, mend, outline, read, with_model, with_unset, without,
+    };
     pub use super::metering::Meter;
+    pub use super::offload::{LARGE, Turns, offload};
     pub use super::payers::{Paid, Payer, Shown, reserve};
     pub use super::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::prompts::Prompts;

@@ -1,14 +1,14 @@
 //! The upper bounds of a request's prompt, one for each tokenizer that a deployment counts with.
 //!
 //! Knows in which threads text may be counted. Must not know how text is counted or who asks. The invariant it keeps: a
-//! runtime thread never counts for longer than a short prompt takes, and counting takes at most half of the processors.
+//! runtime thread never counts for longer than a short prompt takes, and longer ones are offloaded.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
-use super::dialect::{Call, Dialect, Images, Prompt, Sight};
+use super::dialect::{Bulk, Call, Dialect, Images, Prompt, Sight};
+use super::offload::{Turns, offload};
 use super::sizes::{Kind, Sizes};
 use super::tokenizer::Tokenizer;
 
@@ -18,11 +18,6 @@ const INLINE_BYTES: usize = 30 << 10;
 
 /// How many times as long the worst non-ASCII text takes per byte as the worst ASCII.
 const NON_ASCII_FACTOR: usize = 30;
-
-/// How many prompts are counted in threads of their own at the same time: half of the processors, so that long prompts
-/// delay only one another.
-static COUNTERS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, |all| all.get().div_ceil(2))));
 
 /// The bounds of one prompt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +54,17 @@ impl Prompts {
         (call, prompt): (&Call, Prompt),
         wanted: impl IntoIterator<Item = Tokenizer>,
     ) -> Self {
+        Self::count_outline(dialect, (call, prompt), &Bulk::default(), wanted, || None).await
+    }
+
+    /// Returns the same for a call whose body is an outline. `turns` returns its caller's, if counting takes long.
+    pub async fn count_outline(
+        dialect: &Arc<dyn Dialect>,
+        (call, prompt): (&Call, Prompt),
+        bulk: &Bulk,
+        wanted: impl IntoIterator<Item = Tokenizer>,
+        turns: impl Fn() -> Option<Turns>,
+    ) -> Self {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
         }
@@ -71,10 +77,10 @@ impl Prompts {
         let mut prompts =
             Self { sizes: prompt.sizes(), images: prompt.images, sight: prompt.sight(&call.model), ..Self::new(call) };
         if o200k {
-            prompts.o200k = count(dialect, call, Tokenizer::O200k).await;
+            prompts.o200k = count(dialect, (call, bulk), Tokenizer::O200k, &turns).await;
         }
         if cl100k {
-            prompts.cl100k = count(dialect, call, Tokenizer::Cl100k).await;
+            prompts.cl100k = count(dialect, (call, bulk), Tokenizer::Cl100k, &turns).await;
         }
         prompts
     }
@@ -103,28 +109,30 @@ impl Prompts {
     }
 }
 
-async fn count(dialect: &Arc<dyn Dialect>, call: &Call, tokenizer: Tokenizer) -> Option<u64> {
-    if is_quick_to_count(&call.body) && tokenizer.is_loaded() {
-        return Some(dialect.prompt(call, tokenizer));
+async fn count(
+    dialect: &Arc<dyn Dialect>,
+    (call, bulk): (&Call, &Bulk),
+    tokenizer: Tokenizer,
+    turns: &impl Fn() -> Option<Turns>,
+) -> Option<u64> {
+    let length = bulk.length(&call.body);
+    let cost = || match bulk.is_empty() {
+        true => cost(&call.body),
+        false => bulk.pieces(call.body.clone()).iter().map(|piece| cost(piece)).sum(),
+    };
+    if length <= INLINE_BYTES && cost() <= INLINE_BYTES && tokenizer.is_loaded() {
+        return Some(dialect.outline_prompt(call, bulk, tokenizer));
     }
-    let dialect = dialect.clone();
-    let call = call.clone();
-    let permit = COUNTERS.acquire().await.ok()?;
-    let counted = tokio::task::spawn_blocking(move || {
-        let _until_counted = permit;
-        dialect.prompt(&call, tokenizer)
-    });
-    counted.await.ok()
+    let (dialect, call, bulk) = (dialect.clone(), call.clone(), bulk.clone());
+    Box::pin(offload(length, turns(), move || dialect.outline_prompt(&call, &bulk, tokenizer))).await
 }
 
-fn is_quick_to_count(body: &[u8]) -> bool {
-    if body.len() > INLINE_BYTES {
-        return false;
-    }
+/// Returns how many bytes of ASCII take as long to count as this body may.
+fn cost(body: &[u8]) -> usize {
     // A JSON escape such as `\u4e2d` stands for up to three bytes.
     let escapes = body.windows(2).filter(|pair| pair == br"\u").count();
     let non_ascii = body.iter().filter(|byte| !byte.is_ascii()).count() + 3 * escapes;
-    body.len() + non_ascii * (NON_ASCII_FACTOR - 1) <= INLINE_BYTES
+    body.len() + non_ascii * (NON_ASCII_FACTOR - 1)
 }
 
 #[cfg(test)]
@@ -134,7 +142,7 @@ mod tests {
     #[test]
     fn text_that_may_be_slow_to_count_leaves_the_runtimes_thread() {
         for (unit, quick, slow) in [("a", 30_000, 31_000), ("中", 340, 350), (r"\u4e2d", 330, 340)] {
-            assert_eq!([quick, slow].map(|times| is_quick_to_count(unit.repeat(times).as_bytes())), [true, false]);
+            assert_eq!([quick, slow].map(|times| cost(unit.repeat(times).as_bytes()) <= INLINE_BYTES), [true, false]);
         }
     }
 }

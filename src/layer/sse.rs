@@ -8,9 +8,10 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::abridged::Abridged;
+use super::allowance::Allowance;
 
 /// The longest event that is held back until it is complete. A longer one passes as it comes, and is read in a
-/// shortened form.
+/// shortened form. So does one that the [`Allowance`] has no room for.
 const MAX_EVENT: usize = 1 << 20;
 
 /// Cuts a stream into events.
@@ -23,6 +24,8 @@ pub struct Events {
     half: Option<bool>,
     /// An event that is too long to be held back.
     long: Option<Long>,
+    /// Covers `pending`, and a completed event until the next piece is read, because its reader may not take it.
+    allowance: Allowance,
 }
 
 /// What is known of an event that is too long to be held back.
@@ -110,10 +113,11 @@ impl Events {
         let mut next = None;
         // Most pieces are whole events that all pass, and those are not copied.
         let seen = self.pending.len();
+        let may_hold = self.allowance.resize(if seen > 0 { seen + bytes.len() } else { 0 });
         if seen > 0 {
             self.pending.extend_from_slice(&bytes);
             next = event_end(&self.pending, 0, seen);
-            if next.is_none() && self.pending.len() <= MAX_EVENT {
+            if next.is_none() && self.pending.len() <= MAX_EVENT && may_hold {
                 return Bytes::new();
             }
             bytes = Bytes::from(std::mem::take(&mut self.pending));
@@ -144,7 +148,8 @@ impl Events {
             start = end;
             next = event_end(&bytes, start, start);
         }
-        if bytes.len() - start > MAX_EVENT {
+        let unfinished = bytes.len() - start;
+        if unfinished > MAX_EVENT || !self.allowance.grow_to(unfinished) {
             // It passes even if `keep` would refuse it, because the rest of it will.
             let mut long = Long::default();
             long.push(&bytes[start..]);
@@ -326,6 +331,15 @@ mod tests {
                 assert!(seen[1].len() <= long + 60 && seen[1].ends_with("\"usage\":{\"total_tokens\":7}}"), "{size}");
             }
         }
+    }
+
+    #[test]
+    fn an_event_is_not_held_while_other_responses_use_the_allowance() {
+        let text = picture(MAX_EVENT / 2, "\n");
+        let mut events = Events { allowance: Allowance::exhausted(), ..Events::default() };
+        let (passed, seen) = pushed(&mut events, text.as_bytes().chunks(10_000), "");
+        assert!(passed == text);
+        assert_eq!(seen[1].replace(' ', ""), r#"{"b64":"","usage":{"total_tokens":7}}"#);
     }
 
     #[test]

@@ -53,7 +53,7 @@ const ALLOWANCE: usize = 16;
 
 /// How many bytes are counted in one piece. The time for a text without spaces grows faster than its length, and pieces
 /// keep it in proportion.
-const PIECE: usize = 4 << 10;
+pub(super) const PIECE: usize = 4 << 10;
 
 /// How many bytes of one request are counted. The rest counts with its bytes. 256 KiB of ASCII, which are 60,000 tokens
 /// and more, take at most 40 ms of a core; see [`cost`] for other text.

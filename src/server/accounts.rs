@@ -3,27 +3,31 @@
 //! Knows how an account is found, and which of several answers is for the caller. Must not know limits, because what a model
 //! has made was paid for then.
 
-use std::borrow::Cow;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Response, StatusCode};
+use axum::http::{Response, StatusCode};
 use http_body::Body as _;
 use serde_json::{Map, Value};
 use tower_http::timeout::TimeoutBody;
 
 use super::address::Address;
+use super::buffer::Buffer;
 use super::exchange::{clean, failed};
+use super::intake::Ticket;
 use super::kept::Kept;
 use super::models::Models;
+use super::parsed;
 use super::proxy::{Proxy, other, unknown_model};
 use super::reason::Failure;
 use super::refused::{self, Seen};
 use super::served::Served;
 use super::upstream::Target;
 use crate::layer::parts::refusal::Refusal;
+use crate::layer::parts::{self, Bulk};
 use crate::layer::{Estimate as _, Family};
 
 /// How long one deployment may take to say whether it has a response.
@@ -52,17 +56,35 @@ fn weight(sent: Result<StatusCode, &Failure>) -> u8 {
 impl Proxy {
     /// Passes a request on to the account that keeps what it is about: the one where that was found before, else the first
     /// that does not say that there is none.
-    pub(super) async fn fetch(&self, kept: &Kept, head: &Parts, body: &mut Body) -> Result<Response<Body>, Refusal> {
+    pub(super) async fn fetch(
+        &self,
+        kept: &Kept,
+        head: &Parts,
+        ticket: &Ticket<'_>,
+        body: &mut Body,
+    ) -> Result<Response<Body>, Refusal> {
         self.refuse_caller(&head.headers)?;
-        let (body, _held) = self.intake.read(&head.headers, body).await?;
+        let buffer = ticket.read(head, body).await?;
         let address = Address::of(head.uri.path());
+        let boundary = parsed::boundary(&head.headers);
+        let reader =
+            (matches!(kept, Kept::New) && address.model.is_none()).then(|| other(address.below, &head.headers));
+        let parse = move |buffer: Buffer| {
+            let body = Arc::new(buffer).share();
+            let (body, bulk) = parts::outline(&body, boundary.as_deref()).unwrap_or_else(|_| Bulk::opaque(&body));
+            let read = reader.and_then(|reader| reader.read_outline(body.clone(), &bulk).ok());
+            (body, bulk, read.map(|(call, _)| call.model))
+        };
+        let (body, bulk, model) = ticket.parse(buffer, parse).await?;
+        let _outline = ticket.charge_outline(&body).await?;
         let query = head.uri.query();
         let family = Family::of_caller(&head.headers);
-        let to = Target { method: &head.method, path: address.below, query, family, version: head.version };
+        let to =
+            Target { method: &head.method, path: address.below, query, family, version: head.version, bulk: &bulk };
         let models = self.models();
         let (mut asked, known) = match kept {
             Kept::One(id) => (accounts(models.all(), to), self.holders.of(id)),
-            Kept::New => (vec![keeper(&models, address.model, &head.headers, &body, to)?], None),
+            Kept::New => (vec![keeper(&models, address.model.map(String::from).or(model), to)?], None),
         };
         asked.sort_by_key(|served| (known.as_ref() != Some(&served.configured.id), served.upstream.family() != family));
         let is_alone = asked.len() == 1;
@@ -120,15 +142,7 @@ fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'
 
 /// Returns where something new is kept: at the first account of the model that is named, where later requests find it, or else
 /// at the only one of the caller's API.
-fn keeper<'a>(
-    models: &'a Models,
-    named: Option<Cow<'_, str>>,
-    headers: &HeaderMap,
-    body: &Bytes,
-    to: Target<'_>,
-) -> Result<&'a Served, Refusal> {
-    let named =
-        named.map(Cow::into_owned).or_else(|| other(to.path, headers).call(body.clone()).ok().map(|call| call.model));
+fn keeper<'a>(models: &'a Models, named: Option<String>, to: Target<'_>) -> Result<&'a Served, Refusal> {
     let mut accounts = match &named {
         Some(model) => accounts(models.get(model).ok_or_else(|| unknown_model(model))?.all(), to),
         None => accounts(models.all(), to),

@@ -124,6 +124,13 @@ impl Callers {
         self.known().find(headers).is_some()
     }
 
+    /// Returns the hash of a request's key if it is known, and the user that the request names if that is a gateway's.
+    pub(super) fn identify<'a>(&self, headers: &'a HeaderMap) -> Option<(KeyHash, Option<&'a HeaderValue>)> {
+        let known = self.known();
+        let (hash, key) = known.find(headers)?;
+        Some((hash, key.known.headers.get(USER).and_then(|header| headers.get(header))))
+    }
+
     /// Reserves in all limits of who asks.
     ///
     /// # Errors

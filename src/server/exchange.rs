@@ -69,7 +69,8 @@ impl Proxy {
         let meters = || all().flat_map(Routes::all).map(|served| &*served.limits.meter);
         let for_callers = self.callers.limits_tokens();
         let tokenizers = meters().map(|meter| if for_callers { meter.model_tokenizer() } else { meter.tokenizer() });
-        let prompts = &Prompts::count(dialect, (call, prompt), tokenizers).await;
+        let turns = || self.intake.turns(head.tenant);
+        let prompts = &Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;
         // First, because a caller's own limits reject most often, and at once.
         let demand = Demand::new((call, prompts), meters());
         let model = routes.all().next().map(|served| served.configured.charged_model(&call.model));

@@ -20,15 +20,17 @@ use serde_json::{Value, json};
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
 
 use super::address::{Address, BASES};
+use super::budget::Tenant;
 use super::callers::{Asker, Callers};
 use super::client::Client;
 use super::credentials::Credentials;
 use super::identity::Tokens;
-use super::intake::Intake;
+use super::intake::{Intake, Ticket};
 use super::kept::{Holders, Kept, is_uncharged};
 use super::models::Models;
 use super::outcome::Outcomes;
 use super::overrides::Overrides;
+use super::parsed::{self, Parsed};
 use super::routing::Place;
 use super::sender::{Addresses, Sender};
 use super::served::Served;
@@ -69,6 +71,7 @@ pub(crate) struct Proxy {
 pub(super) struct Head {
     pub(super) parts: Parts,
     pub(super) from: Option<IpAddr>,
+    pub(super) tenant: Tenant,
 }
 
 impl Proxy {
@@ -171,13 +174,27 @@ impl Proxy {
         request: Request,
     ) -> Response<Body> {
         let (parts, mut body) = request.into_parts();
-        let head = Head { parts, from };
-        match self.serve(&dialect, &head, &mut body).await {
-            Ok(response) => response,
-            Err(refusal) => {
-                self.intake.discard(&head.parts, body).await;
-                refusal.response(dialect.family())
-            }
+        let head = Head { tenant: self.tenant(&parts.headers, from), parts, from };
+        let ticket = self.intake.ticket(head.tenant);
+        let refusal = tokio::select! {
+            biased;
+            served = self.serve(&dialect, &head, &ticket, &mut body) => match served {
+                Ok(response) => return response,
+                Err(refusal) => refusal,
+            },
+            refusal = ticket.evicted() => refusal,
+        };
+        self.intake.reject(&head.parts, body, refusal, dialect.family()).await
+    }
+
+    /// Returns the tenant whose share of memory and upload slots a request uses.
+    fn tenant(&self, headers: &HeaderMap, from: Option<IpAddr>) -> Tenant {
+        let credentials = &self.credentials;
+        match self.callers.identify(headers) {
+            Some((key, user)) => Tenant { credential: credentials.hash(&key), user: credentials.hash(&user) },
+            None if self.requires_key => Tenant { credential: credentials.caller(headers).unwrap_or(0), user: 0 },
+            // A request without an address comes from this process.
+            None => Tenant { credential: credentials.hash(&from.unwrap_or(IpAddr::from([127, 0, 0, 1]))), user: 0 },
         }
     }
 
@@ -186,8 +203,7 @@ impl Proxy {
         let (head, body) = request.into_parts();
         let refused = refuse_browser(&head).or_else(|| self.refuse_caller(&head.headers).err());
         let refusal = refused.unwrap_or_else(|| refusal(&head));
-        self.intake.discard(&head, body).await;
-        refusal.response(family(head.uri.path()))
+        self.intake.reject(&head, body, refusal, family(head.uri.path())).await
     }
 
     /// Serves one request in one dialect.
@@ -195,6 +211,7 @@ impl Proxy {
         &self,
         dialect: &Arc<dyn Dialect>,
         asked: &Head,
+        ticket: &Ticket<'_>,
         body: &mut Body,
     ) -> Result<Response<Body>, Refusal> {
         let head = &asked.parts;
@@ -202,29 +219,30 @@ impl Proxy {
         if dialect.is_known() {
             refuse_type(&head.headers)?;
         }
-        // `_held` counts the body's bytes until the answer begins, because the upstream has them all then.
-        let (mut body, _held) = self.intake.read(&head.headers, body).await?;
-        if let Some(model) = Address::of(head.uri.path()).model {
-            body = parts::with_model(&body, &model).unwrap_or(body);
-        }
-        let (mut call, prompt) =
-            parts::read(&**dialect, body).map_err(|bad| match (dialect.is_known(), bad.param) {
-                (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
-                _ => mend(bad),
-            })?;
-        let models = self.models();
-        let routes = models.get(&call.model).ok_or_else(|| match Other::usual_model(dialect.path()) {
-            Some(usual) if usual == call.model => unnamed_model(usual),
-            _ => unknown_model(&call.model),
+        // The body stays charged until the response begins, because another attempt may need it until then.
+        let buffer = ticket.read(head, body).await?;
+        let (reader, boundary) = (Arc::clone(dialect), parsed::boundary(&head.headers));
+        let model = Address::of(head.uri.path()).model.map(String::from);
+        let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
+        let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
+            (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
+            _ => mend(bad),
         })?;
-        if routes.all().any(|served| served.configured.access.refuses_guardrails) && call.asks_for_guardrails() {
+        let _outline = ticket.charge_outline(&parsed.call.body).await?;
+        let models = self.models();
+        let routes = models.get(&parsed.call.model).ok_or_else(|| match Other::usual_model(dialect.path()) {
+            Some(usual) if usual == parsed.call.model => unnamed_model(usual),
+            _ => unknown_model(&parsed.call.model),
+        })?;
+        if routes.all().any(|served| served.configured.access.refuses_guardrails) && parsed.asks_for_guardrails() {
             return Err(unguarded());
         }
+        let (call, prompt) = (&mut parsed.call, parsed.prompt);
         let first = routes.all().min_by_key(|served| served.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
         let limits_models = || self.callers.limits_models();
         let overrides =
-            Overrides::take(&first.configured, (&mut call, &prompt), dialect.path(), limits_models).map_err(mend)?;
+            Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(mend)?;
         let family = dialect.family();
         let to = Target {
             method: &head.method,
@@ -232,11 +250,12 @@ impl Proxy {
             query: head.uri.query(),
             family,
             version: head.version,
+            bulk: &parsed.bulk,
         };
         if !routes.all().all(|served| served.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        self.exchange(dialect, asked, (&call, prompt), to, (&models, routes, &overrides)).await
+        self.exchange(dialect, asked, (call, prompt), to, (&models, routes, &overrides)).await
     }
 
     /// Refuses a caller without an accepted credential, or with too many headers.
@@ -392,14 +411,17 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     let address = Address::of(request.uri().path());
     let path = address.below;
     if let Some(kept) = Kept::of(request.method(), path, proxy.with_uncharged).filter(|_| !leads_elsewhere(path)) {
+        let ticket = proxy.intake.ticket(proxy.tenant(request.headers(), sender(&request)));
         let (head, mut body) = request.into_parts();
-        return match proxy.fetch(&kept, &head, &mut body).await {
-            Ok(response) => response,
-            Err(refusal) => {
-                proxy.intake.discard(&head, body).await;
-                refusal.response(Family::of_caller(&head.headers))
-            }
+        let refusal = tokio::select! {
+            biased;
+            fetched = proxy.fetch(&kept, &head, &ticket, &mut body) => match fetched {
+                Ok(response) => return response,
+                Err(refusal) => refusal,
+            },
+            refusal = ticket.evicted() => refusal,
         };
+        return proxy.intake.reject(&head, body, refusal, Family::of_caller(&head.headers)).await;
     }
     let dialect = other(path, request.headers());
     let may_name_a_model = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);

@@ -3,6 +3,7 @@
 //! Knows how AWS's Signature Version 4 is written for Bedrock. Must not know where the keys stand. The invariant it
 //! keeps: the secret key never leaves this process.
 
+use axum::body::Bytes;
 use axum::http::{HeaderValue, Request, header};
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -16,16 +17,29 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_')
 const DATE: &str = "x-amz-date";
 const SESSION: &str = "x-amz-security-token";
 
-/// Signs a request to Bedrock, for the next five minutes. Returns `None` if a key is not a valid header value.
-pub(super) fn sign<B>(request: &mut Request<B>, body: &[u8], keys: &AwsKeys, now: Timestamp) -> Option<()> {
-    sign_for("bedrock", request, body, keys, now)
+/// Returns the digest of a body that is signed. Other tasks run between its chunks.
+pub(super) async fn digest_of(chunks: impl Iterator<Item = Bytes>) -> Vec<u8> {
+    let mut context = digest::Context::new(&digest::SHA256);
+    for (number, chunk) in chunks.enumerate() {
+        if number > 0 {
+            tokio::task::yield_now().await;
+        }
+        context.update(&chunk);
+    }
+    context.finish().as_ref().to_vec()
+}
+
+/// Signs a request to Bedrock whose body has this digest, for the next five minutes. Returns
+/// `None` if a key is not a valid header value.
+pub(super) fn sign<B>(request: &mut Request<B>, body_digest: &[u8], keys: &AwsKeys, now: Timestamp) -> Option<()> {
+    sign_for("bedrock", request, body_digest, keys, now)
 }
 
 /// Signs a request to any AWS service.
 pub(super) fn sign_for<B>(
     service: &str,
     request: &mut Request<B>,
-    body: &[u8],
+    body_digest: &[u8],
     keys: &AwsKeys,
     now: Timestamp,
 ) -> Option<()> {
@@ -42,7 +56,7 @@ pub(super) fn sign_for<B>(
     query.sort_unstable();
     let query = query.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&");
     let path = utf8_percent_encode(uri.path(), PATH);
-    let content = hex(digest::digest(&digest::SHA256, body).as_ref());
+    let content = hex(body_digest);
     let whole = format!("{}\n{path}\n{query}\n{lines}\n{names}\n{content}", request.method());
     let whole = hex(digest::digest(&digest::SHA256, whole.as_bytes()).as_ref());
     let mut key = format!("AWS4{}", keys.secret.reveal()).into_bytes();
@@ -85,9 +99,9 @@ mod tests {
     use crate::config::Secret;
 
     /// The signatures are what botocore 1.45.2 makes of the same requests.
-    #[test]
-    fn a_request_is_signed_as_by_awss_own_library() {
-        let body = br#"{"model":"m"}"#;
+    #[tokio::test]
+    async fn a_request_is_signed_as_by_awss_own_library() {
+        let body = &digest_of([r#"{"model":"#, r#""m"}"#].into_iter().map(Bytes::from)).await;
         for (address, session, signature) in [
             (
                 "https://bedrock-runtime.eu-west-1.amazonaws.com/anthropic/v1/messages",

@@ -17,13 +17,13 @@ use jiff::Timestamp;
 use thread_local::ThreadLocal;
 use tokio::time::{Instant, timeout_at};
 
-use super::client::{Client, ResponseBody, Slot};
+use super::client::{Client, Payload, ResponseBody, Slot};
 use super::identity::{Lease, Token};
 use super::reason::Failure;
 use super::{signature, vertex};
 use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
-use crate::layer::parts::{field, with_model};
+use crate::layer::parts::{Bulk, field, with_model};
 
 /// The most bytes of a path and its query: the type of an address holds no more.
 const MAX_TARGET: usize = u16::MAX as usize - 1;
@@ -39,6 +39,8 @@ pub(crate) struct Target<'a> {
     pub(crate) family: Family,
     /// The version of HTTP that the caller speaks.
     pub(crate) version: Version,
+    /// The long values of the body, which is an outline.
+    pub(crate) bulk: &'a Bulk,
 }
 
 /// One deployment's upstream.
@@ -57,7 +59,7 @@ pub(crate) struct Upstream {
 /// A request with its credentials and a connection that has room for it.
 pub(super) struct Prepared {
     slot: Slot,
-    request: Request<Bytes>,
+    request: Request<Payload>,
     /// The expiring credential in the request, if it has one.
     lease: Option<Arc<Lease>>,
     /// When `timeouts.first_byte` ends.
@@ -112,6 +114,7 @@ impl Upstream {
             Some((path, body)) => (Cow::from(path), None, body),
             None => (Cow::from(to.path), to.query, body),
         };
+        let body = Payload::from(to.bulk.pieces(body));
         let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
         *request.uri_mut() =
@@ -120,11 +123,13 @@ impl Upstream {
         let mut lease = None;
         if let Some(token) = &self.token {
             let current = lease.insert(Box::pin(token.lease()).await.map_err(Failure::Unreachable)?);
-            let authorized = current.authorize(&mut request, &body);
+            let digest = if current.signs() { Box::pin(signature::digest_of(body.clone())).await } else { Vec::new() };
+            let authorized = current.authorize(&mut request, &digest);
             authorized.ok_or_else(|| Failure::Unreachable("token: not a valid header value".into()))?;
         }
         if let Some(keys) = &self.configured.access.aws {
-            let signed = signature::sign(&mut request, &body, keys, Timestamp::now());
+            let digest = Box::pin(signature::digest_of(body.clone())).await;
+            let signed = signature::sign(&mut request, &digest, keys, Timestamp::now());
             signed.ok_or_else(|| Failure::Unreachable("AWS's keys hold what no header can carry".into()))?;
         }
         let deadline = Instant::now() + self.configured.timeouts.first_byte;
@@ -338,7 +343,8 @@ mod tests {
             let upstream = upstream(base);
             let from = [(header::AUTHORIZATION, "Bearer theirs"), (API_KEY, "theirs"), (X_API_KEY, "theirs")];
             let from = from.map(|(name, value)| (name, HeaderValue::from_static(value))).into_iter().collect();
-            let to = Target { method: &Method::POST, path: "/", query: None, family, version: Version::HTTP_11 };
+            let bulk = &Bulk::default();
+            let to = Target { method: &Method::POST, path: "/", query: None, family, version: Version::HTTP_11, bulk };
             let mut headers = upstream.headers(&from, to);
             assert_eq!(headers.remove(header::VIA).unwrap(), "1.1 quotum");
             let keys = headers.iter().filter(|(_, value)| !value.to_str().unwrap().contains("identity"));

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use super::fields::Fields;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
 use crate::layer::refusal::{self, Family};
 
 /// The most tokens that the prompt template adds to each message.
@@ -33,8 +33,8 @@ impl Estimate for AnthropicMessages {
         self.read(body).map(|(call, _)| call)
     }
 
-    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        let fields = request::fields(&body)?;
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
         // A cap of zero is allowed: it only caches the prompt.
@@ -130,32 +130,37 @@ impl Generated {
 
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "messages: Field required"))?;
-    let messages: Vec<Prompt> = serde_json::from_str(messages.get()).map_err(|_| {
+    // The upstream skips all that comes before the last summary.
+    let (mut summed_up, mut read) = (Prompt::default(), Prompt::default());
+    let count = Prompt::each_message(messages.get(), |message| {
+        if message.is_compacted {
+            summed_up = summed_up.plus(std::mem::take(&mut read));
+        }
+        read = read.plus(message).plus(Prompt::text(TOKENS_PER_MESSAGE));
+    });
+    let count = count.ok_or_else(|| {
         BadRequest::new("messages", "messages: Input should be an array, valid Unicode and not too deeply nested")
     })?;
-    if messages.is_empty() {
+    if count == 0 {
         return Err(BadRequest::new("messages", "messages: at least one message is required"));
     }
-    let system: Option<Prompt> =
-        fields.get("system").map(|system| serde_json::from_str(system.get())).transpose().map_err(|_| {
-            BadRequest::new(
-                "system",
-                "system: Input should be a text or an array of blocks, valid Unicode and not too deeply nested",
-            )
-        })?;
+    let system = match fields.get("system").map(|system| Prompt::parse(system.get())) {
+        None => Prompt::default(),
+        Some(Some(system)) => system.plus(Prompt::text(TOKENS_PER_MESSAGE)),
+        Some(None) => {
+            let message =
+                "system: Input should be a text or an array of blocks, valid Unicode and not too deeply nested";
+            return Err(BadRequest::new("system", message));
+        }
+    };
     let tools =
         request::tools(fields).ok_or_else(|| BadRequest::new("tools", "tools: Input should be an array of objects"))?;
-    // Those that Anthropic brings have a type.
-    let own = tools.iter().filter(|tool| tool.kind().is_none_or(|kind| kind == "custom")).count() as u64;
-    let added = if tools.is_empty() { 0 } else { 1 + tools.len() as u64 - own };
+    let added = if tools.count == 0 { 0 } else { 1 + tools.count - tools.custom };
     let beside = Prompt {
-        spare: own * TOKENS_OF_TOOLS,
-        searches: tools.iter().any(request::Tool::searches) || fields.get("mcp_servers").is_some(),
+        spare: tools.custom * TOKENS_OF_TOOLS,
+        searches: tools.searches || fields.get("mcp_servers").is_some(),
         ..Prompt::text(request::written(fields, &WRITTEN).saturating_add(added * TOKENS_OF_TOOLS))
     };
-    let (summed_up, read) = messages.split_at(messages.iter().rposition(|message| message.is_compacted).unwrap_or(0));
-    let [summed_up, read] = [summed_up, read].map(|messages| Prompt::of_messages(messages, TOKENS_PER_MESSAGE));
-    let system = Prompt::of_messages(system.as_slice(), TOKENS_PER_MESSAGE);
     Ok(summed_up.skipped().plus(read).plus(system).plus(beside))
 }
 

@@ -11,16 +11,56 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::json::Text;
+
 /// The fields, in the order in which they were written.
 #[derive(Debug)]
-pub(super) struct Fields<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
+pub(super) struct Fields<'a>(Vec<Field<'a>>);
+
+#[derive(Debug)]
+struct Field<'a> {
+    name: Cow<'a, str>,
+    /// The JSON in the object. In an outline it may be a marker.
+    written: &'a str,
+    value: Json<'a>,
+}
+
+/// A valid JSON value.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Json<'a>(&'a str);
+
+impl<'a> Json<'a> {
+    pub(super) fn get(self) -> &'a str {
+        self.0
+    }
+}
 
 impl<'a> Fields<'a> {
+    /// Reads an object.
+    pub(super) fn parse(json: &'a str) -> serde_json::Result<Self> {
+        // serde_json would copy a string of any length into its error.
+        let is_long_string = json.len() > MAX_NAME && json.trim_ascii_start().starts_with('"');
+        serde_json::from_str(if is_long_string { "\"\"" } else { json })
+    }
+
+    /// Makes the values of an outline's markers readable. Edits still write the markers.
+    pub(super) fn resolved(mut self, resolve: impl Fn(&str) -> Option<&'a str>) -> Self {
+        for field in &mut self.0 {
+            field.value = resolve(field.written).map_or(field.value, Json);
+        }
+        self
+    }
+
+    /// Returns each name with its value.
+    pub(super) fn values(&self) -> impl Iterator<Item = (&str, Json<'a>)> {
+        self.0.iter().map(|field| (&*field.name, field.value))
+    }
+
     /// Returns the value of a field, unless it is absent or `null`.
     #[inline]
-    pub(super) fn get(&self, name: &str) -> Option<&'a RawValue> {
-        let (_, value) = self.0.iter().find(|(field, _)| field == name)?;
-        (value.get() != "null").then_some(*value)
+    pub(super) fn get(&self, name: &str) -> Option<Json<'a>> {
+        let field = self.0.iter().find(|field| field.name == name)?;
+        (field.written != "null").then_some(field.value)
     }
 
     /// Returns the object as text with one field set. All other values keep every byte.
@@ -30,12 +70,12 @@ impl<'a> Fields<'a> {
 
     /// Returns the object as text without a field; `None` if it has no such field.
     pub(super) fn without(&self, name: &str) -> Option<Bytes> {
-        self.0.iter().any(|(field, _)| field == name).then(|| self.written(name, None))
+        self.0.iter().any(|field| field.name == name).then(|| self.written(name, None))
     }
 
-    /// Returns each name with its JSON.
+    /// Returns each name with its JSON as it is written.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
-        self.0.iter().map(|(name, value)| (&**name, value.get()))
+        self.0.iter().map(|field| (&*field.name, field.written))
     }
 
     /// Returns the object as text with only the fields that `keep` accepts.
@@ -47,7 +87,8 @@ impl<'a> Fields<'a> {
         Self::object(self.iter().filter(|(field, _)| *field != name).chain(value.map(|value| (name, value))))
     }
 
-    fn object<'b>(fields: impl Iterator<Item = (&'b str, &'b str)> + Clone) -> Bytes {
+    /// Returns the text of an object with these names and JSON values.
+    pub(super) fn object<'b>(fields: impl Iterator<Item = (&'b str, &'b str)> + Clone) -> Bytes {
         // Only an estimate: names with escapes are longer. Most have none.
         let length: usize = fields.clone().map(|(field, value)| field.len() + value.len() + r#""":,"#.len()).sum();
         let mut text = Vec::with_capacity(2 + length);
@@ -70,10 +111,6 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Object;
 
-        /// A name, borrowed where it holds no escapes.
-        #[derive(Deserialize)]
-        struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
-
         impl<'de> Visitor<'de> for Object {
             type Value = Fields<'de>;
 
@@ -82,15 +119,17 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields<'de>, A::Error> {
-                let mut fields: Vec<(Cow<'de, str>, &'de RawValue)> = Vec::with_capacity(USUAL_FIELDS);
-                while let Some((Name(name), value)) = map.next_entry::<Name<'de>, &'de RawValue>()? {
-                    if fields.iter().any(|(field, _)| *field == name) {
+                let mut fields: Vec<Field<'de>> = Vec::with_capacity(USUAL_FIELDS);
+                while let Some((name, value)) = map.next_entry::<&'de RawValue, &'de RawValue>()? {
+                    let name = Text::of(name.get()).filter(|name| name.length <= Some(MAX_NAME));
+                    let name = name.ok_or_else(|| A::Error::custom(BAD_NAME))?.prefix(MAX_NAME);
+                    if fields.iter().any(|field| field.name == name) {
                         return Err(A::Error::custom(TWICE));
                     }
                     if fields.len() == MAX_FIELDS {
                         return Err(A::Error::custom(TOO_MANY));
                     }
-                    fields.push((name, value));
+                    fields.push(Field { name, written: value.get(), value: Json(value.get()) });
                 }
                 Ok(Fields(fields))
             }
@@ -108,10 +147,14 @@ pub(super) fn from_bytes<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::
 /// The most fields of one object: far above every API's, and few enough to compare.
 pub(super) const MAX_FIELDS: usize = 256;
 
+/// The longest name of a field, in bytes.
+const MAX_NAME: usize = 1 << 10;
+
 /// Room for so many fields is enough for most requests and answers.
 const USUAL_FIELDS: usize = 8;
 
 const TWICE: &str = "a field stands twice";
+const BAD_NAME: &str = "a bad name";
 const TOO_MANY: &str = "too many fields";
 
 /// Says what is wrong with a valid JSON text that is no object of fields. None of its text is repeated.
@@ -122,6 +165,8 @@ pub(super) fn not_fields(error: &serde_json::Error) -> String {
         "has a field twice".to_owned()
     } else if said.starts_with(TOO_MANY) {
         format!("is an object of more than {MAX_FIELDS} fields")
+    } else if said.starts_with(BAD_NAME) {
+        format!("has a field name that is longer than {MAX_NAME} bytes or not valid Unicode")
     } else {
         "is not an object".to_owned()
     }

@@ -18,7 +18,7 @@ const MAX_HEAD: usize = 4 << 10;
 const MAX_BOUNDARY: usize = 70;
 
 /// Returns the text that separates the parts of a form; `None` if this content type is no form.
-pub(super) fn boundary(content_type: &str) -> Option<String> {
+pub fn boundary(content_type: &str) -> Option<String> {
     let (media_type, parameters) = content_type.split_once(';')?;
     if !media_type.trim().eq_ignore_ascii_case("multipart/form-data") {
         return None;
@@ -75,6 +75,27 @@ fn place(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
     None
 }
 
+/// Returns, in order, the ranges of a form that the functions here do not look at: each part's content after its first
+/// [`MAX_FIELD`] bytes, and all that follows the last part that is read.
+pub(super) fn contents<'a>(body: &'a [u8], boundary: &str) -> impl Iterator<Item = Range<usize>> + 'a {
+    let delimiter = format!("--{boundary}");
+    // The first line is kept, because the boundary is read from it.
+    let (mut from, mut kept, mut parts) = (0, body.len().min(MAX_FIELD), 0);
+    std::iter::from_fn(move || {
+        if kept == body.len() {
+            return None;
+        }
+        parts += 1;
+        let next = find(&body[from..], delimiter.as_bytes()).filter(|_| parts <= MAX_PARTS);
+        let next = next.map_or(body.len(), |at| from + at);
+        let content = kept..kept.max(next);
+        from = body.len().min(next + delimiter.len());
+        let head = find(&body[from..body.len().min(from + 2 * MAX_HEAD)], b"\r\n\r\n").map_or(0, |end| end + 4);
+        kept = kept.max(body.len().min(from + head + MAX_FIELD + 2));
+        Some(content)
+    })
+}
+
 /// Returns whether a part with this head is the field.
 fn names(head: &[u8], name: &str) -> bool {
     let head = std::str::from_utf8(head).unwrap_or_default();
@@ -121,15 +142,7 @@ fn unquoted(text: &str) -> Option<(String, &str)> {
 }
 
 fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
-    let first = *wanted.first()?;
-    let mut from = 0;
-    while let Some(at) = bytes[from..].iter().position(|byte| *byte == first) {
-        if bytes[from + at..].starts_with(wanted) {
-            return Some(from + at);
-        }
-        from += at + 1;
-    }
-    None
+    memchr::memmem::find(bytes, wanted)
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@
 
 use bytes::Bytes;
 
+use super::json::code_unit;
+
 /// Returns a body without its byte order mark.
 pub(super) fn unmarked(body: &[u8]) -> &[u8] {
     body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
@@ -11,29 +13,31 @@ pub(super) fn unmarked(body: &[u8]) -> &[u8] {
 
 /// Returns an object without its mark, and with U+FFFD for each surrogate that lacks its other half; `None` if it has neither.
 pub(super) fn mended(body: &[u8]) -> Option<Bytes> {
-    let mut json = unmarked(body).to_vec();
-    if !json.trim_ascii_start().starts_with(b"{") {
-        return None;
-    }
-    let mut at = 0;
-    while at < json.len() {
-        at += match escaped(&json, at) {
-            Some(0xd800..=0xdbff) if matches!(escaped(&json, at + 6), Some(0xdc00..=0xdfff)) => 12,
-            Some(0xd800..=0xdfff) => {
-                json[at..at + 6].copy_from_slice(br"\ufffd");
-                6
-            }
-            _ if json[at] == b'\\' => 2,
-            _ => 1,
-        };
-    }
-    (json != body).then(|| json.into())
+    let mut json = body.to_vec();
+    let start = mend(&mut json)?;
+    Some(Bytes::from(json).slice(start..))
 }
 
-/// Returns the number of the escape `\uXXXX` that begins here.
-fn escaped(json: &[u8], at: usize) -> Option<u16> {
-    let digits = json.get(at..at + 6)?.strip_prefix(br"\u")?;
-    u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
+/// Does the same in place, and returns where the object starts after its mark.
+pub fn mend(body: &mut [u8]) -> Option<usize> {
+    let start = body.len() - unmarked(body).len();
+    if !body[start..].trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    let (mut at, mut is_changed) = (start, start > 0);
+    while let Some(plain) = body.get(at..).and_then(|rest| memchr::memchr(b'\\', rest)) {
+        at += plain;
+        at += match code_unit(&body[at..]) {
+            Some(0xd800..=0xdbff) if matches!(code_unit(&body[at + 6..]), Some(0xdc00..=0xdfff)) => 12,
+            Some(0xd800..=0xdfff) => {
+                body[at..at + 6].copy_from_slice(br"\ufffd");
+                is_changed = true;
+                6
+            }
+            _ => 2,
+        };
+    }
+    is_changed.then_some(start)
 }
 
 #[cfg(test)]

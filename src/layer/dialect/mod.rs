@@ -5,9 +5,11 @@
 //! estimate is too low.
 
 mod anthropic_messages;
+mod bulk;
 mod fields;
 mod form;
 mod image;
+mod json;
 mod litellm;
 mod mended;
 mod openai_chat;
@@ -18,6 +20,7 @@ mod other;
 mod plain;
 mod prompt;
 mod request;
+mod split;
 mod text;
 mod usage;
 
@@ -26,12 +29,16 @@ use std::fmt;
 use bytes::Bytes;
 
 pub use anthropic_messages::AnthropicMessages;
+pub use bulk::{Bulk, MAX_INLINE};
+pub use form::boundary;
+pub use mended::mend;
 pub use openai_chat::OpenAiChat;
 pub use openai_completions::OpenAiCompletions;
 pub use openai_embeddings::OpenAiEmbeddings;
 pub use openai_responses::OpenAiResponses;
 pub use other::Other;
 pub use prompt::Prompt;
+pub use split::outline;
 pub use usage::{Report, Tally, Usage};
 
 pub(super) use self::image::{Images, Sight};
@@ -70,13 +77,19 @@ impl Call {
 
     /// Returns whether the request asks LiteLLM for guardrails, in any of the ways that it reads.
     pub fn asks_for_guardrails(&self) -> bool {
+        self.outline_asks_for_guardrails(&Bulk::default())
+    }
+
+    /// Returns the same for a call whose body is an outline.
+    #[doc(hidden)]
+    pub fn outline_asks_for_guardrails(&self, bulk: &Bulk) -> bool {
         let names = ["guardrails", "guardrail_config", "policies"];
-        let Ok(fields) = request::fields(&self.body) else {
+        let Ok(fields) = request::resolved(&self.body, bulk) else {
             return names.iter().any(|name| form::has(&self.body, name));
         };
         let metadata = ["metadata", "litellm_metadata"].into_iter().filter_map(|name| fields.get(name));
         let inner: Vec<fields::Fields<'_>> =
-            metadata.filter_map(|value| serde_json::from_str(value.get()).ok()).collect();
+            metadata.filter_map(|value| fields::Fields::parse(value.get()).ok()).collect();
         let all = std::iter::once(&fields).chain(&inner);
         let mut asked = all.flat_map(|fields| names.iter().filter_map(|name| fields.get(name)));
         asked.any(|value| !matches!(value.get(), "[]" | "{}" | "\"\""))
@@ -187,9 +200,22 @@ pub trait Estimate: fmt::Debug + Send + Sync + 'static {
     /// Returns the same, and what the prompt consists of: by default text alone.
     #[doc(hidden)]
     fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        let call = self.call(body)?;
+        self.read_outline(body, &Bulk::default())
+    }
+
+    /// Reads the outline of a body. The call's body is an outline too. By default the long values are copied back in.
+    #[doc(hidden)]
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        let call = self.call(if bulk.is_empty() { body } else { bulk.pieces(body).concat().into() })?;
         let prompt = Prompt::text(call.prompt);
         Ok((call, prompt))
+    }
+
+    /// Returns [`Estimate::prompt`] of a call from [`Estimate::read_outline`].
+    #[doc(hidden)]
+    fn outline_prompt(&self, call: &Call, bulk: &Bulk, tokenizer: Tokenizer) -> u64 {
+        let _ = bulk;
+        self.prompt(call, tokenizer)
     }
 
     /// Returns an upper bound of the prompt's tokens with text counted by a tokenizer. It is at most `call.prompt`,
@@ -241,6 +267,8 @@ pub trait Dialect: Estimate + ReadUsage {
     }
 }
 
+#[cfg(test)]
+mod memory_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::fields::Fields;
 use super::plain::Saving;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// The most tokens that the chat template adds to each message: role, separators and a name.
@@ -35,8 +35,8 @@ impl Estimate for OpenAiChat {
         self.read(body).map(|(call, _)| call)
     }
 
-    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        let fields = request::fields(&body)?;
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
@@ -51,7 +51,11 @@ impl Estimate for OpenAiChat {
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
-        let Ok(fields) = request::fields(&call.body) else { return call.prompt };
+        self.outline_prompt(call, &Bulk::default(), tokenizer)
+    }
+
+    fn outline_prompt(&self, call: &Call, bulk: &Bulk, tokenizer: Tokenizer) -> u64 {
+        let Ok(fields) = request::resolved(&call.body, bulk) else { return call.prompt };
         let mut saving = Saving::new(tokenizer);
         saving.messages(fields.get("messages"));
         saving.of(call.prompt)
@@ -76,15 +80,15 @@ impl Dialect for OpenAiChat {
 
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "'messages' is required"))?;
-    let messages: Vec<Prompt> = serde_json::from_str(messages.get()).map_err(|_| {
+    let (messages, count) = Prompt::of_messages(messages.get(), TOKENS_PER_MESSAGE).ok_or_else(|| {
         BadRequest::new("messages", "'messages' must be an array of messages, valid Unicode and not too deeply nested")
     })?;
-    if messages.is_empty() {
+    if count == 0 {
         return Err(BadRequest::new("messages", "'messages' must hold at least one message"));
     }
     let beside = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_PROMPT));
     let searches = fields.get("web_search_options").or(fields.get("data_sources")).is_some();
-    Ok(Prompt { searches, ..Prompt::of_messages(&messages, TOKENS_PER_MESSAGE).plus(beside) })
+    Ok(Prompt { searches, ..messages.plus(beside) })
 }
 
 /// Returns what a chunk of a stream tells about usage, in chat and text completions.

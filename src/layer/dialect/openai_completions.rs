@@ -5,12 +5,12 @@
 //! `n` and `best_of` says.
 
 use bytes::Bytes;
-use serde::Deserialize;
 
+use super::json::{Token, Tokens};
 use super::openai_chat::{choices_bytes, chunk};
 use super::plain::Saving;
 use super::prompt::Prompt;
-use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// The tokens that mark the beginning and the end of a text.
@@ -25,8 +25,8 @@ impl Estimate for OpenAiCompletions {
         self.read(body).map(|(call, _)| call)
     }
 
-    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        let fields = request::fields(&body)?;
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 0)?;
@@ -42,7 +42,11 @@ impl Estimate for OpenAiCompletions {
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
-        let Ok(fields) = request::fields(&call.body) else { return call.prompt };
+        self.outline_prompt(call, &Bulk::default(), tokenizer)
+    }
+
+    fn outline_prompt(&self, call: &Call, bulk: &Bulk, tokenizer: Tokenizer) -> u64 {
+        let Ok(fields) = request::resolved(&call.body, bulk) else { return call.prompt };
         let mut saving = Saving::new(tokenizer);
         saving.texts(fields.get("prompt"));
         saving.of(call.prompt)
@@ -74,32 +78,45 @@ pub(super) struct Texts {
 
 impl Texts {
     pub(super) fn of(value: &str, param: &'static str) -> Result<Self, BadRequest> {
-        #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum Written {
-            Text(String),
-            Texts(Vec<String>),
-            Tokens(Vec<u32>),
-            ManyTokens(Vec<Vec<u32>>),
-        }
-        let wrong = || {
-            BadRequest::new(
-                param,
-                format!("'{param}' must be a text of valid Unicode, tokens, or a non-empty array of one of them"),
-            )
+        let texts = Self::read(&mut Tokens::new(value)).ok_or_else(|| {
+            let message =
+                format!("'{param}' must be a text of valid Unicode, tokens, or a non-empty array of one of them");
+            BadRequest::new(param, message)
+        })?;
+        Ok(Self { prompt: texts.prompt.plus(Prompt::text(texts.count * TOKENS_PER_TEXT)), ..texts })
+    }
+
+    fn read(tokens: &mut Tokens<'_>) -> Option<Self> {
+        let first = match tokens.next()? {
+            Token::Text(text) => return Some(Self { prompt: Prompt::text(text.length? as u64), count: 1 }),
+            Token::Array => tokens.clone().next()?,
+            _ => return None,
         };
-        let tokens = |tokens: usize| Prompt { tokens: tokens as u64, ..Prompt::default() };
-        let (prompt, count) = match serde_json::from_str(value).map_err(|_| wrong())? {
-            Written::Text(text) => (Prompt::text(text.len() as u64), 1),
-            Written::Texts(texts) => (Prompt::text(texts.iter().map(|text| text.len() as u64).sum()), texts.len()),
-            Written::Tokens(one) => (tokens(one.len()), 1),
-            Written::ManyTokens(many) => (tokens(many.iter().map(Vec::len).sum()), many.len()),
-        };
-        if count == 0 {
-            return Err(wrong());
+        if matches!(first, Token::Word(_)) {
+            return Some(Self { prompt: Prompt { tokens: token_ids(tokens)?, ..Prompt::default() }, count: 1 });
         }
-        let count = count as u64;
-        Ok(Self { prompt: prompt.plus(Prompt::text(count * TOKENS_PER_TEXT)), count })
+        let mut all = Self { prompt: Prompt::default(), count: 0 };
+        loop {
+            match (first, tokens.next()?) {
+                (Token::Text(_), Token::Text(text)) => all.prompt.text += text.length? as u64,
+                (Token::Array, Token::Array) => all.prompt.tokens += token_ids(tokens)?,
+                (_, Token::End) if all.count > 0 => return Some(all),
+                _ => return None,
+            }
+            all.count += 1;
+        }
+    }
+}
+
+/// Counts the token ids up to the end of an array. Returns `None` if it holds anything else.
+fn token_ids(tokens: &mut Tokens<'_>) -> Option<u64> {
+    let mut count = 0;
+    loop {
+        match tokens.next()? {
+            Token::Word(id) if id.parse::<u32>().is_ok() => count += 1,
+            Token::End => return Some(count),
+            _ => return None,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::openai_completions::Texts;
 use super::plain::Saving;
 use super::prompt::Prompt;
-use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// `POST /v1/embeddings`.
@@ -20,8 +20,8 @@ impl Estimate for OpenAiEmbeddings {
         self.read(body).map(|(call, _)| call)
     }
 
-    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        let fields = request::fields(&body)?;
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         let input = fields.get("input").ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
         let prompt = Texts::of(input.get(), "input")?.prompt.noting_litellm_fields(&fields, self.path());
@@ -39,7 +39,11 @@ impl Estimate for OpenAiEmbeddings {
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
-        let Ok(fields) = request::fields(&call.body) else { return call.prompt };
+        self.outline_prompt(call, &Bulk::default(), tokenizer)
+    }
+
+    fn outline_prompt(&self, call: &Call, bulk: &Bulk, tokenizer: Tokenizer) -> u64 {
+        let Ok(fields) = request::resolved(&call.body, bulk) else { return call.prompt };
         let mut saving = Saving::new(tokenizer);
         saving.texts(fields.get("input"));
         saving.of(call.prompt)

@@ -8,10 +8,11 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::fields::Fields;
+use super::json::Text;
 use super::plain::Saving;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// The most tokens that the prompt template adds to each item: role, separators and a name.
@@ -32,8 +33,8 @@ impl Estimate for OpenAiResponses {
         self.read(body).map(|(call, _)| call)
     }
 
-    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        let fields = request::fields(&body)?;
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 1)?;
@@ -52,7 +53,11 @@ impl Estimate for OpenAiResponses {
     }
 
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
-        let Ok(fields) = request::fields(&call.body) else { return call.prompt };
+        self.outline_prompt(call, &Bulk::default(), tokenizer)
+    }
+
+    fn outline_prompt(&self, call: &Call, bulk: &Bulk, tokenizer: Tokenizer) -> u64 {
+        let Ok(fields) = request::resolved(&call.body, bulk) else { return call.prompt };
         let mut saving = Saving::new(tokenizer);
         saving.texts(fields.get("instructions"));
         saving.texts(fields.get("input"));
@@ -126,21 +131,21 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let input = match fields.get("input") {
         None if unseen == 0 => return Err(BadRequest::new("input", "'input' is required")),
         None => Prompt::default(),
-        Some(written) => input(written)?,
+        Some(written) => input(written.get())?,
     };
-    let searches = request::tools(fields).is_some_and(|tools| tools.iter().any(request::Tool::searches));
+    let searches = request::tools(fields).is_some_and(|tools| tools.searches);
     let written = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_ITEM));
     Ok(input.plus(Prompt { unseen, searches, ..written }))
 }
 
 /// Reads a text or items.
-fn input(input: &RawValue) -> Result<Prompt, BadRequest> {
-    if let Ok(text) = serde_json::from_str::<String>(input.get()) {
-        return Ok(Prompt::text(text.len() as u64 + TOKENS_PER_ITEM));
+fn input(input: &str) -> Result<Prompt, BadRequest> {
+    if let Some(length) = Text::of(input).and_then(|text| text.length) {
+        return Ok(Prompt::text(length as u64 + TOKENS_PER_ITEM));
     }
     let message = "'input' must be a text or an array of items, valid Unicode and not too deeply nested";
-    let items: Vec<Prompt> = serde_json::from_str(input.get()).map_err(|_| BadRequest::new("input", message))?;
-    Ok(Prompt::of_messages(&items, TOKENS_PER_ITEM))
+    let (items, _) = Prompt::of_messages(input, TOKENS_PER_ITEM).ok_or_else(|| BadRequest::new("input", message))?;
+    Ok(items)
 }
 
 #[cfg(test)]

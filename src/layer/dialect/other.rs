@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::prompt::{AUDIO_BYTES_PER_TOKEN, Prompt};
-use super::{BadRequest, Call, Dialect, Estimate, Event, ReadUsage, Report, form, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, form, request};
 use crate::layer::abridged::without_bulk;
 use crate::layer::refusal::Family;
 
@@ -52,41 +52,41 @@ impl Estimate for Other {
         self.read(body).map(|(call, _)| call)
     }
 
-    fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-        if let Some(call) = self.named(&body)? {
+    fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
+        if let Some(call) = self.named(&body, bulk)? {
             return Ok(call);
         }
         // Read once more as a request that names the usual model. A form whose own first line is another boundary than
         // its content type says names none then either.
         let usual = Self::usual_model(&self.path).and_then(|model| super::with_model(&body, model));
-        let call = usual.map(|body| self.named(&body)).transpose()?.flatten();
+        let call = usual.map(|body| self.named(&body, bulk)).transpose()?.flatten();
         call.ok_or_else(|| BadRequest::new("model", "you must provide a model parameter"))
     }
 }
 
 impl Other {
     /// Reads a request; `None` if it names no model.
-    fn named(&self, body: &Bytes) -> Result<Option<(Call, Prompt)>, BadRequest> {
+    fn named(&self, body: &Bytes, bulk: &Bulk) -> Result<Option<(Call, Prompt)>, BadRequest> {
         let call = |model: String, prompt: Prompt, cap, choices| {
             let cap = if WITHOUT_OUTPUT.contains(&&*self.path) { Some(0) } else { cap };
             (Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt)
         };
         if let Some(boundary) = &self.boundary {
             // Forms hold audio and images, because text would be sent as JSON.
-            let prompt = Prompt::text(body.len() as u64).packed(AUDIO_BYTES_PER_TOKEN);
+            let prompt = Prompt::text(bulk.length(body) as u64).packed(AUDIO_BYTES_PER_TOKEN);
             return Ok(form::field(body, boundary, "model").map(|model| call(model, prompt, None, 1)));
         }
         if body.is_empty() {
             return Ok(None);
         }
-        let fields = request::fields(body)?;
+        let fields = request::resolved(body, bulk)?;
         if fields.get("model").is_none() {
             return Ok(None);
         }
         let model = request::model(&fields)?;
         let output = request::output(&fields, 0)?;
-        let prompt: Prompt = serde_json::from_slice(body)
-            .map_err(|_| BadRequest::new(None, "The body of your request is too deeply nested."))?;
+        let prompt = Prompt::of_fields(&fields)
+            .ok_or_else(|| BadRequest::new(None, "The body of your request is too deeply nested."))?;
         let prompt = prompt.noting_litellm_fields(&fields, self.path());
         Ok(Some(call(model, prompt, output.cap, output.choices)))
     }

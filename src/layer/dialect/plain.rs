@@ -8,12 +8,9 @@
 //! Tools, schemas, arguments and results of tools reach the model in a form that no provider documents, so they keep
 //! their bytes. Images, audio and files keep their own bounds.
 
-use std::borrow::Cow;
-
-use serde::Deserialize;
-use serde_json::value::RawValue;
-
-use crate::layer::tokenizer::{MAX_COUNTED, Tokenizer};
+use super::fields::Json;
+use super::json::{Text, elements, pick};
+use crate::layer::tokenizer::{MAX_COUNTED, PIECE, Tokenizer};
 
 /// The tokens that were saved so far, and the bytes that may still be counted.
 #[derive(Debug)]
@@ -21,28 +18,6 @@ pub(super) struct Saving {
     tokenizer: Tokenizer,
     left: usize,
     saved: u64,
-}
-
-#[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
-
-/// A message or an item, whose content is a text or parts.
-#[derive(Deserialize)]
-struct Message<'a> {
-    #[serde(default, borrow)]
-    role: Option<Cow<'a, str>>,
-    #[serde(default, borrow)]
-    name: Option<Cow<'a, str>>,
-    #[serde(default, borrow)]
-    content: Option<&'a RawValue>,
-}
-
-#[derive(Deserialize)]
-struct Part<'a> {
-    #[serde(borrow, rename = "type")]
-    kind: Cow<'a, str>,
-    #[serde(default, borrow)]
-    text: Option<Cow<'a, str>>,
 }
 
 /// The roles whose contents reach the model as they are. Results of tools do not.
@@ -61,46 +36,30 @@ impl Saving {
         prompt.saturating_sub(self.saved)
     }
 
-    fn text(&mut self, text: &str) {
-        let bytes = text.len() as u64;
-        self.saved += bytes.saturating_sub(self.tokenizer.bound(text, &mut self.left));
+    fn text(&mut self, text: Text<'_>) {
+        // No more is decoded than can be counted. The rest keeps its bytes.
+        let text = text.prefix(self.left + PIECE);
+        self.saved += (text.len() as u64).saturating_sub(self.tokenizer.bound(&text, &mut self.left));
     }
 
     /// Counts one text or several. A prompt that is written as tokens saves nothing.
-    pub(super) fn texts(&mut self, value: Option<&RawValue>) {
-        let Some(value) = value else { return };
-        if let Ok(Text(text)) = serde_json::from_str(value.get()) {
-            self.text(&text);
-        } else if let Ok(texts) = serde_json::from_str::<Vec<Text<'_>>>(value.get()) {
-            texts.iter().for_each(|Text(text)| self.text(text));
-        }
+    pub(super) fn texts(&mut self, value: Option<Json<'_>>) {
+        let Some(json) = value.map(Json::get) else { return };
+        let many = elements(json).into_iter().flatten().map_while(Text::of);
+        Text::of(json).into_iter().chain(many).for_each(|text| self.text(text));
     }
 
     /// Counts the contents of messages.
-    pub(super) fn messages(&mut self, value: Option<&RawValue>) {
-        let messages: Vec<&RawValue> =
-            value.and_then(|value| serde_json::from_str(value.get()).ok()).unwrap_or_default();
-        for message in messages {
-            let Ok(Message { role: Some(role), name, content: Some(content) }) = serde_json::from_str(message.get())
-            else {
-                continue;
-            };
-            if !SPEAKERS.contains(&&*role) {
-                continue;
-            }
-            self.text(&role);
-            self.text(name.as_deref().unwrap_or_default());
-            if let Ok(Text(text)) = serde_json::from_str(content.get()) {
-                self.text(&text);
-                continue;
-            }
-            let parts: Vec<&RawValue> = serde_json::from_str(content.get()).unwrap_or_default();
-            for part in parts {
-                match serde_json::from_str(part.get()) {
-                    Ok(Part { kind, text: Some(text) }) if TEXTS.contains(&&*kind) => self.text(&text),
-                    _ => {}
-                }
-            }
+    pub(super) fn messages(&mut self, value: Option<Json<'_>>) {
+        for message in value.and_then(|value| elements(value.get())).into_iter().flatten() {
+            let Some([Some(role), name, Some(content)]) = pick(message, ["role", "name", "content"]) else { continue };
+            let Some(role) = Text::of(role).filter(|role| SPEAKERS.contains(&&*role.word())) else { continue };
+            let plain = [Some(role), name.and_then(Text::of), Text::of(content)];
+            let parts = elements(content).into_iter().flatten().filter_map(|part| {
+                let [kind, text] = pick(part, ["type", "text"])?;
+                TEXTS.contains(&&*Text::of(kind?)?.word()).then(|| Text::of(text?))?
+            });
+            plain.into_iter().flatten().chain(parts).for_each(|text| self.text(text));
         }
     }
 }

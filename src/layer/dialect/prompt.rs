@@ -5,11 +5,10 @@
 //! bounds that are written down here, and unknown parts as text.
 
 use std::borrow::Cow;
-use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-
+use super::fields::Fields;
 use super::image::{Detail, Images, Sight};
+use super::json::{Text, Token, Tokens};
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
 use crate::layer::sizes::Sizes;
 
@@ -68,11 +67,6 @@ impl Prompt {
         Sizes { tokens: self.tokens, of: [self.text, 0, self.files, unseen] }
     }
 
-    /// Returns messages, to each of which the template adds so many tokens.
-    pub(super) fn of_messages(messages: &[Self], added: u64) -> Self {
-        messages.iter().fold(Self::default(), |sum, message| sum.plus(*message).plus(Self::text(added)))
-    }
-
     /// Returns the prompt with another part.
     #[inline]
     pub(super) fn plus(self, other: Self) -> Self {
@@ -123,8 +117,8 @@ impl<'a> Part<'a> {
         let Seen { prompt, word, detail } = value;
         match name {
             // In the arguments of a tool `type` may be any value.
-            "type" => self.kind = word.unwrap_or_default(),
-            "detail" => self.detail = word.as_deref().and_then(Detail::of).or(self.detail),
+            "type" => self.kind = word.map(Text::word).unwrap_or_default(),
+            "detail" => self.detail = word.and_then(|word| Detail::of(&word.word())).or(self.detail),
             "image_url" => self.detail = self.detail.or(detail),
             _ => {}
         }
@@ -170,94 +164,95 @@ const PAYLOAD: [&str; 10] =
 /// The fields that hold a file or encrypted reasoning, whatever the part's type.
 const PACKED: [&str; 5] = ["file_data", "encrypted_content", "encrypted_index", "signature", "thought_signature"];
 
-/// The name of a field, borrowed where it holds no escapes.
-#[derive(serde::Deserialize)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+/// The deepest nesting that is read. It bounds the stack.
+const MAX_DEPTH: usize = 127;
 
-impl<'de> Deserialize<'de> for Prompt {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Seen::deserialize(deserializer).map(|seen| seen.prompt)
+impl Prompt {
+    /// Reads any JSON value. Returns `None` if it is nested too deeply or is not valid Unicode.
+    pub(super) fn parse(json: &str) -> Option<Self> {
+        Seen::parse(json).map(|seen| seen.prompt)
+    }
+
+    /// Reads the fields of a request as one part.
+    pub(super) fn of_fields(fields: &Fields<'_>) -> Option<Self> {
+        let mut part = Part::default();
+        for (name, value) in fields.values() {
+            part.add(name, Seen::parse(value.get())?);
+        }
+        Some(part.prompt())
+    }
+
+    /// Passes each element of an array of messages to `add`, and returns how many there are.
+    pub(super) fn each_message(json: &str, mut add: impl FnMut(Self)) -> Option<u64> {
+        let mut tokens = Tokens::new(json);
+        tokens.next().filter(|first| *first == Token::Array)?;
+        let mut count = 0;
+        loop {
+            match tokens.next()? {
+                Token::End => return Some(count),
+                first => add(Seen::read(first, &mut tokens, 1)?.prompt),
+            }
+            count += 1;
+        }
+    }
+
+    /// Returns the sum of an array of messages, to each of which the template adds so many tokens, and their number.
+    pub(super) fn of_messages(json: &str, added: u64) -> Option<(Self, u64)> {
+        let mut sum = Self::default();
+        let count = Self::each_message(json, |message| sum = sum.plus(message))?;
+        Some((sum.plus(Self::text(count * added)), count))
     }
 }
 
-/// A JSON value after it was read. It is read only once: reading it again would lose the parser's limit on depth.
+/// A JSON value after it was read.
 #[derive(Default)]
 struct Seen<'a> {
     prompt: Prompt,
-    /// The value itself, if it is a word that may be a `type`.
-    word: Option<Cow<'a, str>>,
+    /// The value itself, if it is a string, which may be a `type`.
+    word: Option<Text<'a>>,
     /// The `detail` in an object that stands for an image.
     detail: Option<Detail>,
 }
 
-impl Seen<'_> {
+impl<'a> Seen<'a> {
     fn text(bytes: u64) -> Self {
         Self { prompt: Prompt::text(bytes), ..Self::default() }
     }
-}
 
-/// The longest word that is kept: longer than every type.
-const MAX_WORD: usize = 64;
+    fn parse(json: &'a str) -> Option<Self> {
+        let mut tokens = Tokens::new(json);
+        Self::read(tokens.next()?, &mut tokens, 0)
+    }
 
-impl<'de: 'a, 'a> Deserialize<'de> for Seen<'a> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Count;
-
-        impl<'de> Visitor<'de> for Count {
-            type Value = Seen<'de>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("any JSON value")
-            }
-
-            fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Seen<'de>, E> {
-                Ok(Seen { word: Some(Cow::Borrowed(text)), ..Seen::text(text.len() as u64) })
-            }
-
-            fn visit_str<E>(self, text: &str) -> Result<Seen<'de>, E> {
-                let word = (text.len() <= MAX_WORD).then(|| Cow::Owned(text.to_owned()));
-                Ok(Seen { word, ..Seen::text(text.len() as u64) })
-            }
-
+    /// Reads the value that begins with `first`, inside `depth` arrays and objects.
+    fn read(first: Token<'a>, tokens: &mut Tokens<'a>, depth: usize) -> Option<Self> {
+        Some(match first {
+            Token::Text(text) => Self { word: Some(text), ..Self::text(text.length? as u64) },
+            Token::Word("null") => Self::default(),
             // In tools numbers and words become text for the model.
-            fn visit_bool<E>(self, _: bool) -> Result<Seen<'de>, E> {
-                Ok(Seen::text(BOOL_BYTES))
+            Token::Word("true" | "false") => Self::text(BOOL_BYTES),
+            Token::Word(number) if number.parse::<u64>().is_ok() || number.parse::<i64>().is_ok() => {
+                Self::text(INTEGER_BYTES)
             }
-
-            fn visit_i64<E>(self, _: i64) -> Result<Seen<'de>, E> {
-                Ok(Seen::text(INTEGER_BYTES))
-            }
-
-            fn visit_u64<E>(self, _: u64) -> Result<Seen<'de>, E> {
-                Ok(Seen::text(INTEGER_BYTES))
-            }
-
-            fn visit_f64<E>(self, _: f64) -> Result<Seen<'de>, E> {
-                Ok(Seen::text(FLOAT_BYTES))
-            }
-
-            fn visit_unit<E>(self) -> Result<Seen<'de>, E> {
-                Ok(Seen::default())
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Seen<'de>, A::Error> {
+            Token::Word(_) => Self::text(FLOAT_BYTES),
+            Token::End => return None,
+            _ if depth == MAX_DEPTH => return None,
+            Token::Array => {
                 let mut prompt = Prompt::default();
-                while let Some(item) = items.next_element()? {
-                    prompt = prompt.plus(item);
+                while let Some(first) = tokens.next().filter(|token| !matches!(token, Token::End)) {
+                    prompt = prompt.plus(Self::read(first, tokens, depth + 1)?.prompt);
                 }
-                Ok(Seen { prompt, ..Seen::default() })
+                Self { prompt, ..Self::default() }
             }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Seen<'de>, A::Error> {
+            Token::Object => {
                 let mut part = Part::default();
-                while let Some(Name(name)) = fields.next_key::<Name<'de>>()? {
-                    part.add(&name, fields.next_value()?);
+                while let Some(Token::Text(name)) = tokens.next() {
+                    name.length?;
+                    part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
                 }
-                Ok(Seen { detail: part.detail, prompt: part.prompt(), word: None })
+                Self { detail: part.detail, prompt: part.prompt(), word: None }
             }
-        }
-
-        deserializer.deserialize_any(Count)
+        })
     }
 }
 
@@ -266,7 +261,7 @@ mod tests {
     use super::*;
 
     fn tokens(text: &str) -> u64 {
-        serde_json::from_str::<Prompt>(text).unwrap().bound("gpt-4o")
+        Prompt::parse(text).unwrap().bound("gpt-4o")
     }
 
     #[test]
@@ -287,13 +282,13 @@ mod tests {
             assert_eq!(tokens(&image), 1_445 + kind.len() as u64, "{kind}");
         }
         let image = r#"{"type":"image_url","image_url":{"url":"https://h/i.png"}}"#;
-        let dear = serde_json::from_str::<Prompt>(image).unwrap().bound("gpt-4o-mini-2024-07-18");
+        let dear = Prompt::parse(image).unwrap().bound("gpt-4o-mini-2024-07-18");
         assert_eq!(dear, 48_169 + 9);
     }
 
     #[test]
     fn an_image_counts_as_closely_as_it_is_looked_at() {
-        let tokens = |text: &str| serde_json::from_str::<Prompt>(text).unwrap().bound("gpt-5.6-mini");
+        let tokens = |text: &str| Prompt::parse(text).unwrap().bound("gpt-5.6-mini");
         for (detail, image) in [("low", 308), ("high", 3_000), ("original", 36_000), ("auto", 36_000), ("new", 36_000)]
         {
             let text = detail.len() as u64;
@@ -336,6 +331,6 @@ mod tests {
     fn a_type_that_is_no_word_is_text() {
         assert_eq!(tokens(r#"{"type":{"deep":["abc"]},"x":"y"}"#), 4);
         let deep = format!("{}{}", r#"{"type":"#.repeat(100_000), "}".repeat(100_000));
-        assert!(serde_json::from_str::<Prompt>(&deep).is_err());
+        assert!(Prompt::parse(&deep).is_none());
     }
 }

@@ -5,10 +5,11 @@
 //! is no cap is refused with its field's name.
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
 
 use super::BadRequest;
-use super::fields::{Fields, from_bytes, not_fields};
+use super::bulk::{Bulk, MAX_INLINE};
+use super::fields::{Fields, Json, not_fields};
+use super::json::{self, Text};
 
 /// The largest cap that is accepted. Every model's is far lower.
 const MAX_CAP: u64 = i32::MAX as u64;
@@ -29,18 +30,32 @@ pub(super) struct Output {
 
 /// Reads the body of a request.
 pub(super) fn fields(body: &Bytes) -> Result<Fields<'_>, BadRequest> {
-    from_bytes(body).map_err(|error| not_json(&error))
+    let text = str::from_utf8(body).map_err(|error| not_utf8(&body[..error.valid_up_to()]))?;
+    Fields::parse(text).map_err(|error| not_json(&error))
+}
+
+/// Reads the outline of a request's body.
+pub(super) fn resolved<'a>(body: &'a Bytes, bulk: &'a Bulk) -> Result<Fields<'a>, BadRequest> {
+    Ok(fields(body)?.resolved(|json| bulk.resolve(json)))
+}
+
+/// Returns the error for a body that stops being UTF-8 after these bytes.
+pub(super) fn not_utf8(valid: &[u8]) -> BadRequest {
+    let line = 1 + memchr::memchr_iter(b'\n', valid).count();
+    unparsed("is not valid JSON", line, valid.len() + 1 - memchr::memrchr(b'\n', valid).map_or(0, |at| at + 1))
 }
 
 /// Says why a body is no JSON. The text is not repeated, because it may be a prompt.
 fn not_json(error: &serde_json::Error) -> BadRequest {
-    let line = error.line();
-    let column = error.column();
     let what = match error.classify() {
         serde_json::error::Category::Eof => "ends too early".to_owned(),
         serde_json::error::Category::Data => not_fields(error),
         _ => "is not valid JSON".to_owned(),
     };
+    unparsed(&what, error.line(), error.column())
+}
+
+fn unparsed(what: &str, line: usize, column: usize) -> BadRequest {
     BadRequest::new(
         None,
         format!("We could not parse the JSON body of your request: it {what} (line {line}, column {column})."),
@@ -49,16 +64,15 @@ fn not_json(error: &serde_json::Error) -> BadRequest {
 
 pub(super) fn model(fields: &Fields<'_>) -> Result<String, BadRequest> {
     let model = fields.get("model").ok_or_else(|| BadRequest::new("model", "you must provide a model parameter"))?;
-    let model: String =
-        serde_json::from_str(model.get()).map_err(|_| BadRequest::new("model", "'model' must be a string"))?;
-    if model.is_empty() || model.len() > 256 {
+    let model = Text::of(model.get()).ok_or_else(|| BadRequest::new("model", "'model' must be a string"))?;
+    if !matches!(model.length, Some(1..=256)) {
         return Err(BadRequest::new("model", "'model' must be 1 to 256 bytes long"));
     }
-    Ok(model)
+    Ok(model.prefix(256).into_owned())
 }
 
-pub(super) fn flag(value: Option<&RawValue>, param: &'static str) -> Result<bool, BadRequest> {
-    match value.map(RawValue::get) {
+pub(super) fn flag(value: Option<Json<'_>>, param: &'static str) -> Result<bool, BadRequest> {
+    match value.map(Json::get) {
         None | Some("false") => Ok(false),
         Some("true") => Ok(true),
         Some(_) => Err(BadRequest::new(param, format!("'{param}' must be true or false"))),
@@ -77,7 +91,7 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
         choices = choices.max(count(fields.get(name), name, (1, MAX_CHOICES))?);
     }
     if let Some(config) = fields.get("generationConfig") {
-        let config: Fields<'_> = serde_json::from_str(config.get())
+        let config = Fields::parse(config.get())
             .map_err(|_| BadRequest::new("generationConfig", "'generationConfig' must be an object"))?;
         let named = "generationConfig.maxOutputTokens";
         cap = cap.max(count(config.get("maxOutputTokens"), named, (least, MAX_CAP))?);
@@ -88,7 +102,7 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
 }
 
 /// Reads a whole number between two bounds.
-fn count(value: Option<&RawValue>, param: &'static str, (least, most): (u64, u64)) -> Result<Option<u64>, BadRequest> {
+fn count(value: Option<Json<'_>>, param: &'static str, (least, most): (u64, u64)) -> Result<Option<u64>, BadRequest> {
     let Some(value) = value else { return Ok(None) };
     // Languages with one type of numbers write 100 as 100.0.
     let number: Option<u64> = value.get().strip_suffix(".0").unwrap_or(value.get()).parse().ok();
@@ -104,28 +118,30 @@ pub(super) fn written(fields: &Fields<'_>, names: &[&str]) -> u64 {
     written.fold(0, u64::saturating_add)
 }
 
-/// A tool, as far as it is read.
-#[derive(serde::Deserialize)]
-pub(super) struct Tool<'a> {
-    #[serde(default, borrow, rename = "type")]
-    kind: Option<&'a RawValue>,
+/// A summary of a request's tools.
+#[derive(Default)]
+pub(super) struct Tools {
+    pub(super) count: u64,
+    /// How many the caller defines. The others are the provider's, and have a type.
+    pub(super) custom: u64,
+    /// Whether the upstream runs any, and adds the results to the prompt.
+    pub(super) searches: bool,
 }
 
-impl Tool<'_> {
-    pub(super) fn kind(&self) -> Option<&str> {
-        self.kind.map(|kind| kind.get().trim_matches('"'))
-    }
-
-    /// Returns whether the upstream runs it, and adds its results to the prompt.
-    pub(super) fn searches(&self) -> bool {
-        let kinds = ["web_search", "web_fetch", "file_search", "code_execution", "code_interpreter", "mcp"];
-        self.kind().is_some_and(|kind| kinds.iter().any(|known| kind.starts_with(known)))
-    }
-}
+/// The beginnings of the types of tools that the upstream runs.
+const SERVER_TOOLS: [&str; 6] = ["web_search", "web_fetch", "file_search", "code_execution", "code_interpreter", "mcp"];
 
 /// Returns a request's tools; `None` if they are no array of objects.
-pub(super) fn tools<'a>(fields: &Fields<'a>) -> Option<Vec<Tool<'a>>> {
-    fields.get("tools").map_or(Some(Vec::new()), |tools| serde_json::from_str(tools.get()).ok())
+pub(super) fn tools(fields: &Fields<'_>) -> Option<Tools> {
+    let mut tools = Tools::default();
+    for tool in json::elements(fields.get("tools").map_or("[]", Json::get))? {
+        let [kind] = json::pick(tool, ["type"])?;
+        let kind = kind.map_or("custom", |kind| kind.trim_matches('"'));
+        tools.count += 1;
+        tools.custom += u64::from(kind == "custom");
+        tools.searches |= SERVER_TOOLS.iter().any(|known| kind.starts_with(known));
+    }
+    Some(tools)
 }
 
 /// Returns the body with a wish for usage; `None` if the caller's body has it.
@@ -134,8 +150,10 @@ pub(super) fn ask_for_usage(fields: &Fields<'_>) -> Result<Option<Bytes>, BadReq
         return Ok(Some(fields.with("stream_options", r#"{"include_usage":true}"#)));
     };
     let message = "'stream_options' must be an object";
-    let options: Fields<'_> =
-        serde_json::from_str(options.get()).map_err(|_| BadRequest::new("stream_options", message))?;
+    if options.get().len() > MAX_INLINE {
+        return Err(BadRequest::new("stream_options", "'stream_options' must be an object of at most 16 KiB"));
+    }
+    let options = Fields::parse(options.get()).map_err(|_| BadRequest::new("stream_options", message))?;
     if flag(options.get("include_usage"), "stream_options")? {
         return Ok(None);
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::fields::{Fields, from_bytes};
+use super::json;
 
 /// The most tokens that an answer may report: 128 choices of a million, and over ten times the largest context there
 /// is. A larger number is a mistake, and would use up a window for everybody.
@@ -190,9 +191,10 @@ fn sum(fields: &Fields<'_>, names: &[&str]) -> Result<Option<u64>, Lie> {
 /// Sums up the steps that are missing in the other numbers: those that shorten the conversation. Steps that answered
 /// are included there, and an adviser's steps belong to another model.
 fn compaction(fields: &Fields<'_>) -> Result<Option<Compaction>, Lie> {
-    let steps = fields.get("iterations").and_then(|steps| serde_json::from_str::<Vec<Fields<'_>>>(steps.get()).ok());
+    let steps = fields.get("iterations").and_then(|steps| json::elements(steps.get()));
     let mut sum = None;
-    for step in steps.iter().flatten() {
+    for step in steps.into_iter().flatten().filter_map(|step| Fields::parse(step).ok()) {
+        let step = &step;
         if step.get("type").is_none_or(|kind| kind.get() != r#""compaction""#) {
             continue;
         }

@@ -10,7 +10,6 @@ use axum::body::Bytes;
 use axum::http::uri::Scheme;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use http_body::{Body, Frame, SizeHint};
-use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -18,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::connector::{ForwardProxy, Transport};
+use super::payload::Payload;
 use crate::config::Timeouts;
 use crate::server::reason::{self, Failure};
 
@@ -25,9 +25,12 @@ use crate::server::reason::{self, Failure};
 /// that crosses the server's close cannot be resent, because it may have been executed.
 const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 
+/// How many bytes of a response are read ahead of its caller. It is also the largest size of a response's headers.
+const MAX_BUFFER: usize = 64 << 10;
+
 /// An open connection. Dropping it while it is idle closes the socket.
 pub(super) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
+    sender: SendRequest<Payload>,
     /// The task that reads and writes the socket.
     driver: JoinHandle<hyper::Result<()>>,
     host: HeaderValue,
@@ -42,6 +45,7 @@ impl Connection {
     pub(super) async fn open(transport: Transport, origin: &Uri, retires_at: Instant) -> Result<Self, BoxError> {
         // RFC 9112, 5.1 has proxies remove that whitespace instead of rejecting the response.
         let (mut sender, connection) = Builder::new()
+            .max_buf_size(MAX_BUFFER)
             .allow_spaces_after_header_name_in_responses(true)
             .handshake(TokioIo::new(transport.io))
             .await?;
@@ -61,7 +65,7 @@ impl Connection {
     }
 
     /// Adds `host`, and writes the request target in the form that the other end expects.
-    fn address(&self, request: &mut Request<Bytes>) {
+    fn address(&self, request: &mut Request<Payload>) {
         request.headers_mut().entry(header::HOST).or_insert_with(|| self.host.clone());
         match &self.forward_proxy {
             None => *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default(),
@@ -96,10 +100,10 @@ impl Slot {
         Self { connection: Some(connection), pool, keep_alive: None }
     }
 
-    pub(super) async fn send(mut self, mut request: Request<Bytes>) -> Result<Response<ResponseBody>, Failure> {
+    pub(super) async fn send(mut self, mut request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
         let connection = self.connection.as_mut().ok_or(Failure::Unprocessed)?;
         connection.address(&mut request);
-        let sent = connection.sender.try_send_request(request.map(Full::new)).await;
+        let sent = connection.sender.try_send_request(request).await;
         // hyper returns the request if the connection closed before any of it was written.
         let response = sent.map_err(|error| match error.message() {
             Some(_) => Failure::Unprocessed,

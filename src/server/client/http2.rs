@@ -18,6 +18,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
 use super::connector::Io;
+use super::payload::Payload;
 use crate::server::reason::{self, Failure};
 
 /// The most streams on one connection, whatever the server allows.
@@ -112,18 +113,18 @@ async fn ping_until_silent(mut pings: PingPong) {
 pub(in crate::server) struct Slot(Arc<SendRequest<Bytes>>);
 
 impl Slot {
-    pub(super) async fn send(self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Failure> {
-        let (mut head, body) = request.into_parts();
+    pub(super) async fn send(self, request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
+        let (mut head, mut body) = request.into_parts();
         head.version = Version::HTTP_2;
         for name in CONNECTION_HEADERS {
             head.headers.remove(name);
         }
-        let opened = SendRequest::clone(&self.0).send_request(Request::from_parts(head, ()), body.is_empty());
+        let opened = SendRequest::clone(&self.0).send_request(Request::from_parts(head, ()), body.remaining == 0);
         // Nothing was written: the connection has closed since the slot was taken.
         let (response, mut upload) = opened.map_err(|_| Failure::Unprocessed)?;
-        if !body.is_empty() {
+        while let Some(chunk) = body.next() {
             // h2 keeps the bytes without a copy, and writes them as flow control allows. The response reports errors.
-            let _ = upload.send_data(body, true);
+            let _ = upload.send_data(chunk, body.remaining == 0);
         }
         let response = response.await.map_err(|error| match reason::is_unprocessed(&error) {
             true => Failure::Unprocessed,

@@ -6,6 +6,7 @@
 mod connector;
 mod http1;
 mod http2;
+mod payload;
 mod pool;
 mod slot;
 
@@ -25,6 +26,7 @@ use thread_local::ThreadLocal;
 use tower::{Service, ServiceExt};
 
 pub(super) use self::connector::Connector;
+pub(super) use self::payload::Payload;
 #[cfg(test)]
 pub(super) use self::pool::MAX_AGE;
 pub(super) use self::slot::{ResponseBody, Slot};
@@ -98,6 +100,7 @@ impl Client {
 
     /// Connects and sends a request that is not charged to any limit.
     pub(super) async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Failure> {
+        let request = request.map(|body| Payload::from(vec![body]));
         self.connect(request.uri()).await?.send(request, &AtomicBool::default()).await
     }
 }

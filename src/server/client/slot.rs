@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use axum::body::Bytes;
 use axum::http::{HeaderValue, Method, Request, Response, header};
 use http_body_util::Either;
 
+use super::payload::Payload;
 use super::{http1, http2};
 use crate::server::reason::Failure;
 
@@ -24,7 +24,7 @@ impl Slot {
     /// The request is never sent twice. Dropping the future cancels it, but the upstream may have executed it.
     pub(in crate::server) async fn send(
         self,
-        mut request: Request<Bytes>,
+        mut request: Request<Payload>,
         written: &AtomicBool,
     ) -> Result<Response<ResponseBody>, Failure> {
         set_length(&mut request);
@@ -41,8 +41,8 @@ impl Slot {
 }
 
 /// Replaces any framing headers with the body's length. Some servers reject an empty POST without one.
-fn set_length(request: &mut Request<Bytes>) {
-    let length = request.body().len();
+fn set_length(request: &mut Request<Payload>) {
+    let length = request.body().remaining;
     let has_body = length > 0 || matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
     let headers = request.headers_mut();
     headers.remove(header::TRANSFER_ENCODING);

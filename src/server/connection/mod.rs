@@ -54,6 +54,9 @@ const UNASKED: Duration = Duration::from_secs(2);
 /// The smallest buffer that hyper accepts.
 const LEAST_BUFFER: usize = 8 << 10;
 
+/// How many bytes of one HTTP/2 response wait for a caller that does not read.
+const SEND_BUFFER: usize = 64 << 10;
+
 /// How many headers hyper reads without an allocation. For more headers it takes 64 bytes each from the heap, with
 /// every request: that takes time, and leaves gaps in the heap that idle streams then fill.
 const LINES_ON_STACK: usize = 100;
@@ -265,7 +268,7 @@ fn http1(bounds: &Bounds) -> http1::Builder {
 fn http2(bounds: &Bounds) -> http2::Builder<TokioExecutor> {
     let mut server = http2::Builder::new(TokioExecutor::new());
     server.timer(TokioTimer::new()).keep_alive_interval(ALIVE_EVERY).keep_alive_timeout(ALIVE_WITHIN);
-    server.max_concurrent_streams(bounds.streams);
+    server.max_concurrent_streams(bounds.streams).max_send_buf_size(SEND_BUFFER);
     server.max_header_list_size(u32::try_from(head_bytes(bounds)).unwrap_or(u32::MAX));
     server
 }

@@ -63,8 +63,8 @@ impl Exchange<'_> {
         let mut request = endpoint::form(self.identity.sts_endpoint.clone(), &fields);
         if let Some(keys) = keys {
             let keys = AwsKeys { region: self.identity.sts_region.clone(), ..keys.clone() };
-            let body = request.body().clone();
-            signature::sign_for("sts", &mut request, &body, &keys, Timestamp::now())
+            let digest = signature::digest_of(std::iter::once(request.body().clone())).await;
+            signature::sign_for("sts", &mut request, &digest, &keys, Timestamp::now())
                 .ok_or("the AWS keys are not valid header values")?;
         }
         endpoint::send(self.client, request).await.map_err(|why| format!("{action}: {why}"))

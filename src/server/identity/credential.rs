@@ -27,13 +27,13 @@ impl Credential {
         Some(Self::Bearer(value))
     }
 
-    pub(super) fn authorize<B>(&self, request: &mut Request<B>, body: &[u8]) -> Option<()> {
+    pub(super) fn authorize<B>(&self, request: &mut Request<B>, body_digest: &[u8]) -> Option<()> {
         match self {
             Self::Bearer(value) => {
                 request.headers_mut().insert(header::AUTHORIZATION, value.clone());
                 Some(())
             }
-            Self::Aws(keys) => signature::sign(request, body, keys, Timestamp::now()),
+            Self::Aws(keys) => signature::sign(request, body_digest, keys, Timestamp::now()),
         }
     }
 }

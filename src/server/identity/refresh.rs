@@ -35,9 +35,14 @@ pub(in crate::server) struct Lease {
 }
 
 impl Lease {
+    /// Returns whether [`Lease::authorize`] needs the body's digest.
+    pub(in crate::server) fn signs(&self) -> bool {
+        matches!(self.credential, Credential::Aws(_))
+    }
+
     /// Adds the token or the signature. Returns `None` if the credential is not a valid header value.
-    pub(in crate::server) fn authorize<B>(&self, request: &mut Request<B>, body: &[u8]) -> Option<()> {
-        self.credential.authorize(request, body)
+    pub(in crate::server) fn authorize<B>(&self, request: &mut Request<B>, body_digest: &[u8]) -> Option<()> {
+        self.credential.authorize(request, body_digest)
     }
 
     /// Requests an early refresh if the upstream rejected this credential.

@@ -187,7 +187,7 @@ async fn a_request_whose_connection_closed_before_the_write_is_reported_as_unwri
     let slot = ends.client.connect(&"http://a/v1".parse().unwrap()).await.unwrap();
     drop(ends.accepted.recv().await);
     let written = std::sync::atomic::AtomicBool::default();
-    let sent = soon(slot.send(Request::post("http://a/v1").body("{}".into()).unwrap(), &written)).await;
+    let sent = soon(slot.send(Request::post("http://a/v1").body(vec![bytes("{}")].into()).unwrap(), &written)).await;
     assert_eq!((sent.err(), written.into_inner()), (Some(Failure::Unprocessed), false));
 }
 

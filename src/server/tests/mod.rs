@@ -19,6 +19,7 @@ mod kept;
 mod keys;
 mod late;
 mod media;
+mod memory;
 mod others;
 mod passage;
 mod prompts;

@@ -71,7 +71,8 @@ async fn bedrock_is_asked_with_a_signature_of_what_arrives() {
     let keys = AwsKeys { id: "id".into(), secret: Secret::new("secret"), session: None, region: "eu-west-1".into() };
     let mut again = Request::post(format!("{base}/openai/v1/chat/completions")).body(()).unwrap();
     let date = said("x-amz-date").parse().unwrap();
-    crate::server::signature::sign(&mut again, said("body").as_bytes(), &keys, date).unwrap();
+    let digest = ring::digest::digest(&ring::digest::SHA256, said("body").as_bytes());
+    crate::server::signature::sign(&mut again, digest.as_ref(), &keys, date).unwrap();
     assert_eq!(again.headers()["authorization"], said("authorization"));
 }
 

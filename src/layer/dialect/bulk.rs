@@ -1,0 +1,94 @@
+//! The long values of a request body, and the markers that stand for them in its outline.
+//!
+//! The proxy edits bodies (model, `stream_options`, defaults, LiteLLM's fields), and for each attempt differently. It
+//! edits the outline, and sends the long values as slices of the original, so a body is in memory only once.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+/// The longest body that is its own outline.
+pub const MAX_INLINE: usize = 16 << 10;
+
+/// How many hexadecimal digits of a marker number its value.
+const DIGITS: usize = 4;
+
+/// The values that were taken out of a body. Cheap to clone. The default has none.
+#[derive(Clone, Debug, Default)]
+pub struct Bulk(Option<Arc<Values>>);
+
+#[derive(Debug)]
+pub(super) struct Values {
+    /// The beginning of each marker, which is a JSON string. It is random, so that a body cannot contain it.
+    prefix: String,
+    values: Vec<Bytes>,
+    body: Bytes,
+    /// The outline before any edit.
+    outline: Bytes,
+}
+
+impl Values {
+    pub(super) fn new(body: &Bytes) -> Self {
+        let random = RandomState::new();
+        let prefix = format!("\"{:016x}{:016x}", random.hash_one(0), random.hash_one(1));
+        Self { prefix, values: Vec::new(), body: body.clone(), outline: Bytes::new() }
+    }
+
+    /// Stores a part of the body and returns its marker.
+    pub(super) fn take(&mut self, part: &[u8]) -> String {
+        self.values.push(self.body.slice_ref(part));
+        format!("{}{:0DIGITS$x}\"", self.prefix, self.values.len() - 1)
+    }
+
+    /// Returns the value of the marker that `text` begins with.
+    fn get(&self, text: &[u8]) -> Option<&Bytes> {
+        let digits = text.strip_prefix(self.prefix.as_bytes())?.get(..DIGITS)?;
+        self.values.get(usize::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?)
+    }
+
+    pub(super) fn with_outline(self, outline: Bytes) -> (Bytes, Bulk) {
+        (outline.clone(), Bulk(Some(Arc::new(Self { outline, ..self }))))
+    }
+}
+
+impl Bulk {
+    /// Returns the outline of a body that cannot be edited: one marker.
+    pub fn opaque(body: &Bytes) -> (Bytes, Self) {
+        let mut values = Values::new(body);
+        let marker = values.take(body);
+        values.with_outline(marker.into())
+    }
+
+    /// Returns the JSON that a value of an outline stands for, if it is a marker.
+    pub(super) fn resolve(&self, json: &str) -> Option<&str> {
+        str::from_utf8(self.0.as_ref()?.get(json.as_bytes())?).ok()
+    }
+
+    /// Returns the length of the body that an outline stands for.
+    pub fn length(&self, outline: &Bytes) -> usize {
+        self.0.as_ref().map_or(outline.len(), |_| self.pieces(outline.clone()).iter().map(Bytes::len).sum())
+    }
+
+    /// Returns whether the body is its own outline.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns the body that an outline stands for, in pieces. Without an edit it is the original, byte for byte.
+    pub fn pieces(&self, mut outline: Bytes) -> Vec<Bytes> {
+        let Some(bulk) = &self.0 else { return vec![outline] };
+        if outline == bulk.outline {
+            return vec![bulk.body.clone()];
+        }
+        let mut pieces = Vec::new();
+        while let Some(at) = memchr::memmem::find(&outline, bulk.prefix.as_bytes())
+            && let Some(value) = bulk.get(&outline[at..])
+        {
+            pieces.extend([outline.slice(..at), value.clone()]);
+            outline = outline.slice(outline.len().min(at + bulk.prefix.len() + DIGITS + 1)..);
+        }
+        pieces.push(outline);
+        pieces
+    }
+}

@@ -1,0 +1,51 @@
+//! Outline of a large request body: the body with a short marker in the place of each long value (see `bulk.rs`).
+
+use bytes::Bytes;
+
+use super::bulk::{Bulk, MAX_INLINE, Values};
+use super::fields::Fields;
+use super::{BadRequest, form, json, request};
+
+/// The longest value that stays in an outline.
+const MAX_VALUE: usize = 128;
+
+/// Fields that are read from the outline. They stay in it up to [`MAX_INLINE`] bytes, and are refused if longer.
+const READ: [&str; 3] = ["model", "stream_options", "fallbacks"];
+
+/// The deepest nesting in a large body. `serde_json` needs a byte for each level to skip a value.
+const MAX_DEPTH: usize = 1 << 20;
+
+/// Splits a body into its outline and its long values. `boundary` is that of a form; without one it must be JSON.
+///
+/// # Errors
+/// If a large body is no JSON object, or is nested too deeply.
+pub fn outline(body: &Bytes, boundary: Option<&str>) -> Result<(Bytes, Bulk), BadRequest> {
+    if body.len() <= MAX_INLINE {
+        return Ok((body.clone(), Bulk::default()));
+    }
+    let mut values = Values::new(body);
+    if let Some(boundary) = boundary {
+        let (mut outline, mut at) = (Vec::new(), 0);
+        for content in form::contents(body, boundary).filter(|content| content.len() > MAX_VALUE) {
+            outline.extend_from_slice(&body[at..content.start]);
+            at = content.end;
+            outline.extend_from_slice(values.take(&body[content]).as_bytes());
+        }
+        outline.extend_from_slice(&body[at..]);
+        return Ok(values.with_outline(outline.into()));
+    }
+    let text = str::from_utf8(body).map_err(|error| request::not_utf8(&body[..error.valid_up_to()]))?;
+    if text.len() > MAX_DEPTH && json::is_deeper(text, MAX_DEPTH) {
+        return Err(BadRequest::new(None, "The body of your request is too deeply nested."));
+    }
+    let fields = request::fields(body)?;
+    let marked: Vec<_> = fields
+        .iter()
+        .map(|(name, json)| {
+            let most = if READ.contains(&name) { MAX_INLINE } else { MAX_VALUE };
+            (name, json, (json.len() > most).then(|| values.take(json.as_bytes())))
+        })
+        .collect();
+    let outline = Fields::object(marked.iter().map(|(name, json, marker)| (*name, marker.as_deref().unwrap_or(json))));
+    Ok(values.with_outline(outline))
+}

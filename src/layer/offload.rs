@@ -1,0 +1,43 @@
+//! Blocking threads for parsing and tokenizing, so that a long request delays no other connection.
+
+use std::sync::{Arc, LazyLock};
+
+use tokio::sync::Semaphore;
+
+/// Bodies above this size are parsed on a blocking thread. Ordinary text of this size takes less than a millisecond.
+pub const LARGE: usize = 256 << 10;
+
+/// How many jobs of one lane run at a time: half of the processors.
+static WIDTH: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, |all| all.get().div_ceil(2)));
+
+/// One lane for large bodies and one for the others, which so never wait for a large one.
+static LANES: LazyLock<[Semaphore; 2]> = LazyLock::new(|| [*WIDTH; 2].map(Semaphore::new));
+
+/// Limits one caller's jobs in the lanes to one round, so that the rest of its backlog waits behind other callers.
+#[derive(Clone, Debug)]
+pub struct Turns(Arc<Semaphore>);
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(*WIDTH)))
+    }
+}
+
+/// Runs a job on a body of so many bytes. Returns `None` if the runtime is shutting down.
+pub async fn offload<T: Send + 'static>(
+    bytes: usize,
+    turns: Option<Turns>,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let turn = match turns {
+        Some(Turns(turns)) => Some(turns.acquire_owned().await.ok()?),
+        None => None,
+    };
+    let place = LANES[usize::from(bytes > LARGE)].acquire().await.ok()?;
+    let done = tokio::task::spawn_blocking(move || {
+        let _until_done = (turn, place);
+        job()
+    });
+    done.await.ok()
+}
