@@ -99,6 +99,11 @@ pub(crate) enum Canary {
     UsageForgotten,
     StreamNotCounted,
     SentAgain,
+    ReloadSkipped,
+    OutputUnderreported,
+    RuleDropped,
+    TeamsMerged,
+    RetryAfterTooLong,
 }
 
 impl Canary {
@@ -311,6 +316,17 @@ impl Canary {
             "a request is sent again after its upstream was too slow",
             "pods-http-slow",
         ),
+        // Between tenants.
+        (
+            Self::ReloadSkipped,
+            "tenants-reload-skipped",
+            "one pod keeps its first files, revoked keys included",
+            "tenants",
+        ),
+        (Self::OutputUnderreported, "tenants-output-underreported", "a tenth of each output is charged", "tenants"),
+        (Self::RuleDropped, "tenants-rule-dropped", "only the first rule of the callers file applies", "tenants"),
+        (Self::TeamsMerged, "tenants-teams-merged", "all keys are charged to one team", "tenants"),
+        (Self::RetryAfterTooLong, "tenants-retry-after", "every 429 says to wait for a minute", "tenants"),
     ];
 
     /// Returns whether the bug is that replicas are configured with another quota than the plan's.

@@ -14,6 +14,7 @@ mod pods;
 mod state;
 mod storm;
 pub(crate) mod studies;
+mod tenants;
 
 use std::time::Duration;
 
@@ -387,6 +388,7 @@ fn base(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         finale: false,
         recovers: false,
         http: None,
+        tenants: None,
         kubernetes: None,
         utilization: None,
         may_give_up: true,

@@ -347,7 +347,7 @@ fn list(options: &Options) -> ExitCode {
 fn agree(options: &Options) -> ExitCode {
     let mut all = true;
     // Plans with proxies are left out. The event layer has none, so other requests would be parked there.
-    let comparable = |scenario: &&Scenario| scenario.plan(1).http.is_none();
+    let comparable = |scenario: &&Scenario| scenario.plan(1).http.is_none() && scenario.plan(1).tenants.is_none();
     let light = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
     for scenario in
         options.scenarios().filter(|scenario| scenario.layer() == Layer::Turmoil).filter(light).filter(comparable)

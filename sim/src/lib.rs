@@ -30,6 +30,7 @@ mod resume;
 mod rng;
 mod runner;
 mod scenario;
+mod tenants;
 mod trace;
 mod workload;
 

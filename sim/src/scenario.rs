@@ -13,6 +13,7 @@ use quotum::{Mode, Quota};
 use crate::Micros;
 use crate::changes::Limits;
 use crate::fault::Scheduled;
+use crate::tenants::Script;
 use crate::workload::Workload;
 
 /// A named family of runs.
@@ -163,6 +164,8 @@ pub(crate) struct Plan {
     /// What is around the pods' proxies, where callers reach them over simulated TCP; else
     /// callers ask the limiter itself. Only whole pods have a proxy.
     pub(crate) http: Option<Http>,
+    /// The script of the scenario `tenants`. It replaces the limits, the workload and the faults above.
+    pub(crate) tenants: Option<Script>,
     /// The Deployment that runs the processes, if there is one. Only the event layer supports it.
     pub(crate) kubernetes: Option<Kubernetes>,
     /// The part of the limit that every window must use. The worst window is then reported as the efficiency.

@@ -58,6 +58,18 @@ fn proxies_of_whole_pods_keep_every_promise_over_tcp() {
 }
 
 #[test]
+fn tenants_are_isolated_and_a_planted_bug_between_them_is_caught() {
+    let tenants = scenario("tenants").expect("it exists");
+    for seed in 1..=3 {
+        let outcome = run_seed(tenants, seed, seed == 1, None).expect("nothing panics");
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        assert!(outcome.reached.contains("service was due"), "seed {seed}");
+    }
+    let planted = |seed| run_seed(tenants, seed, false, Some(Canary::RuleDropped)).expect("nothing panics");
+    assert!((1..20).any(|seed| planted(seed).violation.is_some()));
+}
+
+#[test]
 fn scenarios_that_break_a_condition_stay_within_its_bound() {
     for name in ["first-window-admit", "false-death", "edge"] {
         let outcome = run_seed(scenario(name).expect("it exists"), 1, false, None).expect("nothing panics");

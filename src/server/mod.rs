@@ -168,16 +168,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         }
     }
     let alone = cluster.is_none().then(|| pod.limiter.clone());
-    let reload = reload::Reload {
-        state: reload::State::new(config, pod.clients),
-        source,
-        limiter: pod.limiter,
-        proxy: pod.proxy,
-        admin,
-        result: pod.telemetry.reload_states().add(),
-        telemetry: pod.telemetry,
-        client: Box::new(client),
-    };
+    let reload = reload::Reload::new(pod, config, source, Box::new(client));
     tokio::spawn(files.clone().watch(|| true));
     tokio::spawn(reload.watch(files, hangup));
     tokio::select! {

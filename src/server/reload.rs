@@ -16,10 +16,11 @@ use tokio::signal::unix::Signal;
 use super::admin::Admin;
 use super::client::Client;
 use super::clients::{self, Clients};
-use super::pod::builder;
+use super::pod::{Pod, builder};
 use super::proxy::Proxy;
+use super::reread;
 use crate::config::named::FileError;
-use crate::config::{Config, ConfigError, Deployment, Source, stamp_of, summary};
+use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of, summary};
 use crate::pod::reread::Files;
 use crate::telemetry::{ReloadState, Telemetry};
 
@@ -68,7 +69,30 @@ impl fmt::Debug for Reload {
     }
 }
 
+impl Pod {
+    /// Returns a function that reloads the configuration and the files that it names, as SIGHUP does, on the calling
+    /// thread. The simulator uses it. The arguments are those that the pod was made of.
+    pub fn into_reloader<C>(self, config: Config, source: Source, client: C) -> impl Fn()
+    where
+        C: Fn(Timeouts) -> Client + Send + Sync + 'static,
+    {
+        let callers = Some(&self.proxy.callers);
+        let files = reread::files(&config, self.cluster.as_ref(), &self.credentials, callers, [None, None], None);
+        let reload = Reload::new(self, config, source, Box::new(move |deployment| client(deployment.timeouts)));
+        move || {
+            files.look();
+            reload.look(true);
+        }
+    }
+}
+
 impl Reload {
+    pub(super) fn new(pod: Pod, config: Config, source: Source, client: Box<MakeClient>) -> Self {
+        let Pod { limiter, proxy, admin, telemetry, clients, .. } = pod;
+        let result = telemetry.reload_states().add();
+        Self { state: State::new(config, clients), source, limiter, proxy, admin, result, telemetry, client }
+    }
+
     /// Looks every few seconds, and at once after SIGHUP. Does not return.
     pub(crate) async fn watch(self, files: Arc<Files>, mut hangup: Signal) {
         let this = Arc::new(self);

@@ -17,6 +17,26 @@ use crate::workload::{Costs, Shape};
 /// Every scenario with proxies.
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
+        name: "tenants",
+        about: "generated configurations and misbehaving tenants on 1 to 3 pods, judged by what clients and upstreams see",
+        most_seeds: u64::MAX,
+        twice_every: 50,
+        draw: super::tenants::draw,
+        requires: Requires {
+            sometimes: &[
+                ("invalid credential", 0.3),
+                ("service was due", 0.8),
+                ("request limit used up", 0.3),
+                ("token limit nearly used up", 0.1),
+                ("several attempts", 0.15),
+                ("hang-up", 0.3),
+                ("429 of a caller's limit", 0.6),
+                ("429 of a deployment's limit", 0.005),
+            ],
+            ..Requires::NOTHING
+        },
+    },
+    Scenario {
         name: "pods-http",
         about: "the proxies of 3 pods behind round robin, streaming and not: the upstream's count, every answer whole",
         most_seeds: 40,

@@ -55,6 +55,9 @@ pub(crate) struct Outcome {
 
 /// Carries out a plan.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
+    if let Some(script) = &plan.tenants {
+        return super::pods::run_tenants(plan, script, options);
+    }
     let mut world = World::new(plan.clone(), options);
     world.begin();
     if world.pods.is_some() {

@@ -27,6 +27,7 @@ use quotum::ledger::{Directory, ReplicaId};
 use quotum::{Builder, Limiter};
 use tokio::sync::mpsc;
 
+pub(super) use self::http::tenants::run as run_tenants;
 use self::http::{Site, Web};
 use self::net::{PodNet, Wire};
 use super::directory::PORT;

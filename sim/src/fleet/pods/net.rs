@@ -26,6 +26,8 @@ pub(super) struct Wire(Arc<Mutex<Shared>>);
 #[derive(Debug, Default)]
 struct Shared {
     sent: Vec<Sent>,
+    /// The task that waits in [`Wire::next_sent`].
+    carrier: Option<Waker>,
     sockets: BTreeMap<SocketAddr, Arrived>,
     questions: Vec<Question>,
     /// Addresses whose sockets take nothing for now, with who waits for that to end.
@@ -64,6 +66,16 @@ impl Wire {
     /// Takes what was sent since the last time, in order.
     pub(super) fn take_sent(&self) -> Vec<Sent> {
         std::mem::take(&mut self.lock().sent)
+    }
+
+    /// As [`Wire::take_sent`], but waits until there is something.
+    pub(super) async fn next_sent(&self) -> Vec<Sent> {
+        poll_fn(|cx| {
+            self.lock().carrier = Some(cx.waker().clone());
+            let sent = self.take_sent();
+            if sent.is_empty() { Poll::Pending } else { Poll::Ready(sent) }
+        })
+        .await
     }
 
     pub(super) fn take_questions(&self) -> Vec<Question> {
@@ -172,6 +184,7 @@ impl Datagrams for PodSocket {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         shared.sent.push(Sent { from: self.addr, to, bytes: datagram.to_vec() });
+        shared.carrier.take().into_iter().for_each(Waker::wake);
         Ok(())
     }
 

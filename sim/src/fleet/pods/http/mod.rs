@@ -8,6 +8,7 @@
 mod callers;
 mod judge;
 mod net;
+pub(super) mod tenants;
 
 use std::cell::RefCell;
 use std::fmt;

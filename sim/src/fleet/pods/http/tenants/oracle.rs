@@ -1,0 +1,342 @@
+//! The four properties of the scenario `tenants`. docs/simulation.md states them with their conditions.
+
+use std::collections::BTreeSet;
+
+use quotum::Unit;
+
+use super::history::{Caller, History, View, amount, is_authorized};
+use super::upstream::Attempt;
+use crate::oracle::Violation;
+use crate::tenants::Limit;
+
+const AUTHENTICATED: &str = "only valid credentials reach an upstream";
+const BOUNDED: &str = "a caller's usage stays within its bound";
+const SERVED: &str = "a well-behaved tenant is served";
+const TRUE_429: &str = "every 429 is true";
+
+/// How old a pod's knowledge of its peers may be: two of the longest gossip intervals.
+const GOSSIP_LAG: u64 = 500;
+
+/// How long a pod repeats a rejection by a caller's limit, with its figures, before it asks its peers again.
+const REJECTION_CACHE: u64 = 1_000;
+
+/// A deployment also charges a request to the neighbouring window if it is this close to it.
+const EDGE: u64 = 50;
+
+/// By how much `retry-after` may exceed the time at which there is room, in addition to a jitter of 10% of the window.
+const RETRY_SLACK: u64 = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Verdict {
+    pub(super) violations: Vec<Violation>,
+    /// The situations that came up. A sweep requires each of them in a share of its seeds.
+    pub(super) reached: BTreeSet<&'static str>,
+    /// How many windows of callers were checked.
+    pub(super) windows: u64,
+}
+
+impl Verdict {
+    fn violated(&mut self, at_ms: u64, invariant: &'static str, text: String) {
+        self.violations.push(Violation { at: at_ms * 1_000, invariant, text });
+    }
+
+    fn reach_if(&mut self, is_reached: bool, situation: &'static str) {
+        self.reached.extend(is_reached.then_some(situation));
+    }
+}
+
+pub(super) fn judge(history: &History<'_>) -> Verdict {
+    let mut verdict = Verdict::default();
+    for (id, request) in history.script.requests.iter().enumerate() {
+        let (reply, attempts) = (&history.replies[id], &history.attempts_of[id]);
+        let mut setups = history.setups(Some(request.pod), request.at, request.at);
+        if !setups.any(|setup| is_authorized(setup, request)) {
+            verdict.reached.insert("invalid credential");
+            if let Some(attempt) = attempts.first() {
+                verdict.violated(attempt.at, AUTHENTICATED, history.describe(id));
+            }
+        }
+        if history.setup.tenants[request.tenant].behaves
+            && let Err(why) = check_served(history, id, &mut verdict)
+        {
+            verdict.violated(reply.ended, SERVED, format!("{why}: {}", history.describe(id)));
+        }
+        if reply.status == Some(429)
+            && reply.is_complete
+            && let Err(why) = check_429(history, id, &mut verdict)
+        {
+            verdict.violated(reply.began, TRUE_429, format!("{why}: {}", history.describe(id)));
+        }
+        verdict.reach_if(attempts.len() > 1, "several attempts");
+        verdict.reach_if(!attempts.is_empty() && !reply.is_complete, "hang-up");
+    }
+    for (caller, requests) in &history.callers {
+        for index in 0..caller.limits(history.setup).len() {
+            check_bound(history, caller, requests, index, &mut verdict);
+        }
+    }
+    verdict
+}
+
+/// Returns the amounts that a limit may have had for a decision from `from` to `to`. A lowered amount takes up to two
+/// windows to apply.
+fn amounts(history: &History<'_>, caller: &Caller, index: usize, from: u64, to: u64) -> Vec<Limit> {
+    let window = caller.limits(history.setup)[index].window;
+    history.setups(None, from.saturating_sub(2 * window), to).map(|setup| caller.limits(setup)[index]).collect()
+}
+
+/// Checks the upstream's count against one limit of a caller, in the window up to each of its attempts.
+fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, verdict: &mut Verdict) {
+    let Limit { unit, window, parts, .. } = caller.limits(history.setup)[index];
+    let script = history.script;
+    // Only a request with `max_tokens` has an upper bound of its tokens.
+    let counts = |id: &&usize| unit == Unit::Requests || script.requests[**id].max_tokens.is_some();
+    let mut attempts: Vec<&Attempt> = requests.iter().filter(counts).flat_map(|id| &history.attempts_of[*id]).collect();
+    attempts.sort_by_key(|attempt| attempt.at);
+    let mut windows = BTreeSet::new();
+    for (number, last) in attempts.iter().enumerate() {
+        let (start, end) = history.window(last.at, window);
+        windows.insert(end);
+        let since = if parts.is_some() { (last.at + 1).saturating_sub(window) } else { start };
+        let within = || attempts[..=number].iter().filter(|attempt| attempt.at >= since);
+        let used: u64 = within().map(|attempt| amount(unit, attempt.input, attempt.output)).sum();
+        let limit = amounts(history, caller, index, since, last.at).iter().map(|limit| limit.amount).max().unwrap_or(0);
+        let is_estimated = |attempt: &&&Attempt| {
+            unit != Unit::Requests && history.setup.deployments[attempt.deployment].reserve != "bound"
+        };
+        let bound = |attempt: &&Attempt| {
+            let request = &script.requests[attempt.request];
+            amount(unit, request.prompt_bound(), request.max_tokens.unwrap_or(0) * request.choices)
+        };
+        let allowance =
+            script.versions[0].loaded.len() as u64 * within().filter(is_estimated).map(bound).max().unwrap_or(0);
+        verdict.reach_if(unit == Unit::Requests && used == limit, "request limit used up");
+        verdict.reach_if(unit != Unit::Requests && used * 10 >= limit * 8, "token limit nearly used up");
+        if used > limit + allowance {
+            let text = format!(
+                "{caller} used {used} {unit} since {since} ms, limit {limit} + {allowance}: {}",
+                history.describe(last.request)
+            );
+            verdict.violated(last.at, BOUNDED, text);
+            break;
+        }
+    }
+    verdict.windows += windows.len() as u64;
+}
+
+/// Checks a request of a well-behaved tenant, if it is under its limits and a deployment has capacity for it.
+fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<(), String> {
+    let (request, reply, attempts) = (&history.script.requests[id], &history.replies[id], &history.attempts_of[id]);
+    let deployments = &history.setup.deployments;
+    let of_model = || (0..deployments.len()).filter(|number| deployments[*number].model == request.resolved_model());
+    let is_cut_off = |attempt: &Attempt| {
+        let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == attempt.deployment);
+        attempt.in_outage
+            || outages.any(|outage| outage.status.is_none() && (attempt.at..=reply.ended).contains(&outage.from))
+    };
+    let is_due = history.setups(Some(request.pod), request.at, reply.ended).all(|setup| is_authorized(setup, request))
+        && !attempts.iter().any(is_cut_off)
+        && of_model().any(|number| has_capacity(history, id, number) && !may_be_paused(history, id, number))
+        && history.callers_of(id).all(|(caller, requests)| is_under_limits(history, id, caller, requests));
+    if !is_due {
+        return Ok(());
+    }
+    verdict.reached.insert("service was due");
+    if !reply.is_served() {
+        return Err("it is under its limits and a deployment has capacity".into());
+    }
+    // The preferred deployment is skipped if this pod's share of it is short, so only an ample one must be used.
+    let first = attempts.first().map(|attempt| &deployments[attempt.deployment]).ok_or("no upstream saw it")?;
+    let skipped = of_model().find(|number| {
+        let deployment = &deployments[*number];
+        let is_preferred = deployment.model != first.model || deployment.order < first.order;
+        is_preferred && deployment.tight.is_none() && !may_cool_down(history, id, *number)
+    });
+    skipped.map_or(Ok(()), |number| Err(format!("d{number} is healthy and was skipped")))
+}
+
+/// Returns whether a request fits into 90% of each token limit of a caller, and into its request limits.
+fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: &[usize]) -> bool {
+    let request = &history.script.requests[id];
+    let mut deployments = history.setup.deployments.iter().enumerate();
+    let is_bound = deployments.any(|(number, to)| to.reserve == "bound" && history.can_reach(request, number));
+    caller.limits(history.setup).iter().enumerate().all(|(index, limit)| {
+        let view = history.view(id, requests, limit.unit, limit.slice().1, 0);
+        let others = || requests.iter().copied().filter(|other| *other != id);
+        let overlaps =
+            |other: usize| history.script.requests[other].at <= view.to && history.replies[other].ended >= view.from;
+        let mut needs = history.ceiling(id, view);
+        // A caller's only request in flight needs room for its expected output, however large its cap is.
+        if !is_bound && !others().any(overlaps) {
+            needs = needs.min(amount(limit.unit, request.prompt_bound(), view.expected_output));
+        }
+        let total = needs + caller_load(history, id, (caller, requests), index, view);
+        let percent = if limit.unit == Unit::Requests { 100 } else { 90 };
+        amounts(history, caller, index, view.since, view.to)
+            .iter()
+            .all(|limit| total * 100 <= limit.slice().0 * percent)
+    })
+}
+
+/// Returns the most that other requests than `id` were charged in a caller's limit. In a sliding window that includes
+/// what earlier parts have overdrawn or were charged only after their end, because later parts repay it.
+fn caller_load(
+    history: &History<'_>,
+    id: usize,
+    (caller, requests): (&Caller, &[usize]),
+    index: usize,
+    view: View,
+) -> u64 {
+    let charged = |view| -> u64 {
+        requests.iter().filter(|other| **other != id).map(|other| history.charge(*other, view, None)).sum()
+    };
+    let limit = caller.limits(history.setup)[index];
+    let (mut overdrawn, mut since) = (0, 0);
+    while limit.parts.is_some() && since < view.since {
+        let end = history.window(since, limit.slice().1).1;
+        let least = amounts(history, caller, index, since, end).iter().map(|limit| limit.slice().0).min().unwrap_or(0);
+        let part = View { since, to: end - 1, ..view };
+        let late = requests.iter().filter(|other| **other != id && history.replies[**other].ended >= end);
+        let late =
+            late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
+        overdrawn += (overdrawn + charged(part)).saturating_sub(least);
+        overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
+        since = end;
+    }
+    charged(view) + overdrawn
+}
+
+/// Returns the view of a deployment's tight limit, and the most that other requests than `id` were charged in it.
+fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (View, u64) {
+    let all = history.script.requests.iter().enumerate();
+    let requests: Vec<usize> =
+        all.filter(|(_, other)| history.can_reach(other, deployment)).map(|(id, _)| id).collect();
+    let mut view = history.view(id, &requests, limit.unit, limit.window, GOSSIP_LAG);
+    view.since =
+        history.window(history.script.requests[id].at.saturating_sub(EDGE), limit.window).0.saturating_sub(EDGE);
+    let others = requests.iter().filter(|other| **other != id);
+    (view, others.map(|other| history.charge(*other, view, Some(deployment))).sum())
+}
+
+/// Returns whether a request fits into 90% of a deployment's limit, beside everything that was sent or may be waiting.
+fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
+    let Some(limit) = history.setup.deployments[deployment].tight else { return true };
+    let (view, others) = load(history, id, deployment, limit);
+    // With `wait: 0s` a pod does not wait for its peers' quota, so only a single pod has all of it.
+    if history.setup.deployments[deployment].wait == 0 && history.script.versions[0].loaded.len() > 1 {
+        return false;
+    }
+    let mut limits = history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[deployment].tight);
+    limits.all(|limit| (others + history.ceiling(id, view)) * 10 <= limit.amount * 9)
+}
+
+/// Returns the failed attempts at a deployment up to the reply to a request.
+fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Iterator<Item = &'a Attempt> {
+    let until = history.replies[id].began;
+    history
+        .attempts
+        .iter()
+        .filter(move |attempt| attempt.deployment == deployment && attempt.at <= until && attempt.status != 200)
+}
+
+/// Returns whether a deployment may be avoided for everybody: after an outage, or after failures of two callers.
+fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
+    let tenant = |attempt: &Attempt| history.script.requests[attempt.request].tenant;
+    let failing: BTreeSet<usize> = failures(history, id, deployment).map(tenant).collect();
+    let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
+    failing.len() > 1 || outages.any(|outage| outage.from <= history.replies[id].began)
+}
+
+/// Returns whether a deployment may take no requests at all, even as a last resort.
+fn may_be_paused(history: &History<'_>, id: usize, deployment: usize) -> bool {
+    let (from, to) = (history.script.requests[id].at, history.replies[id].began);
+    let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
+    // The circuit breaker's delay doubles, so it ends within the outage's length and a second after the outage.
+    let is_down = outages.any(|outage| outage.from <= to && from <= 2 * outage.until - outage.from + 1_000);
+    is_down || (may_cool_down(history, id, deployment) && failures(history, id, deployment).any(|it| it.status == 429))
+}
+
+/// The figures in the message of a 429.
+#[derive(Debug, PartialEq, Eq)]
+struct Figures {
+    limit: u64,
+    /// `None` if the request is said to be too large for the limit.
+    used: Option<u64>,
+    requested: u64,
+    /// Whether the message gives a reason after the figures.
+    has_reason: bool,
+}
+
+impl Figures {
+    fn parse(message: &str) -> Option<Self> {
+        let after = |name: &str| {
+            let (_, rest) = message.split_once(name)?;
+            let (digits, rest) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+            Some((digits.parse().ok()?, rest))
+        };
+        let (requested, rest) = after(", Requested ")?;
+        let used = after(", Used ").map(|(used, _)| used);
+        let is_bare = rest.strip_prefix(". Please try again in ").is_some_and(|time| !time.contains(' '));
+        let has_reason = used.is_some() && !is_bare;
+        Some(Self { limit: after(": Limit ")?.0, used, requested, has_reason })
+    }
+}
+
+/// Checks that a 429 has a cause that exists, figures that add up, and a `retry-after` that is not far too long.
+fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<(), String> {
+    let (request, reply) = (&history.script.requests[id], &history.replies[id]);
+    let retry_after = reply.header("retry-after-ms").and_then(|ms| ms.parse::<u64>().ok());
+    if reply.header("x-quotum-refused-by") == Some("upstream") {
+        let is_own = |attempt: &Attempt| history.script.requests[attempt.request].tenant == request.tenant;
+        let has_cause = |number: usize| {
+            let mut rejected = failures(history, id, number).filter(|attempt| attempt.status == 429);
+            rejected.any(|attempt| is_own(attempt) || may_cool_down(history, id, number))
+        };
+        let mut reachable = (0..history.setup.deployments.len()).filter(|number| history.can_reach(request, *number));
+        ensure(reachable.any(has_cause), || "the upstream has rejected at most one other caller".into())?;
+        return ensure(retry_after.is_none_or(|ms| ms <= 60_000), || "the pause is longer than a minute".into());
+    }
+    let figures = Figures::parse(&reply.message).ok_or("it has no figures")?;
+    let named = reply.header("x-quotum-limit").ok_or("it names no limit")?;
+    let is_named = |limit: &Limit| named.starts_with(&format!("{}=", limit.unit));
+    let adds_up = figures.used.unwrap_or(0) + figures.requested > figures.limit;
+    ensure(adds_up || figures.has_reason, || "its figures leave room, and it gives no other reason".into())?;
+    ensure(figures.used.is_none() || retry_after.is_some(), || "it has no retry-after".into())?;
+
+    let (view, limits, others) = if let Some((_, each)) = named.split_once(";each=") {
+        verdict.reached.insert("429 of a caller's limit");
+        let mut callers = history.callers_of(id);
+        let (caller, requests) = callers.find(|(caller, _)| caller.each == each).ok_or("no such rule applies")?;
+        let index = caller.limits(history.setup).iter().position(is_named).ok_or("the rule has no such limit")?;
+        let limit = caller.limits(history.setup)[index];
+        let view = history.view(id, requests, limit.unit, limit.slice().1, GOSSIP_LAG + REJECTION_CACHE);
+        let others = caller_load(history, id, (caller, requests), index, view);
+        (view, amounts(history, caller, index, view.since, view.to), others)
+    } else {
+        verdict.reached.insert("429 of a deployment's limit");
+        // The name of an alias may follow the digit.
+        let number = named.split_once(";deployment=d").and_then(|(_, rest)| rest.get(..1)?.parse().ok());
+        let number = number.filter(|number| history.can_reach(request, *number)).ok_or("no such deployment applies")?;
+        let Some(limit) = history.setup.deployments[number].tight else {
+            // Only a limit that was learned from the upstream's 429s can be reached here.
+            return ensure(may_be_paused(history, id, number), || "the deployment's limit is far away".into());
+        };
+        let (view, others) = load(history, id, number, limit);
+        (view, history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[number].tight).collect(), others)
+    };
+    ensure(limits.iter().any(|limit| limit.slice().0 == figures.limit), || "that limit is not configured".into())?;
+    let ceiling = history.ceiling(id, view);
+    ensure(figures.requested <= ceiling, || format!("the request needs at most {ceiling}"))?;
+    let most = others + history.attempts_of[id].len() as u64 * ceiling;
+    ensure(figures.used.unwrap_or(0) <= most, || format!("at most {most} can have been used"))?;
+    // Without a shortage there is no reason to wait for the next window.
+    let length = limits[0].slice().1;
+    let rest = history.window(reply.began, length).1 - reply.began;
+    let is_short = adds_up || most + figures.requested > figures.limit;
+    let longest = if is_short { rest } else { rest.min(5_000) } + length / 10 + RETRY_SLACK;
+    ensure(retry_after.is_none_or(|ms| ms <= longest), || format!("retry-after should be at most {longest} ms"))
+}
+
+fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(otherwise()) }
+}
