@@ -62,6 +62,8 @@ pub(super) struct Asker {
     /// The label `class` of the credential; of a gateway's, what its request says.
     pub(super) class: Option<String>,
     pub(super) is_gateway: bool,
+    /// Whether the callers file lists the credential.
+    pub(super) is_listed: bool,
     /// What tells it from the others of its class: its credential or, of a gateway's, the user that its request names.
     pub(super) name: Vec<u8>,
 }
@@ -265,7 +267,7 @@ impl Key {
         let class = named.or_else(|| self.known.labels.get(CLASS).map(String::as_str)).map(str::to_owned);
         let user = self.known.headers.get(USER).and_then(|header| headers.get(header));
         let name = user.map_or(&hash[..], HeaderValue::as_bytes).to_vec();
-        Asker { class, is_gateway: !self.known.headers.is_empty(), name }
+        Asker { class, is_gateway: !self.known.headers.is_empty(), is_listed: true, name }
     }
 }
 

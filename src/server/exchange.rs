@@ -77,6 +77,10 @@ impl Proxy {
         let held = self.callers.reserve(headers, model.as_deref().unwrap_or(&call.model), demand).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
+        // The key may have been revoked while the body arrived, and the request would then have no limits.
+        if !asker.is_listed {
+            self.refuse_unlisted(headers)?;
+        }
         let (class, gateway_headers) = (asker.class.as_deref(), asker.is_gateway.then_some(headers));
         let (sender, has_fallbacks) = (self.sender(head, &asker), !overrides.fallbacks.is_empty());
         let request = Request { call, prompts, class, caller: Some(&asker.name), sender: sender.id, gateway_headers };

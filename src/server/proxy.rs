@@ -261,7 +261,12 @@ impl Proxy {
     /// Refuses a caller without an accepted credential, or with too many headers.
     pub(super) fn refuse_caller(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         self.refuse_headers(headers)?;
-        if !self.requires_key || self.credentials.accept(headers) || self.callers.accept(headers) {
+        if self.callers.accept(headers) { Ok(()) } else { self.refuse_unlisted(headers) }
+    }
+
+    /// Refuses a request whose key is not in the callers file, unless it has another credential or needs none.
+    pub(super) fn refuse_unlisted(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        if !self.requires_key || self.credentials.accept(headers) {
             return Ok(());
         }
         let message = "Incorrect API key provided: present a credential of this proxy, as a bearer or in x-api-key.";

@@ -252,3 +252,17 @@ async fn a_hang_up_costs_the_deployment_the_whole_output() {
         assert_eq!(tenants.bench.tokens(), 25 + output);
     }
 }
+
+#[tokio::test]
+async fn a_key_that_is_revoked_during_its_upload_is_rejected() {
+    let tenants = Tenants::new(LIMIT, "").await;
+    let callers = Arc::clone(&tenants.bench.proxy.callers);
+    // The proxy reads the body after it has accepted the key.
+    let body = std::iter::once_with(move || {
+        callers.replace(&crate::config::callers::Callers::default()).unwrap();
+        Ok::<_, std::io::Error>(ask(10, Some(10)).to_string())
+    });
+    let body = Body::from_stream(tokio_stream::iter(body));
+    let response = tenants.bench.send(request("POST", "/v1/chat/completions", &[("x-api-key", "alice")], body)).await;
+    assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
+}
