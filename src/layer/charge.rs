@@ -59,8 +59,10 @@ pub struct Charge {
 /// How an attempt failed before any output arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
-    /// The upstream responded with an error in place of output.
+    /// The upstream declined the request: a 4xx, 503 or 529.
     Error,
+    /// The upstream failed with a 5xx, and may have processed the prompt.
+    Internal,
     /// A timeout or a lost connection. The upstream may go on generating.
     Lost,
 }
@@ -156,8 +158,13 @@ impl Charge {
         }
         // Some providers count `max_tokens` whatever the request uses. Its caller pays that too, up to its bound.
         let on_arrival = counting.settled(self.reserved, Claim::tokens(0)).amount(Unit::Tokens);
+        // The deployment's estimate of the prompt is no bound, and a caller can provoke any number of failures.
+        let is_unreported = self.failure == Some(Failure::Internal) && self.tally.prompt().is_none();
         for caller in self.callers.drain(..) {
-            let least = on_arrival.min(caller.most(None, 0).amount(Unit::Tokens));
+            let bound = caller.most(None, 0);
+            let prompt = if is_unreported { bound.amount(Unit::InputTokens) } else { 0 };
+            let actual = actual.each(Claim::prompt_and_output(prompt, 0), u64::max);
+            let least = on_arrival.min(bound.amount(Unit::Tokens));
             caller.settle(actual.with(Unit::Tokens, actual.amount(Unit::Tokens).max(least)), &*self.observer);
         }
     }
@@ -165,7 +172,7 @@ impl Charge {
     /// Charges callers the most that the upstream may have generated, unless it responded with an error. Reasoning and
     /// text in socket buffers are invisible, so the text that came is only a lower bound.
     fn charge_callers_their_bound(&mut self, seen: u64) {
-        if self.is_settled || self.failure == Some(Failure::Error) {
+        if self.is_settled || matches!(self.failure, Some(Failure::Error | Failure::Internal)) {
             return;
         }
         for caller in self.callers.drain(..) {
@@ -180,6 +187,7 @@ impl Charge {
             Some(200..=299) => None,
             // Gateways in front of a model report their own timeouts with these.
             None | Some(408 | 504 | 524) => Some(Failure::Lost),
+            Some(500..=502 | 505..=528 | 530..) => Some(Failure::Internal),
             Some(_) => Some(Failure::Error),
         };
     }

@@ -266,3 +266,14 @@ async fn a_key_that_is_revoked_during_its_upload_is_rejected() {
     let response = tenants.bench.send(request("POST", "/v1/chat/completions", &[("x-api-key", "alice")], body)).await;
     assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
 }
+
+#[tokio::test]
+async fn a_500_costs_the_caller_the_bound_of_its_prompt_and_a_503_the_estimate() {
+    for (status, expected) in [("500", 6_015..=6_015), ("503", 1..=2_500)] {
+        // With so large a cap the deployment reserves an estimate.
+        let (tenants, body) = (Tenants::new(LIMIT, "").await, ask(6_000, Some(10_000_000)));
+        tenants.bench.chat(body, &[("x-api-key", "alice"), ("x-stub-fault", status)]).await;
+        let charged = tenants.charged();
+        assert!(expected.contains(&charged), "{status}: {charged}");
+    }
+}
