@@ -91,6 +91,10 @@ impl Proxy {
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
         let body = sent_call.body_for(served.model_for(call, model).as_deref());
         let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
+        // Not only with the response: a probe that takes minutes or hangs up would keep every caller away.
+        if prepared.is_ok() {
+            route.health.connected();
+        }
         // All waiting is over. A reservation whose window ended meanwhile does not cover the request any more.
         if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
             self.telemetry.late();

@@ -120,7 +120,16 @@ impl Health {
     pub(super) fn unreachable(&self) {
         let mut state = self.create();
         if !state.connections.is_open() {
-            state.connections.open(Instant::now(), FIRST);
+            let delay = (FIRST * (1 << state.connections.probes)).min(LONGEST);
+            state.connections.open(Instant::now(), delay);
+        }
+    }
+
+    /// Records that a request has got a connection. That ends the wait for a probe, but only a response resets the
+    /// backoff, because an upstream may close every connection at once.
+    pub(super) fn connected(&self) {
+        if let Some(mut state) = self.existing() {
+            state.connections.next_probe = None;
         }
     }
 
