@@ -15,8 +15,9 @@ impl Account {
     /// Returns the figures of this replica alone.
     pub(super) fn own_usage(&self, start: Timestamp) -> Usage {
         let left = self.spendable(start);
-        let from_till = self.filled.saturating_sub(left - self.free());
-        Usage { used: self.used.saturating_add(from_till), left, in_flight: self.in_flight }
+        // Refunds go into the till too, so it may hold more than it was filled with.
+        let used = self.used.saturating_add(self.filled).saturating_sub(left - self.free());
+        Usage { used, left, in_flight: self.in_flight }
     }
 
     /// Returns what replicas had used that handed this caller over to this one.
