@@ -29,9 +29,24 @@ pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Opti
         Denied::Unreachable { why: Obstacle::NotJoined | Obstacle::Leaving, .. } => RETRY_ELSEWHERE,
         Denied::Unreachable { why: Obstacle::PeersSilent, .. } => RETRY_UNREACHABLE,
         _ if refunds_can_make_room(denied, requested, scope) => RETRY_AFTER_REFUNDS,
+        // What other classes leave unused is lent as the window passes.
+        _ if scope != Scope::Caller && is_held_for_classes(denied.standing(), requested) => {
+            RETRY_UNREACHABLE.max(denied.standing().quota.window().duration() / 10)
+        }
         _ => Duration::MAX,
     };
     Some(denied.retry_after()?.min(latest))
+}
+
+/// Returns how much of the unused quota is reserved for other classes.
+fn for_classes(standing: &Standing) -> u64 {
+    let available = standing.spendable.saturating_add(standing.margin_reachable);
+    standing.remaining().saturating_sub(available).saturating_sub(standing.margin_unreachable)
+}
+
+/// Returns whether the request would fit if other classes lent what is reserved for them.
+fn is_held_for_classes(standing: &Standing, requested: u64) -> bool {
+    for_classes(standing) > 0 && standing.remaining().saturating_sub(standing.margin_unreachable) >= requested.max(1)
 }
 
 fn refunds_can_make_room(denied: &Denied, requested: u64, scope: Scope) -> bool {
@@ -73,7 +88,7 @@ fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
     if available >= requested.max(1) {
         return "; the rest is held by other pods and has not arrived yet".to_owned();
     }
-    let for_classes = standing.remaining().saturating_sub(available).saturating_sub(standing.margin_unreachable);
+    let for_classes = for_classes(standing);
     let out_of_reach = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
     let mut text = String::new();
     if for_classes > 0 {

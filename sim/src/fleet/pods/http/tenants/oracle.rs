@@ -201,6 +201,12 @@ fn caller_load(
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
         overdrawn += (overdrawn + charged(part)).saturating_sub(least);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
+        // In a fleet, a request overdraws its own pod's rights even if other pods have some left. Requests of up to 5%
+        // of a part reserve their bound, so they cannot.
+        let pods = history.script.versions[0].loaded.len();
+        let others = requests.iter().filter(|other| **other != id && pods > 1);
+        let charges = others.map(|other| history.charge(*other, part, None));
+        overdrawn += charges.filter(|charge| *charge > least / 20).max().unwrap_or(0);
         since = end;
     }
     charged(view) + overdrawn
