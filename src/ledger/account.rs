@@ -66,7 +66,7 @@ pub(crate) struct Account {
     /// Rights that are written down for the next process, and in no wallet.
     pub(crate) kept: u64,
     /// The place at which they are written.
-    pub(crate) place: Option<usize>,
+    pub(crate) place: Option<u32>,
     gifts: Gifts,
     /// The most rights that one replica can have here, by the largest amount that a replica has enforced in
     /// this window.
@@ -186,7 +186,7 @@ impl Account {
     pub(crate) fn go_on_with(&mut self, left: u64, place: usize) {
         let left = left.min(self.room());
         self.rights += left as i64;
-        (self.kept, self.place) = (left, Some(place));
+        (self.kept, self.place) = (left, Some(place as u32));
     }
 
     /// Takes rights out of the wallet, to write them down. Returns whether they were there.

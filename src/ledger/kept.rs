@@ -154,7 +154,7 @@ impl Kept {
 
     /// Writes down what of a window is in no wallet, and up to where its shares are taken.
     fn write(&mut self, account: &mut Account, dealt: Timestamp, left: u64) -> bool {
-        let place = *account.place.get_or_insert_with(|| self.place());
+        let place = *account.place.get_or_insert_with(|| self.place() as u32) as usize;
         let Key { limit, quota } = account.key;
         let start = account.window.start();
         let end = account.window.end();
@@ -173,7 +173,7 @@ impl Kept {
 
     /// Frees the place of a window that has closed.
     pub(super) fn close(&mut self, account: &Account) {
-        self.free.extend(account.place);
+        self.free.extend(account.place.map(|place| place as usize));
     }
 
     /// Returns a place that must be written next.
