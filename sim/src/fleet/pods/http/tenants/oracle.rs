@@ -137,6 +137,7 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
     let is_due = history.setups(Some(request.pod), request.at, reply.ended).all(|setup| is_authorized(setup, request))
         && !attempts.iter().any(is_cut_off)
         && of_model().any(|number| has_capacity(history, id, number) && !may_be_paused(history, id, number))
+        && !is_beyond_class_share(history, id)
         && history.callers_of(id).all(|(caller, requests)| is_under_limits(history, id, caller, requests));
     if !is_due {
         return Ok(());
@@ -155,13 +156,42 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
     skipped.map_or(Ok(()), |number| Err(format!("d{number} is healthy and was skipped")))
 }
 
+/// Returns whether a 429 names quota that is reserved for other classes, and the request's class has no room in 90% of
+/// its own share of that deployment.
+fn is_beyond_class_share(history: &History<'_>, id: usize) -> bool {
+    let reply = &history.replies[id];
+    let named = reply.header("x-quotum-limit").and_then(named_deployment);
+    let Some(number) = named.filter(|_| reply.message.contains("reserved for other classes")) else { return false };
+    let deployment = &history.setup.deployments[number];
+    let (Some(classes), Some(limit)) = (deployment.classes, deployment.tight) else { return false };
+    let weights = classes.trim_matches(['{', '}']).split(',').filter_map(|class| class.split_once(':'));
+    let weights: Vec<(&str, u64)> =
+        weights.map(|(name, weight)| (name.trim(), weight.trim().parse().expect("a generated weight"))).collect();
+    let class_of = |id: usize| history.setup.tenants[history.script.requests[id].tenant].class;
+    // A class that is not listed is `default`, with weight 1.
+    let own = weights.iter().find(|(name, _)| *name == class_of(id)).map_or(1, |(_, weight)| *weight);
+    let total = 1 + weights.iter().map(|(_, weight)| weight).sum::<u64>();
+    let (view, _) = load(history, id, number, limit);
+    let same_class = (0..history.replies.len()).filter(|other| *other != id && class_of(*other) == class_of(id));
+    let used: u64 = same_class.map(|other| history.charge(other, view, Some(number))).sum();
+    (used + history.ceiling(id, view)) * total * 10 > limit.amount * own * 9
+}
+
+/// Returns the deployment in a value of `x-quotum-limit`. The name of an alias may follow its digit.
+fn named_deployment(limit: &str) -> Option<usize> {
+    limit.split_once(";deployment=d")?.1.get(..1)?.parse().ok()
+}
+
 /// Returns whether a request fits into 90% of each token limit of a caller, and into its request limits.
 fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: &[usize]) -> bool {
     let request = &history.script.requests[id];
     let mut deployments = history.setup.deployments.iter().enumerate();
     let is_bound = deployments.any(|(number, to)| to.reserve == "bound" && history.can_reach(request, number));
     caller.limits(history.setup).iter().enumerate().all(|(index, limit)| {
-        let view = history.view(id, requests, limit.unit, limit.slice().1, 0);
+        // A pod may repeat a rejection after the reservations of a shared limit were refunded at other pods.
+        let is_shared = requests.iter().any(|other| history.script.requests[*other].tenant != request.tenant);
+        let lag = if is_shared && history.script.versions[0].loaded.len() > 1 { REJECTION_CACHE } else { 0 };
+        let view = history.view(id, requests, limit.unit, limit.slice().1, lag);
         let others = || requests.iter().copied().filter(|other| *other != id);
         let overlaps =
             |other: usize| history.script.requests[other].at <= view.to && history.replies[other].ended >= view.from;
@@ -320,8 +350,7 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         (view, amounts(history, caller, index, view.since, view.to), others)
     } else {
         verdict.reached.insert("429 of a deployment's limit");
-        // The name of an alias may follow the digit.
-        let number = named.split_once(";deployment=d").and_then(|(_, rest)| rest.get(..1)?.parse().ok());
+        let number = named_deployment(named);
         let number = number.filter(|number| history.can_reach(request, *number)).ok_or("no such deployment applies")?;
         let Some(limit) = history.setup.deployments[number].tight else {
             // Only a limit that was learned from the upstream's 429s can be reached here.
