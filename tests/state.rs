@@ -219,6 +219,26 @@ fn a_fleet_that_dies_whole_goes_on_with_what_it_had_and_takes_no_second_share() 
 
 #[test]
 fn rights_received_just_before_a_crash_are_not_lost() {
+    // A burst makes the pod prefetch at the next tick.
+    crash_before_the_next_tick(|fleet| {
+        assert!((0..300).all(|_| fleet.pods[0].try_take(9)));
+        let share = fleet.pods[0].rights(START);
+        fleet.run(1);
+        assert!(fleet.pods[0].rights(START) > share + LIMIT / 10, "it has received rights");
+    });
+}
+
+#[test]
+fn the_share_of_a_window_that_a_peer_opens_just_before_a_crash_is_not_lost() {
+    crash_before_the_next_tick(|fleet| {
+        assert!(fleet.pods[1].try_take(9));
+        fleet.run(1);
+        assert_eq!(fleet.pods[0].rights(START), LIMIT / 2, "the peer's row has opened the window");
+    });
+}
+
+/// Kills the first of two pods right after `before`, restarts it, and checks that at most an eighth is lost.
+fn crash_before_the_next_tick(before: impl FnOnce(&mut Fleet)) {
     let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
     let folder = Folder::new();
     let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START + 1_000);
@@ -230,11 +250,7 @@ fn rights_received_just_before_a_crash_are_not_lost() {
     };
     (0..2).for_each(|slot| start(&mut fleet, slot));
     fleet.run(5);
-    // A burst makes the pod prefetch at the next tick. It is killed before the tick after that.
-    assert!((0..300).all(|_| fleet.pods[0].try_take(9)));
-    let share = fleet.pods[0].rights(START);
-    fleet.run(1);
-    assert!(fleet.pods[0].rights(START) > share + LIMIT / 10, "it has received rights");
+    before(&mut fleet);
     let left = LIMIT - fleet.used(START);
     fleet.kill(0);
     start(&mut fleet, 0);

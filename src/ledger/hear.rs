@@ -65,8 +65,10 @@ impl Ledger {
         }
         if credit > 0 {
             self.serve(limit, now);
-            // A crash loses whatever is only in the wallet.
-            self.spread_all(key, now);
+        }
+        // A crash loses whatever is only in the wallet: a gift, or the share of a window that this row has opened.
+        if window.end() > now {
+            self.spread(key, window.number(), 0);
         }
         // A peer may keep what it has for other classes, or for its own queue: it is asked again a little later.
         let asks_on = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
