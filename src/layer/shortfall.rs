@@ -10,6 +10,9 @@ const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
 /// When to retry while quota is held by a pod that does not respond, which may end at any moment.
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 
+/// The earliest retry while quota is reserved for other classes. A long window uses a tenth of its length instead.
+const RETRY_AFTER_LENDING: Duration = Duration::from_secs(5);
+
 /// The latest retry while refunds may make room: a minute and its spread, so only longer windows are affected.
 const RETRY_AFTER_REFUNDS: Duration = Duration::from_secs(66);
 
@@ -31,7 +34,7 @@ pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Opti
         _ if refunds_can_make_room(denied, requested, scope) => RETRY_AFTER_REFUNDS,
         // What other classes leave unused is lent as the window passes.
         _ if scope != Scope::Caller && is_held_for_classes(denied.standing(), requested) => {
-            RETRY_UNREACHABLE.max(denied.standing().quota.window().duration() / 10)
+            RETRY_AFTER_LENDING.max(denied.standing().quota.window().duration() / 10)
         }
         _ => Duration::MAX,
     };
