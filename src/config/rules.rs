@@ -31,6 +31,10 @@ pub struct Rule {
     pub limit: Option<Limit>,
     /// All values that its wildcard matches have one count.
     pub is_shared: bool,
+    /// Metrics name the values of the request instead of those of the rule.
+    pub detailed_metric: bool,
+    /// Metrics name the request's value for this entry.
+    pub value_to_metric: bool,
     /// The rules for the next entry.
     pub next: Level,
 }

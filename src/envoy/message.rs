@@ -182,6 +182,8 @@ pub(super) struct Rule {
     pub(super) descriptors: Vec<Self>,
     #[prost(bool, tag = "5")]
     pub(super) shadow_mode: bool,
+    #[prost(bool, tag = "6")]
+    pub(super) detailed_metric: bool,
     #[prost(bool, tag = "7")]
     pub(super) quota_mode: bool,
     #[prost(message, optional, tag = "8")]

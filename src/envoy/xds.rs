@@ -171,7 +171,8 @@ fn level(told: &[Told]) -> Result<Level, String> {
         });
         let limit = limit.transpose().map_err(named)?;
         let next = self::level(&rule.descriptors).map_err(named)?;
-        level.add(&rule.key, &rule.value, Rule { limit, is_shared: false, next }).map_err(named)?;
+        let built = Rule { limit, detailed_metric: rule.detailed_metric, next, ..Rule::default() };
+        level.add(&rule.key, &rule.value, built).map_err(named)?;
     }
     Ok(level)
 }

@@ -32,11 +32,8 @@ struct WrittenRule {
     shadow_mode: Option<bool>,
     quota_mode: Option<bool>,
     share_threshold: Option<bool>,
-    /// What the metrics of the reference service are called.
-    #[serde(rename = "detailed_metric")]
-    _detailed_metric: Option<bool>,
-    #[serde(rename = "value_to_metric")]
-    _value_to_metric: Option<bool>,
+    detailed_metric: Option<bool>,
+    value_to_metric: Option<bool>,
     metadata: Option<Map<String, Value>>,
 }
 
@@ -131,7 +128,13 @@ impl Check<'_> {
                 Some(Limit { shadow_mode, quota_mode, metadata: written.metadata.unwrap_or_default(), ..limit })
             });
             let next = self.level(written.descriptors, &format!("{field}.descriptors"));
-            let rule = Rule { limit, is_shared: written.share_threshold == Some(true), next };
+            let rule = Rule {
+                limit,
+                is_shared: written.share_threshold == Some(true),
+                detailed_metric: written.detailed_metric == Some(true),
+                value_to_metric: written.value_to_metric == Some(true),
+                next,
+            };
             let [key, value] = [written.key, written.value].map(|text| text.map(|text| text.value).unwrap_or_default());
             if let Err(why) = level.add(&key, &value, rule) {
                 self.problem(at, field, why);
