@@ -5,6 +5,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use quotum::config::{environment, ratelimit};
 use quotum::pod::terminal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt;
@@ -28,25 +29,32 @@ impl Write for JsonLog {
 }
 
 /// Starts logging to standard error: lines for people on a terminal, else JSON.
-pub(crate) fn start(filter: Option<&str>) {
+///
+/// With `is_ratelimit`, `LOG_LEVEL` and `LOG_FORMAT` replace the defaults. The configuration reports invalid values.
+pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
+    let variable = |name| environment(name).filter(|_| is_ratelimit);
+    let usual = variable("LOG_LEVEL").and_then(|level| ratelimit::log_filter(&level)).unwrap_or(USUAL);
+    let is_terminal = io::stderr().is_terminal();
+    let is_json = variable("LOG_FORMAT").and_then(|format| ratelimit::is_json_log(&format)).unwrap_or(!is_terminal);
     let read = filter.map(EnvFilter::try_new).transpose();
     // A filter that cannot be read must not keep the pod from starting.
     let (filter, unread) = match read {
         Ok(filter) => (filter, None),
         Err(error) => (None, Some(error)),
     };
-    let filter = filter.unwrap_or_else(|| EnvFilter::new(USUAL));
+    let filter = filter.unwrap_or_else(|| EnvFilter::new(usual));
     let logs = tracing_subscriber::fmt().with_env_filter(filter);
     // Otherwise a log that cannot be written would be reported in the log, which panics. A full disk must not stop a
     // pod.
     let logs = logs.log_internal_errors(false);
-    let _ = if io::stderr().is_terminal() {
+    let _ = if is_json {
+        logs.json().flatten_event(true).with_writer(|| JsonLog).try_init()
+    } else {
+        let logs = if is_terminal { logs } else { logs.with_ansi(false) };
         let fields = debug_fn(|out, field, value| terminal::log_field(out, field.name(), value));
         logs.fmt_fields(fields.delimited(" ")).with_writer(io::stderr).try_init()
-    } else {
-        logs.json().flatten_event(true).with_writer(|| JsonLog).try_init()
     };
     if let Some(error) = unread {
-        tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG cannot be read: this log is as without it, {USUAL}");
+        tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG cannot be read: this log is as without it, {usual}");
     }
 }

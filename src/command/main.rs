@@ -9,6 +9,7 @@ mod client;
 mod demo;
 mod dev;
 mod log;
+mod ratelimit;
 mod show;
 #[cfg(test)]
 mod tests;
@@ -81,8 +82,8 @@ enum Command {
     /// Print the help of a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
-        /// A command, or one of: quickstart, configuration, litellm-config, cloud-identity, envoy, networks, operating,
-        /// performance.
+        /// A command, or one of: quickstart, configuration, litellm-config, cloud-identity, envoy, envoy-settings,
+        /// networks, operating, performance.
         topic: Option<String>,
     },
     /// Declare a replica dead that will not come back.
@@ -97,12 +98,13 @@ enum Command {
 }
 
 /// Pages of the manual that are part of the command, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 8] = [
+const PAGES: [(&str, &str); 9] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),
     ("cloud-identity", include_str!("../../docs/cloud-identity.md")),
     ("envoy", include_str!("../../docs/envoy.md")),
+    ("envoy-settings", include_str!("../../docs/envoy-settings.md")),
     ("networks", include_str!("../../docs/networks.md")),
     ("operating", include_str!("../../docs/operating.md")),
     ("performance", include_str!("../../docs/performance.md")),
@@ -195,6 +197,9 @@ struct Serve {
     /// Answer as Envoy's rate limit service, also without a section in the file: what the name `ratelimit` stands for.
     #[arg(long, hide = true)]
     is_ratelimit: bool,
+    /// The arguments that `ratelimit` was given, for a warning.
+    #[arg(long, hide = true)]
+    ignored: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -239,14 +244,10 @@ fn main() -> ExitCode {
     code
 }
 
-/// Returns what the command was told. Under the name of Envoy's rate limit service it stands in that one's place, which has
-/// no arguments.
-fn arguments(mut told: Vec<OsString>) -> Vec<OsString> {
-    let name = told.first().map(Path::new).and_then(Path::file_name);
-    if told.len() == 1 && name.is_some_and(|name| name == "ratelimit") {
-        told.extend(["serve", "--is-ratelimit"].map(Into::into));
-    }
-    told
+/// Returns the arguments to parse, which depend on the command's name.
+fn arguments(given: Vec<OsString>) -> Vec<OsString> {
+    let command = Cli::command();
+    ratelimit::arguments(given, &command.get_subcommands().map(clap::Command::get_name).collect::<Vec<_>>())
 }
 
 async fn run(command: Command) -> ExitCode {
@@ -324,7 +325,14 @@ fn complain(what: std::fmt::Arguments<'_>) {
 }
 
 async fn serve(serve: Serve) -> ExitCode {
-    log::start(config::environment("RUST_LOG").as_deref());
+    log::start(config::environment("RUST_LOG").as_deref(), serve.is_ratelimit);
+    if !serve.ignored.is_empty() {
+        tracing::warn!(
+            event = "config_remark",
+            "These arguments are ignored: {}. Configure `ratelimit` with environment variables, or run `quotum serve`.",
+            serve.ignored.join(" ")
+        );
+    }
     if serve.end_with_stdin
         && let Err(error) = end_with_stdin()
     {

@@ -28,6 +28,7 @@ mod envoy;
 mod failover;
 mod network;
 mod proxy;
+mod ratelimit;
 pub(super) mod rules;
 
 /// Returns the configuration, or everything that is wrong with it.
@@ -82,6 +83,7 @@ pub(super) fn check(
     }
     let mut remarks = litellm.remarks;
     remarks.extend(litellm.network_warnings);
+    remarks.append(&mut check.remarks);
     remarks.extend(warnings.into_iter().filter(|_| !deployments.is_empty()));
     remarks.extend(proxy.network.blocked(deployments.iter().map(|deployment| &deployment.upstream)));
     if is_open && (proxy.callers_file.is_some() || proxy.credentials_file.is_some()) {

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use axum::http::Uri;
-use rustls::pki_types::CertificateDer;
+use axum::http::{HeaderMap, Uri};
+use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::named::Pair;
 use super::rules::Rules;
@@ -28,11 +29,13 @@ pub struct Service {
     pub xds: Option<Xds>,
     /// How Envoy's connections are secured, if they are.
     pub secured: Option<Secured>,
+    /// How long a connection to the gRPC port may last, if that is limited.
+    pub connection_age: Option<ConnectionAge>,
     pub answers: Answers,
 }
 
 /// A control plane that tells the rules.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Xds {
     pub server: Uri,
     /// The name under which it has them.
@@ -43,6 +46,52 @@ pub struct Xds {
     pub authority: Option<PathBuf>,
     /// The name in the server's certificate, if it is not that of its address.
     pub name: Option<String>,
+    pub client: XdsClient,
+}
+
+/// Options of the connection to a control plane.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct XdsClient {
+    /// The metadata of this node.
+    pub metadata: Vec<(String, String)>,
+    /// Additional request headers. Their values are marked as sensitive.
+    pub headers: HeaderMap,
+    /// The largest response that is read, in bytes.
+    pub max_message: usize,
+    pub backoff: Backoff,
+}
+
+impl Default for XdsClient {
+    fn default() -> Self {
+        let (initial, max) = (Duration::from_millis(500), Duration::from_secs(30));
+        let backoff = Backoff { initial, max, factor: 2.0, jitter: false };
+        // 64 MiB hold about 100,000 rules.
+        Self { metadata: Vec::new(), headers: HeaderMap::new(), max_message: 64 << 20, backoff }
+    }
+}
+
+/// Exponential backoff between connection attempts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Backoff {
+    pub initial: Duration,
+    /// At least `initial`.
+    pub max: Duration,
+    /// At least 1.
+    pub factor: f64,
+    /// Whether each delay is random, between `initial` and its full length.
+    pub jitter: bool,
+}
+
+/// The maximum age of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConnectionAge {
+    /// The age at which the client is sent GOAWAY.
+    pub max: Duration,
+    /// How long calls in flight may take after that, if that is limited.
+    pub grace: Option<Duration>,
 }
 
 /// TLS on the service's own port.
@@ -51,6 +100,8 @@ pub struct Secured {
     pub tls: Tls,
     /// Who vouches for callers, if they must show a certificate.
     pub authorities: Vec<CertificateDer<'static>>,
+    /// The name that their certificates must be valid for.
+    pub client_name: Option<ServerName<'static>>,
 }
 
 /// How requests are charged and answered.

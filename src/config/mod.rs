@@ -18,6 +18,7 @@ mod network;
 pub mod pattern;
 mod place;
 mod profile;
+pub mod ratelimit;
 pub mod rules;
 pub mod scalar;
 mod setting;

@@ -36,6 +36,8 @@ pub(super) struct Check<'a> {
     /// The settings that could not be checked for this reason.
     pub(super) unseen: Vec<String>,
     pub(super) problems: Vec<Problem>,
+    /// Warnings, which do not stop the start.
+    pub(super) remarks: Vec<String>,
     pub(super) tls_files: TlsFiles,
     /// The files whose change reloads the configuration.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
@@ -43,7 +45,15 @@ pub(super) struct Check<'a> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(name: &'a str, env: Option<Environment<'a>>) -> Self {
-        Self { name, env, unseen: Vec::new(), problems: Vec::new(), tls_files: TlsFiles::default(), files: Vec::new() }
+        Self {
+            name,
+            env,
+            unseen: Vec::new(),
+            problems: Vec::new(),
+            remarks: Vec::new(),
+            tls_files: TlsFiles::default(),
+            files: Vec::new(),
+        }
     }
 }
 

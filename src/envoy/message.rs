@@ -137,6 +137,8 @@ pub(super) struct DiscoveryRequest {
 pub(super) struct Node {
     #[prost(string, tag = "1")]
     pub(super) id: String,
+    #[prost(message, optional, tag = "3")]
+    pub(super) metadata: Option<Struct>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -3,6 +3,7 @@
 //! Knows the protocol, and what each request costs. Must not know how a limit is held, or who listens. The invariant it
 //! keeps: a descriptor is charged in one account, whatever limit it comes with.
 
+mod backoff;
 mod json;
 mod message;
 mod routes;

@@ -32,13 +32,6 @@ use crate::config::rules::{Level, Limit, Period, Rate, Rule, Rules};
 const METHOD: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
 const RULES: &str = "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
 
-/// The largest answer that is read: about 100,000 rules.
-const MAX_ANSWER: usize = 64 << 20;
-
-/// How long to wait before the control plane is asked again: the first time, and at most.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LAST_PAUSE: Duration = Duration::from_secs(30);
-
 /// A control plane that is silent is asked for a sign of life so often, or a lost connection would keep old rules for ever.
 const ALIVE_EVERY: Duration = Duration::from_secs(20);
 
@@ -50,18 +43,28 @@ pub(crate) async fn follow(
     secure: impl Fn() -> Result<ClientConfig, String>,
 ) {
     let mut version = String::new();
-    let mut pause = FIRST_PAUSE;
+    let mut retries = 0;
     loop {
         let known = version.clone();
         let ended = match secure().and_then(|tls| client(&from, tls)) {
             Ok(client) => session(&service, (&from, merges), client, &mut version).await.map_err(|why| why.to_string()),
             Err(why) => Err(why),
         };
-        pause = if version == known { (pause * 2).min(LAST_PAUSE) } else { FIRST_PAUSE };
+        if version != known {
+            retries = 0;
+        }
+        let pause = super::backoff::delay(&from.client.backoff, retries);
+        retries = retries.saturating_add(1);
         let why = ended.err().unwrap_or_else(|| "it ended the stream".into());
         tracing::warn!(event = "xds_lost", server = %from.server, %why, ?pause, "the control plane is asked again; the rules stay");
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Returns how this service identifies itself to the control plane.
+fn node(from: &Xds) -> Node {
+    let metadata = from.client.metadata.iter().map(|(key, value)| (key.clone(), value.as_str().into()));
+    Node { id: from.node.clone(), metadata: Some(json::to_struct(metadata.collect())) }
 }
 
 /// Returns a client for the control plane.
@@ -93,16 +96,17 @@ where
     let (tell, told) = mpsc::channel(1);
     let ask = |version: &str, nonce: String, error_detail: Option<Refusal>| DiscoveryRequest {
         version_info: version.into(),
-        node: Some(Node { id: from.node.clone() }),
+        node: Some(node(from)),
         type_url: RULES.into(),
         response_nonce: nonce,
         error_detail,
     };
     tell.send(ask(version, String::new(), None)).await.map_err(has_ended)?;
-    let mut grpc = Grpc::with_origin(client, from.server.clone()).max_decoding_message_size(MAX_ANSWER);
+    let mut grpc = Grpc::with_origin(client, from.server.clone()).max_decoding_message_size(from.client.max_message);
     grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.into().to_string()))?;
     let codec = ProstCodec::<DiscoveryRequest, DiscoveryAnswer>::default();
-    let request = tonic::Request::new(ReceiverStream::new(told));
+    let mut request = tonic::Request::new(ReceiverStream::new(told));
+    *request.metadata_mut() = tonic::metadata::MetadataMap::from_headers(from.client.headers.clone());
     let mut answers = grpc.streaming(request, PathAndQuery::from_static(METHOD), codec).await?.into_inner();
     while let Some(answer) = answers.message().await? {
         let taken = rules(&answer.resources, merges)
@@ -228,7 +232,8 @@ mod tests {
         let telemetry = Arc::new(Telemetry::new());
         let service = Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), Answers::default()).unwrap();
         let server = "http://control-plane.invalid".parse().unwrap();
-        let from = Xds { server, node: "n".into(), pair: None, authority: None, name: None };
+        let from =
+            Xds { server, node: "n".into(), pair: None, authority: None, name: None, client: Default::default() };
         let rejected = "xds: version \"1\" of the control plane's rules is invalid";
         for (rules, expected) in [(answer("1", 6, 5), Some(rejected)), (answer("2", 2, 5), None)] {
             let (sender, _requests) = mpsc::unbounded_channel();
@@ -247,6 +252,7 @@ mod tests {
             pair: None,
             authority: None,
             name: None,
+            client: Default::default(),
         };
         let (heard, mut asked) = mpsc::unbounded_channel();
         let answers = vec![answer("1", 2, 5), answer("2", 6, 5), answer("3", 3, 7)];

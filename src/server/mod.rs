@@ -132,8 +132,10 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         None => None,
     };
     let rls_tls = config.rls.as_ref().and_then(|rls| rls.secured.clone());
-    let rls_tls = rls_tls.map(|secured| tls::Tls::asking(secured.tls.certified, secured.authorities)).transpose()?;
-    let rls_tls = rls_tls.map(Arc::new);
+    let rls_tls = rls_tls.map(|secured| {
+        tls::Tls::asking(secured.tls.certified, secured.authorities).map(|tls| tls.requiring(secured.client_name))
+    });
+    let rls_tls = rls_tls.transpose()?.map(Arc::new);
     let files = reread::files(
         &config,
         cluster.as_ref(),
@@ -158,7 +160,8 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         let (shown, service) = (admin.clone(), rls.clone());
         let is_healthy = Arc::new(move || crate::pod::admin::unready(&*shown).is_none() && service.has_rules());
         let plain = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
-        let secured = connection::Door { tls: rls_tls, ..plain.clone() };
+        let max_age = config.rls.as_ref().and_then(|rls| rls.connection_age);
+        let secured = connection::Door { tls: rls_tls, max_age, ..plain.clone() };
         serving.open(grpc, envoy::grpc(rls.clone(), is_healthy.clone()), secured);
         serving.open(http, envoy::http(rls.clone(), is_healthy), plain);
         if let Some((from, merges)) = config.rls.as_ref().and_then(|rls| Some((rls.xds.clone()?, rls.merges))) {

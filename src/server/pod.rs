@@ -98,7 +98,7 @@ impl Pod {
     /// As [`Pod::serve`], on these threads, and with TLS if there is a certificate.
     pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, threads: Threads) -> Serving {
         let mut serving = self.begin();
-        let door = Door { tls, bounds: self.bounds, telemetry: self.telemetry.clone(), threads };
+        let door = Door { threads, ..Door::new(tls, self.bounds, self.telemetry.clone()) };
         serving.open(listener, self.proxy.clone().router(), door);
         serving
     }

@@ -9,8 +9,9 @@ use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll, Waker};
 
-use rustls::pki_types::CertificateDer;
-use rustls::server::WebPkiClientVerifier;
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 use tokio::io::ReadBuf;
@@ -30,6 +31,8 @@ connection: close\r\n\r\nThis port speaks TLS: use https, not http\n";
 pub(crate) struct Tls {
     config: RwLock<Arc<ServerConfig>>,
     authorities: Vec<CertificateDer<'static>>,
+    /// The name that callers' certificates must be valid for.
+    client_name: Option<ServerName<'static>>,
 }
 
 impl fmt::Debug for Tls {
@@ -53,7 +56,12 @@ impl Tls {
         certified: Arc<CertifiedKey>,
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, Error> {
-        Ok(Self { config: RwLock::new(server(certified, &authorities)?), authorities })
+        Ok(Self { config: RwLock::new(server(certified, &authorities)?), authorities, client_name: None })
+    }
+
+    /// Accepts only callers whose certificate is valid for this name, if there is one.
+    pub(crate) fn requiring(self, client_name: Option<ServerName<'static>>) -> Self {
+        Self { client_name, ..self }
     }
 
     /// Shows this certificate to new connections from now on.
@@ -78,7 +86,13 @@ impl Tls {
             return Err(io::Error::other("the caller speaks something else"));
         }
         let config = self.config.read().unwrap_or_else(PoisonError::into_inner).clone();
-        TlsAcceptor::from(config).accept(io).await
+        let stream = TlsAcceptor::from(config).accept(io).await?;
+        if let Some(name) = &self.client_name {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let parsed = certificate.ok_or(Error::NoCertificatesPresented).and_then(ParsedCertificate::try_from);
+            parsed.and_then(|parsed| verify_server_name(&parsed, name)).map_err(io::Error::other)?;
+        }
+        Ok(stream)
     }
 }
 

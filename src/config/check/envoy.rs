@@ -1,7 +1,6 @@
 //! Checks the settings of Envoy's rate limit service.
 //!
-//! Knows the variables that the reference service reads, so that quotum can stand in its place. Must not know what is
-//! answered. The invariant it keeps: a variable that asks for what is not offered stops the start.
+//! It reads the variables of envoyproxy/ratelimit, so that quotum can replace it. `config::ratelimit` lists them all.
 
 use std::path::{Path, PathBuf};
 
@@ -14,38 +13,23 @@ use crate::config::file::{self, Text};
 use crate::config::named::{self, FileError};
 use crate::config::rules::Rules;
 use crate::config::setting::Setting;
-use crate::config::{Listen, Problem};
+use crate::config::{Listen, Problem, ratelimit};
 
 const GRPC_PORT: u16 = 8_081;
 const HTTP_PORT: u16 = 8_080;
-
-/// Variables that ask for what is not offered, what they ask for, and the value that does not.
-const ABSENT: [(&str, &str, &str); 3] = [
-    ("GRPC_UDS", "the service listens at no Unix socket; name GRPC_PORT", ""),
-    (
-        "GRPC_CLIENT_TLS_SAN",
-        "names in callers' certificates are not compared; take it out, and let GRPC_CLIENT_TLS_CACERT vouch for Envoy alone",
-        "",
-    ),
-    ("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", "no further headers are sent to the control plane; take it out", ""),
-];
 
 impl Check<'_> {
     /// Returns the service's settings; `is_asked` if it is wanted without a section in the file.
     pub(super) fn envoy(&mut self, file: Option<file::Rls>, is_asked: bool) -> Option<Service> {
         let file = file.or_else(|| is_asked.then(file::Rls::default))?;
-        for (name, why, usual) in ABSENT {
-            if let Some(value) = self.variable(name).filter(|value| !value.eq_ignore_ascii_case(usual)) {
-                let setting = Setting { text: value, place: "environment".into(), field: name.into() };
-                self.wrong(&setting, why);
-            }
-        }
+        self.report_unsupported(is_asked);
         let grpc = self.reference_address(["GRPC_HOST", "GRPC_PORT"], file.listen, "rls.listen", GRPC_PORT);
         let http = self.reference_address(["HOST", "PORT"], file.http, "rls.http", HTTP_PORT);
         let path = file.rules.map(|rules| rules.value).map_or_else(|| self.runtime_path(), PathBuf::from);
         let merges = self.is_set("MERGE_DOMAIN_CONFIG");
         let xds = self.xds();
         let secured = self.secured();
+        let connection_age = self.connection_age();
         let rules = if xds.is_some() || self.is_unseen("rls.rules", &path.display().to_string()) {
             Rules::default()
         } else {
@@ -69,7 +53,7 @@ impl Check<'_> {
             shadow_mode: self.is_set("SHADOW_MODE"),
             quota_mode: self.is_set("QUOTA_MODE"),
         };
-        Some(Service { grpc, http, path, merges, rules, xds, secured, answers })
+        Some(Service { grpc, http, path, merges, rules, xds, secured, connection_age, answers })
     }
 
     /// Returns the control plane that has the rules, if they are not in files.
@@ -112,12 +96,14 @@ impl Check<'_> {
         });
         let name = tls(self, "CONFIG_GRPC_XDS_SERVER_TLS_SAN").map(|name| name.text);
         let node = self.variable_or("CONFIG_GRPC_XDS_NODE_ID", "default");
-        Some(Xds { server, node, pair, authority, name })
+        Some(Xds { server, node, pair, authority, name, client: self.xds_client() })
     }
 
     /// Returns how Envoy's connections are secured, if they are.
     fn secured(&mut self) -> Option<Secured> {
-        if !self.is_set("GRPC_SERVER_USE_TLS") {
+        let uses_tls = self.is_set("GRPC_SERVER_USE_TLS");
+        let client_name = self.client_name(uses_tls && self.reference_value("GRPC_CLIENT_TLS_CACERT").is_some());
+        if !uses_tls {
             return None;
         }
         let [Some(certificate), Some(key)] =
@@ -136,7 +122,7 @@ impl Check<'_> {
             let found = named::read(path).and_then(|bytes| named::authorities(path, &bytes));
             self.usable(&file, found)
         })?;
-        Some(Secured { tls, authorities })
+        Some(Secured { tls, authorities, client_name })
     }
 
     fn variable_or(&self, name: &str, usual: &str) -> String {
@@ -166,7 +152,7 @@ impl Check<'_> {
 
     /// Returns an address of which the reference service has the host and the port in a variable each.
     fn reference_address(&mut self, [host, port]: [&str; 2], file: Text, field: &str, usual: u16) -> Listen {
-        let number = self.variable(port);
+        let number = self.reference_value(port);
         let setting = match (self.variable(host), &number) {
             (None, None) => file.map(|text| self.written(text, field)),
             (named, number) => {
@@ -186,14 +172,10 @@ impl Check<'_> {
 
     /// Returns whether a variable says yes, in any of the ways that Go understands.
     fn is_set(&mut self, name: &str) -> bool {
-        match self.variable(name).as_deref() {
-            None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => false,
-            Some("1" | "t" | "T" | "true" | "TRUE" | "True") => true,
-            Some(other) => {
-                let message = format!("`{other}` is neither true nor false");
-                self.problem(Location::UNKNOWN, name, message);
-                false
-            }
-        }
+        let Some(text) = self.reference_value(name) else { return false };
+        ratelimit::boolean(&text).unwrap_or_else(|| {
+            self.problem(Location::UNKNOWN, name, format!("`{text}` is neither true nor false"));
+            false
+        })
     }
 }

@@ -8,7 +8,7 @@ fn a_variable_that_asks_for_what_is_not_offered_stops_the_start() {
     for (name, value, why) in [
         ("GRPC_UDS", "/run/rls.sock", "GRPC_PORT"),
         ("GRPC_CLIENT_TLS_SAN", "envoy", "GRPC_CLIENT_TLS_CACERT"),
-        ("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", "a=b", "no further headers"),
+        ("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", "a=b", "name1:value1"),
         ("CONFIG_GRPC_XDS_SERVER_URL", "a b", "envoy-gateway:18001"),
         ("CONFIG_GRPC_XDS_CLIENT_TLS_CERT", "/certs/tls.crt", "set CONFIG_GRPC_XDS_CLIENT_TLS_CERT and"),
         ("CONFIG_GRPC_XDS_CLIENT_TLS_KEY", "/certs/tls.key", "set CONFIG_GRPC_XDS_CLIENT_TLS_CERT and"),

@@ -4,6 +4,7 @@
 //! requests, or does not read. Must not know what is asked or answered. The invariant it keeps: each of these states
 //! has a time limit, but a request in flight is ended only if its answer is not read.
 
+mod age;
 mod bodies;
 mod bytes;
 mod endpoints;
@@ -41,6 +42,7 @@ use super::stream::Stream;
 use super::threads::{Thread, Threads};
 use super::tls::Tls;
 use crate::config::Bounds;
+use crate::config::envoy::ConnectionAge;
 use crate::telemetry::Telemetry;
 
 /// How often an HTTP/2 caller is asked whether it is still there, and how long it may take
@@ -69,12 +71,13 @@ pub(super) struct Door {
     pub(super) bounds: Bounds,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) threads: Threads,
+    pub(super) max_age: Option<ConnectionAge>,
 }
 
 impl Door {
     /// Returns a door without threads.
     pub(super) fn new(tls: Option<Arc<Tls>>, bounds: Bounds, telemetry: Arc<Telemetry>) -> Self {
-        Self { tls, bounds, telemetry, threads: Threads::default() }
+        Self { tls, bounds, telemetry, threads: Threads::default(), max_age: None }
     }
 }
 
@@ -152,11 +155,11 @@ pub(super) async fn converse<I>(
     // Errors are ignored: they only say that the caller hung up or does not speak HTTP.
     if pulse.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));
-        let _ = attend(connection.as_mut(), &pulse, bounds, stop).await;
+        let _ = attend(connection.as_mut(), &pulse, &door, stop).await;
         return;
     }
     let connection = pin!(http1(bounds).serve_connection(io, service));
-    if attend(connection, &pulse, bounds, stop).await.is_err_and(|error| error.is_parse_too_large()) {
+    if attend(connection, &pulse, &door, stop).await.is_err_and(|error| error.is_parse_too_large()) {
         door.telemetry.turned_away("headers");
     }
 }
@@ -200,13 +203,14 @@ async fn begun<I: AsyncRead + Unpin>(
 async fn attend<C: GracefulConnection>(
     mut connection: Pin<&mut C>,
     pulse: &Pulse,
-    bounds: &Bounds,
+    door: &Door,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), C::Error> {
     // When the connection was told to end.
     let mut ending: Option<Instant> = None;
+    let deadline = door.max_age.and_then(age::deadline);
     loop {
-        let again = match (pulse.verdict(bounds), ending) {
+        let again = match (age::limit(pulse.verdict(&door.bounds), deadline), ending) {
             (Verdict::Unread, _) => return Ok(()),
             (Verdict::Late, _) => {
                 pulse.late.store(true, Ordering::Relaxed);
@@ -220,7 +224,10 @@ async fn attend<C: GracefulConnection>(
                 UNASKED
             }
             (_, Some(since)) if since.elapsed() >= UNASKED && pulse.is_quiet_for(UNASKED) => return Ok(()),
-            (_, Some(_)) => UNASKED,
+            (_, Some(since)) => match door.max_age.and_then(|age| age.grace) {
+                Some(grace) if since.elapsed() >= grace => return Ok(()),
+                _ => UNASKED,
+            },
             (Verdict::Wait(again), None) => again,
         };
         tokio::select! {

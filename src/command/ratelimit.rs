@@ -1,0 +1,35 @@
+//! Arguments under the name `ratelimit`. envoyproxy/ratelimit ignores all arguments, and some manifests pass one.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+/// Returns the arguments to parse. Under the name `ratelimit` they start the rate limit service, unless the first is
+/// one of `commands` or asks for help or the version.
+pub(crate) fn arguments(mut given: Vec<OsString>, commands: &[&str]) -> Vec<OsString> {
+    let name = given.first().map(Path::new).and_then(Path::file_name);
+    let is_known = |first: &OsString| commands.iter().chain(&["-h", "--help", "-V", "--version"]).any(|it| first == it);
+    if name.is_none_or(|name| name != "ratelimit") || given.get(1).is_some_and(is_known) {
+        return given;
+    }
+    let ignored = without_values(&given.split_off(1));
+    given.extend(["serve", "--is-ratelimit"].map(Into::into));
+    given.extend(ignored.iter().map(|argument| format!("--ignored={argument}").into()));
+    given
+}
+
+/// Returns arguments for the log. The values of flags are left out, because they may be secrets.
+fn without_values(arguments: &[OsString]) -> Vec<String> {
+    let mut follows_flag = false;
+    let shown = arguments.iter().map(|argument| {
+        let argument = argument.to_string_lossy();
+        let is_flag = argument.starts_with('-');
+        let is_value = follows_flag && !is_flag;
+        follows_flag = is_flag && !argument.contains('=');
+        match argument.split_once('=') {
+            _ if is_value => "...".to_owned(),
+            Some((name, _)) => format!("{name}=..."),
+            None => argument.to_string(),
+        }
+    });
+    shown.collect()
+}
