@@ -113,6 +113,8 @@ pub(super) struct Other {
     pub(super) is_heard: bool,
     /// It has sent a report or a summary, which earlier releases never do.
     pub(super) sends_usage: bool,
+    /// The usage in the last summary that it was sent, and when that summary expires.
+    pub(super) summary: (u64, Timestamp),
 }
 
 /// Amounts that pass between two replicas, each way in all, so that no message counts twice.
@@ -303,10 +305,12 @@ impl Account {
         fits
     }
 
-    /// Replaces what was reserved by what was used.
-    pub(super) const fn settle(&mut self, reserved: u64, used: u64) {
-        self.balance = self.balance.saturating_add_unsigned(reserved).saturating_sub_unsigned(used);
-        self.used = self.used.saturating_sub(reserved).saturating_add(used);
+    /// Replaces a reservation by the actual usage. Usage stays between zero and [`MAX_USED`], and the balance moves by
+    /// exactly as much, so no sequence of charges and refunds creates rights.
+    pub(super) fn settle(&mut self, reserved: u64, used: u64) {
+        let total = self.used.saturating_add(used).saturating_sub(reserved).min(MAX_USED);
+        self.balance = self.balance.saturating_add_unsigned(self.used).saturating_sub_unsigned(total);
+        self.used = total;
     }
 
     /// Returns the place of another replica among [`Account::others`].

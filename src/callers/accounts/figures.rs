@@ -21,6 +21,9 @@ const REPLY_WITHIN: Duration = Duration::from_millis(50);
 /// All replicas together leave at most the limit divided by this unreported.
 const RESOLUTION: u64 = 32;
 
+/// The home replaces a summary that is still in use once it is behind by the limit divided by this.
+const TOLERANCE: u64 = 16;
+
 /// A caller's figures in the running window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figures {
@@ -117,6 +120,27 @@ impl Accounts {
         if kind == Kind::Query {
             self.send_usage(name, place, Kind::Summary, fleet);
         }
+        self.correct_summaries(name, fleet);
+    }
+
+    /// Sends a new summary to each replica that still uses an outdated one. A replica whose summary has expired gets
+    /// nothing, because it queries before its next response.
+    fn correct_summaries(&mut self, name: Name, fleet: &Fleet) {
+        let Some(account) = self.accounts.get(name) else { return };
+        let others = account.others.iter().enumerate();
+        let mut in_use = others.filter(|(_, other)| self.now < other.summary.1).peekable();
+        if in_use.peek().is_none() {
+            return;
+        }
+        let reports = account.sum_reports(None, self.shared(name, account, fleet), fleet);
+        let total = account.own_usage(name.start).plus(reports).used;
+        let outdated = in_use.filter(|(_, other)| {
+            let elsewhere = total.saturating_sub(other.usage.map_or(0, |usage| usage.used));
+            elsewhere.saturating_sub(other.summary.0) > account.limit / TOLERANCE && other.sends_usage
+        });
+        for place in outdated.map(|(place, _)| place).collect::<Vec<_>>() {
+            self.send_usage(name, place, Kind::Summary, fleet);
+        }
     }
 
     fn send_usage(&mut self, name: Name, place: usize, kind: Kind, fleet: &Fleet) {
@@ -127,8 +151,12 @@ impl Accounts {
             Kind::Summary => own.plus(account.sum_reports(Some(place), self.shared(name, account, fleet), fleet)),
             _ => Usage { used: own.used.saturating_add(account.inherited(Some(place))), ..own },
         };
-        if let Some(account) = self.accounts.get_mut(name).filter(|_| kind != Kind::Summary) {
-            account.reports().sent = Some(usage);
+        match self.accounts.get_mut(name) {
+            Some(account) if kind == Kind::Summary => {
+                account.others[place].summary = (usage.used, self.now.plus(FRESH))
+            }
+            Some(account) => account.reports().sent = Some(usage),
+            None => {}
         }
         self.outbox.push((to, report::encode(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
@@ -138,14 +166,20 @@ impl Accounts {
             return;
         }
         let home = fleet.usage_home(name.caller, fleet.basis(&self.key, name.start));
-        let Some(account) = self.accounts.get_mut(name).filter(|_| home != fleet.me()) else { return };
+        if home == fleet.me() {
+            return self.correct_summaries(name, fleet);
+        }
+        let Some(account) = self.accounts.get_mut(name) else { return };
         let (own, limit, now) = (account.own_usage(name.start), account.limit, self.now);
         // A replica that holds the whole limit has exact figures, and others get them when they recall its rights.
         let holds_all = own.used.saturating_add(own.left) >= limit;
         let is_in_debt = account.owed() > 0;
         let reports = account.reports();
-        let step = (limit / RESOLUTION / fleet.size()).min(own.left).max(1);
-        let differs = |sent: Usage| sent.left.abs_diff(own.left) >= step || (is_in_debt && sent.used != own.used);
+        let step = (limit / RESOLUTION / fleet.size()).max(1);
+        let differs = |sent: Usage| {
+            sent.left.abs_diff(own.left) >= step.min(own.left).max(1)
+                || sent.used.abs_diff(own.used) >= if is_in_debt { 1 } else { step }
+        };
         let has_changed = !holds_all && reports.sent.is_none_or(differs);
         let has_settled = reports.sent.is_some_and(|sent| sent.in_flight > 0) && own.in_flight == 0;
         let is_current = may_query && std::mem::take(&mut reports.came_with_rights);

@@ -63,6 +63,19 @@ proptest! {
     }
 
     #[test]
+    fn no_figure_is_far_above_the_truth_however_requests_are_routed(
+        replicas in 2usize..6,
+        holders in holders(),
+        requests in proptest::collection::vec((any::<prop::sample::Index>(), prop_oneof![1u64..5, 1u64..3_000]), 1..80),
+    ) {
+        let mut world = World::held_by(replicas, 10_000, holders).reporting();
+        for (replica, amount) in requests {
+            let (left, truth) = (world.serve(replica.index(replicas), amount).left, 10_000 - world.reserved());
+            prop_assert!(left <= truth + 10_000 / 10, "{} for {}", left, truth);
+        }
+    }
+
+    #[test]
     fn large_limits_are_shown_within_a_sixteenth_and_end_at_zero(replicas in 2usize..6, holders in holders()) {
         let mut world = World::held_by(replicas, 1_000, holders).reporting();
         for turn in 0..1_000 {
@@ -120,6 +133,20 @@ fn reservations_in_flight_on_another_replica_are_known_until_they_are_settled() 
     world.on(order[2], |accounts, fleet, _| accounts.end_request(name, 80, fleet));
     world.settle_down();
     assert_eq!(world.figures(order[0]), Usage { used: 80, left: 20, in_flight: 0 });
+}
+
+#[test]
+fn a_replica_without_recent_requests_gets_no_summaries() {
+    let mut world = World::held_by(3, 900, Holders::All).reporting();
+    let order = world.order(7);
+    let sent = [0, 300].map(|ms| {
+        world.serve(order[1], 1);
+        world.wait(ms);
+        world.request(order[0], 7, 100, WAIT);
+        world.on(order[0], |accounts, fleet, now| accounts.refresh((CALLER, 900), fleet, now));
+        world.mail.len()
+    });
+    assert_eq!(sent, [1, 0]);
 }
 
 #[test]
