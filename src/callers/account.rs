@@ -22,6 +22,9 @@ const PATIENCE: Duration = Duration::from_millis(100);
 /// is the home, as some join and others leave, such questions can go round in a circle.
 const REPEATED_AFTER: Duration = Duration::from_millis(5);
 
+/// The most usage that an account records. It is far above any limit, and the balance cannot overflow below it.
+const MAX_USED: u64 = 1 << 62;
+
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum No {
@@ -331,6 +334,7 @@ impl Account {
                 usage: None,
                 is_heard: false,
                 sends_usage: false,
+                summary: (0, Timestamp::ZERO),
             });
             self.others.len() - 1
         })
@@ -453,6 +457,18 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn no_sequence_of_charges_and_refunds_creates_rights(steps: Vec<(u64, u64, u8)>) {
+            let mut account = Account::new(false);
+            account.deal(30);
+            for (reserved, used, shift) in steps {
+                account.settle(reserved >> (shift % 4 * 21), used >> (shift / 64 * 21));
+                proptest::prop_assert_eq!(i128::from(account.balance) + i128::from(account.used), 30);
+            }
+        }
+    }
 
     #[test]
     fn questions_that_go_round_in_a_circle_are_slow() {

@@ -32,6 +32,19 @@ pub struct Service {
     /// How long a connection to the gRPC port may last, if that is limited.
     pub connection_age: Option<ConnectionAge>,
     pub answers: Answers,
+    pub health: Health,
+}
+
+/// What the health check requires of the rules. It always requires that the pod is ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Health {
+    /// Nothing. Envoy Gateway uses the check as a liveness probe, and sends no rules while there is no policy.
+    Always,
+    /// The control plane has sent a snapshot, which may be empty.
+    AfterFirstSnapshot,
+    /// At least one domain has rules.
+    WithRules,
 }
 
 /// A control plane that tells the rules.
@@ -107,8 +120,10 @@ pub struct Secured {
 /// How requests are charged and answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answers {
-    /// How each domain is charged, where it is not by [`Charge::Always`].
+    /// The charging mode of each domain that has one of its own.
     pub charges: BTreeMap<String, Charge>,
+    /// The charging mode of all other domains.
+    pub default_charge: Charge,
     /// The headers that name the limit, what is left of it, and the seconds until it is whole again.
     pub headers: Option<[String; 3]>,
     /// Whether an answer repeats the request, with the metadata of the rules that let it through.
@@ -119,12 +134,14 @@ pub struct Answers {
     pub quota_mode: bool,
 }
 
-/// What a request that does not fit is charged.
+/// Which descriptors of a rejected request are charged. An admitted request is charged to all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Charge {
-    /// All the same: it may tell what was used already.
+    /// All, because the call may report usage that has already happened.
     #[default]
     Always,
-    /// Nothing: it is an estimate, and Envoy refuses the request.
+    /// Those that are over their limit. A usage report that exceeds a limit must still block the next request.
+    Exceeded,
+    /// None, because the hits are an estimate that is never used.
     Reserve,
 }

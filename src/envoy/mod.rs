@@ -4,6 +4,7 @@
 //! keeps: a descriptor is charged in one account, whatever limit it comes with.
 
 mod backoff;
+mod charge;
 mod json;
 mod message;
 mod routes;

@@ -4,17 +4,20 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use futures_util::future::join_all;
 use prost_types::{Duration, Struct};
 use serde_json::{Map, Value, json};
+use tokio::time::Instant;
 
+use super::charge::Reservation;
 use super::json;
 use super::message::{Answer, Code, CurrentLimit, Descriptor, Header, Request, Status};
-use crate::config::envoy::{Answers, Charge};
+use crate::config::envoy::{Answers, Health};
 use crate::config::rules::{Found, Limit, Period, Rate, Rules};
 use crate::telemetry::{Asked, ReloadState, Telemetry};
-use crate::{Caller, CallerDenied, Callers, CallersError, Claim, Denied, Limiter, Quota, Unit};
+use crate::{Caller, Callers, CallersError, Limiter, Quota};
 
-/// How long a response waits for the fleet's figures: half of Envoy's default timeout.
+/// Age of a call at which it stops waiting for the fleet's figures: half of Envoy's default timeout.
 const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(10);
 
 /// The rate limit service of one pod.
@@ -24,7 +27,7 @@ pub(crate) struct Service {
     /// The result of the latest update from a control plane.
     pub(super) xds_state: ReloadState,
     answers: Answers,
-    /// `None` until there are rules.
+    /// `None` until the first rule set arrives, which may be empty.
     known: RwLock<Option<Arc<Known>>>,
 }
 
@@ -82,14 +85,23 @@ impl Service {
     pub(crate) fn replace(&self, rules: Rules) -> Result<(), CallersError> {
         let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), accounts(&self.limiter, domain)?)));
         let accounts = accounts.collect::<Result<_, CallersError>>()?;
-        let known = (!rules.0.is_empty()).then(|| Arc::new(Known { rules, accounts }));
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.known.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(Known { rules, accounts }));
         Ok(())
     }
 
-    /// Returns whether there are rules to answer by.
+    /// Returns whether at least one domain has rules.
     pub(crate) fn has_rules(&self) -> bool {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).is_some()
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known.as_ref().is_some_and(|known| !known.rules.0.is_empty())
+    }
+
+    /// Returns whether the rules meet the health check's requirement.
+    pub(crate) fn is_healthy(&self, requirement: Health) -> bool {
+        match requirement {
+            Health::Always => true,
+            Health::AfterFirstSnapshot => self.known.read().unwrap_or_else(PoisonError::into_inner).is_some(),
+            Health::WithRules => self.has_rules(),
+        }
     }
 
     /// Charges a request and says whether it may pass.
@@ -97,6 +109,7 @@ impl Service {
     /// # Errors
     /// Why there is no answer; nothing was charged.
     pub(super) async fn answer(&self, request: &Request) -> Result<Answer, Unanswered> {
+        let began = Instant::now();
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(Unanswered::NoRules)?;
         if request.domain.is_empty() {
             return Err(Unanswered::NoDomain);
@@ -117,46 +130,62 @@ impl Service {
             let found = found.filter(|found| found.limit.name.is_empty() || !replaced.contains(&found.limit.name));
             counted.push(found.and_then(|found| known.counted(&request.domain, found)));
         }
-        let mut fit = Vec::with_capacity(counted.len());
-        for (descriptor, counted) in request.descriptors.iter().zip(&counted) {
-            fit.push(match counted {
-                Some(counted) => self.charge(request, descriptor, counted).await,
-                None => true,
-            });
-        }
+        let (fit, is_admitted) = self.charge(request, &counted, &is_unlimited).await;
         let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
         let shown: Vec<&Caller> = shown.filter(|it| it.rate.hits > 0).map(|counted| &counted.caller).collect();
-        Caller::refresh_all(&shown, FIGURES_WITHIN).await;
+        Caller::refresh_all(&shown, FIGURES_WITHIN.saturating_sub(began.elapsed())).await;
         let statuses = counted.iter().zip(fit).map(|(counted, fits)| match counted {
             Some(counted) => counted.status(fits),
             None => Status { code: Code::Ok.into(), ..Status::default() },
         });
         let statuses = statuses.collect();
-        Ok(self.conclude(request, &counted, &is_unlimited, statuses))
+        Ok(self.conclude(request, &counted, &is_unlimited, statuses, is_admitted))
     }
 
-    /// Charges one descriptor and returns whether it is within its limit.
-    async fn charge(&self, request: &Request, descriptor: &Descriptor, counted: &Counted<'_>) -> bool {
-        let Counted { rate, caller, .. } = counted;
-        let hits = descriptor.hits_addend.unwrap_or_else(|| request.hits_addend.max(1).into());
-        let claim = hits_of(hits);
-        let charge = self.answers.charges.get(&request.domain).copied().unwrap_or_default();
-        let fits = if descriptor.is_negative_hits {
-            caller.give_back(claim);
-            true
-        } else if rate.hits == 0 {
-            hits == 0
-        } else if hits == 0 {
-            look(caller).await
-        } else {
-            let reserved = caller.acquire(claim).await.map(|mut permit| permit.start());
-            if reserved.is_err() && charge == Charge::Always {
-                caller.charge(claim);
+    /// Charges a call. Returns whether each descriptor is within its limit, and whether the request is admitted.
+    async fn charge(
+        &self,
+        request: &Request,
+        counted: &[Option<Counted<'_>>],
+        is_unlimited: &[bool],
+    ) -> (Vec<bool>, bool) {
+        let reservations = request.descriptors.iter().zip(counted).map(|(descriptor, counted)| {
+            let Counted { rate, caller, .. } = counted.as_ref()?;
+            let begin = if descriptor.is_negative_hits { Reservation::refund } else { Reservation::new };
+            Some(begin(caller, rate.hits, hits(request, descriptor)))
+        });
+        let mut reservations: Vec<_> = reservations.collect();
+        // Concurrently, so that a call waits one round trip however many descriptors it has.
+        join_all(reservations.iter_mut().flatten().map(Reservation::acquire)).await;
+        let fit: Vec<bool> = reservations.iter().map(|it| it.as_ref().is_none_or(Reservation::fits)).collect();
+        for (place, descriptor) in request.descriptors.iter().enumerate().filter(|(at, _)| counted[*at].is_some()) {
+            let admitted = if fit[place] { hits(request, descriptor) } else { 0 };
+            self.note(&request.domain, descriptor, admitted, fit[place]);
+        }
+        let is_admitted = self.answers.shadow_mode || self.admits(counted, is_unlimited, &fit);
+        if !is_admitted {
+            let charge = self.answers.charges.get(&request.domain).copied().unwrap_or(self.answers.default_charge);
+            reservations.into_iter().flatten().for_each(|reservation| reservation.reject(charge));
+        }
+        (fit, is_admitted)
+    }
+
+    /// Returns whether the rules admit a request: every ordinary rule does, and at least one of those in quota mode.
+    fn admits(&self, counted: &[Option<Counted<'_>>], is_unlimited: &[bool], fit: &[bool]) -> bool {
+        let mut any_quota_passes = None;
+        for (place, counted) in counted.iter().enumerate().filter(|(place, _)| !is_unlimited[*place]) {
+            let passes = fit[place] || counted.as_ref().is_some_and(|counted| counted.limit.shadow_mode);
+            if self.is_quota(counted.as_ref()) {
+                *any_quota_passes.get_or_insert(false) |= passes;
+            } else if !passes {
+                return false;
             }
-            reserved.is_ok()
-        };
-        self.note(&request.domain, descriptor, if fits { hits } else { 0 }, fits);
-        fits
+        }
+        any_quota_passes.unwrap_or(true)
+    }
+
+    fn is_quota(&self, counted: Option<&Counted<'_>>) -> bool {
+        self.answers.quota_mode || counted.is_some_and(|counted| counted.limit.quota_mode)
     }
 
     /// Shows operators which descriptors ask most, and which are refused most. Their values are left out: one may be a
@@ -174,15 +203,11 @@ impl Service {
         counted: &[Option<Counted<'_>>],
         is_unlimited: &[bool],
         statuses: Vec<Status>,
+        is_admitted: bool,
     ) -> Answer {
-        let limited = statuses.iter().enumerate().filter(|(place, _)| !is_unlimited[*place]);
-        let (quotas, others): (Vec<_>, Vec<_>) = limited.partition(|(place, _)| {
-            self.answers.quota_mode || counted[*place].as_ref().is_some_and(|counted| counted.limit.quota_mode)
-        });
-        let quotas_are_over = !quotas.is_empty() && quotas.iter().all(|(_, status)| is_over(status));
-        let refusing = others.iter().rev().find(|(_, status)| is_over(status));
-        let fits = self.answers.shadow_mode || !(quotas_are_over || refusing.is_some());
-        let shown = refusing.map(|(_, status)| *status).or_else(|| {
+        let mut ordinary = statuses.iter().enumerate().filter(|(place, _)| !self.is_quota(counted[*place].as_ref()));
+        let refusing = ordinary.rfind(|(_, status)| is_over(status));
+        let shown = refusing.map(|(_, status)| status).or_else(|| {
             let with_limit = statuses.iter().filter(|status| status.current_limit.is_some());
             with_limit.min_by_key(|status| status.limit_remaining)
         });
@@ -195,7 +220,7 @@ impl Service {
             false => status,
         });
         Answer {
-            overall_code: if fits { Code::Ok } else { Code::OverLimit }.into(),
+            overall_code: if is_admitted { Code::Ok } else { Code::OverLimit }.into(),
             statuses: statuses.collect(),
             response_headers_to_add: headers.unwrap_or_default(),
             dynamic_metadata: metadata,
@@ -262,26 +287,13 @@ fn accounts(limiter: &Limiter, domain: &str) -> Result<Accounts, CallersError> {
     Ok([second?, minute?, hour?, day?].map(Callers::with_fleet_figures))
 }
 
-/// Returns whether not more was used than the limit: who charges at the end looks so at the start.
-async fn look(caller: &Caller) -> bool {
-    match caller.acquire(hits_of(1)).await.map(|mut permit| permit.start()) {
-        Ok(()) => {
-            // As Envoy gives it back: a permit's refund and Envoy's could both give back the same hit.
-            caller.give_back(hits_of(1));
-            true
-        }
-        // Exactly all of it was used.
-        Err(CallerDenied { denied: Denied::Exhausted { standing, .. }, .. }) => standing.debt == 0,
-        Err(_) => false,
-    }
-}
-
 fn is_over(status: &Status) -> bool {
     status.code == i32::from(Code::OverLimit)
 }
 
-fn hits_of(hits: u64) -> Claim {
-    Claim::tokens(0).with(Unit::Requests, hits)
+/// Returns a descriptor's hits: its own, or else those of the request.
+fn hits(request: &Request, descriptor: &Descriptor) -> u64 {
+    descriptor.hits_addend.unwrap_or_else(|| request.hits_addend.max(1).into())
 }
 
 /// Returns the headers that describe a limit.

@@ -10,12 +10,14 @@ use prost::Message;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
+use super::charge::Reservation;
 use super::message::{Answer, Code, Descriptor, Entry, HealthAnswer};
 use super::{Service, grpc, http};
-use crate::config::envoy::{Answers, Charge};
+use crate::config::envoy::{Answers, Charge, Health};
 use crate::config::read_rules;
+use crate::config::rules::Rules;
 use crate::telemetry::Telemetry;
-use crate::{Clock, Limiter, Timestamp};
+use crate::{Clock, Limiter, Quota, Timestamp};
 
 /// Half past a minute.
 const NOW: u64 = 1_800_000_030_000;
@@ -50,6 +52,7 @@ struct Pod {
     json: Router,
     grpc: Router,
     clock: Hand,
+    service: Arc<Service>,
 }
 
 impl Pod {
@@ -60,7 +63,12 @@ impl Pod {
         assert!(!service.has_rules());
         service.replace(read_rules(&[("d.yaml".into(), RULES.into())], false).unwrap()).unwrap();
         let is_healthy: Arc<dyn Fn() -> bool + Send + Sync> = Arc::new(|| true);
-        Self { json: http(service.clone(), is_healthy.clone()), grpc: grpc(service, is_healthy), clock }
+        Self {
+            json: http(service.clone(), is_healthy.clone()),
+            grpc: grpc(service.clone(), is_healthy),
+            clock,
+            service,
+        }
     }
 
     async fn ask(&self, request: Value) -> (u16, Value) {
@@ -131,6 +139,74 @@ async fn what_is_over_is_charged_too_unless_it_is_an_estimate() {
         let asked = [hits(8), hits(5), hits(1)].map(|hits| of("tenant", "t", hits));
         assert_eq!(pod.each(&asked).await[1..], told, "{charge:?}");
     }
+}
+
+/// Sends hits for a narrow limit of 3 and a wide one of 10. Returns the HTTP status.
+async fn narrow_and_wide(pod: &Pod, key: &str, amount: u64) -> u16 {
+    let descriptors = [of("tenant", "t", hits(amount)), of(key, "b1", hits(amount))];
+    pod.ask(json!({ "domain": "d", "descriptors": descriptors })).await.0
+}
+
+#[tokio::test]
+async fn the_charging_mode_decides_which_descriptors_a_rejected_request_uses() {
+    for (default_charge, expected) in [
+        (Charge::Always, [(true, 6), (false, 0)]),
+        (Charge::Exceeded, [(true, 8), (false, 0)]),
+        (Charge::Reserve, [(true, 8), (true, 1)]),
+    ] {
+        let pod = Pod::new(Answers { default_charge, ..Answers::default() });
+        assert_eq!([narrow_and_wide(&pod, "team", 2).await, narrow_and_wide(&pod, "team", 2).await], [200, 429]);
+        let checks = [of("tenant", "t", hits(0)), of("team", "b1", hits(0))];
+        assert_eq!(pod.each(&checks).await, expected, "{default_charge:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_admitted_request_is_charged_to_a_shadow_rule_that_it_exceeds() {
+    let pod = Pod::new(Answers { default_charge: Charge::Reserve, ..Answers::default() });
+    assert_eq!(narrow_and_wide(&pod, "shadow", 2).await, 200);
+    let checks = [of("tenant", "t", hits(0)), of("shadow", "b1", hits(0))];
+    assert_eq!(pod.each(&checks).await, [(true, 8), (true, 0)]);
+}
+
+#[tokio::test]
+async fn huge_charges_and_equal_refunds_leave_usage_as_it_was() {
+    for amount in [1 << 40, 1 << 62, 1 << 63, u64::MAX] {
+        let pod = Pod::new(Answers::default());
+        let huge = |back| of("tenant", "t", json!({ "hitsAddend": amount.to_string(), "isNegativeHits": back }));
+        let calls =
+            [of("tenant", "t", hits(4)), huge(false), huge(false), huge(false), huge(true), huge(true), huge(true)];
+        assert_eq!(pod.each(&calls).await.last(), Some(&(true, 6)), "{amount}");
+        let rest = pod.each(&[of("tenant", "t", hits(6)), of("tenant", "t", hits(1))]).await;
+        assert_eq!(rest, [(true, 0), (false, 0)], "{amount}");
+    }
+}
+
+#[test]
+fn a_call_that_is_cancelled_before_its_verdict_is_charged() {
+    let limiter = Limiter::builder().clock(Hand::default()).build().unwrap();
+    let caller = limiter.callers("d", [Quota::requests(10).per_minute()]).unwrap().caller(["t"]);
+    drop(Reservation::new(&caller, 10, 3));
+    assert_eq!(caller.standings()[0].remaining(), 7);
+}
+
+#[test]
+fn health_depends_on_rules_only_if_that_is_required() {
+    let service = Service::new(Limiter::builder().build().unwrap(), Arc::new(Telemetry::new()), Answers::default());
+    let service = service.unwrap();
+    let health = || [Health::Always, Health::AfterFirstSnapshot, Health::WithRules].map(|it| service.is_healthy(it));
+    assert_eq!(health(), [true, false, false]);
+    service.replace(read_rules(&[("d.yaml".into(), RULES.into())], false).unwrap()).unwrap();
+    assert_eq!(health(), [true, true, true]);
+    service.replace(Rules::default()).unwrap();
+    assert_eq!(health(), [true, true, false]);
+}
+
+#[tokio::test]
+async fn an_empty_rule_set_admits_everything() {
+    let pod = Pod::new(Answers::default());
+    pod.service.replace(Rules::default()).unwrap();
+    assert_eq!(pod.each(&[of("none", "x", hits(1))]).await, [(true, 0)]);
 }
 
 #[tokio::test]

@@ -127,7 +127,12 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let admin = pod.admin.clone();
     let rls = match &config.rls {
         Some(rls) => {
-            Some(Arc::new(envoy::Service::new(pod.limiter.clone(), pod.telemetry.clone(), rls.answers.clone())?))
+            let service = envoy::Service::new(pod.limiter.clone(), pod.telemetry.clone(), rls.answers.clone())?;
+            if rls.xds.is_none() {
+                // A folder that does not exist yet is an empty rule set.
+                service.replace(rls.rules.clone())?;
+            }
+            Some(Arc::new(service))
         }
         None => None,
     };
@@ -156,9 +161,9 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         Some(port) => pod.serve_with(port, tls, threads),
         None => pod.begin(),
     };
-    if let (Some([grpc, http]), Some(rls)) = (rls_ports, rls) {
-        let (shown, service) = (admin.clone(), rls.clone());
-        let is_healthy = Arc::new(move || crate::pod::admin::unready(&*shown).is_none() && service.has_rules());
+    if let (Some([grpc, http]), Some(rls), Some(settings)) = (rls_ports, rls, &config.rls) {
+        let (shown, service, health) = (admin.clone(), rls.clone(), settings.health);
+        let is_healthy = Arc::new(move || crate::pod::admin::unready(&*shown).is_none() && service.is_healthy(health));
         let plain = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
         let max_age = config.rls.as_ref().and_then(|rls| rls.connection_age);
         let secured = connection::Door { tls: rls_tls, max_age, ..plain.clone() };

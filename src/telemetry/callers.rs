@@ -59,9 +59,9 @@ pub struct Asked {
 
 impl Asked {
     fn add(&mut self, more: Self) {
-        self.requests += more.requests;
-        self.tokens += more.tokens;
-        self.refused += more.refused;
+        self.requests = self.requests.saturating_add(more.requests);
+        self.tokens = self.tokens.saturating_add(more.tokens);
+        self.refused = self.refused.saturating_add(more.refused);
     }
 }
 
@@ -121,7 +121,7 @@ impl Kind {
 
     fn count(&mut self, who: &str) -> &mut Asked {
         if !self.now.contains_key(who) && self.now.len() >= COUNTED {
-            let least = self.now.iter().min_by_key(|(_, asked)| asked.requests + asked.refused);
+            let least = self.now.iter().min_by_key(|(_, asked)| asked.requests.saturating_add(asked.refused));
             if let Some(least) = least.map(|(who, _)| who.clone()) {
                 self.now.remove(&least);
             }

@@ -1,8 +1,7 @@
 //! Charges from outside, which no permit holds: somebody else admits the requests, and tells amounts alone.
 //!
 //! Knows where an amount can be given back. Must not know whose request it was. The invariant it keeps: never more is given back
-//! than was charged in the window, so no rights come out of nothing. A caller is charged by permits or from outside, never
-//! by both: what a permit holds could be given back twice.
+//! than was charged in the window, so no rights come out of nothing.
 
 use super::{Accounts, Charge};
 use crate::callers::book::Name;
@@ -11,6 +10,10 @@ use crate::quota::{CallerId, Timestamp};
 
 /// Among those who were asked: the amount comes back from one of them.
 const RETURNED: u64 = 1 << 63;
+
+/// The most that one charge or refund counts. It is above every limit, and small enough that an account records the
+/// charge in full, so that an equal refund does not also cancel earlier usage.
+const MAX_AMOUNT: u64 = 1 << 48;
 
 impl Accounts {
     /// Charges an amount in the running window, whether or not there are rights for it. Returns whether there was room for the
@@ -26,7 +29,7 @@ impl Accounts {
         let start = self.window_at(now).start();
         let has_room = self.open(Name { start, caller }, limit, fleet);
         if has_room {
-            self.settle(Charge { caller, start, reserved: 0, used: amount }, fleet, now);
+            self.settle(Charge { caller, start, reserved: 0, used: amount.min(MAX_AMOUNT) }, fleet, now);
         }
         has_room
     }
@@ -37,7 +40,7 @@ impl Accounts {
         let now = self.advance(now);
         let name = Name { start: self.window_at(now).start(), caller };
         if self.open(name, limit, fleet) {
-            let rest = self.take_back(name, amount, fleet);
+            let rest = self.take_back(name, amount.min(MAX_AMOUNT), fleet);
             self.pass_on(name, rest, None, fleet);
         }
     }
@@ -101,7 +104,7 @@ impl Accounts {
             let total = account.others[place].unplaced.tell(part);
             self.tell(name, place, Say::Unplaced { total, asked }, fleet);
         }
-        self.unplaced += rest;
+        self.unplaced = self.unplaced.saturating_add(rest);
     }
 }
 

@@ -8,7 +8,7 @@ use axum::http::Uri;
 use serde_saphyr::Location;
 
 use super::{Check, rules};
-use crate::config::envoy::{Answers, Charge, Secured, Service, Xds};
+use crate::config::envoy::{Answers, Charge, Health, Secured, Service, Xds};
 use crate::config::file::{self, Text};
 use crate::config::named::{self, FileError};
 use crate::config::rules::Rules;
@@ -36,7 +36,7 @@ impl Check<'_> {
             self.rules(&path, merges)
         };
         let mut charges = std::collections::BTreeMap::new();
-        for (domain, written) in file.domains {
+        for (domain, written) in file.domains.into_iter().filter(|(_, written)| written.charge.is_some()) {
             let known = [("always", Charge::Always), ("reserve", Charge::Reserve)];
             charges
                 .insert(domain.clone(), self.choice(written.charge, &format!("rls.domains.{domain}.charge"), &known));
@@ -46,14 +46,26 @@ impl Check<'_> {
             self.variable_or("LIMIT_REMAINING_HEADER", "RateLimit-Remaining"),
             self.variable_or("LIMIT_RESET_HEADER", "RateLimit-Reset"),
         ];
+        let health = self.health(xds.is_some());
+        let stops = self.is_set("STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT");
         let answers = Answers {
             charges,
+            default_charge: if stops { Charge::Exceeded } else { Charge::Always },
             headers: self.is_set("LIMIT_RESPONSE_HEADERS_ENABLED").then_some(headers),
             metadata: self.is_set("RESPONSE_DYNAMIC_METADATA"),
             shadow_mode: self.is_set("SHADOW_MODE"),
             quota_mode: self.is_set("QUOTA_MODE"),
         };
-        Some(Service { grpc, http, path, merges, rules, xds, secured, connection_age, answers })
+        Some(Service { grpc, http, path, merges, rules, xds, secured, connection_age, answers, health })
+    }
+
+    fn health(&mut self, has_control_plane: bool) -> Health {
+        let starts_at_once = self.is_set("FORCE_START_WITHOUT_INITIAL_CONFIG") || !has_control_plane;
+        match (self.is_set("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"), starts_at_once) {
+            (true, _) => Health::WithRules,
+            (false, true) => Health::Always,
+            (false, false) => Health::AfterFirstSnapshot,
+        }
     }
 
     /// Returns the control plane that has the rules, if they are not in files.

@@ -17,7 +17,7 @@ impl Caller {
     /// Charges in all the caller's limits, in the running window, whether or not there are rights for it: it was used already.
     /// What no rights cover is owed, and stops the caller until the window ends.
     ///
-    /// A caller is charged so, with [`Caller::give_back`], or by permits that are settled, and never by both.
+    /// [`Caller::give_back`] reverses it. It also refunds usage that a permit holds, so do not refund one request both ways.
     pub fn charge(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));

@@ -105,7 +105,7 @@ impl News {
         self.totals.extend(other.totals);
         self.unhurried.extend(other.unhurried);
         self.due = self.due.into_iter().chain(other.due).min();
-        self.unplaced += other.unplaced;
+        self.unplaced = self.unplaced.saturating_add(other.unplaced);
     }
 }
 

@@ -1,0 +1,83 @@
+//! Charging of one call's descriptors: all are reserved at once, then kept or released together.
+
+use crate::config::envoy::Charge;
+use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Unit};
+
+/// The hits of one descriptor, from the start of a call until its verdict.
+///
+/// Dropping it charges the hits, whether or not they fit. That includes a call that Envoy cancels after its timeout:
+/// Envoy may let that request through, and a call that reports usage is not repeated.
+pub(super) struct Reservation<'a> {
+    caller: &'a Caller,
+    limit: u32,
+    hits: u64,
+    permit: Option<CallerPermit>,
+    fits: bool,
+}
+
+impl<'a> Reservation<'a> {
+    pub(super) const fn new(caller: &'a Caller, limit: u32, hits: u64) -> Self {
+        Self { caller, limit, hits, permit: None, fits: false }
+    }
+
+    /// Refunds hits right away. A refund always fits, and no verdict reverses it.
+    pub(super) fn refund(caller: &'a Caller, limit: u32, hits: u64) -> Self {
+        caller.give_back(claim(hits));
+        Self { caller, limit, hits: 0, permit: None, fits: true }
+    }
+
+    /// Reserves the hits, waiting for other pods if they hold the quota.
+    pub(super) async fn acquire(&mut self) {
+        if self.fits {
+            return;
+        }
+        self.fits = match (self.limit, self.hits) {
+            (0, hits) => hits == 0,
+            (_, 0) => is_within_limit(self.caller).await,
+            (_, hits) => {
+                self.permit = self.caller.acquire(claim(hits)).await.ok();
+                self.permit.is_some()
+            }
+        };
+    }
+
+    pub(super) const fn fits(&self) -> bool {
+        self.fits
+    }
+
+    /// Charges or releases the hits of a call that is rejected.
+    pub(super) fn reject(mut self, charge: Charge) {
+        let is_charged = match charge {
+            Charge::Always => true,
+            Charge::Exceeded => !self.fits,
+            Charge::Reserve => false,
+        };
+        if !is_charged {
+            // A permit that was not started refunds itself, in the window that it was taken from.
+            (self.permit, self.hits) = (None, 0);
+        }
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        match &mut self.permit {
+            Some(permit) => permit.start(),
+            None if self.hits > 0 && self.limit > 0 => self.caller.charge(claim(self.hits)),
+            None => {}
+        }
+    }
+}
+
+/// Returns whether usage is at most the limit. Envoy checks this, with zero hits, before a request that it charges later.
+async fn is_within_limit(caller: &Caller) -> bool {
+    match caller.acquire(claim(1)).await {
+        Ok(_refunded) => true,
+        Err(CallerDenied { denied: Denied::Exhausted { standing, .. }, .. }) => standing.debt == 0,
+        Err(_) => false,
+    }
+}
+
+fn claim(hits: u64) -> Claim {
+    Claim::tokens(0).with(Unit::Requests, hits)
+}
