@@ -26,6 +26,7 @@ mod classes;
 pub(super) mod deployment;
 mod envoy;
 mod failover;
+mod metrics;
 mod network;
 mod proxy;
 mod ratelimit;
@@ -62,7 +63,7 @@ pub(super) fn check(
     deployment::weigh(&mut deployments, &weights);
     names.apply(&mut check, &mut deployments, knows_all_models);
     deployment::share_paired_buckets(&mut deployments);
-    let rls = check.envoy(file.rls, flags.is_ratelimit);
+    let mut rls = check.envoy(file.rls, flags.is_ratelimit);
     let embedded_stub = deployments.is_empty() && rls.is_none() && !litellm.has_paused;
     let node = check.node(file.node.name, flags);
     let state_dir = check.pick(&None, "", "QUOTUM_STATE_DIR", file.node.state_dir, "node.state_dir");
@@ -78,10 +79,13 @@ pub(super) fn check(
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
     let admin_default = if loopback_by_default { loopback(ADMIN_PORT) } else { Listen::Everywhere(ADMIN_PORT) };
     let admin = check.listen(admin).unwrap_or(admin_default);
+    let mut remarks = litellm.remarks;
+    if let Some(rls) = &mut rls {
+        rls.metrics = check.metrics(admin, &mut remarks);
+    }
     if !check.problems.is_empty() {
         return Err(ConfigError { problems: check.problems });
     }
-    let mut remarks = litellm.remarks;
     remarks.extend(litellm.network_warnings);
     remarks.append(&mut check.remarks);
     remarks.extend(warnings.into_iter().filter(|_| !deployments.is_empty()));

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, Uri};
 use rustls::pki_types::{CertificateDer, ServerName};
 
+use super::metrics::Metrics;
 use super::named::Pair;
 use super::rules::Rules;
 use super::{Listen, Tls};
@@ -32,6 +33,7 @@ pub struct Service {
     /// How long a connection to the gRPC port may last, if that is limited.
     pub connection_age: Option<ConnectionAge>,
     pub answers: Answers,
+    pub metrics: Metrics,
     pub health: Health,
 }
 

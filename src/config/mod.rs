@@ -13,6 +13,7 @@ mod file;
 pub(crate) mod forward;
 pub mod identity;
 mod litellm;
+pub mod metrics;
 pub(crate) mod named;
 mod network;
 pub mod pattern;

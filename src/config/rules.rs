@@ -168,6 +168,13 @@ impl Rules {
 }
 
 impl Level {
+    /// Returns the rule for an entry, after the value that the rule was written with: empty if it is for any value.
+    pub(crate) fn rule_for<'a>(&'a self, key: &str, value: &'a str) -> Option<(&'a str, &'a Rule)> {
+        let values = self.0.get(key)?;
+        let (wildcard, rule) = values.find(value)?;
+        Some((wildcard.unwrap_or_else(|| if values.exact.contains_key(value) { value } else { "" }), rule))
+    }
+
     /// Takes in a rule for a key and a value; an empty value stands for any.
     ///
     /// # Errors

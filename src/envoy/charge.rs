@@ -45,6 +45,11 @@ impl<'a> Reservation<'a> {
         self.fits
     }
 
+    /// Returns what is left of the limit. Hits that did not fit are not charged yet.
+    pub(super) fn remaining(&self) -> u64 {
+        self.caller.standings().first().map_or(0, |standing| standing.remaining().min(self.limit.into()))
+    }
+
     /// Charges or releases the hits of a call that is rejected.
     pub(super) fn reject(mut self, charge: Charge) {
         let is_charged = match charge {

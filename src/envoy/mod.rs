@@ -7,12 +7,14 @@ mod backoff;
 mod charge;
 mod json;
 mod message;
+mod metrics;
 mod routes;
 mod service;
 #[cfg(test)]
 mod tests;
 mod xds;
 
+pub(crate) use self::metrics::Format;
 pub(crate) use self::routes::{grpc, http};
 pub(crate) use self::service::Service;
 pub(crate) use self::xds::follow;

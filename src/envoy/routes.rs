@@ -12,6 +12,7 @@ use tonic_prost::ProstCodec;
 
 use super::json;
 use super::message::{Answer, Code, Health, HealthAnswer, HealthRequest};
+use super::metrics::Method;
 use super::service::Service;
 
 /// The largest request that is read.
@@ -22,12 +23,16 @@ type IsHealthy = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Returns the gRPC service, with gRPC's health check.
 pub(crate) fn grpc(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
+    let checked = service.clone();
     Router::new()
         .route(
             "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
             post(move |request| answer(service.clone(), request)),
         )
-        .route("/grpc.health.v1.Health/Check", post(move |request| answer_health(is_healthy(), request)))
+        .route(
+            "/grpc.health.v1.Health/Check",
+            post(move |request| answer_health(checked.clone(), is_healthy.clone(), request)),
+        )
         .fallback(|| async { tonic::Status::unimplemented("there is no such method").into_http::<Body>() })
 }
 
@@ -35,6 +40,7 @@ async fn answer(service: Arc<Service>, request: Request) -> Response<Body> {
     let answer = tower::service_fn(move |request: tonic::Request<super::message::Request>| {
         let service = service.clone();
         async move {
+            let _call = service.metrics.begin_call(Method::ShouldRateLimit);
             let answer = service.answer(request.get_ref()).await;
             answer.map(tonic::Response::new).map_err(|why| tonic::Status::unknown(why.to_string()))
         }
@@ -43,8 +49,9 @@ async fn answer(service: Arc<Service>, request: Request) -> Response<Body> {
     Grpc::new(codec).max_decoding_message_size(MAX_REQUEST).unary(answer, request).await.map(Body::new)
 }
 
-async fn answer_health(is_healthy: bool, request: Request) -> Response<Body> {
-    let status = if is_healthy { Health::Serving } else { Health::NotServing }.into();
+async fn answer_health(service: Arc<Service>, is_healthy: IsHealthy, request: Request) -> Response<Body> {
+    let _call = service.metrics.begin_call(Method::Check);
+    let status = if is_healthy() { Health::Serving } else { Health::NotServing }.into();
     let answer = tower::service_fn(move |_: tonic::Request<HealthRequest>| async move {
         Ok::<_, tonic::Status>(tonic::Response::new(HealthAnswer { status }))
     });

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::charge::Reservation;
 use super::json;
 use super::message::{Answer, Code, CurrentLimit, Descriptor, Header, Request, Status};
+use super::metrics::{Charged, Metrics};
 use crate::config::envoy::{Answers, Health};
 use crate::config::rules::{Found, Limit, Period, Rate, Rules};
 use crate::telemetry::{Asked, ReloadState, Telemetry};
@@ -27,6 +28,7 @@ pub(crate) struct Service {
     /// The result of the latest update from a control plane.
     pub(super) xds_state: ReloadState,
     answers: Answers,
+    pub(crate) metrics: Metrics,
     /// `None` until the first rule set arrives, which may be empty.
     known: RwLock<Option<Arc<Known>>>,
 }
@@ -75,7 +77,12 @@ impl Service {
         // From now on the ledger knows how long such windows are. Those of domains that come later are as long.
         accounts(&limiter, "")?;
         let xds_state = telemetry.reload_states().add();
-        Ok(Self { limiter, telemetry, xds_state, answers, known: RwLock::default() })
+        Ok(Self { limiter, telemetry, xds_state, answers, metrics: Metrics::default(), known: RwLock::default() })
+    }
+
+    /// Returns the service with these settings for its metrics.
+    pub(crate) fn with_metrics(self, settings: crate::config::metrics::Metrics) -> Self {
+        Self { metrics: Metrics::new(settings), ..self }
     }
 
     /// Goes by these rules from now on. What was used of a limit stays used.
@@ -109,6 +116,10 @@ impl Service {
     /// # Errors
     /// Why there is no answer; nothing was charged.
     pub(super) async fn answer(&self, request: &Request) -> Result<Answer, Unanswered> {
+        self.decide(request).await.inspect_err(|_| self.metrics.count_error())
+    }
+
+    async fn decide(&self, request: &Request) -> Result<Answer, Unanswered> {
         let began = Instant::now();
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(Unanswered::NoRules)?;
         if request.domain.is_empty() {
@@ -116,6 +127,9 @@ impl Service {
         }
         if request.descriptors.is_empty() {
             return Err(Unanswered::NoDescriptors);
+        }
+        if !known.accounts.contains_key(&request.domain) {
+            self.metrics.count_unknown_domain(&request.domain, request.descriptors.len());
         }
         let mut found = Vec::with_capacity(request.descriptors.len());
         for descriptor in &request.descriptors {
@@ -130,12 +144,20 @@ impl Service {
             let found = found.filter(|found| found.limit.name.is_empty() || !replaced.contains(&found.limit.name));
             counted.push(found.and_then(|found| known.counted(&request.domain, found)));
         }
-        let (fit, is_admitted) = self.charge(request, &counted, &is_unlimited).await;
+        let (fit, is_admitted) = self.charge(&known.rules, request, &counted, &is_unlimited).await;
         let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
         let shown: Vec<&Caller> = shown.filter(|it| it.rate.hits > 0).map(|counted| &counted.caller).collect();
         Caller::refresh_all(&shown, FIGURES_WITHIN.saturating_sub(began.elapsed())).await;
-        let statuses = counted.iter().zip(fit).map(|(counted, fits)| match counted {
-            Some(counted) => counted.status(fits),
+        let statuses = counted.iter().zip(fit).zip(&request.descriptors);
+        let statuses = statuses.map(|((counted, fits), descriptor)| match counted {
+            Some(counted) => {
+                let status = counted.status(fits);
+                if fits && !descriptor.is_negative_hits {
+                    let charged = counted.charged(hits(request, descriptor), true, status.limit_remaining.into());
+                    self.metrics.count_hits(&known.rules, &request.domain, descriptor, charged);
+                }
+                status
+            }
             None => Status { code: Code::Ok.into(), ..Status::default() },
         });
         let statuses = statuses.collect();
@@ -145,6 +167,7 @@ impl Service {
     /// Charges a call. Returns whether each descriptor is within its limit, and whether the request is admitted.
     async fn charge(
         &self,
+        rules: &Rules,
         request: &Request,
         counted: &[Option<Counted<'_>>],
         is_unlimited: &[bool],
@@ -161,8 +184,16 @@ impl Service {
         for (place, descriptor) in request.descriptors.iter().enumerate().filter(|(at, _)| counted[*at].is_some()) {
             let admitted = if fit[place] { hits(request, descriptor) } else { 0 };
             self.note(&request.domain, descriptor, admitted, fit[place]);
+            if let (Some(counted), Some(reservation), false) = (&counted[place], &reservations[place], fit[place]) {
+                let charged = counted.charged(hits(request, descriptor), false, reservation.remaining());
+                self.metrics.count_hits(rules, &request.domain, descriptor, charged);
+            }
         }
-        let is_admitted = self.answers.shadow_mode || self.admits(counted, is_unlimited, &fit);
+        let is_admitted = self.admits(counted, is_unlimited, &fit);
+        if self.answers.shadow_mode && !is_admitted {
+            self.metrics.count_shadowed();
+        }
+        let is_admitted = is_admitted || self.answers.shadow_mode;
         if !is_admitted {
             let charge = self.answers.charges.get(&request.domain).copied().unwrap_or(self.answers.default_charge);
             reservations.into_iter().flatten().for_each(|reservation| reservation.reject(charge));
@@ -229,6 +260,10 @@ impl Service {
 }
 
 impl Counted<'_> {
+    fn charged(&self, hits: u64, fits: bool, remaining: u64) -> Charged {
+        Charged { hits, fits, limit: self.rate.hits, remaining, shadow_mode: self.limit.shadow_mode }
+    }
+
     /// Returns the status of a descriptor that has been charged.
     fn status(&self, fits: bool) -> Status {
         let Self { limit, rate, caller } = self;

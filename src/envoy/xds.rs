@@ -111,6 +111,7 @@ where
     while let Some(answer) = answers.message().await? {
         let taken = rules(&answer.resources, merges)
             .and_then(|rules| service.replace(rules).map_err(|error| error.to_string()));
+        service.metrics.count_load(taken.is_ok());
         let refusal = match taken {
             Ok(()) => {
                 tracing::info!(event = "rules_received", version = answer.version_info, "new rules are in force");

@@ -23,6 +23,10 @@ use crate::{Handle, Limiter, Status};
 /// The largest body of a request to forget a replica.
 const MAX_BODY: usize = 4 << 10;
 
+/// The content types of the two formats of metrics.
+pub(crate) const OPENMETRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const CLASSIC_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
 /// How often it is noted how much is used.
 const NOTE_USE: Duration = Duration::from_secs(5);
 
@@ -196,11 +200,16 @@ async fn readyz(State(pod): State<Arc<dyn Shown>>) -> Response<Body> {
 
 async fn show_metrics(State(pod): State<Arc<dyn Shown>>, headers: HeaderMap) -> Response<Body> {
     let metrics = metrics(&*pod);
-    let mut accept = headers.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
-    if accept.any(|accept| accept.contains("application/openmetrics-text")) {
-        return text(StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", metrics);
+    if accepts_openmetrics(&headers) {
+        return text(StatusCode::OK, OPENMETRICS_TEXT, metrics);
     }
-    text(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", telemetry::classic(&metrics))
+    text(StatusCode::OK, CLASSIC_TEXT, telemetry::classic(&metrics))
+}
+
+/// Returns whether a scraper asks for OpenMetrics instead of Prometheus' older format.
+pub(crate) fn accepts_openmetrics(headers: &HeaderMap) -> bool {
+    let mut accept = headers.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+    accept.any(|accept| accept.contains("application/openmetrics-text"))
 }
 
 /// Returns what gossip has carried, in each of its two ways.

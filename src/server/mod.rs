@@ -35,6 +35,7 @@ mod reload;
 mod reread;
 mod retry_after;
 mod routing;
+mod scrape;
 mod search;
 mod sender;
 mod served;
@@ -109,6 +110,11 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         None => None,
     };
     let admin_port = bind(config.admin, "admin endpoints").await?;
+    let export = config.rls.as_ref().and_then(|rls| rls.metrics.export.clone());
+    let metrics_port = match export.as_ref().and_then(|export| export.listen) {
+        Some(at) => Some(bind(at, "metrics (PROMETHEUS_ADDR)").await?),
+        None => None,
+    };
     if config.embedded_stub {
         let listener = listen::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
         config.deployments.push(Arc::new(embedded(listener.local_addr()?)));
@@ -132,7 +138,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
                 // A folder that does not exist yet is an empty rule set.
                 service.replace(rls.rules.clone())?;
             }
-            Some(Arc::new(service))
+            Some(Arc::new(service.with_metrics(rls.metrics.clone())))
         }
         None => None,
     };
@@ -150,13 +156,25 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         rls.as_ref(),
     );
     files.report_to(&pod.telemetry);
-    announce(proxy_port.as_ref(), &admin_port, rls_ports.as_ref(), cluster.as_deref(), &pod.limiter)?;
+    announce(
+        proxy_port.as_ref(),
+        &admin_port,
+        rls_ports.as_ref(),
+        metrics_port.as_ref(),
+        cluster.as_deref(),
+        &pod.limiter,
+    )?;
     tokio::spawn(admin.clone().say_when_ready());
     tokio::spawn(crate::pod::admin::keep_history(admin.clone()));
 
     let (stop_admin, admin_stopped) = watch::channel(false);
     let admin_door = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
-    let admin_task = tokio::spawn(listen::serve(admin_port, admin.clone().router(), admin_door, admin_stopped));
+    let scrape = rls.clone().map(|service| scrape::Scrape { admin: admin.clone(), service, export });
+    let admin_router = scrape.clone().map_or_else(|| admin.clone().router(), scrape::Scrape::admin_router);
+    if let Some((port, scrape)) = metrics_port.zip(scrape) {
+        tokio::spawn(listen::serve(port, scrape.router(), admin_door.clone(), admin_stopped.clone()));
+    }
+    let admin_task = tokio::spawn(listen::serve(admin_port, admin_router, admin_door, admin_stopped));
     let mut serving = match proxy_port {
         Some(port) => pod.serve_with(port, tls, threads),
         None => pod.begin(),
@@ -324,6 +342,7 @@ fn announce(
     proxy: Option<&TcpListener>,
     admin: &TcpListener,
     rls: Option<&[TcpListener; 2]>,
+    metrics: Option<&TcpListener>,
     cluster: Option<&Cluster>,
     limiter: &Limiter,
 ) -> std::io::Result<()> {
@@ -337,6 +356,9 @@ fn announce(
     });
     if let Some([grpc, http]) = rls {
         line["rls"] = json!({ "grpc": address(grpc)?, "http": address(http)? });
+    }
+    if let Some(metrics) = metrics {
+        line["rls"]["metrics"] = address(metrics)?.into();
     }
     tracing::info!(event = "started", node = status.node, version = VERSION, "started as replica {}", status.replica);
     let mut out = std::io::stdout().lock();

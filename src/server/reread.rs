@@ -74,7 +74,9 @@ pub(super) fn files(
             "rules of the rate limit service",
             move || config::rule_files(&read),
             move |found| {
-                let replaced = service.replace(config::rules_in(found, merges)?);
+                let rules = config::rules_in(found, merges);
+                service.metrics.count_load(rules.is_ok());
+                let replaced = service.replace(rules?);
                 replaced.map_err(|error| FileError::unusable(&path, error.to_string()))
             },
         ));

@@ -10,6 +10,7 @@ use serde_saphyr::Location;
 use super::{Check, rules};
 use crate::config::envoy::{Answers, Charge, Health, Secured, Service, Xds};
 use crate::config::file::{self, Text};
+use crate::config::metrics::Metrics;
 use crate::config::named::{self, FileError};
 use crate::config::rules::Rules;
 use crate::config::setting::Setting;
@@ -56,7 +57,8 @@ impl Check<'_> {
             shadow_mode: self.is_set("SHADOW_MODE"),
             quota_mode: self.is_set("QUOTA_MODE"),
         };
-        Some(Service { grpc, http, path, merges, rules, xds, secured, connection_age, answers, health })
+        let metrics = Metrics::default();
+        Some(Service { grpc, http, path, merges, rules, xds, secured, connection_age, answers, metrics, health })
     }
 
     fn health(&mut self, has_control_plane: bool) -> Health {
@@ -183,7 +185,7 @@ impl Check<'_> {
     }
 
     /// Returns whether a variable says yes, in any of the ways that Go understands.
-    fn is_set(&mut self, name: &str) -> bool {
+    pub(super) fn is_set(&mut self, name: &str) -> bool {
         let Some(text) = self.reference_value(name) else { return false };
         ratelimit::boolean(&text).unwrap_or_else(|| {
             self.problem(Location::UNKNOWN, name, format!("`{text}` is neither true nor false"));
