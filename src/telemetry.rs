@@ -373,6 +373,9 @@ fn rejected_files(registry: &mut Registry, states: &ReloadStates) {
     let any: Gauge = Gauge::default();
     any.set(i64::from(!rejections.is_empty()));
     registry.register("config_refused", "1 while a configuration file is not in force because it cannot be used", any);
+    let rules: Gauge = Gauge::default();
+    rules.set(rejections.iter().map(|rejection| rejection.rules as i64).sum());
+    registry.register("rules_skipped", "Rate limit rules that are invalid and not in force as written", rules);
     let files = gauges(registry, "file_refused", "1 for each file that is not in force because it cannot be used");
     for rejection in &rejections {
         files.get_or_create(&labels(&[("file", &rejection.file)])).set(1);

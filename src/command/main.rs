@@ -57,10 +57,10 @@ enum Command {
     /// Run several pods on this machine, with one address before them.
     #[command(after_help = help::DEV)]
     Dev(dev::Options),
-    /// Check a config file.
+    /// Check a config file, a callers file, or Envoy rule files.
     #[command(after_help = help::CHECK_CONFIG)]
     CheckConfig {
-        /// The file, or `-` for standard input.
+        /// The file, a directory of rule files, or `-` for standard input.
         file: PathBuf,
         /// Look at the text alone: no variable is looked up, and no file that it names is opened.
         #[arg(long)]
@@ -144,8 +144,11 @@ The pods share the file's limits. They read it again when it changes, and all en
 Exit codes: 0 told to end; 64 bad flags; 69 the address is in use; 1 the pods did not start.";
 
     pub(crate) const CHECK_CONFIG: &str = "\
-Every problem is a line on standard error: file, line and column, field, what is wrong. Variables and the files it
-names are those of this machine; away from the pods use --offline.
+The kind of file is detected from its top-level fields. A config file is checked together with the callers file and the
+rule files that it names, using this machine's variables and files. Away from the pods, use --offline.
+
+Every problem is a line on standard error: file, line and column, field, what is wrong. An invalid rule fails the check,
+although a pod would skip it and start.
 
 Exit codes: 0 fine; 64 bad flags or configuration; 69 a file that it names cannot be read and nothing else is wrong.";
 
@@ -403,18 +406,8 @@ async fn serve_stub_at(options: Stub, listener: tokio::net::TcpListener) -> anyh
 
 fn check_config(file: &Path, offline: bool) -> ExitCode {
     let file = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
-    let checked = match offline {
-        true => config::check_offline(file),
-        false => config::check_here(file),
-    };
-    match checked {
-        Ok(config::Checked { deployments, understood, remarks }) => {
-            let by = if offline { " by its text" } else { "" };
-            let s = if deployments == 1 { "" } else { "s" };
-            let mut lines = [understood, remarks].concat();
-            lines.push(format!("{}: fine{by}, {deployments} deployment{s}", file.display()));
-            done(print(format_args!("{}", lines.join("\n"))).map_err(Into::into))
-        }
+    match config::check_path(file, offline) {
+        Ok(lines) => done(print(format_args!("{}", lines.join("\n"))).map_err(Into::into)),
         Err(error) => {
             complain(format_args!("{error}"));
             ExitCode::from(error.exit_code())

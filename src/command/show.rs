@@ -127,8 +127,9 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
     }
     if let Some(refused) = &status.config_refused {
         for problem in refused.lines() {
-            writeln!(lines, "config refused, the old one is in force: {problem}")?;
+            writeln!(lines, "config refused: {problem}")?;
         }
+        writeln!(lines, "  The last valid version, if there is one, stays in force.")?;
         writeln!(lines, "  Fix the file, and the pod reloads it. The log and `quotum check-config` have the details.")?;
     }
     if let Some(fallback) = &status.discovery_fallback {

@@ -12,6 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use super::metrics::Metrics;
 use super::named::Pair;
 use super::rules::Rules;
+use super::rules::files::Selection;
 use super::{Listen, Tls};
 
 /// The service: where it listens, and what it answers.
@@ -25,6 +26,8 @@ pub struct Service {
     pub path: PathBuf,
     /// Whether several files may have rules for one domain.
     pub merges: bool,
+    pub(crate) selection: Selection,
+    /// The valid rules at the time the configuration was read.
     pub rules: Rules,
     /// The control plane that has the rules, in the place of files.
     pub xds: Option<Xds>,

@@ -12,6 +12,7 @@ mod fallbacks;
 mod file;
 pub(crate) mod forward;
 pub mod identity;
+mod inspect;
 mod litellm;
 pub mod metrics;
 pub(crate) mod named;
@@ -32,10 +33,8 @@ mod yaml;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fmt;
 use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +54,7 @@ pub use crate::pod::{Environment, environment};
 pub use access::{Access, CLAUDE_ON_VERTEX, TokenSource};
 pub use fallbacks::Fallbacks;
 pub use identity::AwsKeys;
+pub use inspect::check_path;
 pub(crate) use named::stamp_of;
 pub use network::{Network, UpstreamTls};
 pub use scalar::Secret;
@@ -492,14 +492,15 @@ pub fn check_offline(path: &Path) -> Result<Checked, ConfigError> {
 }
 
 fn text(path: &Path) -> Result<String, ConfigError> {
-    named::read(path).and_then(|bytes| named::text(path, bytes)).map_err(|error| {
-        let (named::FileError::Unusable(_, message)
-        | named::FileError::Unreadable(_, message)
-        | named::FileError::Invalid { details: message, .. }) = error;
-        let problem =
-            Problem { place: path.display().to_string(), field: "(the file)".into(), message, unreadable: false };
-        ConfigError { problems: vec![problem] }
-    })
+    named::read(path).and_then(|bytes| named::text(path, bytes)).map_err(|error| file_error(path, error))
+}
+
+fn file_error(path: &Path, error: named::FileError) -> ConfigError {
+    let (named::FileError::Unusable(_, message)
+    | named::FileError::Unreadable(_, message)
+    | named::FileError::Invalid { details: message, .. }) = error;
+    let problem = Problem { place: path.display().to_string(), field: "(the file)".into(), message, unreadable: false };
+    ConfigError { problems: vec![problem] }
 }
 
 fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flags) -> Result<Config, ConfigError> {
@@ -519,25 +520,14 @@ fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flag
     check::check(file, None, name, env, flags)
 }
 
+pub(crate) use check::rules::parse as parse_rule_file;
+
+/// Returns the rules in these files, or their problems.
 #[cfg(test)]
-pub(crate) use check::rules::read as read_rules;
-
-/// Returns the names and the bytes of the rule files in a folder, to see whether they have changed.
-///
-/// # Errors
-/// If one cannot be read.
-pub(crate) fn rule_files(path: &Path) -> Result<Vec<Vec<u8>>, named::FileError> {
-    let found = check::rules::found(path)?.into_iter();
-    Ok(found.flat_map(|(path, bytes)| [path.into_os_string().into_encoded_bytes(), bytes]).collect())
-}
-
-/// Returns the rules of Envoy's rate limit service in the files that [`rule_files`] returned.
-///
-/// # Errors
-/// Names everything that is wrong in one of them, by line.
-pub(crate) fn rules_in(found: &[Vec<u8>], merges: bool) -> Result<rules::Rules, named::FileError> {
-    let files = found.as_chunks().0.iter().map(|[path, bytes]| (OsStr::from_bytes(path).into(), bytes.clone()));
-    check::rules::read(&files.collect::<Vec<_>>(), merges)
+pub(crate) fn read_rules(files: &[(PathBuf, Vec<u8>)], merges: bool) -> Result<rules::Rules, Vec<String>> {
+    let file = |(path, bytes)| rules::files::RuleFile { path, is_optional: false, bytes: Ok(bytes) };
+    let (rules, reports) = check::rules::read(files.iter().cloned().map(file).collect(), merges);
+    if reports.is_empty() { Ok(rules) } else { Err(reports.iter().map(|report| report.details()).collect()) }
 }
 
 /// Returns what stands in the file of callers.

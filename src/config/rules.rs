@@ -3,6 +3,9 @@
 //! Knows how the reference service finds a rule. Must not know how rules are written or a limit is held. The invariant it
 //! keeps: a rule that could never be found is not taken in.
 
+pub(crate) mod files;
+pub(crate) mod merge;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -37,6 +40,28 @@ pub struct Rule {
     pub value_to_metric: bool,
     /// The rules for the next entry.
     pub next: Level,
+    /// The rule is invalid and has no earlier version. It only leads to its valid children.
+    pub(crate) is_placeholder: bool,
+}
+
+impl Rule {
+    /// Returns why this rule could never be found or never apply.
+    fn check(&self, key: &str, value: &str) -> Result<(), &'static str> {
+        if key.is_empty() {
+            return Err("has no key");
+        }
+        if self.is_shared && !value.contains('*') {
+            return Err("share_threshold needs a wildcard in the value, such as `trial-*`");
+        }
+        if self.limit.as_ref().is_some_and(|limit| !limit.name.is_empty() && limit.replaces.contains(&limit.name)) {
+            return Err("replaces itself. Name other rules");
+        }
+        Ok(())
+    }
+
+    fn without_children(&self) -> Self {
+        Self { limit: self.limit.clone(), next: Level::default(), ..*self }
+    }
 }
 
 /// The limit of a rule.
@@ -79,13 +104,12 @@ const NAMES: [&str; 8] = ["unknown", "second", "minute", "hour", "day", "month",
 impl Period {
     pub const ALL: [Self; 4] = [Self::Second, Self::Minute, Self::Hour, Self::Day];
 
-    /// Returns the window with this name, in upper or lower case.
-    ///
-    /// # Errors
-    /// Says what to write.
-    pub fn named(name: &str) -> Result<Self, String> {
-        let number = Self::number_of(name).unwrap_or(0);
-        Self::numbered(number).map_err(|why| if number == 0 { format!("`{name}` {why}") } else { why })
+    /// Returns the window of a rule whose unit has this number.
+    pub(crate) fn of_rule(number: i32) -> Result<Self, String> {
+        Self::numbered(number).map_err(|_| match number {
+            5..=7 => format!("a limit per {} is not supported. Use {UNITS}", NAMES[number as usize]),
+            _ => format!("not a known unit. Use {UNITS}"),
+        })
     }
 
     /// Returns the protocol's number for a window with this name, also for those that are not held.
@@ -130,27 +154,6 @@ pub struct Found<'a> {
 }
 
 impl Rules {
-    /// Takes in the rules of a domain. Those of a domain that is known are added only if `merges`.
-    ///
-    /// # Errors
-    /// Says what stands twice.
-    pub fn add(&mut self, domain: &str, level: Level, merges: bool) -> Result<(), String> {
-        let Some(known) = self.0.get_mut(domain) else {
-            self.0.insert(domain.into(), level);
-            return Ok(());
-        };
-        if !merges {
-            return Err(format!("the domain `{domain}` has another file, too; with MERGE_DOMAIN_CONFIG both hold"));
-        }
-        for (key, values) in level.0 {
-            let exact = values.exact.into_iter().chain(values.wildcards);
-            for (value, rule) in exact.chain(values.any.map(|rule| (String::new(), rule))) {
-                known.add(&key, &value, rule)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the limit of a descriptor; `None` if it has none. A rule counts only if it is that of the last entry.
     pub fn find<'a>(&'a self, domain: &str, entries: &[(&str, &str)]) -> Option<Found<'a>> {
         let mut level = self.0.get(domain)?;
@@ -175,33 +178,32 @@ impl Level {
         Some((wildcard.unwrap_or_else(|| if values.exact.contains_key(value) { value } else { "" }), rule))
     }
 
-    /// Takes in a rule for a key and a value; an empty value stands for any.
-    ///
-    /// # Errors
-    /// Says why it could never be found, or holds for nothing.
-    pub fn add(&mut self, key: &str, value: &str, rule: Rule) -> Result<(), String> {
-        let is_wildcard = value.contains('*');
-        if key.is_empty() {
-            return Err("has no key".into());
-        }
-        if rule.is_shared && !is_wildcard {
-            return Err("share_threshold needs a wildcard in its value, such as `trial-*`".into());
-        }
-        if rule.limit.as_ref().is_some_and(|limit| !limit.name.is_empty() && limit.replaces.contains(&limit.name)) {
-            return Err("replaces itself; name other rules".into());
-        }
+    /// Adds the rule for a key and a value that have none yet. An empty value stands for any.
+    fn insert(&mut self, key: &str, value: &str, rule: Rule) {
         let values = self.0.entry(key.into()).or_default();
-        let before = match value {
-            "" => values.any.replace(rule).is_some(),
-            _ if is_wildcard => {
-                let stands = values.wildcards.iter().any(|(known, _)| known == value);
-                values.wildcards.push((value.into(), rule));
-                stands
-            }
-            _ => values.exact.insert(value.into(), rule).is_some(),
-        };
-        let of = if value.is_empty() { String::new() } else { format!(" with the value `{value}`") };
-        if before { Err(format!("the key `{key}`{of} stands twice; keep one")) } else { Ok(()) }
+        match value {
+            "" => values.any = Some(rule),
+            _ if value.contains('*') => values.wildcards.push((value.into(), rule)),
+            _ => _ = values.exact.insert(value.into(), rule),
+        }
+    }
+
+    /// Returns the rule that was written with exactly this key and value.
+    fn get(&self, key: &str, value: &str) -> Option<&Rule> {
+        let values = self.0.get(key)?;
+        match value {
+            "" => values.any.as_ref(),
+            _ if value.contains('*') => values.wildcards.iter().find(|(known, _)| known == value).map(|(_, rule)| rule),
+            _ => values.exact.get(value),
+        }
+    }
+
+    /// Returns the number of limits at this level and below.
+    pub(crate) fn limits(&self) -> usize {
+        let rules = self.0.values().flat_map(|values| {
+            values.exact.values().chain(values.wildcards.iter().map(|(_, rule)| rule)).chain(&values.any)
+        });
+        rules.map(|rule| usize::from(rule.limit.is_some()) + rule.next.limits()).sum()
     }
 }
 
@@ -245,7 +247,7 @@ mod tests {
     fn an_exact_value_comes_first_then_wildcards_in_order_then_any() {
         let mut level = Level::default();
         for (value, hits) in [("", 1), ("a*", 2), ("ab*", 3), ("ab", 4), ("*x*y", 5)] {
-            level.add("k", value, rule(hits)).unwrap();
+            level.insert("k", value, rule(hits));
         }
         let rules = Rules([("d".into(), level)].into());
         let found = |value| rules.find("d", &[("k", value)]).unwrap().limit.rate.unwrap().hits;
@@ -264,10 +266,10 @@ mod tests {
     #[test]
     fn a_limit_counts_only_at_the_last_entry() {
         let mut inner = Level::default();
-        inner.add("b", "", rule(2)).unwrap();
+        inner.insert("b", "", rule(2));
         let (mut shared, mut level) = (rule(1), Level::default());
         (shared.next, shared.is_shared) = (inner, true);
-        level.add("a", "t-*", shared).unwrap();
+        level.insert("a", "t-*", shared);
         let rules = Rules([("d".into(), level)].into());
         let hits = |entries: &[(&str, &str)]| {
             rules.find("d", entries).map(|found| (found.limit.rate.unwrap().hits, found.shared))
@@ -280,19 +282,5 @@ mod tests {
             assert_eq!(hits(other), None, "{other:?}");
         }
         assert_eq!(rules.find("other", &[("a", "t-1")]), None);
-    }
-
-    #[test]
-    fn what_could_never_hold_is_refused() {
-        let mut level = Level::default();
-        level.add("k", "a*", rule(1)).unwrap();
-        assert!(level.add("k", "a*", rule(2)).unwrap_err().contains("stands twice"));
-        assert!(level.add("", "", rule(2)).unwrap_err().contains("no key"));
-        assert!(level.add("k", "b", Rule { is_shared: true, ..rule(2) }).unwrap_err().contains("wildcard"));
-        let names = Limit { name: "n".into(), replaces: vec!["n".into()], ..Limit::default() };
-        assert!(level.add("k", "c", Rule { limit: Some(names), ..Rule::default() }).unwrap_err().contains("itself"));
-        assert!(Period::named("Week").unwrap_err().contains("per week is not held"));
-        assert!(Period::named("fortnight").unwrap_err().contains("`fortnight` is no unit"));
-        assert_eq!(Period::named("MINUTE"), Ok(Period::Minute));
     }
 }

@@ -12,7 +12,7 @@ use super::named::FileError;
 const MAX_PROBLEMS: usize = 5;
 
 /// A part of a problem's message, and the cause to show for it. The first match wins.
-const CAUSES: [(&str, &str); 21] = [
+const CAUSES: [(&str, &str); 20] = [
     ("unknown field", "unknown field"),
     ("No such file", "the file does not exist"),
     ("Permission denied", "permission denied"),
@@ -32,7 +32,6 @@ const CAUSES: [(&str, &str); 21] = [
     ("must lie between", "out of range"),
     ("must last", "out of range"),
     ("stands twice", "duplicate"),
-    ("has another file", "duplicate"),
     ("nobody is asked for a credential", "reachable from other machines without a credential"),
 ];
 
@@ -61,9 +60,7 @@ fn cause(problem: &Problem) -> &str {
     match CAUSES.iter().find(|(part, _)| problem.message.contains(part)) {
         Some((_, cause)) => cause,
         None if field == "(the file)" => "not a valid YAML mapping",
-        None if field.ends_with("_file") || field.contains(".tls.") || field == "rls.rules" => {
-            "names a file that cannot be used"
-        }
+        None if field.ends_with("_file") || field.contains(".tls.") => "names a file that cannot be used",
         None => "invalid value",
     }
 }

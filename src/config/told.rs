@@ -157,7 +157,7 @@ pub(super) fn plain(message: &str, field: &str) -> String {
 }
 
 /// Returns whether two names differ by one letter: another one, a missing one or an additional one.
-fn is_alike(one: &str, other: &str) -> bool {
+pub(super) fn is_alike(one: &str, other: &str) -> bool {
     let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
     let same = short.bytes().zip(long.bytes()).take_while(|(one, other)| one == other).count();
     short.len() > 2

@@ -6,14 +6,17 @@
 mod backoff;
 mod charge;
 mod json;
+mod loader;
 mod message;
 mod metrics;
+mod resource;
 mod routes;
 mod service;
 #[cfg(test)]
 mod tests;
 mod xds;
 
+pub(crate) use self::loader::Provider;
 pub(crate) use self::metrics::Format;
 pub(crate) use self::routes::{grpc, http};
 pub(crate) use self::service::Service;

@@ -11,9 +11,11 @@ use tokio::time::Instant;
 
 use super::charge::Reservation;
 use super::json;
+use super::loader::{Loader, Provider};
 use super::message::{Answer, Code, CurrentLimit, Descriptor, Header, Request, Status};
 use super::metrics::{Charged, Metrics};
 use crate::config::envoy::{Answers, Health};
+use crate::config::rules::merge::Document;
 use crate::config::rules::{Found, Limit, Period, Rate, Rules};
 use crate::telemetry::{Asked, ReloadState, Telemetry};
 use crate::{Caller, Callers, CallersError, Limiter, Quota};
@@ -27,6 +29,7 @@ pub(crate) struct Service {
     telemetry: Arc<Telemetry>,
     /// The result of the latest update from a control plane.
     pub(super) xds_state: ReloadState,
+    loader: Loader,
     answers: Answers,
     pub(crate) metrics: Metrics,
     /// `None` until the first rule set arrives, which may be empty.
@@ -77,7 +80,26 @@ impl Service {
         // From now on the ledger knows how long such windows are. Those of domains that come later are as long.
         accounts(&limiter, "")?;
         let xds_state = telemetry.reload_states().add();
-        Ok(Self { limiter, telemetry, xds_state, answers, metrics: Metrics::default(), known: RwLock::default() })
+        let loader = Loader::new(telemetry.clone());
+        Ok(Self {
+            limiter,
+            telemetry,
+            xds_state,
+            loader,
+            answers,
+            metrics: Metrics::default(),
+            known: RwLock::default(),
+        })
+    }
+
+    /// Applies the valid rules of these documents, and reports the others.
+    ///
+    /// # Errors
+    /// As [`Service::replace`].
+    pub(crate) fn load(&self, provider: Provider, documents: Vec<Document>, merges: bool) -> Result<(), CallersError> {
+        let is_valid = self.loader.update(provider, documents, merges, |rules| self.replace(rules));
+        self.metrics.count_load(matches!(is_valid, Ok(true)));
+        is_valid.map(drop)
     }
 
     /// Returns the service with these settings for its metrics.

@@ -1,7 +1,7 @@
 //! Rules from a control plane, as Envoy Gateway has them: xDS, state of the world.
 //!
-//! Knows the protocol, and when to ask again. Must not know how a connection is secured. The invariant it keeps: rules with a mistake
-//! change nothing, and the control plane is told why.
+//! A snapshot with invalid rules is applied without them and acknowledged, because a control plane resends a rejected
+//! snapshot at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,24 +13,24 @@ use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilde
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use prost::Message;
-use prost_types::Any;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use serde_json::Map;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::{Grpc, GrpcService};
 use tonic_prost::ProstCodec;
 
 use super::json;
-use super::message::{DiscoveryAnswer, DiscoveryRequest, Node, Refusal, Rule as Told, RuleSet};
+use super::loader::Provider;
+use super::message::{DiscoveryAnswer, DiscoveryRequest, Node, Refusal};
+use super::resource::{self, TYPE_URL as RULES};
 use super::service::Service;
 use crate::config::envoy::Xds;
-use crate::config::rules::{Level, Limit, Period, Rate, Rule, Rules};
 
 const METHOD: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
-const RULES: &str = "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig";
+
+/// The delay before a snapshot is rejected, which limits the rate of resends.
+const NACK_DELAY: Duration = Duration::from_secs(5);
 
 /// A control plane that is silent is asked for a sign of life so often, or a lost connection would keep old rules for ever.
 const ALIVE_EVERY: Duration = Duration::from_secs(20);
@@ -109,9 +109,8 @@ where
     *request.metadata_mut() = tonic::metadata::MetadataMap::from_headers(from.client.headers.clone());
     let mut answers = grpc.streaming(request, PathAndQuery::from_static(METHOD), codec).await?.into_inner();
     while let Some(answer) = answers.message().await? {
-        let taken = rules(&answer.resources, merges)
-            .and_then(|rules| service.replace(rules).map_err(|error| error.to_string()));
-        service.metrics.count_load(taken.is_ok());
+        let documents = answer.resources.iter().map(resource::parse).collect();
+        let taken = service.load(Provider::Xds, documents, merges).map_err(|error| error.to_string());
         let refusal = match taken {
             Ok(()) => {
                 tracing::info!(event = "rules_received", version = answer.version_info, "new rules are in force");
@@ -126,9 +125,9 @@ where
                     why = message,
                     "the old rules stay"
                 );
-                // The message may quote a descriptor's value, which can be an API key.
                 let shown = format!("xds: version {:?} of the control plane's rules is invalid", answer.version_info);
                 service.xds_state.reject("xds", shown);
+                tokio::time::sleep(NACK_DELAY).await;
                 Some(Refusal { code: tonic::Code::InvalidArgument as i32, message })
             }
         };
@@ -141,55 +140,16 @@ fn has_ended(_: mpsc::error::SendError<DiscoveryRequest>) -> tonic::Status {
     tonic::Status::unavailable("the stream has ended")
 }
 
-/// Returns the rules of all domains.
-fn rules(resources: &[Any], merges: bool) -> Result<Rules, String> {
-    let mut rules = Rules::default();
-    for resource in resources {
-        let told = RuleSet::decode(&*resource.value).map_err(|error| format!("a resource cannot be read: {error}"))?;
-        let named = |why: String| format!("{}: {why}", told.name);
-        if told.domain.is_empty() {
-            return Err(named("has no domain".into()));
-        }
-        rules.add(&told.domain, level(&told.descriptors).map_err(named)?, merges).map_err(named)?;
-    }
-    Ok(rules)
-}
-
-fn level(told: &[Told]) -> Result<Level, String> {
-    let mut level = Level::default();
-    for rule in told {
-        let named = |why: String| format!("{} {}: {why}", rule.key, rule.value);
-        let limit = rule.rate_limit.as_ref().map(|limit| {
-            let rate = if limit.unlimited {
-                None
-            } else {
-                Some(Rate { hits: limit.requests_per_unit, per: Period::numbered(limit.unit)? })
-            };
-            Ok(Limit {
-                rate,
-                name: limit.name.clone(),
-                replaces: limit.replaces.iter().map(|other| other.name.clone()).collect(),
-                shadow_mode: rule.shadow_mode,
-                quota_mode: rule.quota_mode,
-                metadata: rule.metadata.as_ref().map_or_else(Map::new, json::from_struct),
-            })
-        });
-        let limit = limit.transpose().map_err(named)?;
-        let next = self::level(&rule.descriptors).map_err(named)?;
-        let built = Rule { limit, detailed_metric: rule.detailed_metric, next, ..Rule::default() };
-        level.add(&rule.key, &rule.value, built).map_err(named)?;
-    }
-    Ok(level)
-}
-
 #[cfg(test)]
 mod tests {
     use axum::Router;
     use axum::body::Body;
     use axum::extract::Request;
     use axum::routing::post;
+    use prost::Message;
+    use prost_types::Any;
 
-    use super::super::message::{self, Descriptor, Entry, RuleLimit};
+    use super::super::message::{self, Descriptor, Entry, Rule as Told, RuleLimit, RuleSet};
     use super::*;
     use crate::telemetry::Telemetry;
     use crate::{Limiter, config::envoy::Answers};
@@ -235,7 +195,8 @@ mod tests {
         let server = "http://control-plane.invalid".parse().unwrap();
         let from =
             Xds { server, node: "n".into(), pair: None, authority: None, name: None, client: Default::default() };
-        let rejected = "xds: version \"1\" of the control plane's rules is invalid";
+        let rejected = "xds resource \"first\": descriptors[0].rate_limit.unit: a limit per year is not supported. \
+                        Use second, minute, hour or day. The rule for [\"tenant\"] in domain \"d\" is skipped.";
         for (rules, expected) in [(answer("1", 6, 5), Some(rejected)), (answer("2", 2, 5), None)] {
             let (sender, _requests) = mpsc::unbounded_channel();
             session(&service, (&from, false), control_plane(vec![rules], sender), &mut String::new()).await.unwrap();
@@ -244,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_with_a_mistake_are_refused_and_the_others_are_taken() {
+    async fn a_snapshot_with_an_invalid_rule_is_acknowledged() {
         let limiter = Limiter::builder().build().unwrap();
         let service = Service::new(limiter, Arc::new(Telemetry::new()), Answers::default()).unwrap();
         let from = Xds {
@@ -266,13 +227,53 @@ mod tests {
             assert_eq!((request.node.unwrap().id, &*request.type_url), ("envoy-ratelimit".into(), RULES));
             said.push((request.version_info, request.response_nonce, request.error_detail.map(|why| why.message)));
         }
-        let why = "first: tenant : a limit per year is not held: write second, minute, hour or day".to_owned();
-        let expected = [("", "", None), ("1", "n1", None), ("1", "n2", Some(why)), ("3", "n3", None)];
+        let expected = [("", "", None), ("1", "n1", None), ("2", "n2", None), ("3", "n3", None)];
         assert_eq!(said, expected.map(|(version, nonce, why)| (version.to_owned(), nonce.to_owned(), why)));
 
         let entries = vec![Entry { key: "tenant".into(), value: "a".into() }];
         let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
         let request = message::Request { domain: "d".into(), descriptors, hits_addend: 1 };
         assert_eq!(service.answer(&request).await.unwrap().statuses[0].limit_remaining, 6);
+    }
+
+    #[tokio::test]
+    async fn an_invalid_rule_or_resource_affects_only_itself_across_reconnects() {
+        let telemetry = Arc::new(Telemetry::new());
+        let service = Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), Answers::default()).unwrap();
+        let server = "http://control-plane.invalid".parse().unwrap();
+        let from =
+            Xds { server, node: "n".into(), pair: None, authority: None, name: None, client: Default::default() };
+        let resource = |domain: &str, unit, requests_per_unit| {
+            let rate_limit = Some(RuleLimit { unit, requests_per_unit, ..RuleLimit::default() });
+            let rule = Told { key: "key".into(), value: "SECRET".into(), rate_limit, ..Told::default() };
+            let set = RuleSet { name: domain.into(), domain: domain.into(), descriptors: vec![rule] };
+            Any { type_url: RULES.into(), value: set.encode_to_vec() }
+        };
+        let mut truncated = resource("b", 2, 9);
+        truncated.value.pop();
+        let garbage = Any { type_url: RULES.into(), value: vec![0xff; 3] };
+        // The resources, the limits of the domains a and b, and the number of problems.
+        for (resources, limits, problems) in [
+            (vec![resource("a", 2, 1), resource("b", 2, 2)], [Some(1), Some(2)], 0),
+            (vec![resource("a", 2, 3), resource("b", 5, 4)], [Some(3), Some(2)], 1),
+            // The last version of b that could be decoded still has its invalid rule.
+            (vec![garbage, resource("a", 2, 5), truncated], [Some(5), Some(2)], 3),
+            (vec![resource("a", 2, 6), resource("a", 2, 7)], [Some(6), None], 1),
+            (vec![resource("a", 7, 8), resource("b", 6, 8)], [Some(6), None], 2),
+            (vec![resource("b", 2, 8)], [None, Some(8)], 0),
+        ] {
+            let (sender, _requests) = mpsc::unbounded_channel();
+            let snapshot = DiscoveryAnswer { resources, ..answer("1", 2, 1) };
+            session(&service, (&from, false), control_plane(vec![snapshot], sender), &mut String::new()).await.unwrap();
+            for (domain, limit) in ["a", "b"].into_iter().zip(limits) {
+                let entries = vec![Entry { key: "key".into(), value: "SECRET".into() }];
+                let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
+                let request = message::Request { domain: domain.into(), descriptors, hits_addend: 1 };
+                let status = service.answer(&request).await.unwrap().statuses.remove(0);
+                assert_eq!(status.current_limit.map(|limit| limit.requests_per_unit), limit, "{limits:?}");
+            }
+            let shown = telemetry.reload_states().summary().unwrap_or_default();
+            assert!(shown.lines().count() == problems && !shown.contains("SECRET"), "{shown}");
+        }
     }
 }

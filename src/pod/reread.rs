@@ -4,7 +4,7 @@
 //! cannot be used changes nothing, is logged once, and shows in the status and the metrics until it is valid again.
 
 use std::fmt;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,9 +16,8 @@ use crate::telemetry::{ReloadState, Telemetry};
 /// How often to look. Kubernetes itself takes up to a minute to bring a changed secret.
 const EVERY: Duration = Duration::from_secs(5);
 
-type Read = dyn Fn() -> Result<Vec<Vec<u8>>, FileError> + Send;
-
-type Apply = dyn Fn(&[Vec<u8>]) -> Result<(), FileError> + Send;
+/// Reads the files and applies them. Returns `None` if they have not changed.
+type Poll = dyn FnMut(&RandomState) -> Option<Result<(), FileError>> + Send;
 
 /// Tells an operator that a file has changed, and whether it is in force now. The first argument is what the file holds.
 pub type Report = fn(&'static str, Result<(), FileError>);
@@ -26,12 +25,8 @@ pub type Report = fn(&'static str, Result<(), FileError>);
 /// One thing that is read from files.
 pub struct Reread {
     what: &'static str,
-    /// Returns what each file holds.
-    read: Box<Read>,
-    /// Puts it into force.
-    apply: Box<Apply>,
-    /// A hash of what was found last, so that nothing secret is kept, or why nothing was. `None` before the first look.
-    last: Option<Result<u64, FileError>>,
+    poll: Box<Poll>,
+    is_first: bool,
     state: ReloadState,
 }
 
@@ -48,7 +43,25 @@ impl Reread {
         read: impl Fn() -> Result<Vec<Vec<u8>>, FileError> + Send + 'static,
         apply: impl Fn(&[Vec<u8>]) -> Result<(), FileError> + Send + 'static,
     ) -> Self {
-        Self { what, read: Box::new(read), apply: Box::new(apply), last: None, state: ReloadState::default() }
+        Self::of(what, read, move |found| apply(&found))
+    }
+
+    /// As [`Reread::new`], for contents of any type.
+    pub(crate) fn of<T: Hash>(
+        what: &'static str,
+        read: impl Fn() -> Result<T, FileError> + Send + 'static,
+        apply: impl Fn(T) -> Result<(), FileError> + Send + 'static,
+    ) -> Self {
+        // Only a hash is kept, because the contents may be secret.
+        let mut last = None;
+        let poll = move |hasher: &RandomState| {
+            let found = read();
+            let hash = Some(found.as_ref().map(|found| hasher.hash_one(found)).map_err(Clone::clone));
+            let has_changed = hash != last;
+            last = hash;
+            has_changed.then(|| found.and_then(&apply))
+        };
+        Self { what, poll: Box::new(poll), is_first: true, state: ReloadState::default() }
     }
 
     /// Returns the gossip keys of a replica, for as long as it takes part.
@@ -93,14 +106,8 @@ impl Files {
     /// Reads all of them and puts what changed into force. Blocks on the disk.
     pub fn look(&self) {
         for one in &mut *self.all.lock().unwrap_or_else(PoisonError::into_inner) {
-            let found = (one.read)();
-            let hash = found.as_ref().map(|found| self.hasher.hash_one(found)).map_err(Clone::clone);
-            let is_first = one.last.is_none();
-            if one.last.as_ref() == Some(&hash) {
-                continue;
-            }
-            one.last = Some(hash);
-            let applied = found.and_then(|found| (one.apply)(&found));
+            let Some(applied) = (one.poll)(&self.hasher) else { continue };
+            let is_first = std::mem::take(&mut one.is_first);
             match &applied {
                 Ok(()) => one.state.accept(),
                 Err(error) => error.report_to(&one.state),

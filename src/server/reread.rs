@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::config;
 use crate::config::named::{self, FileError, Pair};
 use crate::config::{Config, Tls as TlsFiles};
-use crate::envoy::Service;
+use crate::envoy::{Provider, Service};
 use crate::pod::reread::{Files, Reread};
 
 /// Returns the files that `config` names, and puts what stands in them now into force.
@@ -68,16 +68,15 @@ pub(super) fn files(
     if let (Some(settings), Some(service)) = (&config.rls, rls.cloned())
         && settings.xds.is_none()
     {
-        let (path, merges) = (settings.path.clone(), settings.merges);
+        let (path, selection, merges) = (settings.path.clone(), settings.selection, settings.merges);
         let read = path.clone();
-        all.push(Reread::new(
+        all.push(Reread::of(
             "rules of the rate limit service",
-            move || config::rule_files(&read),
+            move || config::rules::files::read(&read, selection),
             move |found| {
-                let rules = config::rules_in(found, merges);
-                service.metrics.count_load(rules.is_ok());
-                let replaced = service.replace(rules?);
-                replaced.map_err(|error| FileError::unusable(&path, error.to_string()))
+                let documents = found.into_iter().map(config::parse_rule_file).collect();
+                let loaded = service.load(Provider::Files, documents, merges);
+                loaded.map_err(|error| FileError::unusable(&path, error.to_string()))
             },
         ));
     }

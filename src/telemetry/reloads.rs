@@ -12,6 +12,8 @@ pub(crate) struct Rejection {
     pub(crate) file: String,
     /// The file and the cause, one line for each problem.
     pub(crate) message: String,
+    /// The number of rate limit rules in it that are skipped.
+    pub(crate) rules: usize,
 }
 
 type Slot = Mutex<Option<Rejection>>;
@@ -29,7 +31,13 @@ impl ReloadState {
     /// Records that the file was rejected. The message is public on the admin port, so it must name the file and the
     /// cause without quoting the file's contents.
     pub fn reject(&self, file: &str, message: String) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Rejection { file: file.to_owned(), message });
+        self.reject_rules(file, message, 0);
+    }
+
+    /// As [`ReloadState::reject`], for a file in which this many rate limit rules are skipped.
+    pub(crate) fn reject_rules(&self, file: &str, message: String, rules: usize) {
+        let rejection = Rejection { file: file.to_owned(), message, rules };
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(rejection);
     }
 }
 

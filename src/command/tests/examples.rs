@@ -157,15 +157,11 @@ fn is_file_of_callers(text: &str) -> Result<(), String> {
 
 /// One of Envoy's rate limit service.
 fn is_rule_file(text: &str) -> Result<(), String> {
-    let [rules, whole] = ["rules", "asked"].map(|name| place(name, text));
+    let rules = place("rules", text);
     fs::write(&rules, text).unwrap();
-    fs::write(&whole, json!({ "rls": { "rules": rules } }).to_string()).unwrap();
-    let read = config::Source { path: Some(whole.clone()), ..config::Source::default() }.load();
-    [rules, whole].iter().for_each(|path| fs::remove_file(path).unwrap());
-    match read.map_err(|error| error.to_string())?.rls {
-        Some(rls) if !rls.rules.0.is_empty() => Ok(()),
-        _ => Err("it has no rules".into()),
-    }
+    let checked = config::check_path(&rules, true);
+    fs::remove_file(rules).unwrap();
+    checked.map(drop).map_err(|error| error.to_string())
 }
 
 fn has_our_features(text: &str) -> Result<(), String> {

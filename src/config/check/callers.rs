@@ -86,16 +86,18 @@ struct WrittenKey {
 /// Names everything that is wrong in it, by line.
 pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
     let text = named::text(path, bytes.to_vec())?;
-    let name = path.display().to_string();
-    let written: Option<Written> = told::parse(&text, &name).map_err(|problems| {
-        summary::invalid(path, &problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())
-    })?;
+    let callers = parse(&text, &path.display().to_string()).map_err(|problems| summary::invalid(path, &problems))?;
     // A file is empty for a moment while it is being written, which must not revoke anything.
-    let written =
-        written.ok_or_else(|| FileError::unusable(path, "is empty. To revoke every key, write `keys: []`"))?;
-    let mut check = Check::new(&name, None);
-    let callers = callers(&mut check, written);
-    if check.problems.is_empty() { Ok(callers) } else { Err(summary::invalid(path, &check.problems)) }
+    callers.ok_or_else(|| FileError::unusable(path, "is empty. To revoke every key, write `keys: []`"))
+}
+
+/// Parses the text of a callers file. Returns `None` if it is empty.
+pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>, Vec<Problem>> {
+    let written: Option<Written> = told::parse(text, name)
+        .map_err(|problems| problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())?;
+    let mut check = Check::new(name, None);
+    let callers = written.map(|written| callers(&mut check, written));
+    if check.problems.is_empty() { Ok(callers) } else { Err(check.problems) }
 }
 
 /// Removes the name of an unknown field, which may be an API key, unless it resembles a known field.

@@ -11,10 +11,11 @@ use super::{Check, rules};
 use crate::config::envoy::{Answers, Charge, Health, Secured, Service, Xds};
 use crate::config::file::{self, Text};
 use crate::config::metrics::Metrics;
-use crate::config::named::{self, FileError};
+use crate::config::named;
 use crate::config::rules::Rules;
+use crate::config::rules::files::{self, Selection};
 use crate::config::setting::Setting;
-use crate::config::{Listen, Problem, ratelimit};
+use crate::config::{Listen, ratelimit};
 
 const GRPC_PORT: u16 = 8_081;
 const HTTP_PORT: u16 = 8_080;
@@ -27,6 +28,7 @@ impl Check<'_> {
         let grpc = self.reference_address(["GRPC_HOST", "GRPC_PORT"], file.listen, "rls.listen", GRPC_PORT);
         let http = self.reference_address(["HOST", "PORT"], file.http, "rls.http", HTTP_PORT);
         let path = file.rules.map(|rules| rules.value).map_or_else(|| self.runtime_path(), PathBuf::from);
+        let selection = self.selection(path == self.runtime_path());
         let merges = self.is_set("MERGE_DOMAIN_CONFIG");
         let xds = self.xds();
         let secured = self.secured();
@@ -34,7 +36,8 @@ impl Check<'_> {
         let rules = if xds.is_some() || self.is_unseen("rls.rules", &path.display().to_string()) {
             Rules::default()
         } else {
-            self.rules(&path, merges)
+            // No problem with the rules stops the start. The pod reports them when it loads the rules.
+            rules::load(&path, selection, merges).map(|(rules, _)| rules).unwrap_or_default()
         };
         let mut charges = std::collections::BTreeMap::new();
         for (domain, written) in file.domains.into_iter().filter(|(_, written)| written.charge.is_some()) {
@@ -58,7 +61,20 @@ impl Check<'_> {
             quota_mode: self.is_set("QUOTA_MODE"),
         };
         let metrics = Metrics::default();
-        Some(Service { grpc, http, path, merges, rules, xds, secured, connection_age, answers, metrics, health })
+        Some(Service {
+            grpc,
+            http,
+            path,
+            merges,
+            selection,
+            rules,
+            xds,
+            secured,
+            connection_age,
+            answers,
+            metrics,
+            health,
+        })
     }
 
     fn health(&mut self, has_control_plane: bool) -> Health {
@@ -149,21 +165,6 @@ impl Check<'_> {
         Some(Setting { text, place: "environment".into(), field: name.into() })
     }
 
-    /// Returns the rules that are there now. They may come later: until then the service is not healthy.
-    fn rules(&mut self, path: &Path, merges: bool) -> Rules {
-        match rules::load(path, merges) {
-            Ok(rules) => rules,
-            Err(FileError::Unreadable(..)) => Rules::default(),
-            Err(error) => {
-                let place = path.display().to_string();
-                let problem =
-                    Problem { place, field: "rls.rules".into(), message: error.to_string(), unreadable: false };
-                self.problems.push(problem);
-                Rules::default()
-            }
-        }
-    }
-
     /// Returns an address of which the reference service has the host and the port in a variable each.
     fn reference_address(&mut self, [host, port]: [&str; 2], file: Text, field: &str, usual: u16) -> Listen {
         let number = self.reference_value(port);
@@ -179,13 +180,26 @@ impl Check<'_> {
         self.listen(setting).unwrap_or(Listen::Everywhere(usual))
     }
 
+    /// Returns which rule files are read. `is_runtime`: the RUNTIME_ variables name the directory.
+    pub(in crate::config) fn selection(&mut self, is_runtime: bool) -> Selection {
+        let [ignores_dotfiles, watches_root] = ["RUNTIME_IGNOREDOTFILES", "RUNTIME_WATCH_ROOT"]
+            .map(|name| self.tuning(name, "true or false", ratelimit::boolean));
+        Selection {
+            ignores_dotfiles: ignores_dotfiles == Some(true),
+            has_siblings: is_runtime && watches_root != Some(false),
+        }
+    }
+
     fn runtime_path(&self) -> PathBuf {
-        let root = PathBuf::from(self.variable_or("RUNTIME_ROOT", "/srv/runtime_data/current"));
-        root.join(self.variable_or("RUNTIME_SUBDIRECTORY", "")).join(self.variable_or("RUNTIME_APPDIRECTORY", "config"))
+        files::join(&[
+            self.variable_or("RUNTIME_ROOT", "/srv/runtime_data/current"),
+            self.variable_or("RUNTIME_SUBDIRECTORY", ""),
+            self.variable_or("RUNTIME_APPDIRECTORY", "config"),
+        ])
     }
 
     /// Returns whether a variable says yes, in any of the ways that Go understands.
-    pub(super) fn is_set(&mut self, name: &str) -> bool {
+    pub(in crate::config) fn is_set(&mut self, name: &str) -> bool {
         let Some(text) = self.reference_value(name) else { return false };
         ratelimit::boolean(&text).unwrap_or_else(|| {
             self.problem(Location::UNKNOWN, name, format!("`{text}` is neither true nor false"));

@@ -124,7 +124,7 @@ impl Check<'_> {
     }
 
     /// Parses a variable that the service can do without. An invalid value causes a warning.
-    fn tuning<T>(&mut self, name: &str, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+    pub(super) fn tuning<T>(&mut self, name: &str, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
         let parsed = parse(&self.reference_value(name)?);
         if parsed.is_none() {
             self.remarks.push(format!("environment: {name} is invalid, so the default applies. Write {expected}."));

@@ -1,0 +1,107 @@
+//! `quotum check-config`: detection of a file's kind, its validation, and a summary of its contents.
+
+use std::path::Path;
+
+use super::callers::Callers;
+use super::check::{callers, rules};
+use super::named::{self, FileError};
+use super::rules::Rules;
+use super::rules::files::{RuleFile, Selection};
+use super::rules::merge::{Kind, Report};
+use super::setting::Check;
+use super::tree::Tree;
+use super::{Checked, ConfigError, Environment, Flags, Problem, checked, environment, file_error, understood};
+
+/// Top-level fields that only a configuration has.
+const CONFIG_FIELDS: [&str; 8] =
+    ["deployments", "litellm_config", "model_list", "rls", "proxy", "gossip", "admin", "node"];
+
+/// Checks a configuration, a callers file, a rule file or a directory of rule files, and returns the lines to print.
+/// If `offline`, no variable is read, and no file that a configuration names.
+///
+/// # Errors
+/// Lists every problem, including invalid rules that a pod would skip.
+pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError> {
+    let env: Option<Environment<'_>> = if offline { None } else { Some(&environment) };
+    let name = path.display().to_string();
+    if path.is_dir() {
+        let mut check = Check::new(&name, env);
+        let merges = check.is_set("MERGE_DOMAIN_CONFIG");
+        let selection = check.selection(false);
+        if !check.problems.is_empty() {
+            return Err(ConfigError { problems: check.problems });
+        }
+        return Ok([check.remarks, rules_at(path, selection, merges)?].concat());
+    }
+    // A pipe can be read only once.
+    let bytes = named::read(path).map_err(|error| file_error(path, error))?;
+    let fields = top_level_fields(&rules::decode(path, bytes.clone()).unwrap_or_default());
+    let has = |names: &[&str]| fields.iter().any(|field| names.contains(&field.as_str()));
+    if has(&["domain", "descriptors"]) && !has(&CONFIG_FIELDS) {
+        let file = RuleFile { path: path.into(), is_optional: false, bytes: Ok(bytes) };
+        return describe_rules(path, rules::read(vec![file], false));
+    }
+    if has(&["keys", "callers"]) && !has(&CONFIG_FIELDS) {
+        let text = named::text(path, bytes).map_err(|error| file_error(path, error))?;
+        let callers = callers::parse(&text, &name).map_err(|problems| ConfigError { problems })?.unwrap_or_default();
+        return Ok([callers.warnings(path), vec![describe_callers(path, &callers)]].concat());
+    }
+    let text = named::text(path, bytes).map_err(|error| file_error(path, error))?;
+    let config = understood(&text, &name, env, &Flags::default())?;
+    let mut named = Vec::new();
+    if !offline {
+        named.extend(config.proxy.callers_file.iter().map(|path| describe_callers(path, &config.proxy.callers)));
+        if let Some(rls) = config.rls.as_ref().filter(|rls| rls.xds.is_none()) {
+            named.extend(rules_at(&rls.path, rls.selection, rls.merges)?);
+        }
+    }
+    let Checked { deployments, understood, remarks } = checked(config);
+    let by = if offline { " by its text" } else { "" };
+    Ok([understood, remarks, named, vec![format!("{name}: fine{by}, {}", count(deployments, "deployment"))]].concat())
+}
+
+/// Returns the top-level field names. For invalid YAML, returns what precedes the colon in each unindented line.
+fn top_level_fields(text: &str) -> Vec<String> {
+    let (text, _) = rules::first_document(text);
+    let options = super::yaml::options(&text, serde_saphyr::DuplicateKeyPolicy::PassThrough);
+    match serde_saphyr::from_str_with_options(&text, options) {
+        Ok(Tree::Map(fields)) => fields.into_iter().map(|(name, _)| name).collect(),
+        Ok(_) => Vec::new(),
+        Err(_) => {
+            let names = text.lines().filter_map(|line| Some(line.split_once(':')?.0));
+            names.map(|name| name.trim_start_matches("{ ").trim_matches(['{', '"', '\'']).to_owned()).collect()
+        }
+    }
+}
+
+fn rules_at(path: &Path, selection: Selection, merges: bool) -> Result<Vec<String>, ConfigError> {
+    let loaded = rules::load(path, selection, merges).map_err(|error| {
+        let unreadable = matches!(error, FileError::Unreadable(..));
+        let message = format!("{error}. A pod has no rules until it can be read");
+        let problem = Problem { place: path.display().to_string(), field: "rls.rules".into(), message, unreadable };
+        ConfigError { problems: vec![problem] }
+    })?;
+    describe_rules(path, loaded)
+}
+
+fn describe_rules(path: &Path, (rules, reports): (Rules, Vec<Report>)) -> Result<Vec<String>, ConfigError> {
+    let (warnings, errors): (Vec<_>, Vec<_>) = reports.into_iter().partition(|report| report.kind == Kind::Warning);
+    if !errors.is_empty() {
+        return Err(ConfigError { problems: errors.into_iter().flat_map(|report| report.problems).collect() });
+    }
+    let domains = rules.0.iter().map(|(name, level)| format!("  domain {name}: {}", count(level.limits(), "limit")));
+    let mut lines: Vec<String> = domains.collect();
+    lines.extend(warnings.iter().map(|warning| format!("warning: {}", warning.details())));
+    let kind = if path.is_dir() { "directory of rule files" } else { "rule file" };
+    lines.push(format!("{}: fine, {kind} with {}", path.display(), count(rules.0.len(), "domain")));
+    Ok(lines)
+}
+
+fn describe_callers(path: &Path, callers: &Callers) -> String {
+    let (keys, rules) = (count(callers.keys.len(), "key"), count(callers.templates.len(), "rule"));
+    format!("{}: fine, callers file with {keys} and {rules}", path.display())
+}
+
+fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
