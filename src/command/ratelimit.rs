@@ -26,8 +26,8 @@ fn without_values(arguments: &[OsString]) -> Vec<String> {
         let is_value = follows_flag && !is_flag;
         follows_flag = is_flag && !argument.contains('=');
         match argument.split_once('=') {
-            _ if is_value => "...".to_owned(),
-            Some((name, _)) => format!("{name}=..."),
+            _ if is_value => "<hidden>".to_owned(),
+            Some((name, _)) => format!("{name}=<hidden>"),
             None => argument.to_string(),
         }
     });

@@ -63,7 +63,6 @@ pub const VARIABLES: &[Group] = &[
         "RUNTIME_SUBDIRECTORY",
         "RUNTIME_APPDIRECTORY",
         "RUNTIME_IGNOREDOTFILES",
-        // Polling notices both kinds of change that it chooses between, so it need not be read.
         "RUNTIME_WATCH_ROOT",
         "MERGE_DOMAIN_CONFIG",
     ]),

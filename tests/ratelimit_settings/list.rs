@@ -67,6 +67,18 @@ fn the_documentation_has_the_list() {
 }
 
 #[test]
+fn every_honoured_variable_is_read() {
+    let folder = Folder::new();
+    let pem = certificate(&folder);
+    let mut read = load(&[]).1;
+    let switches = ["GRPC_SERVER_USE_TLS", "CONFIG_GRPC_XDS_SERVER_USE_TLS", "USE_PROMETHEUS"].map(|name| (name, "1"));
+    let files = ["GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY"].map(|name| (name, pem.as_str()));
+    read.extend(load(&[&[XDS][..], &switches, &files].concat()).1);
+    let unread = listed().into_iter().filter(|(name, word)| *word == "honoured" && !read.contains(*name));
+    assert_eq!(unread.collect::<Vec<_>>(), []);
+}
+
+#[test]
 fn every_other_variable_is_reported_or_belongs_to_the_store() {
     for (name, word) in listed() {
         let variables = [XDS, (name, SECRET)];

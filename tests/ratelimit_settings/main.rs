@@ -89,7 +89,10 @@ fn run(name: &str, arguments: &[&str], variables: Variables<'_>) -> (i32, String
 fn unknown_arguments_are_reported_without_their_values() {
     let pod = Pod::start(&["--quotaRateLimitServiceAddr=hunter2", "word", "-password", SECRET, "-host=hunter2"], &[]);
     let log = pod.log();
-    assert!(log.contains("ignored: --quotaRateLimitServiceAddr=... word -password ... -host=...."), "{log}");
+    assert!(
+        log.contains("ignored: --quotaRateLimitServiceAddr=<hidden> word -password <hidden> -host=<hidden>."),
+        "{log}"
+    );
     assert!(!log.contains(SECRET), "{log}");
     let response = process::ask(pod.addresses["rls"]["http"].as_str().unwrap(), "GET", "/healthcheck", "", "");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
