@@ -212,6 +212,23 @@ fn a_broken_or_duplicate_file_does_not_block_other_files() {
 }
 
 #[test]
+fn a_truncated_file_keeps_its_rules_until_it_is_deleted() {
+    let folder = Folder::new();
+    write(&folder, "config/a.yaml", domain("a", 1));
+    let pod = Pod::start(&folder, &[]);
+    write(&folder, "config/a.yaml", "");
+    write(&folder, "config/b.yaml", domain("b", 1));
+    pod.reload("b", 1);
+    assert_eq!(pod.limit("a", "k=v"), Some(1));
+    assert!(pod.refused().contains("is empty"), "{}", pod.refused());
+
+    fs::remove_file(folder.path("config/a.yaml")).unwrap();
+    write(&folder, "config/b.yaml", domain("b", 2));
+    pod.reload("b", 2);
+    assert_eq!((pod.limit("a", "k=v"), pod.refused()), (None, String::new()));
+}
+
+#[test]
 fn files_of_any_name_and_depth_are_loaded_and_other_files_only_warn() {
     let folder = Folder::new();
     let names = ["config/z.yaml", "config/plain", "config/t/u/a.yml", "config/.hidden/a", "config.yaml", "out/linked"];

@@ -183,6 +183,13 @@ impl Merge {
     /// Returns the document, or its last valid version. For an unreadable directory, that is every file below it.
     fn sources(&mut self, document: Document, before: &[Source]) -> Vec<Source> {
         let Document { origin, is_optional, domain, warnings } = document;
+        if let (Ok(None), Some(last)) = (&domain, before.iter().find(|source| source.origin == origin)) {
+            // An editor or a script may have truncated the file, and not written it yet.
+            let outcome = "Its last valid rules stay in force. Delete the file to remove them.";
+            let problems = warnings.into_iter().map(|warning| Problem { message: "is empty".into(), ..warning });
+            self.report(Kind::Document, &origin, "", problems.collect(), outcome.into());
+            return vec![last.clone()];
+        }
         for warning in warnings {
             let name = warning.field.rsplit('.').next().unwrap_or_default().to_owned();
             self.report(Kind::Warning, &origin, &name, vec![warning], String::new());
