@@ -80,6 +80,12 @@ impl ForwardProxies {
         self.http.is_some() || self.https.is_some()
     }
 
+    /// Returns the variable that names a usable proxy for a URL's scheme.
+    pub(super) fn variable(&self, to: &Uri) -> Option<&'static str> {
+        let proxy = if to.scheme_str() == Some("https") { &self.https } else { &self.http };
+        Some(proxy.as_ref()?.as_ref().ok()?.variable)
+    }
+
     /// Returns how to reach a URL. Names are not resolved.
     pub(crate) fn egress(&self, to: &Uri) -> Egress<'_> {
         let is_https = to.scheme_str() == Some("https");

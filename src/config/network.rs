@@ -44,7 +44,10 @@ impl Network {
     pub(crate) fn describe<'a>(&self, upstreams: impl Iterator<Item = &'a Uri>) -> BTreeSet<String> {
         let line = |upstream| match self.proxies.egress(upstream) {
             _ if self.is_direct => Some(format!("{} is reached directly (proxy variables are off)", origin(upstream))),
-            Egress::Direct(reason) => Some(format!("{} is reached directly ({reason})", origin(upstream))),
+            Egress::Direct(reason) => {
+                let ignored = self.proxies.variable(upstream).map(|name| format!(", so {name} does not apply"));
+                Some(format!("{} is reached directly ({reason}){}", origin(upstream), ignored.unwrap_or_default()))
+            }
             Egress::Proxy(proxy) => Some(format!("{} is reached through the proxy {proxy}", origin(upstream))),
             Egress::Blocked(_) => None,
         };

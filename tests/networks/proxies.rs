@@ -117,6 +117,13 @@ fn a_proxy_that_is_down_is_named() {
 }
 
 #[test]
+fn a_variable_that_does_not_apply_to_an_upstream_is_named() {
+    let config = config(&[("sidecar", "http://127.0.0.1:9/v1", "")]);
+    let text = check(&Folder::new(), &config, &[("HTTP_PROXY", "http://proxy.test:3128")]).1;
+    assert_contains(&text, "is reached directly (loopback), so HTTP_PROXY does not apply");
+}
+
+#[test]
 fn an_unsupported_proxy_blocks_only_the_upstreams_that_need_it() {
     let folder = Folder::new();
     let sidecar = format!("http://127.0.0.1:{}/v1", upstream(None));
