@@ -1,10 +1,14 @@
-# Not applied with the rest: what Envoy Gateway needs, to start quotum in the place of its rate limit service. Take over into your
-# `envoy-gateway-config` what stands under `rateLimitDeployment`, or apply this file if that has nothing else of yours. The address of
-# Redis must be there and is not used.
+# Settings that make Envoy Gateway start quotum as its rate limit service. The kustomization does not include this file.
 #
 #   kubectl -n envoy-gateway-system create secret generic ratelimit-gossip --from-literal=gossip.key="$(openssl rand -hex 32)"
 #   kubectl apply -f deploy/envoy/gateway.yaml
 #   kubectl -n envoy-gateway-system rollout restart deployment envoy-gateway
+#
+# This replaces the whole ConfigMap. If Helm installed Envoy Gateway, apply only the objects after it, and copy `rateLimit` and
+# `provider` into the chart's values under `config.envoyGateway`. Otherwise you lose the chart's settings, such as the version of
+# the shutdown manager, and the next `helm upgrade` undoes yours.
+#
+# Envoy Gateway creates no NetworkPolicy. If you have one, allow UDP port 7946 between the rate limit pods.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -17,6 +21,12 @@ data:
     gateway:
       controllerName: gateway.envoyproxy.io/gatewayclass-controller
     rateLimit:
+      # The defaults are 20ms and false: Envoy then admits every request whose call is slow or fails, whatever the limit.
+      # A call that needs another pod can take 250 ms. These values are those of istio.yaml.
+      timeout: 300ms
+      # A failed call gives the client a 500. Set this to false if availability matters more than the limit.
+      failClosed: true
+      # Envoy Gateway requires a Redis address. quotum does not use it.
       backend:
         type: Redis
         redis:
@@ -26,6 +36,16 @@ data:
       kubernetes:
         rateLimitDeployment:
           replicas: 3
+          strategy:
+            type: RollingUpdate
+            rollingUpdate:
+              maxSurge: 1
+              maxUnavailable: 0
+          patch:
+            type: StrategicMerge
+            value:
+              spec:
+                minReadySeconds: 10
           container:
             image: registry.example.com/quotum:0.1.0
             env:
@@ -39,6 +59,9 @@ data:
                 value: ratelimit-headless:7946
               - name: QUOTUM_GOSSIP_KEY_FILE
                 value: /etc/quotum/gossip/gossip.key
+              # A terminating pod serves until the Service has stopped sending connections to it.
+              - name: QUOTUM_LINGER
+                value: 5s
               - name: QUOTUM_FIRST_WINDOW
                 value: wait
               - name: QUOTUM_STATE_DIR
@@ -50,6 +73,16 @@ data:
               - name: state
                 mountPath: /var/lib/quotum
           pod:
+            # Tells quotum's pods from those of the service that they replace, which would count as silent peers.
+            labels:
+              quotum-fleet: envoy-ratelimit
+            topologySpreadConstraints:
+              - maxSkew: 1
+                topologyKey: kubernetes.io/hostname
+                whenUnsatisfiable: ScheduleAnyway
+                labelSelector:
+                  matchLabels:
+                    quotum-fleet: envoy-ratelimit
             volumes:
               - name: gossip
                 secret:
@@ -59,7 +92,7 @@ data:
                   medium: Memory
                   sizeLimit: 16Mi
 ---
-# The directory: pods that are not ready are listed, too, or nobody could become ready.
+# Peer discovery. It also lists pods that are not ready, because a pod needs its peers to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -69,9 +102,20 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    app.kubernetes.io/name: envoy-ratelimit
-    app.kubernetes.io/component: ratelimit
+    quotum-fleet: envoy-ratelimit
   ports:
     - name: gossip
       port: 7946
       protocol: UDP
+---
+# A drain evicts one pod at a time, so that each has a peer to hand its rights to.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: ratelimit-quotum
+  namespace: envoy-gateway-system
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      quotum-fleet: envoy-ratelimit

@@ -237,7 +237,8 @@ def main():
     check("ServiceAccount" not in by_kind and by_kind["RoleBinding"]["subjects"][0]["name"] == "ours", "serviceAccountName")
     check(by_kind["ConfigMap"]["data"]["QUOTUM_PODS"] == "app=ours,quotum-fleet=quotum", "QUOTUM_PODS is not podLabels")
 
-    for file in ("deployment.yaml", "services.yaml", "poddisruptionbudget.yaml", "networkpolicy.yaml", "kubernetes/rbac.yaml"):
+    applied = ("deployment.yaml", "services.yaml", "poddisruptionbudget.yaml", "networkpolicy.yaml", "kubernetes/rbac.yaml")
+    for file in (*applied, "gateway.yaml"):
         for document in yaml.safe_load_all((DEPLOY / "envoy" / file).read_text()):
             for release in RELEASES:
                 try:

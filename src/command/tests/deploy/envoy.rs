@@ -5,7 +5,7 @@ use super::*;
 /// Envoy Gateway adds variables of its own to those that its configuration names.
 #[test]
 fn envoy_gateway_can_start_the_rate_limit_service() {
-    let [settings, service] = <[Value; 2]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
+    let [settings, service, _] = <[Value; 3]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
     let settings = documents(settings["data"]["envoy-gateway.yaml"].as_str().unwrap()).remove(0);
     let deployment = &settings["provider"]["kubernetes"]["rateLimitDeployment"];
     let env = |name: &str| {
@@ -34,6 +34,31 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
     assert_eq!(env("QUOTUM_SEEDS").unwrap(), format!("{listed}:7946"));
     let (mount, volume) = (&deployment["container"]["volumeMounts"][0], &deployment["pod"]["volumes"][0]);
     assert_eq!(mount["name"], volume["name"]);
+}
+
+/// By default Envoy Gateway admits a request after 20 ms, and gives its rate limit pods no protection in rollouts or drains.
+#[test]
+fn envoy_gateway_gets_the_safeguards_of_the_other_manifests() {
+    let [settings, service, budget] = <[Value; 3]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
+    let settings = documents(settings["data"]["envoy-gateway.yaml"].as_str().unwrap()).remove(0);
+    let istio = documents(&read("envoy/istio.yaml")).remove(0);
+    let filter = &istio["spec"]["configPatches"][0]["patch"]["value"]["typed_config"];
+    // Envoy Gateway's durations have no fractions, and Envoy's have no other unit than seconds.
+    let millis: u32 = settings["rateLimit"]["timeout"].as_str().unwrap().strip_suffix("ms").unwrap().parse().unwrap();
+    assert_eq!(filter["timeout"], format!("{}s", f64::from(millis) / 1000.0));
+    assert_eq!([&settings["rateLimit"]["failClosed"], &filter["failure_mode_deny"]], [true, true]);
+
+    let deployment = &settings["provider"]["kubernetes"]["rateLimitDeployment"];
+    let standalone = &documents(&read("envoy/deployment.yaml"))[0]["spec"];
+    assert_eq!(deployment["strategy"], standalone["strategy"]);
+    assert_eq!(deployment["patch"]["value"]["spec"]["minReadySeconds"], standalone["minReadySeconds"]);
+    let linger = |container: &Value| {
+        container["env"].as_array().unwrap().iter().find(|entry| entry["name"] == "QUOTUM_LINGER").unwrap().clone()
+    };
+    assert_eq!(linger(&deployment["container"]), linger(&standalone["template"]["spec"]["containers"][0]));
+    // Envoy Gateway's own labels also match the reference service's pods, which never reply to gossip.
+    assert_eq!(service["spec"]["selector"], deployment["pod"]["labels"]);
+    assert_eq!(budget["spec"], json!({"maxUnavailable": 1, "selector": {"matchLabels": service["spec"]["selector"]}}));
 }
 
 #[test]
