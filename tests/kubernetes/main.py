@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import gateway
 import scenarios
 from fleets import Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy
 from images import Images
@@ -60,11 +61,15 @@ LONG: dict[str, Case] = {
 }
 
 CASES = DEFAULT | LONG
-GROUPS = {"default": DEFAULT, "long": LONG}
+GATEWAY = gateway.SCENARIOS  # They have their own load and verdicts.
+NAMES = [*CASES, *GATEWAY]
+GROUPS = {"default": [*DEFAULT], "long": [*GATEWAY, *LONG]}
 
 
 def play(name: str, cluster: Cluster, out: Path, utilisation: bool) -> list[str]:
     """Runs one scenario and returns its problems."""
+    if name in GATEWAY:
+        return gateway.play(name, cluster, out)
     kind, scenario, options = CASES[name]
     began = time.monotonic()
     namespace, traffic = Namespace(name, cluster, out / name), Traffic(options.window)
@@ -91,16 +96,16 @@ def main() -> int:
         parser.add_argument(path, type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--utilisation", action="store_true", help="also require that the limit is used; needs an idle machine")
     parser.add_argument("--jobs", type=int, default=8, help="scenarios that run at the same time (default: 8)")
-    parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join([*GROUPS, *CASES]))
+    parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join([*GROUPS, *NAMES]))
     arguments = parser.parse_intermixed_args()
     names = list(dict.fromkeys(name for given in arguments.names or ["default"] for name in GROUPS.get(given, [given])))
-    if unknown := [name for name in names if name not in CASES]:
-        parser.error(f"There is no scenario {', '.join(unknown)}. Choose from {', '.join([*GROUPS, *CASES])}.")
+    if unknown := [name for name in names if name not in NAMES]:
+        parser.error(f"There is no scenario {', '.join(unknown)}. Choose from {', '.join([*GROUPS, *NAMES])}.")
 
     out = arguments.folder / "out"
     images = Images(arguments.quotum, arguments.wheel, arguments.folder, arguments.state)
     # Before any traffic starts, because building holds the GIL and would delay the load and the upstream's timestamps.
-    for image in {"pause", *(CASES[name][0].image for name in names)}:
+    for image in {"pause", *("quotum" if name in GATEWAY else CASES[name][0].image for name in names)}:
         images.build(image)
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")
