@@ -32,8 +32,11 @@ const METHOD: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/Str
 /// The delay before a snapshot is rejected, which limits the rate of resends.
 const NACK_DELAY: Duration = Duration::from_secs(5);
 
-/// A control plane that is silent is asked for a sign of life so often, or a lost connection would keep old rules for ever.
-const ALIVE_EVERY: Duration = Duration::from_secs(20);
+/// TCP keepalive detects a lost connection, which would otherwise keep old rules forever. HTTP/2 pings cannot do that:
+/// by default a gRPC server disconnects a client that pings more often than every five minutes.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(20);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_PROBES: u32 = 4;
 
 /// Goes by the rules of a control plane, for as long as the pod runs. `secure` is asked at every connection, as certificates change.
 pub(crate) async fn follow(
@@ -42,15 +45,16 @@ pub(crate) async fn follow(
     merges: bool,
     secure: impl Fn() -> Result<ClientConfig, String>,
 ) {
-    let mut version = String::new();
     let mut retries = 0;
     loop {
-        let known = version.clone();
+        // Every stream requests the current snapshot. Envoy Gateway counts versions from 1 after each restart, so the
+        // last stream's version may now name other rules.
+        let mut version = String::new();
         let ended = match secure().and_then(|tls| client(&from, tls)) {
             Ok(client) => session(&service, (&from, merges), client, &mut version).await.map_err(|why| why.to_string()),
             Err(why) => Err(why),
         };
-        if version != known {
+        if !version.is_empty() {
             retries = 0;
         }
         let pause = super::backoff::delay(&from.client.backoff, retries);
@@ -69,16 +73,21 @@ fn node(from: &Xds) -> Node {
 
 /// Returns a client for the control plane.
 fn client(from: &Xds, tls: ClientConfig) -> Result<Client<HttpsConnector<HttpConnector>, tonic::body::Body>, String> {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_keepalive(Some(KEEPALIVE_AFTER));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
     let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
     let connector = match from.name.clone() {
         Some(name) => {
             let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-            connector.with_server_name_resolver(FixedServerNameResolver::new(name)).enable_http2().build()
+            connector.with_server_name_resolver(FixedServerNameResolver::new(name)).enable_http2().wrap_connector(tcp)
         }
-        None => connector.enable_http2().build(),
+        None => connector.enable_http2().wrap_connector(tcp),
     };
     let mut builder = Client::builder(TokioExecutor::new());
-    builder.timer(TokioTimer::new()).http2_only(true).http2_keep_alive_interval(ALIVE_EVERY);
+    builder.timer(TokioTimer::new()).http2_only(true);
     Ok(builder.build(connector))
 }
 
