@@ -75,7 +75,8 @@ class Steps:
             time.sleep(BEYOND_LIVENESS)
         with step("the first policy", is_limited=False):
             self.publish(self.policy(200, 5))
-            time.sleep(WINDOW)
+            time.sleep(WINDOW + 5)
+            self.judge.expect(self.plane.count("connected") == 3, "a pod lost its connection to the control plane")
         with step("a monthly rule in another domain, and higher limits"):
             self.publish(self.policy(220, 6) | {"other": MONTHLY})
             time.sleep(15)
@@ -108,6 +109,11 @@ class Steps:
         with step("the control plane returns with higher limits", has_errors=True):
             self.plane.start()
             self.publish(self.policy(260, 8), 45)  # Pods try to connect at least every 30 s.
+            time.sleep(2)
+        with step("the control plane restarts, and the same version has higher limits"):
+            self.plane.stop()
+            self.plane.start()
+            self.publish(self.policy(280, 9), 45)
             time.sleep(5)
 
     def rollout(self) -> None:
@@ -116,7 +122,7 @@ class Steps:
             self.namespace.kubectl("rollout", "status", DEPLOYMENT, "--timeout=300s")
             # An old pod must end by itself, although Envoy is connected and the grace period is 300 s.
             wait_for("the old pods to end", lambda: len(self.namespace.kubectl("get", "pods", "-oname").split()) == 3, 60)
-            self.expect_limit(8)
+            self.expect_limit(9)
             time.sleep(10)
 
 

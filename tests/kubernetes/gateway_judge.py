@@ -78,7 +78,7 @@ class GatewayJudge:
         """
         self._title, began, known = title, time.time(), len(self.problems)
         before = {name: self.envoy.counters(name) for name in LISTENERS}
-        first, responses = len(self.admissions), self.plane.responses()
+        first, responses = len(self.admissions), self.plane.count("sent")
         with self._load():
             yield
         took, lines = time.time() - began, []
@@ -94,7 +94,7 @@ class GatewayJudge:
                 f"{count['timeout']} timeouts ({count['timeout'] / max(calls, 1):.2%}), {failed} other errors, "
                 f"{count['failure_mode_allowed']} let through by failing open"
             )
-        responses = self.plane.responses() - responses
+        responses = self.plane.count("sent") - responses
         self.expect(responses < 10 + 3 * took, f"the control plane sent {responses} snapshots")
         self.expect(all(pod.is_ready for pod in self.namespace.pods()), "a pod is not ready")
         # The log of a container's first run ends in .0.log.

@@ -128,8 +128,8 @@ class ControlPlane:
         assert self.process and self.process.stdin
         self.process.stdin.write(f"{json.dumps(snapshot)}\n".encode())
 
-    def responses(self) -> int:
-        return sum(line.startswith("sent ") for line in (self.folder / "xds.log").read_text().splitlines())
+    def count(self, event: str) -> int:
+        return sum(line.startswith(f"{event} ") for line in (self.folder / "xds.log").read_text().splitlines())
 
     def stop(self) -> None:
         if self.process:

@@ -65,6 +65,7 @@ class SnapshotCache:
             return field(1, self.version) + self.resources + field(4, TYPE) + field(5, str(nonce))
 
     async def stream(self, requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext) -> AsyncIterator[bytes]:
+        print("connected", context.peer())
         nonce, node = 0, b""
         async for message in requests:
             request = fields(message)
@@ -79,7 +80,8 @@ class SnapshotCache:
 
 
 async def main(address: str, certificates: Path) -> None:
-    cache, server = SnapshotCache(), grpc.aio.server()
+    # gRPC servers disconnect a client that pings often. This one does so a ping earlier, so that a short run shows it.
+    cache, server = SnapshotCache(), grpc.aio.server(options=[("grpc.http2.max_ping_strikes", 1)])
     methods = {"StreamAggregatedResources": grpc.stream_stream_rpc_method_handler(cache.stream)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, methods)])
     key, chain, authority = ((certificates / name).read_bytes() for name in ("gateway.key", "gateway.crt", "ca.crt"))
