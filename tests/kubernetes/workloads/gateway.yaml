@@ -1,4 +1,5 @@
 # The objects that Envoy Gateway 1.9 creates for its rate limit service, before the user's settings are merged in.
+# Its optional ConfigMap with metric mappings is left out, so the pods log a warning about that file.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: envoy-ratelimit }
