@@ -14,16 +14,16 @@ const PURE: [(&str, &[&str]); 4] = [
 
 /// The machines that the ledger consists of, and the module of each.
 const MACHINES: [(&str, &str); 10] = [
-    ("Actors", "actors"),
-    ("Configured", "configured"),
-    ("Kept", "kept"),
+    ("Actors", "peers::index"),
+    ("Configured", "peers::config"),
+    ("Kept", "persist"),
     ("Limits", "limits"),
     ("Notes", "note"),
-    ("Peers", "peers"),
-    ("Post", "post"),
+    ("Peers", "peers::liveness"),
+    ("Post", "peers::caller_mailbox"),
     ("Roster", "roster"),
-    ("Sending", "sending"),
-    ("Waiting", "waiting"),
+    ("Sending", "peers::outbox"),
+    ("Waiting", "queue"),
 ];
 
 /// The rooms, each after all that it may import. `command` is a crate of its own and imports the library.
@@ -114,8 +114,8 @@ fn pure_rooms_import_nothing_that_acts() {
 fn the_ledgers_machines_do_not_see_one_another() {
     let modules = Modules::read();
     for (machine, room) in MACHINES {
-        let files: Vec<_> =
-            modules.0.iter().filter(|(name, _)| name.starts_with(&["ledger".into(), room.into()])).collect();
+        let path: Vec<String> = ["ledger"].into_iter().chain(room.split("::")).map(str::to_owned).collect();
+        let files: Vec<_> = modules.0.iter().filter(|(name, _)| name.starts_with(&path)).collect();
         assert!(!files.is_empty(), "there is no {room}: has it moved?");
         for (name, file) in files {
             let others = MACHINES.iter().map(|(other, _)| *other).chain(["Ledger"]).filter(|other| *other != machine);
@@ -123,6 +123,13 @@ fn the_ledgers_machines_do_not_see_one_another() {
             assert_eq!(seen, Vec::<&str>::new(), "{name:?}: only the ledger brings machines together");
         }
     }
+}
+
+#[test]
+fn ledger_operations_are_in_ops() {
+    let is_allowed = |path: &str| path == "src/ledger/mod.rs" || path.starts_with("src/ledger/ops/");
+    let wrong = offenders("src", |source, line| line.starts_with("impl Ledger") && !is_allowed(&source.path));
+    assert_eq!(wrong, Vec::<String>::new(), "move these to src/ledger/ops/");
 }
 
 #[test]
@@ -170,7 +177,8 @@ fn the_stub_knows_nothing_of_quotum() {
 #[test]
 fn only_one_file_names_chitchat() {
     let wrong = offenders("src", |source, line| {
-        source.path != "src/cluster/membership.rs" && (line.contains("chitchat::") || line.starts_with("use chitchat"))
+        source.path != "src/cluster/anti_entropy.rs"
+            && (line.contains("chitchat::") || line.starts_with("use chitchat"))
     });
     assert_eq!(wrong, Vec::<String>::new(), "its public types change with every release (docs/decisions/0001)");
 }

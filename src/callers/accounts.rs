@@ -4,10 +4,10 @@
 //! how a message travels. The invariant it keeps: an account is forgotten only when nothing opens its
 //! window any more, so no share is dealt and no gift counted twice.
 
-mod ahead;
 mod figures;
-mod heir;
+mod handoff;
 mod outside;
+mod prefetch;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 pub(crate) use self::figures::Figures;
 use super::account::{Account, No};
-use super::book::{Book, Name};
 use super::queue::{Parked, Queue, Ticket};
 use super::report;
 use super::shares::Shares;
+use super::table::{Book, Name};
 use crate::ledger::{Fleet, Holders, ReplicaId, Say, Shared, Totals};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 use crate::wallet::Till;

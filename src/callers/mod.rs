@@ -15,10 +15,10 @@
 
 mod account;
 mod accounts;
-mod book;
 mod queue;
 mod report;
 mod shares;
+mod table;
 #[cfg(test)]
 mod tests;
 mod usage;

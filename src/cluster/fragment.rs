@@ -219,5 +219,4 @@ const FRAGMENT_HEADER: usize = 1 + 1 + 4 + 1 + 1;
 const FRAGMENT: usize = MAX_PAYLOAD - FRAGMENT_HEADER;
 
 #[cfg(test)]
-#[path = "fragment_tests.rs"]
 mod tests;

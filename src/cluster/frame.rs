@@ -507,5 +507,4 @@ const TAG: usize = 16;
 const HEADER: usize = 3 + 1 + 4 + 8 + 16 + 16 + 8 + 8 + 24;
 
 #[cfg(test)]
-#[path = "frame_tests.rs"]
 mod tests;

@@ -9,16 +9,16 @@
 //! [`wire`], [`frame`], [`fragment`], [`inbox`] and [`outbox`] are pure: no socket, no
 //! clock, no randomness of their own. The simulator drives a ledger with them alone.
 
-pub(crate) mod complaints;
+mod anti_entropy;
 pub mod discovery;
+mod driver;
 pub(crate) mod events;
 pub mod fragment;
 pub mod frame;
 pub mod inbox;
-mod lasting;
-mod membership;
+mod log_persistent;
+pub(crate) mod log_throttle;
 pub mod outbox;
-mod run;
 mod shards;
 pub mod socket;
 mod stats;
@@ -40,12 +40,12 @@ pub use self::discovery::{Discovery, Fallback, SeedError, Seeds};
 pub use self::frame::{KeyFileError, KeyRing, Rejected};
 pub use self::socket::{Datagrams, Net, UdpDatagrams, UdpNet};
 
+use self::anti_entropy::{Identity, Membership};
 use self::discovery::Asking;
+use self::driver::{Command, Run};
 use self::frame::Frames;
 use self::inbox::Inbox;
-use self::membership::{Identity, Membership};
 use self::outbox::Outbox;
-use self::run::{Command, Run};
 pub use self::stats::ClusterStats;
 use self::stats::Shared;
 use self::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
@@ -271,7 +271,7 @@ impl Cluster {
         let shared = Arc::new(Shared::default());
         let (commands, received) = mpsc::channel(COMMANDS);
         let (keys, changed) = watch::channel(config.keys);
-        let run = Run::<N>::new(run::Parts {
+        let run = Run::<N>::new(driver::Parts {
             limiter: limiter.clone(),
             interval: config.interval,
             outbox: Outbox::new(me, config.wire),

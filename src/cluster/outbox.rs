@@ -329,5 +329,4 @@ impl Open {
 }
 
 #[cfg(test)]
-#[path = "outbox_tests.rs"]
 mod tests;

@@ -138,5 +138,4 @@ fn place(row: &Row) -> Place {
 }
 
 #[cfg(test)]
-#[path = "shards_tests.rs"]
 mod tests;

@@ -440,5 +440,4 @@ impl<'a> Reader<'a> {
 }
 
 #[cfg(test)]
-#[path = "wire_tests.rs"]
 mod tests;

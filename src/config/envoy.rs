@@ -10,9 +10,9 @@ use axum::http::{HeaderMap, Uri};
 use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::metrics::Metrics;
-use super::named::Pair;
 use super::rules::Rules;
 use super::rules::files::Selection;
+use super::secret_files::Pair;
 use super::{Listen, Tls};
 
 /// The service: where it listens, and what it answers.

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use super::callers::Callers;
 use super::check::{callers, rules};
-use super::named::{self, FileError};
 use super::rules::Rules;
 use super::rules::files::{RuleFile, Selection};
 use super::rules::merge::{Kind, Report};
+use super::secret_files::{self, FileError};
 use super::setting::Check;
 use super::tree::Tree;
 use super::{Checked, ConfigError, Environment, Flags, Problem, checked, environment, file_error, understood};
@@ -34,7 +34,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         return Ok([check.remarks, rules_at(path, selection, merges)?].concat());
     }
     // A pipe can be read only once.
-    let bytes = named::read(path).map_err(|error| file_error(path, error))?;
+    let bytes = secret_files::read(path).map_err(|error| file_error(path, error))?;
     let fields = top_level_fields(&rules::decode(path, bytes.clone()).unwrap_or_default());
     let has = |names: &[&str]| fields.iter().any(|field| names.contains(&field.as_str()));
     if has(&["domain", "descriptors"]) && !has(&CONFIG_FIELDS) {
@@ -42,11 +42,11 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         return describe_rules(path, rules::read(vec![file], false));
     }
     if has(&["keys", "callers"]) && !has(&CONFIG_FIELDS) {
-        let text = named::text(path, bytes).map_err(|error| file_error(path, error))?;
+        let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
         let callers = callers::parse(&text, &name).map_err(|problems| ConfigError { problems })?.unwrap_or_default();
         return Ok([callers.warnings(path), vec![describe_callers(path, &callers)]].concat());
     }
-    let text = named::text(path, bytes).map_err(|error| file_error(path, error))?;
+    let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
     let config = understood(&text, &name, env, &Flags::default())?;
     let mut named = Vec::new();
     if !offline {

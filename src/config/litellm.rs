@@ -7,7 +7,7 @@
 
 mod azure;
 mod bedrock;
-mod failing;
+mod endpoint;
 mod identity;
 mod ignored;
 mod include;
@@ -16,10 +16,10 @@ mod names;
 mod network;
 mod own;
 pub(super) mod provider;
+mod retries;
 mod section;
 mod terms;
 mod variables;
-mod way;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -317,7 +317,8 @@ impl<'a> Reader<'a> {
             }
         }
         let (Some(model), Some(named)) = (model, named) else { return Err(None) };
-        if let Some(why) = way::withheld(entry).or_else(|| self.elsewhere(entry)).or_else(|| self.tagged(entry, &model))
+        if let Some(why) =
+            endpoint::withheld(entry).or_else(|| self.elsewhere(entry)).or_else(|| self.tagged(entry, &model))
         {
             return Err(Some(why));
         }
@@ -543,7 +544,7 @@ impl<'a> Reader<'a> {
 fn is_read(name: &str) -> bool {
     limits::LIMITS.iter().any(|(limit, _)| *limit == name)
         || PARAMS.contains(&name)
-        || failing::SETTINGS.contains(&name)
+        || retries::SETTINGS.contains(&name)
         || is_parameter(name)
 }
 
@@ -576,5 +577,4 @@ fn unread(section: &str, name: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "litellm_tests.rs"]
 mod tests;

@@ -7,6 +7,7 @@
 mod access;
 pub mod callers;
 mod check;
+mod diagnostics;
 pub mod envoy;
 mod fallbacks;
 mod file;
@@ -14,20 +15,19 @@ pub(crate) mod forward;
 pub mod identity;
 mod inspect;
 mod litellm;
+mod location;
 pub mod metrics;
-pub(crate) mod named;
 mod network;
 pub mod pattern;
-mod place;
 mod profile;
 pub mod ratelimit;
 pub mod rules;
 pub mod scalar;
+pub(crate) mod secret_files;
 mod setting;
 pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
-mod told;
 mod tree;
 mod yaml;
 
@@ -49,13 +49,13 @@ use axum::http::{HeaderName, HeaderValue};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
+pub(crate) use self::secret_files::stamp_of;
 pub use crate::pod::kubernetes::Pods;
 pub use crate::pod::{Environment, environment};
 pub use access::{Access, CLAUDE_ON_VERTEX, TokenSource};
 pub use fallbacks::Fallbacks;
 pub use identity::AwsKeys;
 pub use inspect::check_path;
-pub(crate) use named::stamp_of;
 pub use network::{Network, UpstreamTls};
 pub use scalar::Secret;
 
@@ -156,7 +156,7 @@ pub struct Proxy {
 #[derive(Clone, Debug)]
 pub struct Tls {
     /// Where it stands; read again on change.
-    pub pair: named::Pair,
+    pub pair: secret_files::Pair,
     pub certified: Arc<CertifiedKey>,
 }
 
@@ -473,7 +473,7 @@ pub fn check_here(path: &Path) -> Result<Checked, ConfigError> {
 }
 
 fn checked(config: Config) -> Checked {
-    let understood = config.deployments.iter().map(|deployment| told::understood(deployment));
+    let understood = config.deployments.iter().map(|deployment| diagnostics::understood(deployment));
     let missing = profile::missing(config.deployments.iter().map(|deployment| &**deployment));
     let understood = understood.chain(missing).collect();
     let egress = config.proxy.network.describe(config.deployments.iter().map(|deployment| &deployment.upstream));
@@ -492,13 +492,13 @@ pub fn check_offline(path: &Path) -> Result<Checked, ConfigError> {
 }
 
 fn text(path: &Path) -> Result<String, ConfigError> {
-    named::read(path).and_then(|bytes| named::text(path, bytes)).map_err(|error| file_error(path, error))
+    secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes)).map_err(|error| file_error(path, error))
 }
 
-fn file_error(path: &Path, error: named::FileError) -> ConfigError {
-    let (named::FileError::Unusable(_, message)
-    | named::FileError::Unreadable(_, message)
-    | named::FileError::Invalid { details: message, .. }) = error;
+fn file_error(path: &Path, error: secret_files::FileError) -> ConfigError {
+    let (secret_files::FileError::Unusable(_, message)
+    | secret_files::FileError::Unreadable(_, message)
+    | secret_files::FileError::Invalid { details: message, .. }) = error;
     let problem = Problem { place: path.display().to_string(), field: "(the file)".into(), message, unreadable: false };
     ConfigError { problems: vec![problem] }
 }
@@ -508,7 +508,7 @@ fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flag
         let read = litellm::read(text, name, env);
         return check::check(file::File::default(), Some(read), name, env, flags);
     }
-    let file: file::File = told::parse(text, name).map_err(|problems| ConfigError { problems })?;
+    let file: file::File = diagnostics::parse(text, name).map_err(|problems| ConfigError { problems })?;
     if file.deployments.is_empty() && file.litellm_config.is_none() && file.rls.is_none() {
         // The stub is only for starts without a file. If a file has lost its deployments, callers must not get made-up
         // text.
@@ -534,6 +534,6 @@ pub(crate) fn read_rules(files: &[(PathBuf, Vec<u8>)], merges: bool) -> Result<r
 ///
 /// # Errors
 /// Names everything that is wrong in it, by line.
-pub(crate) fn read_callers(path: &Path, bytes: &[u8]) -> Result<callers::Callers, named::FileError> {
+pub(crate) fn read_callers(path: &Path, bytes: &[u8]) -> Result<callers::Callers, secret_files::FileError> {
     check::callers::read(path, bytes)
 }

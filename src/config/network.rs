@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
 use super::forward::{Egress, ForwardProxies, origin};
-use super::named::{self, FileError, Pair};
+use super::secret_files::{self, FileError, Pair};
 
 /// The settings that apply to all upstreams.
 #[derive(Clone, Default)]
@@ -97,7 +97,7 @@ pub(super) struct TlsFiles {
 
 impl TlsFiles {
     pub(super) fn authorities(&mut self, path: &str, watch: Watch<'_>) -> Result<Authorities, FileError> {
-        let load = || Ok(named::authorities(Path::new(path), &read(path, watch)?)?.into());
+        let load = || Ok(secret_files::authorities(Path::new(path), &read(path, watch)?)?.into());
         self.authorities.entry(path.to_owned()).or_insert_with(load).clone()
     }
 
@@ -116,6 +116,6 @@ fn read(path: &str, watch: Watch<'_>) -> Result<Vec<u8>, FileError> {
     if path.contains("-----BEGIN") {
         return Err(FileError::unusable(Path::new("the value"), "is PEM text. Save it in a file, and name that file"));
     }
-    watch.push((path.into(), named::stamp_of(Path::new(path))));
-    named::read(Path::new(path))
+    watch.push((path.into(), secret_files::stamp_of(Path::new(path))));
+    secret_files::read(Path::new(path))
 }

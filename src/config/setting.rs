@@ -9,9 +9,9 @@ use std::time::Duration;
 use serde_saphyr::{Location, Spanned};
 
 use super::file::Text;
-use super::named::{self, FileError};
 use super::network::TlsFiles;
 use super::scalar::address;
+use super::secret_files::{self, FileError};
 use super::{Environment, Listen, Problem};
 use crate::cluster::KeyRing;
 use crate::ledger::Slot;
@@ -181,13 +181,13 @@ impl Check<'_> {
             return None;
         }
         let path = Path::new(&setting.text);
-        let keys = named::read(path).and_then(|bytes| named::keys(path, bytes));
+        let keys = secret_files::read(path).and_then(|bytes| secret_files::keys(path, bytes));
         self.usable(setting, keys)
     }
 
     pub(super) fn read(&mut self, setting: &Setting) -> Option<String> {
         let path = Path::new(&setting.text);
-        let text = named::read(path).and_then(|bytes| named::text(path, bytes));
+        let text = secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes));
         self.usable(setting, text)
     }
 

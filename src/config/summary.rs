@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::Problem;
-use super::named::FileError;
+use super::secret_files::FileError;
 
 /// The most problems of one file that a summary lists.
 const MAX_PROBLEMS: usize = 5;

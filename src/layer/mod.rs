@@ -25,35 +25,19 @@
 //! Two small traits estimate a request and read an answer, [`Estimate`] and [`ReadUsage`]. Each dialect of the known
 //! APIs implements both, and so can yours.
 
-mod abridged;
-mod allowance;
-mod answer;
-mod body;
-mod burndown;
-mod charge;
-mod counting;
 mod date;
-mod demand;
 mod dialect;
-mod experience;
-mod flight;
-mod metering;
+mod estimate;
+mod json_elide;
 mod observer;
 mod offload;
-mod payers;
-mod profile;
-mod prompts;
-mod reader;
+mod provider;
 #[doc(hidden)]
 pub mod refusal;
 mod rejected;
-mod settle;
+mod response;
 mod shortfall;
-mod sizes;
-mod slots;
-mod sse;
 mod tokenizer;
-mod told;
 mod tuning;
 
 use std::fmt;
@@ -69,44 +53,45 @@ use http_body_util::{BodyExt, Either, Full, LengthLimitError, Limited};
 use tower_layer::Layer;
 use tower_service::Service;
 
+use self::estimate::meter::Meter;
+pub use self::estimate::meter::{Metering, Reserve, Unreported};
+use self::estimate::prompt_bound::Prompts;
+pub use self::response::body::{BoxError, Metered};
+use self::response::charge::Charge;
+use self::response::format;
 use crate::Handle;
-pub use body::{BoxError, Metered};
-use charge::Charge;
 pub use dialect::{
     AnthropicMessages, BadRequest, Call, Dialect, Estimate, Event, Family, OpenAiChat, OpenAiCompletions,
     OpenAiEmbeddings, OpenAiResponses, Other, ReadUsage, Report, Tally, Usage,
 };
-use metering::Meter;
-pub use metering::{Metering, Reserve, Unreported};
 pub use observer::Observer;
-use prompts::Prompts;
 use refusal::Refusal;
 pub use tokenizer::Tokenizer;
 
 /// Further parts that `quotum serve` is built from. They are no part of the public API.
 #[doc(hidden)]
 pub mod parts {
-    pub use super::abridged::Abridged;
-    pub use super::answer::{encoding, form, media_type};
-    pub use super::body::{Form, Metered};
-    pub use super::charge::Charge;
-    pub use super::counting::{Counted, Counting};
     pub use super::date::parse_go_duration;
-    pub use super::demand::Demand;
     pub use super::dialect::{
         Bulk, MAX_INLINE, Prompt, boundary, field, mend, outline, read, with_model, with_unset, without,
     };
-    pub use super::metering::Meter;
+    pub use super::estimate::demand::Demand;
+    pub use super::estimate::meter::Meter;
+    pub use super::estimate::prompt_bound::Prompts;
+    pub use super::estimate::slots::Slots;
+    pub use super::json_elide::Abridged;
     pub use super::offload::{LARGE, Turns, offload};
-    pub use super::payers::{Paid, Payer, Shown, reserve};
-    pub use super::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
-    pub use super::prompts::Prompts;
-    pub use super::reader::{Reader, Receipt};
+    pub use super::provider::accounting::{Counted, Counting};
+    pub use super::provider::limit_headers::Says;
+    pub use super::provider::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::refusal;
     pub use super::rejected::Rejected;
-    pub use super::settle::Settle;
-    pub use super::slots::Slots;
-    pub use super::told::Says;
+    pub use super::response::body::{Form, Metered};
+    pub use super::response::caller_charge::{Paid, Payer, Shown, reserve};
+    pub use super::response::charge::Charge;
+    pub use super::response::format::{encoding, form, media_type};
+    pub use super::response::reader::{Reader, Receipt};
+    pub use super::response::settle::Settle;
 }
 
 /// The largest body of a request, unless told otherwise: the proxy's default.
@@ -265,7 +250,7 @@ impl Shared {
             }
         };
         let (mut head, body) = answer.into_parts();
-        let form = answer::form(head.status, &mut head.headers, &mut charge, &call);
+        let form = format::form(head.status, &mut head.headers, &mut charge, &call);
         self.set_standings(&mut head.headers);
         let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle);
         Ok(Response::from_parts(head, Either::Left(metered)))
@@ -296,7 +281,7 @@ impl Shared {
         B: Body<Data = Bytes>,
         B::Error: Into<BoxError>,
     {
-        if let Some(encoding) = answer::encoding(headers) {
+        if let Some(encoding) = format::encoding(headers) {
             return Err(refusal::encoded(encoding));
         }
         match Limited::new(body, self.max_body).collect().await {

@@ -154,5 +154,4 @@ fn end_of_piece(text: &str) -> usize {
 }
 
 #[cfg(test)]
-#[path = "tokenizer_tests.rs"]
 mod tests;

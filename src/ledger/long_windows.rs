@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::message::ReplicaId;
+use super::message::caller_update::{Say, Totals};
 use super::roster::{Basis, Holders, WindowKey};
-use super::totals::{Say, Totals};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 
 /// The most windows that messages from peers can open here.

@@ -28,71 +28,42 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod account;
-mod actors;
-mod admission;
-mod agreement;
-mod bursts;
-mod callers;
-mod carry;
-mod changes;
-mod classes;
-mod configured;
-mod dealt;
-mod exchange;
-mod fair;
-mod few;
-mod forecast;
-mod guarantees;
-mod hear;
-mod kept;
-mod learned;
+mod collections;
 mod limits;
 mod long_windows;
 mod message;
-mod next_process;
 mod note;
-mod outlook;
+mod ops;
 mod peers;
-mod post;
+mod persist;
+mod queue;
 mod random;
-mod recount;
-mod relay;
-mod roll;
 mod roster;
-mod rows;
-mod saved;
-mod sending;
-mod stakes;
-mod standing;
-mod status;
-mod sum;
-mod table;
-mod tell;
-mod tick;
 mod time;
-mod totals;
 mod tuning;
-mod underuse;
-mod upstream;
-mod waiting;
+mod windows;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use self::callers::Work;
-pub use self::fair::{ClassPart, ClassStatus};
-pub use self::kept::Keep;
+pub use self::limits::provider::{Learned, Mark, Told};
+pub use self::message::caller_update::{Say, Totals};
 pub use self::message::{
     ClassShare, Contact, Counted, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, Seat,
     Shares, Slot, Target, Transmit,
 };
 use self::note::Notes;
 pub use self::note::{Ignored, Note};
-pub(crate) use self::outlook::InBurst;
-pub use self::outlook::Outlook;
+pub(crate) use self::ops::callers::Work;
+pub use self::ops::fair_share::{ClassPart, ClassStatus};
+pub use self::ops::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
+pub use self::ops::tick::Tick;
+pub use self::persist::Keep;
+pub use self::persist::format::{Boot, PART, Rights, Saved};
+pub(crate) use self::queue::estimate::InBurst;
+pub use self::queue::estimate::Outlook;
 #[cfg(test)]
 pub(crate) use self::roster::Seats;
 pub use self::roster::{
@@ -100,32 +71,27 @@ pub use self::roster::{
     RosterNote, RosterSettings,
 };
 pub(crate) use self::roster::{Fleet, Holders, Leaving, Shared};
-pub use self::saved::{Boot, PART, Rights, Saved};
-pub use self::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
-pub use self::tick::Tick;
-pub use self::totals::{Say, Totals};
-pub use self::upstream::{Learned, Mark, Told};
 pub use crate::quota::{
     CallerId, Claim, Class, ClassId, DEFAULT_CLASS, Day, Denied, EPSILON, Grid, Key, LimitId, MAX_CLASSES, MAX_LEAD,
     Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError, Standing, Timestamp, Unit, Window,
     WindowId, WindowKind, WindowLength, Zone, ZoneError,
 };
 
-use self::actors::{Actor, Actors};
-use self::configured::Configured;
-pub use self::configured::{Configuration, MAX_TOLD};
-use self::kept::Kept;
 use self::limits::Limits;
 pub use self::limits::{Counters, MAX_QUOTAS, Switch};
 use self::long_windows::LongWindows;
-use self::peers::Peers;
-use self::post::Post;
+use self::peers::caller_mailbox::Post;
+use self::peers::config::Configured;
+pub use self::peers::config::{Configuration, MAX_TOLD};
+use self::peers::index::{Actor, Actors};
+use self::peers::liveness::Peers;
+use self::peers::outbox::Sending;
+use self::persist::Kept;
+use self::queue::Waiting;
+pub(crate) use self::queue::{Admission, Ask, Ticket, WaitPolicy};
 use self::random::SplitMix64;
-use self::sending::Sending;
 use self::time::Time;
 pub(crate) use self::tuning::FETCH;
-use self::waiting::Waiting;
-pub(crate) use self::waiting::{Admission, Ask, Ticket, WaitPolicy};
 use crate::quota::LimitNo;
 use crate::wallet::Counter;
 

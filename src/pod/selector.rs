@@ -298,5 +298,4 @@ where
 }
 
 #[cfg(test)]
-#[path = "selector_tests.rs"]
 mod tests;

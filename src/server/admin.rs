@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::HeaderMap;
 
-use super::credentials::Credentials;
+use super::auth::credentials::Credentials;
 use crate::Limiter;
 use crate::cluster::Cluster;
 use crate::pod::admin::{self, Shown};

@@ -4,61 +4,39 @@
 //! on standard output is true when it is written, and a pod that leaves in order has handed its rights over before it
 //! ends.
 
-mod accounts;
-mod address;
 mod admin;
-mod attempt;
-mod budget;
-mod buffer;
-mod callers;
-mod client;
-mod clients;
-mod connection;
-mod credentials;
-mod descriptors;
-mod exchange;
-mod health;
-mod identity;
-mod intake;
-mod kept;
-pub mod listen;
-mod models;
-mod outcome;
-mod overrides;
-mod parsed;
-pub mod pod;
+mod auth;
+mod downstream;
+mod fd_limit;
+pub mod lifecycle;
 mod proxy;
-mod pursuit;
-mod reason;
-mod refused;
 mod reload;
-mod reread;
-mod retry_after;
 mod routing;
 mod scrape;
-mod search;
-mod sender;
-mod served;
-mod signature;
 mod start_error;
-mod stream;
 #[cfg(test)]
 mod tests;
-mod threads;
-mod tls;
-mod trust;
 mod upstream;
-mod vertex;
+mod watched_files;
 
-pub use client::Client;
-pub use pod::{LEAVE_WITHIN, Pod, builder};
-pub use start_error::StartError;
+pub use self::lifecycle::{LEAVE_WITHIN, Pod, builder};
+pub use self::start_error::StartError;
+pub use self::upstream::client::Client;
+// Released paths.
+pub use self::downstream::listener as listen;
+pub use self::lifecycle as pod;
 
 use std::io::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::auth::credentials;
+use self::downstream::connection;
+use self::downstream::listener;
+use self::downstream::tls;
+use self::downstream::workers;
+use self::upstream::clients;
 use crate::cluster::{Cluster, ClusterConfig, Seeds, UdpNet};
 use crate::{Builder, Limiter, Mode, Quota};
 use serde_json::json;
@@ -67,7 +45,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::config::envoy::Xds;
-use crate::config::named;
+use crate::config::secret_files;
 use crate::config::{
     Bounds, Classes, Config, Deployment, Failing, Gossip, Listen, Reserve, Source, Timeouts, Tokenizer, Unreported,
 };
@@ -98,11 +76,11 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let mut signals = Signals::new()?;
     let hangup = signal(SignalKind::hangup())?;
     config.remarks.iter().for_each(|remark| tracing::warn!(event = "config_remark", "{remark}"));
-    descriptors::raise(config.proxy.bounds.connections);
+    fd_limit::raise(config.proxy.bounds.connections);
     // A pod that answers Envoy alone has no proxy.
     let has_proxy = config.rls.is_none() || !config.deployments.is_empty();
     let proxy_port = if has_proxy { Some(bind(config.proxy.listen, "proxy").await?) } else { None };
-    let threads = if has_proxy { threads::Threads::start()? } else { threads::Threads::default() };
+    let threads = if has_proxy { workers::Threads::start()? } else { workers::Threads::default() };
     let rls_ports = match &config.rls {
         Some(rls) => {
             Some([bind(rls.grpc, "rate limit service").await?, bind(rls.http, "rate limit service's JSON").await?])
@@ -116,7 +94,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         None => None,
     };
     if config.embedded_stub {
-        let listener = listen::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
+        let listener = listener::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
         config.deployments.push(Arc::new(embedded(listener.local_addr()?)));
         let stub = Stub::new(Behaviour::default());
         // It runs until the process ends, because requests that drain still need their upstream.
@@ -147,7 +125,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         tls::Tls::asking(secured.tls.certified, secured.authorities).map(|tls| tls.requiring(secured.client_name))
     });
     let rls_tls = rls_tls.transpose()?.map(Arc::new);
-    let files = reread::files(
+    let files = watched_files::files(
         &config,
         cluster.as_ref(),
         &pod.credentials,
@@ -172,9 +150,9 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let scrape = rls.clone().map(|service| scrape::Scrape { admin: admin.clone(), service, export });
     let admin_router = scrape.clone().map_or_else(|| admin.clone().router(), scrape::Scrape::admin_router);
     if let Some((port, scrape)) = metrics_port.zip(scrape) {
-        tokio::spawn(listen::serve(port, scrape.router(), admin_door.clone(), admin_stopped.clone()));
+        tokio::spawn(listener::serve(port, scrape.router(), admin_door.clone(), admin_stopped.clone()));
     }
-    let admin_task = tokio::spawn(listen::serve(admin_port, admin_router, admin_door, admin_stopped));
+    let admin_task = tokio::spawn(listener::serve(admin_port, admin_router, admin_door, admin_stopped));
     let mut serving = match proxy_port {
         Some(port) => pod.serve_with(port, tls, threads),
         None => pod.begin(),
@@ -246,11 +224,12 @@ impl Signals {
 /// Returns the TLS settings towards a control plane, by the certificates that are there now.
 fn towards(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientConfig, String> {
     let read = || {
-        let authorities = control_plane.authority.as_ref().map(|path| named::authorities(path, &named::read(path)?));
+        let authorities =
+            control_plane.authority.as_ref().map(|path| secret_files::authorities(path, &secret_files::read(path)?));
         let own = control_plane.pair.as_ref().map(|pair| pair.parse(&pair.read()?));
         Ok((authorities.transpose()?, own.transpose()?))
     };
-    let (authorities, own) = read().map_err(|error: named::FileError| {
+    let (authorities, own) = read().map_err(|error: secret_files::FileError| {
         error.report_to(state);
         error.to_string()
     })?;
@@ -259,7 +238,7 @@ fn towards(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientCon
 }
 
 async fn bind(at: Listen, what: &'static str) -> Result<TcpListener, StartError> {
-    listen::bind(at).await.map_err(|source| StartError::Listen { what, at: listen::name(at), source })
+    listener::bind(at).await.map_err(|source| StartError::Listen { what, at: listener::name(at), source })
 }
 
 /// Returns the one deployment of a pod that was given none.

@@ -14,12 +14,12 @@ use crate::Limiter;
 use tokio::signal::unix::Signal;
 
 use super::admin::Admin;
-use super::client::Client;
-use super::clients::{self, Clients};
-use super::pod::{Pod, builder};
+use super::lifecycle::{Pod, builder};
 use super::proxy::Proxy;
-use super::reread;
-use crate::config::named::FileError;
+use super::upstream::client::Client;
+use super::upstream::clients::{self, Clients};
+use super::watched_files;
+use crate::config::secret_files::FileError;
 use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of, summary};
 use crate::pod::reread::Files;
 use crate::telemetry::{ReloadState, Telemetry};
@@ -77,7 +77,8 @@ impl Pod {
         C: Fn(Timeouts) -> Client + Send + Sync + 'static,
     {
         let callers = Some(&self.proxy.callers);
-        let files = reread::files(&config, self.cluster.as_ref(), &self.credentials, callers, [None, None], None);
+        let files =
+            watched_files::files(&config, self.cluster.as_ref(), &self.credentials, callers, [None, None], None);
         let reload = Reload::new(self, config, source, Box::new(move |deployment| client(deployment.timeouts)));
         move || {
             files.look();

@@ -7,15 +7,15 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod caller;
 mod counter;
-mod crowd;
+mod heavy_hitters;
 mod ring;
-mod till;
 mod wallets;
 mod word;
 
+pub(crate) use self::caller::Till;
 pub(crate) use self::counter::{Counter, Edge, windows};
-pub(crate) use self::crowd::Crowd;
+pub(crate) use self::heavy_hitters::Crowd;
 pub(crate) use self::ring::RING;
-pub(crate) use self::till::Till;
 pub(crate) use self::wallets::Wallets;

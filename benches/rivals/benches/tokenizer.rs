@@ -51,9 +51,9 @@ const DOCUMENTS: [&str; 6] = [
 ];
 
 const CODE: [&str; 4] = [
-    include_str!("../../../src/ledger/account.rs"),
-    include_str!("../../../src/ledger/exchange.rs"),
-    include_str!("../../../src/ledger/tell.rs"),
+    include_str!("../../../src/ledger/windows/account.rs"),
+    include_str!("../../../src/ledger/ops/transfer.rs"),
+    include_str!("../../../src/ledger/ops/send.rs"),
     include_str!("../../../src/quota/amount.rs"),
 ];
 

@@ -18,7 +18,7 @@ if f"litellm=={version('litellm')}" not in PINNED:
 
 TABLE = Path(__file__).parents[3] / "src/config/litellm/providers.txt"
 
-# Each has a way of its own: src/config/litellm/way.rs.
+# Each has a way of its own: src/config/litellm/endpoint.rs.
 FORMS = {"azure", "azure_text", "azure_ai", "bedrock"}
 
 # Another API than OpenAI's and Anthropic's, another way to sign in, or no models at all: their entries are not served.

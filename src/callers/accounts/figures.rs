@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::{Accounts, Left};
 use crate::callers::account::Account;
-use crate::callers::book::Name;
 use crate::callers::report::{self, Kind, Usage};
+use crate::callers::table::Name;
 use crate::ledger::{Fleet, ReplicaId, Say, Shared};
 use crate::quota::{CallerId, Key, Timestamp, WindowId};
 

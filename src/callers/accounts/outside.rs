@@ -4,7 +4,7 @@
 //! than was charged in the window, so no rights come out of nothing.
 
 use super::{Accounts, Charge};
-use crate::callers::book::Name;
+use crate::callers::table::Name;
 use crate::ledger::{Fleet, Say, Shared};
 use crate::quota::{CallerId, Timestamp};
 

@@ -1,9 +1,9 @@
 //! Replicas whose messages are lost, doubled and reordered, and an oracle beside them that counts.
 
-mod ahead;
 mod figures;
 mod model;
 mod outside;
+mod prefetch;
 mod schedules;
 mod spread;
 

@@ -139,10 +139,10 @@ fn the_paths_headers_and_codes_that_clients_know_are_there() {
     let of =
         |port: &str, source| routes(source).into_iter().map(move |path| format!("{port} {path}")).collect::<Names>();
     let python = of("python", "src/pod/admin.rs");
-    let all = of("proxy", "src/server/proxy.rs").into_iter().chain(of("admin", "src/pod/admin.rs")).chain(python);
+    let all = of("proxy", "src/server/proxy/mod.rs").into_iter().chain(of("admin", "src/pod/admin.rs")).chain(python);
     let envoy = file("src/envoy/routes.rs");
     let envoy = envoy.split(".route(").skip(1).filter_map(|rest| rest.split('"').nth(1));
-    let address = file("src/server/address.rs");
+    let address = file("src/server/proxy/path.rs");
     let bases = address.split_once("const BASES").unwrap().1.split_once("];").unwrap().0.split('"').skip(1).step_by(2);
     let more = envoy.map(|path| format!("rls {path}")).chain(bases.map(|base| format!("proxy-base {base}/")));
     keeps("routes.txt", all.chain(more).collect());

@@ -474,7 +474,7 @@ pub(crate) fn routes(source: &str) -> Names {
 #[test]
 fn the_page_has_every_endpoint_and_port() {
     let page = page();
-    for route in ["src/server/proxy.rs", "src/pod/admin.rs"].into_iter().flat_map(routes) {
+    for route in ["src/server/proxy/mod.rs", "src/pod/admin.rs"].into_iter().flat_map(routes) {
         assert!(page.contains(&format!(" {route}`")) || page.contains(&format!("`{route}`")), "{route}");
     }
     let usual = understood(&json!({"proxy": {"open": true}, "deployments": least()["deployments"]}));
@@ -499,7 +499,7 @@ pub(crate) fn headers() -> Names {
     known.extend(limits.map(|word| format!("x-ratelimit-{word}-tokens")));
     known.extend(limits.map(|word| format!("anthropic-ratelimit-tokens-{word}")));
     known.extend(Some("x-ratelimit-renewalperiod-tokens".to_owned()).filter(|name| source.contains(name)));
-    let proxy = file("src/server/proxy.rs");
+    let proxy = file("src/server/proxy/mod.rs");
     for (source, name) in [(source, "retry-after"), (&proxy, "www-authenticate"), (source, "accept-encoding")] {
         let constant = name.to_ascii_uppercase().replace('-', "_");
         known.extend(source.contains(&format!("insert(header::{constant}, ")).then(|| name.to_owned()));
@@ -515,15 +515,15 @@ pub(crate) fn refusal_codes() -> Names {
     let mut codes = Names::new();
     for path in [
         "layer/refusal.rs",
-        "server/proxy.rs",
-        "server/exchange.rs",
-        "server/accounts.rs",
-        "server/kept.rs",
-        "server/intake.rs",
+        "server/proxy/mod.rs",
+        "server/proxy/forward.rs",
+        "server/proxy/resources.rs",
+        "server/proxy/resource_ids.rs",
+        "server/downstream/request_body.rs",
         "pod/admin.rs",
-        "server/listen.rs",
-        "server/connection/mod.rs",
-        "server/connection/bodies.rs",
+        "server/downstream/listener.rs",
+        "server/downstream/connection/mod.rs",
+        "server/downstream/connection/body.rs",
     ] {
         let source = file(&format!("src/{path}"));
         let source = source.split("#[cfg(test)]").next().unwrap();

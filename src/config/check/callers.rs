@@ -16,9 +16,9 @@ use super::{Check, deployment};
 use crate::Quota;
 use crate::config::callers::{Callers, KEY, KeyHash, Known, MODEL, Template, USER};
 use crate::config::file::{Limit, Text};
-use crate::config::named::{self, FileError};
+use crate::config::secret_files::{self, FileError};
 use crate::config::tree::Tree;
-use crate::config::{Problem, summary, told};
+use crate::config::{Problem, diagnostics, summary};
 use crate::layer::parts::Profile;
 
 #[derive(Debug, Default, Deserialize)]
@@ -85,7 +85,7 @@ struct WrittenKey {
 /// # Errors
 /// Names everything that is wrong in it, by line.
 pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
-    let text = named::text(path, bytes.to_vec())?;
+    let text = secret_files::text(path, bytes.to_vec())?;
     let callers = parse(&text, &path.display().to_string()).map_err(|problems| summary::invalid(path, &problems))?;
     // A file is empty for a moment while it is being written, which must not revoke anything.
     callers.ok_or_else(|| FileError::unusable(path, "is empty. To revoke every key, write `keys: []`"))
@@ -93,7 +93,7 @@ pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
 
 /// Parses the text of a callers file. Returns `None` if it is empty.
 pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>, Vec<Problem>> {
-    let written: Option<Written> = told::parse(text, name)
+    let written: Option<Written> = diagnostics::parse(text, name)
         .map_err(|problems| problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())?;
     let mut check = Check::new(name, None);
     let callers = written.map(|written| callers(&mut check, written));

@@ -11,9 +11,9 @@ use super::{Check, rules};
 use crate::config::envoy::{Answers, Charge, Health, Secured, Service, Xds};
 use crate::config::file::{self, Text};
 use crate::config::metrics::Metrics;
-use crate::config::named;
 use crate::config::rules::Rules;
 use crate::config::rules::files::{self, Selection};
+use crate::config::secret_files;
 use crate::config::setting::Setting;
 use crate::config::{Listen, ratelimit};
 
@@ -121,7 +121,7 @@ impl Check<'_> {
         };
         let authority = tls(self, "CONFIG_GRPC_XDS_SERVER_TLS_CACERT").and_then(|file| {
             let path = PathBuf::from(&file.text);
-            let found = named::read(&path).and_then(|bytes| named::authorities(&path, &bytes));
+            let found = secret_files::read(&path).and_then(|bytes| secret_files::authorities(&path, &bytes));
             self.usable(&file, found).map(|_| path)
         });
         let name = tls(self, "CONFIG_GRPC_XDS_SERVER_TLS_SAN").map(|name| name.text);
@@ -149,7 +149,7 @@ impl Check<'_> {
         let tls = self.pair(&certificate, &key)?;
         let authorities = self.named("GRPC_CLIENT_TLS_CACERT").map_or(Some(Vec::new()), |file| {
             let path = Path::new(&file.text);
-            let found = named::read(path).and_then(|bytes| named::authorities(path, &bytes));
+            let found = secret_files::read(path).and_then(|bytes| secret_files::authorities(path, &bytes));
             self.usable(&file, found)
         })?;
         Some(Secured { tls, authorities, client_name })

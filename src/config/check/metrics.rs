@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Check, address_of};
 use crate::config::metrics::{Export, Metrics, RESPONSE_TIME, RULE_COUNTERS};
-use crate::config::{Listen, named};
+use crate::config::{Listen, secret_files};
 
 /// The fields of a mapping that the standard mapping uses, or that change no sample.
 const PLAIN_FIELDS: [&str; 9] =
@@ -94,7 +94,7 @@ fn mapped_scale(path: &Path, warnings: &mut Vec<String>) -> Option<f64> {
     let mut warn = |problem: String| {
         warnings.push(format!("PROMETHEUS_MAPPER_YAML: {problem}. Metrics have their standard names and labels."));
     };
-    let text = named::read(path).and_then(|bytes| named::text(path, bytes));
+    let text = secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes));
     let text = text.map_err(|error| warn(error.to_string())).ok()?;
     let file = serde_saphyr::from_str::<Value>(&text);
     let file = file.map_err(|_| warn(format!("{} is not valid YAML", path.display()))).ok()?;

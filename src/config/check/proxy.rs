@@ -13,8 +13,8 @@ use serde_saphyr::Spanned;
 use super::callers;
 use super::{is_loopback, loopback, unseen_credential};
 use crate::config::callers::Callers;
-use crate::config::named::{self, Pair};
 use crate::config::scalar::size;
+use crate::config::secret_files::{self, Pair};
 use crate::config::setting::{Check, Setting};
 use crate::config::{Bounds, Flags, Listen, Network, PROXY_PORT, Proxy, Secret, Tls, file};
 
@@ -59,7 +59,7 @@ impl Check<'_> {
                 return None;
             }
             let path = Path::new(&setting.text);
-            let found = named::read(path).and_then(|bytes| named::authorities(path, &bytes));
+            let found = secret_files::read(path).and_then(|bytes| secret_files::authorities(path, &bytes));
             self.usable(&setting, found)
         });
         let cors_origins = file.cors_origins.map(|list| self.origins(list.value)).unwrap_or_default();
@@ -158,12 +158,12 @@ impl Check<'_> {
     /// Returns a certificate with its key.
     pub(super) fn pair(&mut self, certificate: &Setting, key: &Setting) -> Option<Tls> {
         let pair = Pair { certificate: (&certificate.text).into(), key: (&key.text).into() };
-        let chain = named::read(&pair.certificate).and_then(|bytes| {
-            named::certificates(&pair.certificate, &bytes)?;
+        let chain = secret_files::read(&pair.certificate).and_then(|bytes| {
+            secret_files::certificates(&pair.certificate, &bytes)?;
             Ok(bytes)
         });
         let chain = self.usable(certificate, chain);
-        let secret = self.usable(key, named::read(&pair.key));
+        let secret = self.usable(key, secret_files::read(&pair.key));
         let certified = pair.parse(&[chain?, secret?]);
         Some(Tls { certified: self.usable(key, certified)?, pair })
     }
@@ -173,7 +173,7 @@ impl Check<'_> {
             return Callers::default();
         }
         let path = Path::new(&setting.text);
-        let found = named::read(path).and_then(|bytes| callers::read(path, &bytes));
+        let found = secret_files::read(path).and_then(|bytes| callers::read(path, &bytes));
         self.usable(setting, found).unwrap_or_default()
     }
 
@@ -182,7 +182,7 @@ impl Check<'_> {
             return vec![unseen_credential()];
         }
         let path = Path::new(&setting.text);
-        let found = named::read(path).and_then(|bytes| named::credentials(path, &bytes));
+        let found = secret_files::read(path).and_then(|bytes| secret_files::credentials(path, &bytes));
         self.usable(setting, found).unwrap_or_default()
     }
 }

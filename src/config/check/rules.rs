@@ -8,12 +8,12 @@ use std::path::Path;
 use serde_json::{Map, Value};
 use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
-use crate::config::named::{self, FileError};
 use crate::config::rules::files::{self, RuleFile, Selection};
 use crate::config::rules::merge::{Document, Domain, Entry, Loaded, NOT_YAML, Report};
 use crate::config::rules::{Limit, Period, Rate, Rule, Rules, UNITS};
+use crate::config::secret_files::{self, FileError};
 use crate::config::tree::{Tree, json_of};
-use crate::config::{Problem, told, yaml};
+use crate::config::{Problem, diagnostics, yaml};
 
 const FILE_FIELDS: &[&str] = &["domain", "descriptors"];
 const RULE_FIELDS: &[&str] = &[
@@ -81,7 +81,7 @@ pub(in crate::config) fn decode(path: &Path, bytes: Vec<u8>) -> Result<String, S
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ if bytes.contains(&0) => return Err("is binary, or UTF-16 without a byte order mark".into()),
         _ => {
-            return named::text(path, bytes).map_err(|error| match error {
+            return secret_files::text(path, bytes).map_err(|error| match error {
                 FileError::Unusable(_, why) => why,
                 other => other.to_string(),
             });
@@ -144,7 +144,7 @@ fn resembles(written: &str, known: &str) -> bool {
         letters
     };
     let written = written.to_ascii_lowercase();
-    told::is_alike(&written, known) || sorted(&written) == sorted(known)
+    diagnostics::is_alike(&written, known) || sorted(&written) == sorted(known)
 }
 
 struct Parser<'a> {
@@ -173,7 +173,7 @@ impl Parser<'_> {
         options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
         let root: Option<Node> = serde_saphyr::from_str_with_options(self.text, options).map_err(|error| {
             let at = error.location().unwrap_or(Location::UNKNOWN);
-            let why = told::foreign(self.text, at.line()).unwrap_or_else(|| yaml::message(&error));
+            let why = diagnostics::foreign(self.text, at.line()).unwrap_or_else(|| yaml::message(&error));
             vec![problem(self.place(at), WHOLE_FILE, format!("{NOT_YAML}: {why}"))]
         })?;
         let Some(root) = root.filter(|root| !matches!(root.value, Tree::Nothing)) else {

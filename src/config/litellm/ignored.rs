@@ -3,7 +3,7 @@
 //! Knows the names of all settings that have a meaning here. Must not know what they mean.
 
 use super::section::Map;
-use super::{Entry, Reader, failing, identity, is_read, limits, own, provider, unread};
+use super::{Entry, Reader, identity, is_read, limits, own, provider, retries, unread};
 
 /// The fields of `model_info` that affect routing, limits or access in LiteLLM, or look as if they did, and are not read.
 /// That section also takes any description of a model, so other names are not reported.
@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
             ("general_settings", &["master_key"]),
             ("environment_variables", &[]),
         ];
-        let failover = [failing::SETTINGS, failing::FALLBACKS].concat();
+        let failover = [retries::SETTINGS, retries::FALLBACKS].concat();
         for (section, value) in self.file.entries() {
             match READ.iter().find(|(name, _)| *name == section) {
                 Some(("environment_variables", _)) => {}

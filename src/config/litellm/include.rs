@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use serde_saphyr::{DuplicateKeyPolicy, Location, Spanned};
 
 use super::section::{Map, text_of};
-use crate::config::told::foreign;
+use crate::config::diagnostics::foreign;
 use crate::config::tree::Tree;
 use crate::config::yaml;
-use crate::config::{Problem, named, stamp_of};
+use crate::config::{Problem, secret_files, stamp_of};
 
 /// The most files that one configuration may be made of.
 const MOST: usize = 100;
@@ -62,9 +62,10 @@ pub(super) fn whole(text: &str, name: &str, is_offline: bool) -> Result<Whole, P
             return Err(unusable(place, format!("more than {MOST} files are included"), false));
         }
         files.push((path.clone(), stamp_of(&path)));
-        let text = named::read(&path).and_then(|bytes| named::text(&path, bytes));
-        let text = text
-            .map_err(|error| unusable(place, error.to_string(), matches!(error, named::FileError::Unreadable(..))))?;
+        let text = secret_files::read(&path).and_then(|bytes| secret_files::text(&path, bytes));
+        let text = text.map_err(|error| {
+            unusable(place, error.to_string(), matches!(error, secret_files::FileError::Unreadable(..)))
+        })?;
         let file = path.display().to_string();
         let included = parse(&text, &file)?;
         pending.extend(entries(&included, &path)?);

@@ -8,8 +8,8 @@ use serde_saphyr::Spanned;
 
 use super::section::text_of;
 use super::{Entry, Reader};
-use crate::config::named::FileError;
 use crate::config::network::UpstreamTls;
+use crate::config::secret_files::FileError;
 use crate::config::tree::Tree;
 
 impl<'a> Reader<'a> {

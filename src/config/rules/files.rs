@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
-use crate::config::named::FileError;
+use crate::config::secret_files::FileError;
 
 /// The link to the current contents of a Kubernetes volume.
 const VOLUME: &str = "..data";

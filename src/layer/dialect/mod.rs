@@ -11,7 +11,6 @@ mod form;
 mod image;
 mod json;
 mod litellm;
-mod mended;
 mod openai_chat;
 mod openai_completions;
 mod openai_embeddings;
@@ -19,6 +18,8 @@ mod openai_responses;
 mod other;
 mod plain;
 mod prompt;
+pub(super) mod prompt_size;
+mod repair;
 mod request;
 mod split;
 mod text;
@@ -28,10 +29,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
+pub use self::repair::mend;
 pub use anthropic_messages::AnthropicMessages;
 pub use bulk::{Bulk, MAX_INLINE};
 pub use form::boundary;
-pub use mended::mend;
 pub use openai_chat::OpenAiChat;
 pub use openai_completions::OpenAiCompletions;
 pub use openai_embeddings::OpenAiEmbeddings;
@@ -120,12 +121,12 @@ impl Call {
 /// # Errors
 /// Says what the caller has to correct.
 pub fn read(dialect: &dyn Estimate, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-    dialect.read(body.clone()).or_else(|bad| mended::mended(&body).map_or(Err(bad), |body| dialect.read(body)))
+    dialect.read(body.clone()).or_else(|bad| repair::mended(&body).map_or(Err(bad), |body| dialect.read(body)))
 }
 
 /// Returns a request's body with this model in the place of the one it names; `None` if it is neither JSON nor a form.
 pub fn with_model(body: &Bytes, model: &str) -> Option<Bytes> {
-    match request::fields(&body.slice_ref(mended::unmarked(body))) {
+    match request::fields(&body.slice_ref(repair::unmarked(body))) {
         Ok(fields) => Some(fields.with("model", &serde_json::Value::from(model).to_string())),
         Err(_) => form::with(body, "model", model),
     }
@@ -267,8 +268,6 @@ pub trait Dialect: Estimate + ReadUsage {
     }
 }
 
-#[cfg(test)]
-mod memory_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 use super::prompt::{AUDIO_BYTES_PER_TOKEN, Prompt};
 use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, form, request};
-use crate::layer::abridged::without_bulk;
+use crate::layer::json_elide::without_bulk;
 use crate::layer::refusal::Family;
 
 /// What OpenAI's API takes at an endpoint where a request names no model, which its SDKs leave out.

@@ -10,7 +10,7 @@ use super::fields::Fields;
 use super::image::{Detail, Images, Sight};
 use super::json::{Text, Token, Tokens};
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
-use crate::layer::sizes::Sizes;
+use crate::layer::dialect::prompt_size::Sizes;
 
 /// One token of audio takes at least so many bytes of base64. The lowest bit rate of mp3 is 8 kbit/s, in base64 1,333
 /// bytes a second, of which the densest tokenizer (Gemini's) makes 32 tokens. The result is halved to be sure.

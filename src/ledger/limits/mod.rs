@@ -4,8 +4,10 @@
 //! speaks of. Sees neither the roster nor peers, so what is in force depends on the configuration and
 //! the time alone.
 
+pub(super) mod classes;
 mod held;
 mod overlap;
+pub(super) mod provider;
 mod state;
 mod versions;
 
@@ -14,15 +16,15 @@ use std::ops::{Index, IndexMut, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::classes::Classes;
+use self::provider::Upstream;
 pub use self::state::Counters;
 pub(crate) use self::state::{HeldBack, KeyState};
 pub use self::versions::Switch;
-use super::classes::Classes;
-use super::dealt::Dealt;
+use super::collections::index_vec::Table;
 use super::message::ReplicaId;
-use super::outlook::Crowded;
-use super::table::Table;
-use super::upstream::Upstream;
+use super::queue::estimate::Crowded;
+use super::windows::allocated::Dealt;
 use crate::quota::{ClassNo, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
 use crate::wallet::Counter;
 

@@ -1,9 +1,9 @@
 //! What the ledger keeps of one quota of a limit.
 
-use crate::ledger::account::Account;
-use crate::ledger::carry::Carry;
-use crate::ledger::classes::Shared;
-use crate::ledger::few::Few;
+use crate::ledger::collections::vec_map::Few;
+use crate::ledger::limits::classes::Shared;
+use crate::ledger::windows::account::Account;
+use crate::ledger::windows::carry::Carry;
 use crate::quota::{Claim, ClassNo, Key, KeyNo, LimitNo, Mode, Slices, Timestamp, Window};
 use crate::wallet::{self, Edge, Wallets};
 

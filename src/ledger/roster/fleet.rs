@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::seat::{Given, Leaving, Shared, place, share};
+use super::handoff::{Given, Leaving, Shared, place, share};
 use super::{Roster, hash_of};
 use crate::ledger::message::{Counted, ReplicaId, Seat};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
@@ -329,8 +329,8 @@ impl Fleet {
 
 #[cfg(test)]
 mod tests {
-    use super::super::seat::Holders;
     use super::*;
+    use crate::ledger::roster::handoff::Holders;
 
     const NEVER: Timestamp = Timestamp::NEVER;
 

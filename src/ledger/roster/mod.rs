@@ -12,16 +12,16 @@
 //! death turns the local clock into one.
 
 mod absence;
+mod canonical;
 mod death;
-mod essence;
 mod fleet;
+mod handoff;
 mod join;
 mod place;
 mod report;
-mod seat;
+mod send;
 mod settings;
 mod sponsor;
-mod tell;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -35,9 +35,9 @@ pub use self::absence::Absence;
 pub(crate) use self::fleet::Fleet;
 pub(crate) use self::fleet::Seats;
 pub(in crate::ledger) use self::fleet::{Basis, WindowKey};
+pub(crate) use self::handoff::{Holders, Leaving, Shared};
 pub use self::place::Place;
 pub use self::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
-pub(crate) use self::seat::{Holders, Leaving, Shared};
 pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

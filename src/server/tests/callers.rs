@@ -17,9 +17,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::super::connection::Door;
-use super::super::connection::converse;
-use super::super::listen;
+use crate::server::downstream::connection::Door;
+use crate::server::downstream::connection::converse;
+use crate::server::downstream::listener;
 
 /// How much is on its way in one direction.
 const PIPE: usize = 64 << 10;
@@ -252,7 +252,7 @@ async fn one_connection_too_many_is_refused_until_another_ends() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(listen::serve(listener, bench.router.clone(), bench.door(), stopped));
+    let serving = tokio::spawn(listener::serve(listener, bench.router.clone(), bench.door(), stopped));
     let mut first = TcpStream::connect(at).await.unwrap();
     first.write_all(MODELS.as_bytes()).await.unwrap();
     first.read_u8().await.unwrap();

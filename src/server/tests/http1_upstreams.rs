@@ -8,9 +8,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::super::client::{MAX_AGE, ResponseBody};
-use super::super::reason::Failure;
 use super::*;
+use crate::server::upstream::client::{MAX_AGE, ResponseBody};
+use crate::server::upstream::error::Failure;
 
 const WHOLE: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi";
 const BEGUN: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n";

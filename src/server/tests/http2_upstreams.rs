@@ -11,10 +11,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::super::client::{MAX_AGE, ResponseBody};
-use super::super::reason::Failure;
 use super::http1_upstreams::soon;
 use super::*;
+use crate::server::upstream::client::{MAX_AGE, ResponseBody};
+use crate::server::upstream::error::Failure;
 
 /// How long it takes to open a connection.
 const CONNECT: Duration = Duration::from_millis(100);

@@ -5,30 +5,30 @@ mod admin;
 mod attempts;
 mod caller_bounds;
 mod callers;
-mod charged;
+mod charging;
 mod classes;
 mod clients;
+mod cooldown;
+mod delayed_sends;
 mod dialects;
 mod failures;
+mod forwarding;
 mod guardrails;
 mod http1_upstreams;
 mod http2_upstreams;
 mod input;
 mod isolation;
-mod kept;
 mod keys;
-mod late;
 mod media;
 mod memory;
-mod others;
-mod passage;
+mod other_endpoints;
 mod prompts;
 mod providers;
 mod provisioned;
 mod refusals;
 mod routing;
-mod secured;
-mod sick;
+mod stored_resources;
+mod tls_and_credentials;
 mod tokens;
 mod unprocessed;
 mod usage;
@@ -49,9 +49,9 @@ use tokio::net::TcpStream;
 use tower::ServiceExt;
 
 use super::admin::Admin;
-use super::client::Client;
-use super::credentials::Credentials;
+use super::auth::credentials::Credentials;
 use super::proxy::Proxy;
+use super::upstream::client::Client;
 use crate::config::{Bounds, Flags, Tokenizer, parse};
 use crate::stub::{Behaviour, Stub};
 use crate::telemetry::Telemetry;
@@ -127,11 +127,11 @@ impl Bench {
         if extra.has_callers_file {
             config.proxy.callers_file = Some("callers.yaml".into());
         }
-        let limiter = super::pod::builder(&config.deployments).clock(clock).build().unwrap();
+        let limiter = super::lifecycle::builder(&config.deployments).clock(clock).build().unwrap();
         let telemetry = Arc::new(Telemetry::new());
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
-        let client = super::clients::factory(&config.proxy).unwrap();
+        let client = super::upstream::clients::factory(&config.proxy).unwrap();
         let client =
             |deployment: &crate::config::Deployment| extra.client.cloned().unwrap_or_else(|| client(deployment));
         let proxy =

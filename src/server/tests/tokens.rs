@@ -72,7 +72,7 @@ async fn bedrock_is_asked_with_a_signature_of_what_arrives() {
     let mut again = Request::post(format!("{base}/openai/v1/chat/completions")).body(()).unwrap();
     let date = said("x-amz-date").parse().unwrap();
     let digest = ring::digest::digest(&ring::digest::SHA256, said("body").as_bytes());
-    crate::server::signature::sign(&mut again, digest.as_ref(), &keys, date).unwrap();
+    crate::server::upstream::sigv4::sign(&mut again, digest.as_ref(), &keys, date).unwrap();
     assert_eq!(again.headers()["authorization"], said("authorization"));
 }
 

@@ -1,7 +1,7 @@
 //! Requests that an upstream says over HTTP/2 it did not look at (RFC 9113, 8.7).
 
 use super::routing::more;
-use super::secured::{Folder, certified};
+use super::tls_and_credentials::{Folder, certified};
 use super::*;
 
 use std::io;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::super::tls::Tls;
+use crate::server::downstream::tls::Tls;
 
 /// What HTTP/2 begins with, and its frames as they lie on the wire: length, type, flags, stream, payload.
 const PREFACE: usize = 24;

@@ -65,7 +65,7 @@ impl Nginx {
     }
 }
 
-/// The number of threads on which quotum serves its proxy port (src/server/threads.rs).
+/// The number of threads on which quotum serves its proxy port (src/server/downstream/workers.rs).
 fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().min(16))
 }

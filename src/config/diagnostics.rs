@@ -1,0 +1,209 @@
+//! The messages about a file: what is wrong with it and what to write instead, or how it was understood.
+//!
+//! Knows the messages of the YAML library. Must not know which values are right. The invariant it keeps: a value that
+//! may be a key is never repeated.
+
+use std::borrow::Cow;
+
+use serde::de::DeserializeOwned;
+use serde_saphyr::{DuplicateKeyPolicy, Error, Location};
+
+use super::{Deployment, Failing, Problem, location, yaml};
+
+/// The most mistakes that are reported at once.
+const MOST: usize = 20;
+
+/// In a text of more bytes, only the first mistake is reported, by line and column. Each further mistake, and each
+/// field's path, would cost another pass over the text.
+const LARGE: usize = 1 << 20;
+
+/// Names that other programs have for a field, and what to write here.
+const ELSEWHERE: [(&str, &str); 13] = [
+    ("num_retries", "retries"),
+    ("max_retries", "retries"),
+    ("allowed_fails", "allowed_failures"),
+    ("cooldown_time", "cooldown: 30s"),
+    ("alias", "aliases: [NAME]"),
+    ("tpm", "limits: [{ unit: tokens, amount: N, window: 60s }]"),
+    ("rpm", "limits: [{ unit: requests, amount: N, window: 60s }]"),
+    ("api_base", "upstream"),
+    ("base_url", "upstream"),
+    ("url", "upstream"),
+    ("endpoint", "upstream"),
+    ("key", "api_key"),
+    ("timeout", "timeouts: { first_byte: 60s, idle: 60s }"),
+];
+
+/// Reads a text of quotum's own format. If the YAML library does not understand it, returns all mistakes.
+pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Result<T, Vec<Problem>> {
+    let options = yaml::options(text, DuplicateKeyPolicy::Error);
+    let mut problems = Vec::new();
+    let mut rest = Cow::from(text);
+    while problems.len() < MOST {
+        let read: Result<Option<T>, _> = serde_saphyr::from_str_with_options(&rest, options.clone());
+        let error = match read {
+            Ok(file) if problems.is_empty() => return Ok(file.unwrap_or_default()),
+            Ok(_) => break,
+            Err(error) => error,
+        };
+        let at = error.location().filter(|at| at.line() > 0);
+        let problem = problem(&rest, name, &error, at);
+        if problems.contains(&problem) {
+            break;
+        }
+        problems.push(problem);
+        if text.len() > LARGE {
+            break;
+        }
+        if at.is_some_and(|at| foreign(&rest, at.line()).is_some()) {
+            // What follows is misread because of it.
+            break;
+        }
+        // The library stops at the first mistake. So it gets the text again without that field, if the line is a
+        // field's.
+        match at.and_then(|at| without(&rest, at)) {
+            Some(shorter) => rest = shorter.into(),
+            None => break,
+        }
+    }
+    Err(problems)
+}
+
+fn problem(text: &str, name: &str, error: &Error, at: Option<Location>) -> Problem {
+    use Error::{DuplicateMappingKey, SerdeUnknownField};
+    let place = at.map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line(), at.column()));
+    let is_name = matches!(error.without_snippet(), SerdeUnknownField { .. } | DuplicateMappingKey { .. });
+    let path = |at| if text.len() > LARGE { Some("(this line)".into()) } else { location::field_at(text, at, is_name) };
+    let field = at.and_then(path).unwrap_or_else(|| "(the file)".into());
+    let message = plain(&yaml::message(error), &field);
+    let message = at.and_then(|at| foreign(text, at.line())).unwrap_or(message);
+    Problem { place, field, message, unreadable: false }
+}
+
+/// Returns what is wrong if this line or one beside it was copied from a page, or typed as in other formats. A value that runs
+/// into a tab is reported at its own line, before the tab's.
+pub(super) fn foreign(text: &str, line: u64) -> Option<String> {
+    let last = usize::try_from(line).ok()?;
+    let mut lines = text.lines().enumerate().take(last + 1).skip(last.saturating_sub(2)).collect::<Vec<_>>();
+    lines.reverse();
+    lines.into_iter().find_map(|(number, line)| {
+        let indent = &line[..line.len() - line.trim_start().len()];
+        let what = match line {
+            _ if line.contains(['\u{a0}', '\u{3000}', '\u{202f}']) => {
+                "holds a space that is none to YAML, as pages have them; type it anew"
+            }
+            _ if indent.contains('\t') => "begins with a tab; write spaces",
+            _ if line.starts_with("```") => "is Markdown's and no YAML; take it out",
+            _ => return None,
+        };
+        Some(format!("line {} {what}", number + 1))
+    })
+}
+
+/// Returns a text without the field that begins on a line, and without its value.
+fn without(text: &str, at: Location) -> Option<String> {
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    let first = usize::try_from(at.line()).ok()?.checked_sub(1)?;
+    let line = lines.get(first)?;
+    let name = line.trim_start().trim_start_matches("- ").split(':').next()?;
+    let depth = line.find(name)?;
+    let is_field = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    // A field with a bracket that is closed on a later line cannot be cut out.
+    if !is_field || line.matches(['[', '{']).count() != line.matches([']', '}']).count() {
+        return None;
+    }
+    let kept = line[..depth].trim_end().to_owned();
+    lines[first] = kept;
+    for line in &mut lines[first + 1..] {
+        let indent = line.len() - line.trim_start().len();
+        if !line.trim().is_empty() && indent <= depth {
+            break;
+        }
+        line.clear();
+    }
+    Some(lines.join("\n"))
+}
+
+/// Returns a message of the YAML library in plainer words, with what to write.
+pub(super) fn plain(message: &str, field: &str) -> String {
+    let name = field.rsplit('.').next().unwrap_or(field);
+    if message.starts_with("invalid i64") || message.starts_with("invalid u64") || message.starts_with("invalid f64") {
+        return "is no number; write its digits alone: 100000".into();
+    }
+    if message.starts_with("expected sequence start") {
+        return "is no list; write [ ... ], or its elements one a line behind dashes".into();
+    }
+    if message.starts_with("expected mapping start") {
+        return match field {
+            "(the file)" => "begins with no field; write deployments: and below it what is served".into(),
+            _ => "has no fields; write { name: value }, or its fields one a line below it".into(),
+        };
+    }
+    if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
+        return "is the end of a number with a comma; write its digits alone: 100000".into();
+    }
+    if message.starts_with("duplicate mapping key") {
+        return "duplicate: it stands twice; keep one".into();
+    }
+    let Some((_, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
+    let other = ELSEWHERE
+        .iter()
+        .find(|(other, right)| *other == name && known.contains(right.split(':').next().unwrap_or_default()));
+    if let Some((_, right)) = other {
+        return format!("{message}; write {right}");
+    }
+    let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_alike(known, name));
+    alike.map_or_else(|| message.to_owned(), |known| format!("{message}; did you mean {known}?"))
+}
+
+/// Returns whether two names differ by one letter: another one, a missing one or an additional one.
+pub(super) fn is_alike(one: &str, other: &str) -> bool {
+    let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
+    let same = short.bytes().zip(long.bytes()).take_while(|(one, other)| one == other).count();
+    short.len() > 2
+        && match long.len() - short.len() {
+            0 => short.bytes().skip(same + 1).eq(long.bytes().skip(same + 1)),
+            1 => short.bytes().skip(same).eq(long.bytes().skip(same + 1)),
+            _ => false,
+        }
+}
+
+/// Returns a line about a deployment. It never holds a key, nor the query of the address.
+pub(super) fn understood(deployment: &Deployment) -> String {
+    let Deployment { id, model, upstream, upstream_model, quotas, access, api_key, .. } = deployment;
+    let host = upstream.authority().map_or("", |authority| authority.as_str());
+    let address = format!("{}://{host}{}", upstream.scheme_str().unwrap_or_default(), upstream.path());
+    let provider = access.provider.as_ref().map(|provider| format!(" ({provider})")).unwrap_or_default();
+    let name = upstream_model.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
+    let limits: Vec<String> =
+        quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string).collect();
+    let limits = if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") };
+    let key = match (&access.token, &access.aws, api_key) {
+        (Some(source), ..) => format!(", {source}"),
+        (None, Some(_), _) => ", AWS access keys".to_owned(),
+        (None, None, Some(_)) => String::new(),
+        (None, None, None) => ", no key".to_owned(),
+    };
+    let output = deployment.counting.output;
+    let weight = if deployment.is_output_weight_assumed {
+        format!(", output tokens count {output}x (assumed for an unknown model; set `weights.output`)")
+    } else if output != 1 || deployment.provider.weighs_by_model() {
+        format!(", output tokens count {output}x")
+    } else {
+        String::new()
+    };
+    let failover = failover(&deployment.failing);
+    let guarantees = deployment.classes.guarantees();
+    let guarantees: String = guarantees.map(|(class, percent)| format!(", {percent}% guaranteed to {class}")).collect();
+    format!("  {model}: {address}{provider}{name}{key}, {limits}{guarantees}{weight}{failover} [{id}]")
+}
+
+/// Returns the retry, cooldown and fallback settings that are not the default.
+fn failover(Failing { retries, retries_after, allowed, cooldown, fallbacks }: &Failing) -> String {
+    let mut parts = Vec::from_iter((*retries > 0).then(|| format!(", retries {retries}")));
+    parts.extend(retries_after.iter().map(|(status, retries)| format!(", retries after {status}: {retries}")));
+    parts.extend(allowed.map(|allowed| format!(", allowed failures {allowed}")));
+    parts.extend(cooldown.map(|cooldown| format!(", cooldown {cooldown:?}")));
+    parts.extend((!fallbacks.is_empty()).then(|| format!(", falls back to {}", fallbacks.join(" then "))));
+    parts.concat()
+}

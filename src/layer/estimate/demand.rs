@@ -1,0 +1,115 @@
+//! Upper bound and estimate of what one request uses of its callers' token limits.
+//!
+//! Both depend only on the request and the configuration, so one caller's traffic never changes what another reserves.
+
+use super::meter::{Meter, Metering, Reserve};
+use super::prompt_bound::Prompts;
+use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
+use crate::layer::dialect::{Call, Sight};
+use crate::layer::tokenizer::Tokenizer;
+use crate::layer::tuning::{AT_FIRST, DOUBT, FIRST_OUTPUT, SMALL};
+use crate::{Claim, Quota, Unit};
+
+/// The units that count tokens.
+const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
+
+/// What a request may use at any of the deployments that may serve it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Demand {
+    /// The upper bound of the prompt.
+    pub(in crate::layer) prompt: u64,
+    expected_prompt: u64,
+    /// The prompt can hardly have fewer tokens.
+    least_prompt: u64,
+    /// The most tokens of one choice: `max_tokens`, or else the deployments' `default_max_tokens`.
+    cap: u64,
+    /// Whether the request sets `max_tokens`. Otherwise its output has no true bound.
+    pub(in crate::layer) is_capped: bool,
+    choices: u64,
+    /// Whether one of the deployments has `reserve: bound`.
+    pub(in crate::layer) is_strict: bool,
+    /// Whether the request only counts tokens, which costs nothing.
+    pub(in crate::layer) is_free: bool,
+}
+
+/// The most that one request can reserve in a caller's limits, for each unit.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::layer) struct Room(Claim);
+
+impl Room {
+    pub(in crate::layer) fn of(quotas: impl Iterator<Item = Quota>) -> Self {
+        let unlimited = Claim::prompt_and_output(u64::MAX, u64::MAX);
+        let slices = quotas.filter_map(Quota::for_callers).filter(|slice| slice.unit() != Unit::Requests);
+        Self(
+            slices
+                .fold(unlimited, |room, slice| room.with(slice.unit(), slice.amount().min(room.amount(slice.unit())))),
+        )
+    }
+
+    pub(in crate::layer) fn limits_tokens(self) -> bool {
+        TOKENS.iter().any(|unit| self.0.amount(*unit) < u64::MAX)
+    }
+
+    pub(in crate::layer) fn fits(self, claim: Claim) -> bool {
+        TOKENS.iter().all(|unit| claim.amount(*unit) <= self.0.amount(*unit))
+    }
+
+    /// Returns whether a claim is at most 5% of every token limit.
+    pub(in crate::layer) fn is_small(self, claim: Claim) -> bool {
+        TOKENS.iter().all(|unit| claim.amount(*unit) <= self.0.amount(*unit) / SMALL)
+    }
+
+    /// Returns the room for a prompt or an output, which `unit` and the total both limit.
+    fn for_part(self, unit: Unit) -> u64 {
+        self.0.amount(unit).min(self.0.amount(Unit::Tokens))
+    }
+}
+
+impl Demand {
+    /// Returns the demand of a request that any of these deployments may serve. Without any, the defaults apply.
+    pub fn new<'a>((call, prompts): (&Call, &Prompts), deployments: impl IntoIterator<Item = &'a Meter>) -> Self {
+        let (mut prompt, mut default_cap, mut is_strict) = (None, None, false);
+        for meter in deployments {
+            prompt = prompt.max(Some(meter.prompt_bound(prompts)));
+            default_cap = default_cap.max(Some(meter.terms().default_max_tokens));
+            is_strict |= meter.terms().reserve == Reserve::Bound;
+        }
+        let prompt = prompt.unwrap_or_else(|| prompts.by(Tokenizer::Bytes));
+        let sizes = prompts.sizes(Sight::default());
+        let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
+        Self {
+            prompt,
+            expected_prompt: sizes.expected(&FIRST_DENSITIES).min(prompt),
+            least_prompt: sizes.tokens.saturating_add(text - text / DOUBT),
+            cap: call.cap.or(default_cap).unwrap_or(Metering::default().default_max_tokens),
+            is_capped: call.cap.is_some(),
+            choices: call.choices,
+            is_strict,
+            is_free: prompts.are_only_counted(),
+        }
+    }
+
+    /// Returns the most tokens of all choices together.
+    pub(in crate::layer) fn output(&self) -> u64 {
+        self.cap.saturating_mul(self.choices)
+    }
+
+    /// Returns what the request reserves unless it may reserve an estimate.
+    ///
+    /// Without `max_tokens` there is no true bound to keep. So by default a choice counts at most 5% of the limit, which
+    /// leaves room for concurrent requests under small limits.
+    pub(in crate::layer) fn bound(&self, room: Room) -> Claim {
+        let cap = match self.is_capped || self.is_strict {
+            true => self.cap,
+            false => self.cap.min(room.for_part(Unit::OutputTokens) / SMALL).max(1),
+        };
+        Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
+    }
+
+    /// Returns what the request is expected to use. That exceeds the room only if the prompt can hardly fit.
+    pub(in crate::layer) fn estimate(&self, room: Room) -> Claim {
+        let output = (room.for_part(Unit::OutputTokens) / AT_FIRST).clamp(1, FIRST_OUTPUT).min(self.cap);
+        let estimate = Claim::prompt_and_output(self.expected_prompt, output.saturating_mul(self.choices));
+        if self.least_prompt <= room.for_part(Unit::InputTokens) { estimate.each(room.0, u64::min) } else { estimate }
+    }
+}

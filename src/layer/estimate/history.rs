@@ -1,0 +1,309 @@
+//! What a deployment's answers have used, and what is expected of the next one.
+//!
+//! Knows the last thousand answers. Must not know limits or requests. The invariant it keeps: an expectation is never
+//! below the mean of the answers it was learned from, so that answers go beyond it by chance and not as a rule.
+//!
+//! Short answers end first and make room for others, so most of the requests that are in flight when a window ends have
+//! long answers. A mean of all answers, or their 90th percentile, would be too little for those. So each answer counts
+//! with the cube of its length (docs/decisions/0028).
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
+use crate::layer::tuning::{
+    FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, GUESSED, GUESSED_PROMPT, HISTORY, MIN_HISTORY, RELEARN_EVERY,
+};
+
+/// The usage of one answer, as far as it is learned from.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::layer) struct Used {
+    /// The upper bound of its prompt.
+    pub(in crate::layer) bound: u64,
+    /// The tokens that its prompt was charged.
+    pub(in crate::layer) prompt: u64,
+    /// The tokens of one of its choices; `None` if its API has no output.
+    pub(in crate::layer) output: Option<u64>,
+}
+
+/// What answers use in the mean.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(in crate::layer) struct Mean {
+    /// The tokens of one choice.
+    pub(in crate::layer) output: u64,
+    /// How many tokens a prompt is charged for each token of its bound.
+    pub(in crate::layer) density: f64,
+}
+
+/// What is known of a deployment's answers.
+#[derive(Debug)]
+pub(in crate::layer) struct Experience {
+    answers: Mutex<Answers>,
+    /// The first guess of an output.
+    guess: u64,
+    /// The 90th percentile of the outputs, or zero before there are enough.
+    long_output: AtomicU64,
+    output: AtomicU64,
+    /// Each as the bits of an `f64`.
+    densities: [AtomicU64; KINDS.len()],
+}
+
+#[derive(Clone, Debug, Default)]
+struct Answers {
+    ring: Vec<(Used, Option<Sample>)>,
+    seen: u64,
+    outputs: Cubed,
+    prompts: [Cubed; KINDS.len()],
+    /// The plain sums of outputs, of prompts and of their bounds.
+    sums: [i128; 3],
+}
+
+impl Answers {
+    fn push(&mut self, used: (Used, Option<Sample>)) {
+        match self.ring.get_mut((self.seen % HISTORY as u64) as usize) {
+            Some(place) => {
+                let oldest = std::mem::replace(place, used);
+                self.count(-1, oldest);
+            }
+            None => self.ring.push(used),
+        }
+        self.count(1, used);
+        self.seen += 1;
+    }
+
+    /// Returns as how many answers a first guess counts.
+    fn guessed(&self) -> f64 {
+        if self.ring.len() == HISTORY { 0.0 } else { GUESSED }
+    }
+
+    fn long_output(&self) -> Option<u64> {
+        let mut outputs = Vec::with_capacity(self.ring.len());
+        outputs.extend(self.ring.iter().filter_map(|(used, _)| used.output));
+        let place = (outputs.len() >= MIN_HISTORY).then(|| outputs.len() * 9 / 10)?;
+        Some((*outputs.select_nth_unstable(place).1).max(1))
+    }
+
+    fn count(&mut self, times: i128, (used, sample): (Used, Option<Sample>)) {
+        self.outputs.add(times, used.output.unwrap_or(0), 1);
+        if let Some(Sample { kind, tokens, size }) = sample {
+            self.prompts[kind as usize].add(times, tokens, size);
+        }
+        for (sum, amount) in self.sums.iter_mut().zip([used.output.unwrap_or(0), used.prompt, used.bound]) {
+            *sum += times * i128::from(amount);
+        }
+    }
+}
+
+/// The sums of uses and of their measures, where every use counts with its cube. They are exact, so that one can be taken out again.
+#[derive(Clone, Debug, Default)]
+struct Cubed {
+    used: i128,
+    measured: i128,
+}
+
+impl Cubed {
+    /// A thousand fourth powers of this fit into a sum. No answer uses as much.
+    const LARGEST: u64 = 1 << 29;
+
+    fn add(&mut self, times: i128, amount: u64, measure: u64) {
+        let [amount, measure] = [amount, measure].map(|number| i128::from(number.min(Self::LARGEST)));
+        let weight = times * amount.pow(3);
+        self.used += weight * amount;
+        self.measured += weight * measure;
+    }
+
+    /// Returns how much was used for each unit of the measure, with so many guessed uses among them.
+    fn with(&self, times: f64, amount: f64, measure: f64) -> Option<f64> {
+        let weight = times * amount.powi(3);
+        let measured = self.measured as f64 + weight * measure;
+        (measured > 0.0).then(|| (self.used as f64 + weight * amount) / measured)
+    }
+}
+
+impl Experience {
+    /// Returns an experience that is only this guess of an output.
+    pub(in crate::layer) fn new(guess: u64) -> Self {
+        Self {
+            answers: Mutex::default(),
+            guess,
+            long_output: AtomicU64::new(0),
+            output: guess.into(),
+            densities: FIRST_DENSITIES.map(|density| density.to_bits().into()),
+        }
+    }
+
+    /// Takes over what another one has learned.
+    pub(in crate::layer) fn take_over(&self, before: &Self) {
+        let answers = before.lock().clone();
+        if !answers.ring.is_empty() {
+            self.look_at(&answers);
+            *self.lock() = answers;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Answers> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the 90th percentile of the outputs, once there are enough.
+    pub(in crate::layer) fn long_output(&self) -> Option<u64> {
+        let output = self.long_output.load(Ordering::Relaxed);
+        (output > 0).then_some(output)
+    }
+
+    /// Returns the tokens that one choice of the next answer is expected to have.
+    pub(in crate::layer) fn output(&self) -> u64 {
+        self.output.load(Ordering::Relaxed)
+    }
+
+    /// Returns what is expected of the next prompt.
+    pub(in crate::layer) fn densities(&self) -> Densities {
+        self.densities.each_ref().map(|density| f64::from_bits(density.load(Ordering::Relaxed)))
+    }
+
+    /// Returns what answers use in the mean. Nothing is reserved by it.
+    pub(in crate::layer) fn mean(&self) -> Mean {
+        let answers = self.lock();
+        let ([outputs, prompts, bounds], count) = (answers.sums.map(|sum| sum as f64), answers.ring.len() as f64);
+        let output = (outputs + GUESSED * FIRST_MEAN_OUTPUT as f64) / (count + GUESSED);
+        let density = (prompts + GUESSED_PROMPT * FIRST_MEAN_DENSITY) / (bounds + GUESSED_PROMPT);
+        Mean { output: output as u64, density }
+    }
+
+    /// Returns a long output, up to `most`, for a request that waits behind so many answers in flight, from the first answer on.
+    ///
+    /// The first answers to end are the short ones. So it is up to ten times as much while only one in ten has ended. With fewer
+    /// than [`MIN_HISTORY`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers. What the
+    /// factor adds shrinks to nothing at half of `most`, because an answer of that length is no short one.
+    pub(in crate::layer) fn long_output_behind(&self, in_flight: u64, most: u64) -> Option<u64> {
+        let answers = self.lock();
+        let longest = || answers.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
+        let output = self.long_output().or_else(longest)?.max(1) as f64;
+        let ended = answers.seen as f64;
+        let factor = (1.0 + in_flight as f64 / ended).max((MIN_HISTORY as f64 / ended).sqrt());
+        let shortness = (1.0 - 2.0 * output / most as f64).max(0.0);
+        Some(((output + output * (factor - 1.0) * shortness).round() as u64).min(most))
+    }
+
+    /// Remembers an answer to a prompt of these sizes.
+    pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
+        let sample = sizes.sample(used.prompt, &self.densities());
+        let mut answers = self.lock();
+        answers.push((used, sample));
+        if answers.seen <= MIN_HISTORY as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
+            self.look_at(&answers);
+        } else if sample.is_some_and(|sample| sample.kind != Kind::Text) {
+            // They may be too rare to wait for more.
+            self.look_at_prompts(&answers);
+        }
+    }
+
+    fn look_at(&self, answers: &Answers) {
+        if let Some(long_output) = answers.long_output() {
+            self.long_output.store(long_output, Ordering::Relaxed);
+        }
+        let output = answers.outputs.with(answers.guessed(), self.guess as f64, 1.0).unwrap_or(0.0);
+        // Less a rounding error, so that answers which are all alike give their length.
+        self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
+        self.look_at_prompts(answers);
+    }
+
+    fn look_at_prompts(&self, answers: &Answers) {
+        let guessed = answers.guessed();
+        for ((known, first), density) in answers.prompts.iter().zip(FIRST_DENSITIES).zip(&self.densities) {
+            density.store(
+                known.with(guessed, first * GUESSED_PROMPT, GUESSED_PROMPT).unwrap_or(first).to_bits(),
+                Ordering::Relaxed,
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn experience() -> Experience {
+        Experience::new(100)
+    }
+
+    fn text(experience: &Experience, used: Used) {
+        experience.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] });
+    }
+
+    /// Returns the output that is expected, and the density of text.
+    fn expected(experience: &Experience) -> (u64, f64) {
+        (experience.output(), experience.densities()[Kind::Text as usize])
+    }
+
+    fn learn(experience: &Experience, count: usize, output: u64) {
+        (0..count).for_each(|_| text(experience, Used { bound: 4_000, prompt: 1_000, output: Some(output) }));
+    }
+
+    #[test]
+    fn the_first_answers_move_a_guess_and_a_thousand_replace_it() {
+        let experience = experience();
+        assert_eq!(expected(&experience), (100, 0.3));
+        learn(&experience, 1, 400);
+        assert!((300..400).contains(&experience.output()), "{:?}", expected(&experience));
+        learn(&experience, 18, 10);
+        assert!(experience.output() > 300 && experience.long_output().is_none());
+        learn(&experience, 1, 10);
+        assert_eq!(experience.long_output(), Some(10));
+        learn(&experience, 1_000, 10);
+        assert_eq!(expected(&experience), (10, 0.25));
+    }
+
+    #[test]
+    fn answers_in_flight_are_taken_to_be_longer_only_after_short_ones() {
+        let behind = |ended, output, in_flight| {
+            let experience = experience();
+            learn(&experience, ended, output);
+            experience.long_output_behind(in_flight, 4_000)
+        };
+        assert_eq!([behind(0, 0, 9), behind(5, 20, 0), behind(20, 20, 0)], [None, Some(40), Some(20)]);
+        let outputs = [20, 1_000, 2_000, 3_000, 5_000].map(|output| behind(20, output, 40));
+        assert_eq!(outputs, [60, 2_000, 2_000, 3_000, 4_000].map(Some));
+        assert_eq!(behind(1, 1_000, u64::MAX), Some(4_000));
+    }
+
+    #[test]
+    fn a_few_long_answers_count_for_what_they_use() {
+        let experience = experience();
+        learn(&experience, 92, 100);
+        learn(&experience, 20, 8_000);
+        // The 90th percentile would be 100 with eight of them; the mean is 732.
+        assert!((7_900..=8_000).contains(&experience.output()), "{:?}", expected(&experience));
+    }
+
+    #[test]
+    fn only_the_last_thousand_answers_count() {
+        let experience = experience();
+        learn(&experience, 1_000, 900);
+        learn(&experience, 896, 5);
+        assert_eq!(experience.long_output(), Some(900));
+        learn(&experience, 112, 5);
+        assert_eq!((experience.long_output(), experience.output()), (Some(5), 5));
+    }
+
+    #[test]
+    fn the_largest_numbers_leave_no_trace() {
+        let experience = experience();
+        (0..1_008).for_each(|_| text(&experience, Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
+        assert_eq!(expected(&experience), (Cubed::LARGEST, 1.0));
+        learn(&experience, 1_008, 7);
+        assert_eq!(expected(&experience), (7, 0.25));
+    }
+
+    #[test]
+    fn large_prompts_decide_how_dense_prompts_are() {
+        let experience = experience();
+        for _ in 0..50 {
+            text(&experience, Used { bound: 16, prompt: 8, output: None });
+            text(&experience, Used { bound: 80_000, prompt: 20_000, output: None });
+        }
+        assert!((expected(&experience).1 - 0.25).abs() < 0.001);
+        // Nothing is known of outputs.
+        assert_eq!((experience.output(), experience.long_output()), (100, None));
+    }
+}

@@ -1,0 +1,481 @@
+//! How much is reserved for a request.
+//!
+//! Knows limits, what a request may use at most (docs/algorithm.md section 4), and what answers have used. Must not
+//! know HTTP, or what becomes of a reservation. The invariant it keeps: a guess refuses no request that may fit.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::history::{Experience, Used};
+use super::in_flight::{Flight, Load};
+use super::prompt_bound::Prompts;
+use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
+use crate::layer::dialect::{Call, Sight};
+use crate::layer::provider::accounting::Counting;
+use crate::layer::tokenizer::Tokenizer;
+use crate::layer::tuning::{AT_FIRST, DOUBT, FIRST_OUTPUT, SMALL, UNSEEN};
+use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
+
+/// The claim of a request that only counts tokens.
+pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests, 0);
+
+/// How much is reserved for a request's output.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reserve {
+    /// As [`Reserve::Bound`] where the request names a cap and as [`Reserve::Learned`] where it
+    /// names none, if that is at most a twentieth of each limit. Of a larger request what this
+    /// deployment's prompts and answers are known to use, and of output limits always.
+    #[default]
+    Auto,
+    /// The largest cap, or [`Metering::default_max_tokens`].
+    Bound,
+    /// The 90th percentile of this deployment's last 1,000 outputs, once there are 20.
+    Learned,
+}
+
+/// What a response without authoritative usage is charged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unreported {
+    /// Everything that was reserved.
+    #[default]
+    Reserved,
+    /// The prompt's bound and what could be counted in the response.
+    Counted,
+}
+
+/// How a deployment's requests are metered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Metering {
+    /// How much is reserved for a request's output.
+    pub reserve: Reserve,
+    /// What a response without authoritative usage is charged.
+    pub unreported: Unreported,
+    /// The tokens of one output if a request names no cap and nothing was learned yet.
+    pub default_max_tokens: u64,
+    /// How much a prompt token counts that was read from the provider's cache: with `None` as much as any other, with
+    /// [`Portion::ZERO`] nothing. Providers differ in this: Anthropic leaves such tokens out of the limits of most
+    /// models.
+    pub cached_input: Option<Portion>,
+    /// How the text of a prompt is counted: by default with its bytes, which are some four times its tokens. A
+    /// tokenizer must be the upstream's, or the result is no upper bound.
+    pub tokenizer: Tokenizer,
+}
+
+impl Default for Metering {
+    /// Returns [`Reserve::Auto`], [`Unreported::Reserved`], 4,096 tokens, no weight and bytes.
+    fn default() -> Self {
+        Self {
+            reserve: Reserve::Auto,
+            unreported: Unreported::Reserved,
+            default_max_tokens: 4_096,
+            cached_input: None,
+            tokenizer: Tokenizer::Bytes,
+        }
+    }
+}
+
+/// Decides how much is reserved for a deployment's requests, and learns from their answers.
+#[derive(Debug)]
+pub struct Meter {
+    metering: Metering,
+    counting: Counting,
+    sight: Sight,
+    mode: Mode,
+    quotas: Vec<Quota>,
+    experience: Experience,
+    pub(in crate::layer) flight: Arc<Flight>,
+}
+
+impl Meter {
+    /// Returns the meter of a deployment in this mode, with these quotas.
+    pub fn new(metering: Metering, mode: Mode, quotas: Vec<Quota>) -> Self {
+        let outputs = quotas.iter().filter(|quota| matches!(quota.unit(), Unit::Tokens | Unit::OutputTokens));
+        let first = outputs.map(|quota| mode.largest(quota.largest_claim()) / AT_FIRST).min().unwrap_or(u64::MAX);
+        let first = first.min(FIRST_OUTPUT).min(metering.default_max_tokens).max(1);
+        Self {
+            metering,
+            counting: Counting::default(),
+            sight: Sight::default(),
+            mode,
+            quotas,
+            experience: Experience::new(first),
+            flight: Arc::default(),
+        }
+    }
+
+    /// Returns the meter of a handle's deployment.
+    pub fn of(handle: &Handle, metering: Metering) -> Self {
+        Self::new(metering, handle.policy().mode, handle.quotas().collect())
+    }
+
+    /// Returns the meter of a provider that counts otherwise than by what was used.
+    pub fn counting(self, counting: Counting) -> Self {
+        Self { counting, ..self }
+    }
+
+    /// Returns the meter of a model that its upstream calls so. If that name is known, images count by it, too.
+    pub fn of_model(self, model: &str) -> Self {
+        Self { sight: Sight::of(model), ..self }
+    }
+
+    /// Returns the meter with everything that an earlier one has learnt of the same deployment.
+    pub fn after(mut self, before: Option<&Self>) -> Self {
+        if let Some(before) = before {
+            self.experience.take_over(&before.experience);
+            self.flight = Arc::clone(&before.flight);
+        }
+        self
+    }
+
+    /// Returns how requests are metered.
+    pub(in crate::layer) const fn terms(&self) -> &Metering {
+        &self.metering
+    }
+
+    /// Returns how the provider counts.
+    pub(in crate::layer) const fn counts(&self) -> Counting {
+        self.counting
+    }
+
+    /// Learns from an answer.
+    pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
+        self.experience.learn(used, sizes);
+    }
+
+    pub(in crate::layer) fn sizes(&self, prompts: &Prompts) -> Sizes {
+        prompts.sizes(self.sight)
+    }
+
+    /// Returns the tokenizer that prompts must be counted with: none, which is bytes, if no limit counts their tokens.
+    pub fn tokenizer(&self) -> Tokenizer {
+        match self.quotas.iter().any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens)) {
+            true => self.metering.tokenizer,
+            false => Tokenizer::Bytes,
+        }
+    }
+
+    /// Returns the tokenizer of the deployment's model, which callers' token limits need in any case.
+    pub const fn model_tokenizer(&self) -> Tokenizer {
+        self.metering.tokenizer
+    }
+
+    /// Returns the upper bound of a prompt at this deployment.
+    pub(in crate::layer) fn prompt_bound(&self, prompts: &Prompts) -> u64 {
+        prompts.bound(self.metering.tokenizer, self.sight)
+    }
+
+    /// Returns the claim that is reserved for a request.
+    pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
+        self.claim_by(call, prompts, self.experience.long_output())
+    }
+
+    /// Returns the same, where an answer without a cap is taken to have `long_output` tokens if that is known.
+    fn claim_by(&self, call: &Call, prompts: &Prompts, long_output: Option<u64>) -> Claim {
+        if prompts.are_only_counted() {
+            return NOTHING;
+        }
+        let prompt = self.prompt(prompts);
+        let most = call.cap.map(|cap| cap.saturating_mul(call.choices));
+        let claim = self.used(call, prompt, most, long_output);
+        // Providers estimate the prompt from its text, too.
+        let asked = |prompt| self.counting.asked(prompt, most.unwrap_or(0));
+        match asked(prompt.estimated).zip(asked(prompt.least)) {
+            Some((asked, least)) => claim.with(Unit::Tokens, tried(asked, least, self.room(&[Unit::Tokens]))),
+            None => claim,
+        }
+    }
+
+    /// Returns how much the requests in flight at this pod would refund if they used nothing.
+    pub fn refundable(&self) -> Claim {
+        let reserved = self.flight.sum().reserved;
+        reserved.each(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
+    }
+
+    /// Returns what is known of a request that does not fit now, for [`Acquire::in_bursts`](crate::Acquire::in_bursts).
+    pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
+        let (mean, in_flight) = (self.experience.mean(), self.flight.sum());
+        let most = self.metering.default_max_tokens.max(self.experience.long_output().unwrap_or(0));
+        let long_output = self.experience.long_output_behind(in_flight.choices, most);
+        let claim = self.claim_by(call, prompts, long_output);
+        let likely = |Load { reserved, bound, choices }| {
+            let used =
+                Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
+            self.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).each(reserved, u64::min)
+        };
+        Outlook {
+            claim,
+            likely: likely(Load { reserved: claim, bound: call.prompt, choices: call.choices }),
+            back: in_flight.reserved.each(likely(in_flight), u64::saturating_sub),
+        }
+    }
+
+    /// Returns the claim of what a request may use.
+    fn used(&self, call: &Call, prompt: Tokens, most: Option<u64>, long_output: Option<u64>) -> Claim {
+        let output = match (self.metering.reserve, most) {
+            (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
+            (Reserve::Bound | Reserve::Auto, Some(most)) => most,
+            (Reserve::Learned, _) | (Reserve::Auto, None) => {
+                let estimate = long_output.unwrap_or(self.metering.default_max_tokens).saturating_mul(call.choices);
+                self.fitting(prompt.bound, most.map_or(estimate, |most| most.min(estimate)))
+            }
+        };
+        let claim = self.counting.claim(prompt.bound, output);
+        if self.metering.reserve != Reserve::Auto {
+            return claim;
+        }
+        let expected = self.expected(call, prompt, most);
+        // Output limits count generated tokens and not caps, so the expected output is reserved.
+        let output = expected.amount(Unit::OutputTokens);
+        if self.is_small(&claim) { claim.with(Unit::OutputTokens, output) } else { expected }
+    }
+
+    /// Returns whether a reservation is at most a twentieth of every limit.
+    fn is_small(&self, claim: &Claim) -> bool {
+        self.quotas.iter().all(|quota| match quota.unit() {
+            unit @ (Unit::Tokens | Unit::InputTokens) => claim.amount(unit) <= quota.amount() / SMALL,
+            Unit::Requests | Unit::OutputTokens => true,
+        })
+    }
+
+    /// Returns the claim that such a request is expected to use, by this deployment's answers.
+    fn expected(&self, call: &Call, prompt: Tokens, most: Option<u64>) -> Claim {
+        let prompt = tried(prompt.expected, prompt.least, self.room(&[Unit::Tokens, Unit::InputTokens]));
+        let output = self.experience.output().saturating_mul(call.choices).min(most.unwrap_or(u64::MAX));
+        let claim = self.counting.claim(prompt, self.fitting(prompt, output));
+        let held = self.counting.held(prompt, most.unwrap_or(0)).min(self.room(&[Unit::Tokens]));
+        claim.with(Unit::Tokens, claim.amount(Unit::Tokens).max(held))
+    }
+
+    fn prompt(&self, prompts: &Prompts) -> Tokens {
+        let (bound, sizes) = (self.prompt_bound(prompts), self.sizes(prompts));
+        let (learned, room) = (self.experience.densities(), self.room(&[Unit::Tokens, Unit::InputTokens]));
+        let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
+        // What was learned may be of other requests. It neither refuses one nor is charged for good.
+        let lower = |kind, learned: u64| learned.min(sizes.expected_of(kind, &FIRST_DENSITIES));
+        let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
+        let guessed = lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(room / SMALL);
+        let least = lower(Kind::Text, text).min(bound);
+        // What is unseen has no true bound, so what is known of it counts for small requests, too.
+        let unseen = unseen.min((room / UNSEEN).max(lower(Kind::Unseen, unseen)));
+        let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower(Kind::Unseen, unseen) } else { 0 };
+        Tokens {
+            bound: bound.saturating_add(beyond),
+            expected: sum(&[text, images, files, unseen]).min(bound.saturating_add(beyond)),
+            estimated: sum(&[text, images, guessed]).min(bound),
+            // Text that is read from the cache may count for nothing.
+            least: sum(&[if self.metering.cached_input.is_some() { 0 } else { least - least / DOUBT }]),
+        }
+    }
+
+    /// Returns the estimate, reduced if it would make the request too large for a limit: a guess must not refuse a
+    /// request that may fit.
+    fn fitting(&self, prompt: u64, estimate: u64) -> u64 {
+        let room = self.room(&[Unit::Tokens]).saturating_sub(prompt) / self.counting.output;
+        estimate.min(room).min(self.room(&[Unit::OutputTokens]))
+    }
+
+    /// Returns the largest claim that all limits of these units can ever admit.
+    fn room(&self, units: &[Unit]) -> u64 {
+        let of_units = self.quotas.iter().filter(|quota| units.contains(&quota.unit()));
+        of_units.map(|quota| self.mode.largest(quota.largest_claim())).min().unwrap_or(u64::MAX)
+    }
+}
+
+/// The tokens of a prompt at one deployment.
+#[derive(Clone, Copy, Debug)]
+struct Tokens {
+    bound: u64,
+    expected: u64,
+    /// What a provider counts that goes by the request alone.
+    estimated: u64,
+    /// It can hardly have fewer.
+    least: u64,
+}
+
+/// Returns an expected amount, reduced to the room that there is if the request may fit.
+fn tried(expected: u64, least: u64, room: u64) -> u64 {
+    if least <= room { expected.min(room) } else { expected }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::Margin;
+    use crate::layer::provider::accounting::Counted;
+
+    fn meter(reserve: Reserve) -> Meter {
+        meter_in(Mode::Strict, reserve)
+    }
+
+    fn meter_in(mode: Mode, reserve: Reserve) -> Meter {
+        metered(mode, reserve, [Quota::tokens(1_000).per_minute()])
+    }
+
+    fn metered<const N: usize>(mode: Mode, reserve: Reserve, quotas: [Quota; N]) -> Meter {
+        Meter::new(Metering { reserve, ..Metering::default() }, mode, quotas.into())
+    }
+
+    fn call(prompt: u64, cap: Option<u64>, choices: u64) -> Call {
+        Call { model: "m".into(), prompt, cap, choices, body: Bytes::new(), hide_usage: false }
+    }
+
+    fn claim(meter: &Meter, call: &Call) -> Claim {
+        meter.claim(call, &Prompts::new(call))
+    }
+
+    fn output(meter: &Meter, call: &Call) -> u64 {
+        claim(meter, call).amount(Unit::OutputTokens)
+    }
+
+    fn learn(meter: &Meter, count: usize, output: u64) {
+        let sizes = Sizes { tokens: 0, of: [400, 0, 0, 0] };
+        (0..count).for_each(|_| meter.learn(Used { bound: 400, prompt: 100, output: Some(output) }, &sizes));
+    }
+
+    #[test]
+    fn a_cap_is_the_bound_of_every_choice() {
+        assert_eq!(output(&meter(Reserve::Bound), &call(10, Some(50), 3)), 150);
+        assert_eq!(output(&meter(Reserve::Bound), &call(10, None, 1)), 4_096);
+    }
+
+    #[test]
+    fn a_small_request_keeps_its_bound_and_a_larger_one_what_is_known() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(10_000).per_minute()]);
+        // A twentieth of the limit, and a token more.
+        assert_eq!(claim(&meter, &call(200, Some(300), 1)).amount(Unit::Tokens), 500);
+        assert_eq!(claim(&meter, &call(201, Some(300), 1)).amount(Unit::Tokens), 61 + 200);
+        learn(&meter, 1_008, 150);
+        assert_eq!(claim(&meter, &call(200, Some(300), 1)).amount(Unit::Tokens), 500);
+        assert_eq!(claim(&meter, &call(204, Some(300), 1)).amount(Unit::Tokens), 51 + 150);
+        // Never more than the bound.
+        assert_eq!(claim(&meter, &call(2_000, Some(10), 2)).amount(Unit::Tokens), 500 + 20);
+    }
+
+    #[test]
+    fn many_callers_without_a_cap_fit_into_a_small_limit_at_once() {
+        for limit in [1_000, 4_000, 50_000, 80_000, 1_000_000] {
+            let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(limit).per_minute()]);
+            assert!(30 * claim(&meter, &call(limit / 200, None, 1)).amount(Unit::Tokens) <= limit, "{limit}");
+        }
+    }
+
+    #[test]
+    fn a_small_request_without_a_cap_reserves_the_default_until_twenty_answers_are_known() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
+        let tokens = |bytes: u64| claim(&meter, &call(bytes, None, 1)).amount(Unit::Tokens);
+        // A twentieth of the limit, and a token more.
+        assert_eq!([904, 905].map(tokens), [904 + 4_096, 272 + 500]);
+        learn(&meter, 19, 400);
+        assert_eq!(tokens(200), 200 + 4_096);
+        learn(&meter, 1, 400);
+        assert_eq!(tokens(200), 200 + 400);
+    }
+
+    #[test]
+    fn a_request_that_waits_trusts_answers_as_far_as_they_have_ended() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(1_000_000).per_minute()]);
+        let output = |cap| {
+            let call = call(200, cap, 1);
+            meter.outlook(&call, &Prompts::new(&call)).claim.amount(Unit::Tokens) - 200
+        };
+        assert_eq!(output(None), 4_096);
+        learn(&meter, 5, 100);
+        // Twice as much, less a twentieth of what is added: 100 is a twentieth of half of 4,096.
+        assert_eq!(output(None), 195);
+        learn(&meter, 15, 100);
+        assert_eq!(output(None), 100);
+        for (choices, expected) in [(60, 385), (10_000, 4_096)] {
+            meter.flight.begin(Load { reserved: NOTHING, bound: 0, choices });
+            assert_eq!((output(None), output(Some(3_000))), (expected, 3_000));
+        }
+    }
+
+    #[test]
+    fn what_is_in_flight_comes_back_also_after_a_reload_and_not_where_what_is_asked_counts() {
+        let (before, call) = (meter(Reserve::Bound), call(100, Some(300), 1));
+        let load = Load { reserved: claim(&before, &call), bound: 100, choices: 1 };
+        let back = |counted| {
+            let meter = meter(Reserve::Bound).counting(Counting { counted, output: 1 }).after(Some(&before));
+            meter.outlook(&call, &Prompts::new(&call)).back
+        };
+        before.flight.begin(load);
+        assert_eq!(back(Counted::Used), Claim::prompt_and_output(100 - 20, 300 - 16).with(Unit::Requests, 0));
+        assert_eq!(back(Counted::Asked).amount(Unit::Tokens), 0);
+        before.flight.end(load);
+        assert_eq!(back(Counted::Used), NOTHING);
+    }
+
+    #[test]
+    fn no_cap_is_reserved_against_an_output_limit() {
+        let quotas = [Quota::tokens(10_000_000).per_minute(), Quota::output_tokens(8_000).per_minute()];
+        let meter = metered(Mode::Strict, Reserve::Auto, quotas);
+        let claim = claim(&meter, &call(1_000, Some(32_000), 1));
+        assert_eq!((claim.amount(Unit::Tokens), claim.amount(Unit::OutputTokens)), (33_000, 160));
+        let bound = metered(Mode::Strict, Reserve::Bound, quotas);
+        assert_eq!(output(&bound, &call(1_000, Some(32_000), 1)), 32_000);
+    }
+
+    #[test]
+    fn a_request_counts_as_its_provider_counts() {
+        let counted = |counted: Counted, output: u64, cap: Option<u64>| {
+            let meter = metered(Mode::Strict, Reserve::Bound, [Quota::tokens(10_000).per_minute()]);
+            claim(&meter.counting(Counting { counted, output }), &call(1_000, cap, 2)).amount(Unit::Tokens)
+        };
+        // A prompt is expected to have 0.3 tokens for each byte.
+        assert_eq!(counted(Counted::Asked, 1, Some(50)), 300 + 2 * 50);
+        assert_eq!(counted(Counted::Larger, 1, Some(50)), 300);
+        assert_eq!(counted(Counted::Larger, 1, Some(500)), 1_000);
+        assert_eq!(counted(Counted::Asked, 1, None), 300);
+        assert_eq!(counted(Counted::Used, 5, Some(50)), 1_000 + 2 * 50 * 5);
+    }
+
+    #[test]
+    fn a_large_request_reserves_its_cap_once_where_the_provider_holds_that() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(200_000).per_minute()]);
+        let meter = meter.counting(Counting { counted: Counted::Held, output: 5 });
+        let tokens = |bytes, cap| claim(&meter, &call(bytes, Some(cap), 1)).amount(Unit::Tokens);
+        assert_eq!([tokens(90_000, 32_000), tokens(90_000, 1_000)], [27_000 + 32_000, 27_000 + 5 * 500]);
+        assert_eq!(tokens(1_000, 1_000), 1_000 + 5 * 1_000);
+    }
+
+    #[test]
+    fn a_guess_fits_also_where_output_counts_more() {
+        let meter = meter(Reserve::Learned).counting(Counting { output: 5, ..Counting::default() });
+        assert_eq!(claim(&meter, &call(100, None, 1)).amount(Unit::Tokens), 100 + 5 * 180);
+    }
+
+    #[test]
+    fn a_prompt_is_refused_only_if_it_can_hardly_fit() {
+        let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
+        let tokens = |bytes: u64| claim(&meter, &call(bytes, Some(32_000), 1)).amount(Unit::Tokens);
+        assert_eq!(tokens(87_000), 26_100 + 500);
+        assert_eq!(tokens(390_000), 100_000);
+        assert!(tokens(450_000) > 100_000);
+    }
+
+    #[test]
+    fn a_guess_never_makes_a_request_too_large() {
+        assert_eq!(output(&meter(Reserve::Learned), &call(100, None, 2)), 900);
+        let sum = Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) };
+        assert_eq!(output(&meter_in(sum, Reserve::Learned), &call(100, None, 1)), 800);
+        // The bound keeps its promise instead.
+        assert_eq!(output(&meter(Reserve::Bound), &call(100, None, 1)), 4_096);
+    }
+
+    #[test]
+    fn a_learnt_output_is_no_more_than_the_cap_and_no_less_than_nothing() {
+        let meter = meter(Reserve::Learned);
+        learn(&meter, 20, 100);
+        assert_eq!(output(&meter, &call(0, Some(500), 1)), 100);
+        assert_eq!(output(&meter, &call(0, Some(500), 3)), 300);
+        assert_eq!(output(&meter, &call(0, Some(50), 3)), 150);
+        let nothing = self::meter(Reserve::Learned);
+        learn(&nothing, 20, 0);
+        assert_eq!(output(&nothing, &call(0, None, 1)), 1, "an answer is never nothing");
+    }
+}

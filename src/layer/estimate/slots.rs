@@ -1,0 +1,161 @@
+//! Each caller's requests in flight on this pod, and its one slot for a request that reserves only an estimate.
+//!
+//! Only the slot's holder can use more than it reserved, so a pod exceeds a caller's limit by at most one request's
+//! bound. The ledger stops a caller in debt until its window ends. Sliding windows and buckets are kept as several short
+//! windows, each of which would allow that excess again, so their debts are kept here until later parts have paid them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::quota::CallerId;
+use crate::{Claim, Quota, Timestamp};
+
+/// The slots of all callers on one pod. Keep it across reloads.
+#[derive(Debug, Default)]
+pub struct Slots(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    /// Only callers with requests in flight or with debts.
+    callers: BTreeMap<CallerId, State>,
+    last_ticket: u64,
+    /// The number of callers at which expired debts are removed next.
+    sweep_at: usize,
+}
+
+#[derive(Debug)]
+struct State {
+    requests: usize,
+    reserved: Claim,
+    /// The ticket that holds the slot, and the time after which its request counts in no running window.
+    slot: Option<(u64, Timestamp)>,
+    debts: Vec<Debt>,
+}
+
+#[derive(Debug)]
+struct Debt {
+    quota: Quota,
+    amount: u64,
+    until: Timestamp,
+}
+
+/// One request's entry among its caller's requests in flight. Dropping it frees the slot.
+#[derive(Debug)]
+pub(in crate::layer) struct Ticket {
+    slots: Arc<Slots>,
+    caller: CallerId,
+    number: u64,
+    reserved: Claim,
+}
+
+/// Returns for how long use counts against a sliding window or a bucket.
+pub(in crate::layer) fn span(quota: Quota) -> Duration {
+    quota.window().duration().max(quota.looks_back())
+}
+
+impl Slots {
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(in crate::layer) fn enter(self: &Arc<Self>, caller: CallerId, now: Timestamp) -> Ticket {
+        let mut table = self.lock();
+        if table.callers.len() >= table.sweep_at {
+            table.callers.retain(|_, state| state.requests > 0 || state.debts.iter().any(|debt| now < debt.until));
+            table.sweep_at = 2 * table.callers.len() + 64;
+        }
+        let new = || State { requests: 0, reserved: Claim::NOTHING, slot: None, debts: Vec::new() };
+        let state = table.callers.entry(caller).or_insert_with(new);
+        state.requests += 1;
+        state.debts.retain(|debt| now < debt.until);
+        table.last_ticket += 1;
+        Ticket { slots: Arc::clone(self), caller, number: table.last_ticket, reserved: Claim::NOTHING }
+    }
+}
+
+impl Ticket {
+    /// A caller's state exists as long as one of its tickets does.
+    fn with<T: Default>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+        self.slots.lock().callers.get_mut(&self.caller).map(act).unwrap_or_default()
+    }
+
+    /// Takes the slot if it is free and the caller has no debts here.
+    pub(in crate::layer) fn take_slot(&self, now: Timestamp) -> bool {
+        self.with(|state| {
+            let is_free = state.slot.is_none_or(|(_, until)| until <= now) && state.debts.is_empty();
+            if is_free {
+                state.slot = Some((self.number, Timestamp::NEVER));
+            }
+            is_free
+        })
+    }
+
+    /// Records the reservation. If it has the slot, it loses it at `until`, so a request that is never settled does not
+    /// block later windows.
+    pub(in crate::layer) fn hold(&mut self, claim: Claim, until: Timestamp) {
+        self.reserved = claim;
+        self.with(|state| {
+            state.reserved = state.reserved.each(claim, u64::saturating_add);
+            if let Some(slot) = state.slot.as_mut().filter(|(holder, _)| *holder == self.number) {
+                slot.1 = until;
+            }
+        });
+    }
+
+    /// Returns what the caller's requests in flight have reserved.
+    pub(in crate::layer) fn in_flight(&self) -> Claim {
+        self.with(|state| Some(state.reserved)).unwrap_or(Claim::NOTHING)
+    }
+
+    /// Records use that a sliding window or a bucket had no room for.
+    pub(in crate::layer) fn owe(&self, quota: Quota, amount: u64, now: Timestamp) {
+        self.with(|state| state.debts.push(Debt { quota, amount, until: now.plus(span(quota)) }));
+    }
+
+    /// Returns the oldest debt.
+    pub(in crate::layer) fn debt(&self) -> Option<(Quota, u64)> {
+        self.with(|state| state.debts.first().map(|debt| (debt.quota, debt.amount)))
+    }
+
+    /// Reduces the oldest debt in a quota by at most `most`, and returns by how much.
+    pub(in crate::layer) fn repay(&self, quota: Quota, most: u64) -> u64 {
+        self.with(|state| {
+            let Some(debt) = state.debts.iter_mut().find(|debt| debt.quota == quota) else { return 0 };
+            let paid = debt.amount.min(most);
+            debt.amount -= paid;
+            state.debts.retain(|debt| debt.amount > 0);
+            paid
+        })
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut table = self.slots.lock();
+        let Some(state) = table.callers.get_mut(&self.caller) else { return };
+        state.requests -= 1;
+        state.reserved = state.reserved.each(self.reserved, u64::saturating_sub);
+        state.slot.take_if(|(holder, _)| *holder == self.number);
+        if state.requests == 0 && state.debts.is_empty() {
+            table.callers.remove(&self.caller);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn callers_are_forgotten_once_their_requests_have_ended_and_their_debts_expired() {
+        let (slots, quota) = (Arc::new(Slots::default()), Quota::tokens(100).per_minute());
+        drop(slots.enter(CallerId::from_bits(0), Timestamp::ZERO));
+        assert!(slots.lock().callers.is_empty());
+        for second in 0..10_000 {
+            let now = Timestamp::from_unix_ms(1_000 * second);
+            slots.enter(CallerId::from_bits(second.into()), now).owe(quota, 5, now);
+        }
+        assert!((60..200).contains(&slots.lock().callers.len()));
+    }
+}

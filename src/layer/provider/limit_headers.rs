@@ -1,0 +1,239 @@
+//! What upstreams say of their own limits: in the headers of an answer, or in the text of a refusal.
+//!
+//! Knows how each provider writes it. Must not know what follows from it. The invariant it keeps: what cannot be read, or is not
+//! of a minute, is not told.
+
+use std::time::Duration;
+
+use http::HeaderMap;
+
+use crate::layer::date::parse_go_duration;
+use crate::ledger::Told;
+use crate::{Timestamp, Unit};
+
+/// What a provider says of its limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Says {
+    /// Nothing but its refusals.
+    Nothing,
+    /// `x-ratelimit-*`: what it lets through and what is left.
+    RateLimits {
+        /// Whether the header of requests is of a minute, and not of a day.
+        requests: bool,
+    },
+    /// `anthropic-ratelimit-*`.
+    Anthropic,
+    /// How much of what was bought is in use, in percent.
+    Utilization,
+}
+
+/// The headers of what is let through and of what is left, by unit.
+const RATE_LIMITS: [(Unit, &str, &str); 2] = [
+    (Unit::Tokens, "x-ratelimit-limit-tokens", "x-ratelimit-remaining-tokens"),
+    (Unit::Requests, "x-ratelimit-limit-requests", "x-ratelimit-remaining-requests"),
+];
+
+const ANTHROPIC: [(Unit, &str, &str); 4] = [
+    (Unit::Tokens, "anthropic-ratelimit-tokens-limit", "anthropic-ratelimit-tokens-remaining"),
+    (Unit::Requests, "anthropic-ratelimit-requests-limit", "anthropic-ratelimit-requests-remaining"),
+    (Unit::InputTokens, "anthropic-ratelimit-input-tokens-limit", "anthropic-ratelimit-input-tokens-remaining"),
+    (Unit::OutputTokens, "anthropic-ratelimit-output-tokens-limit", "anthropic-ratelimit-output-tokens-remaining"),
+];
+
+/// A per-minute limit is full again within this time, even if it is overdrawn.
+const LONGEST_RESET: Duration = Duration::from_secs(120);
+
+/// The part of a minute that is further from its ends than rounding, transit time and clock differences explain.
+const OFF_THE_MINUTE_MS: std::ops::Range<u64> = 3_000..57_000;
+
+impl Says {
+    /// Returns what an answer says. `bought`: what a minute lets through of what was bought, where only a part of that is told.
+    pub fn in_headers(self, headers: &HeaderMap, refills: bool, bought: u64) -> Vec<Told> {
+        let told = |(unit, limit, left): &(Unit, &str, &str)| {
+            let limit = number_in(headers, limit).filter(|limit| *limit > 0 && is_per_minute(headers, *unit))?;
+            Some(Told { unit: *unit, limit, left: number_in(headers, left)?, refills })
+        };
+        match self {
+            Self::Nothing => Vec::new(),
+            Self::RateLimits { requests } => {
+                let of_a_minute = if requests { &RATE_LIMITS[..] } else { &RATE_LIMITS[..1] };
+                of_a_minute.iter().filter_map(told).collect()
+            }
+            Self::Anthropic => ANTHROPIC.iter().filter_map(told).collect(),
+            Self::Utilization => {
+                let spilled = headers.get("x-ms-is-spilled-over").is_some_and(|value| value.as_bytes() == b"true");
+                let used = headers.get("azure-openai-deployment-utilization").and_then(|value| value.to_str().ok());
+                let used = used.and_then(|used| used.trim().trim_end_matches('%').trim_end().parse::<f64>().ok());
+                let used = if spilled { Some(100.0) } else { used.filter(|used| used.is_finite()) };
+                let left = used.map(|used| (bought as f64 * (100.0 - used).clamp(0.0, 100.0) / 100.0) as u64);
+                left.map(|left| Told { unit: Unit::Tokens, limit: bought, left, refills }).into_iter().collect()
+            }
+        }
+    }
+
+    /// Returns what the text of a refusal says, as in "on tokens per min (TPM): Limit 30000, Used 29000, Requested 1500".
+    pub fn in_refusal(self, text: &str, refills: bool) -> Option<Told> {
+        let Self::RateLimits { .. } = self else { return None };
+        let unit = if text.contains("(TPM)") {
+            Unit::Tokens
+        } else if text.contains("(RPM)") {
+            Unit::Requests
+        } else {
+            return None;
+        };
+        let limit = after("Limit", text).filter(|limit| *limit > 0)?;
+        Some(Told { unit, limit, left: limit.saturating_sub(after("Used", text)?), refills })
+    }
+}
+
+/// Returns whether a unit's headers describe a per-minute limit. They do unless they state another period, as Azure and
+/// quotum do, or a reset that is too far away, as daily limits have.
+fn is_per_minute(headers: &HeaderMap, unit: Unit) -> bool {
+    let [period, reset] = time_headers(unit);
+    match seconds_in(headers, period) {
+        Some(period) => period == Duration::from_secs(60),
+        // A reset without a unit is ignored: providers use seconds, milliseconds and Unix time.
+        None => duration_in(headers, reset).is_none_or(|reset| reset <= LONGEST_RESET),
+    }
+}
+
+/// Returns whether a unit's limit resets at another time than the end of a clock minute, for a request sent at `sent`.
+pub(in crate::layer) fn resets_off_the_minute(headers: &HeaderMap, unit: Unit, sent: Timestamp) -> bool {
+    let [_, reset] = time_headers(unit);
+    seconds_in(headers, reset).is_some_and(|reset| OFF_THE_MINUTE_MS.contains(&(sent.plus(reset).unix_ms() % 60_000)))
+}
+
+/// Returns the names of a unit's period and reset headers.
+const fn time_headers(unit: Unit) -> [&'static str; 2] {
+    match unit {
+        Unit::Tokens => ["x-ratelimit-renewalperiod-tokens", "x-ratelimit-reset-tokens"],
+        Unit::Requests => ["x-ratelimit-renewalperiod-requests", "x-ratelimit-reset-requests"],
+        Unit::InputTokens => ["x-ratelimit-renewalperiod-input-tokens", "x-ratelimit-reset-input-tokens"],
+        Unit::OutputTokens => ["x-ratelimit-renewalperiod-output-tokens", "x-ratelimit-reset-output-tokens"],
+    }
+}
+
+/// Reads a number of seconds, or a duration with a unit.
+fn seconds_in(headers: &HeaderMap, name: &str) -> Option<Duration> {
+    number_in(headers, name).map(Duration::from_secs).or_else(|| duration_in(headers, name))
+}
+
+fn duration_in(headers: &HeaderMap, name: &str) -> Option<Duration> {
+    parse_go_duration(headers.get(name)?.to_str().ok()?.trim())
+}
+
+/// Reads the amount in a header.
+fn number_in(headers: &HeaderMap, name: &str) -> Option<u64> {
+    amount(headers.get(name)?.to_str().ok()?)
+}
+
+/// Reads the amount behind a word of a text.
+fn after(word: &str, text: &str) -> Option<u64> {
+    let rest = text.split_once(word)?.1.trim_start_matches([':', ' ']);
+    amount(rest.split([',', '.', ' ']).next()?)
+}
+
+/// Reads an amount. Some providers write it as a number with a fraction.
+fn amount(text: &str) -> Option<u64> {
+    let amount: f64 = text.trim().parse().ok()?;
+    (0.0..=crate::Quota::MAX_AMOUNT as f64).contains(&amount).then_some(amount as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(lines: &[(&'static str, &str)]) -> HeaderMap {
+        lines.iter().map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    fn told(unit: Unit, limit: u64, left: u64) -> Told {
+        Told { unit, limit, left, refills: true }
+    }
+
+    #[test]
+    fn what_is_left_is_read_as_each_provider_writes_it() {
+        let openai = headers(&[
+            ("x-ratelimit-limit-tokens", "150000"),
+            ("x-ratelimit-remaining-tokens", "149984"),
+            ("x-ratelimit-limit-requests", "60"),
+            ("x-ratelimit-remaining-requests", "59"),
+        ]);
+        let all = [told(Unit::Tokens, 150_000, 149_984), told(Unit::Requests, 60, 59)];
+        assert_eq!(Says::RateLimits { requests: true }.in_headers(&openai, true, 9), all);
+        assert_eq!(Says::RateLimits { requests: false }.in_headers(&openai, true, 9), all[..1], "those of a day");
+        assert_eq!(Says::Nothing.in_headers(&openai, true, 9), []);
+        let anthropic = headers(&[
+            ("anthropic-ratelimit-input-tokens-limit", "50000"),
+            ("anthropic-ratelimit-input-tokens-remaining", "49000"),
+            ("anthropic-ratelimit-output-tokens-limit", "10000"),
+        ]);
+        assert_eq!(Says::Anthropic.in_headers(&anthropic, true, 9), [told(Unit::InputTokens, 50_000, 49_000)]);
+        let bought = headers(&[("azure-openai-deployment-utilization", "88.5%")]);
+        assert_eq!(Says::Utilization.in_headers(&bought, true, 1_000), [told(Unit::Tokens, 1_000, 115)]);
+        let spilled = headers(&[("azure-openai-deployment-utilization", "12%"), ("x-ms-is-spilled-over", "true")]);
+        assert_eq!(Says::Utilization.in_headers(&spilled, true, 1_000), [told(Unit::Tokens, 1_000, 0)]);
+    }
+
+    #[test]
+    fn only_per_minute_limits_are_read() {
+        let (period, reset) = ("x-ratelimit-renewalperiod-requests", "x-ratelimit-reset-requests");
+        for (name, value, is_read) in [
+            (period, "60", true),
+            (period, "60.0", true),
+            (period, "1m", true),
+            (period, "-1", true),
+            (period, "10", false),
+            (period, "10s", false),
+            (period, "0.25", false),
+            (period, "86400", false),
+            (reset, "1m0.5s", true),
+            (reset, "1700000000", true),
+            (reset, "2m59.56s", false),
+            (reset, "7h12m0s", false),
+        ] {
+            let lines = headers(&[
+                ("x-ratelimit-limit-tokens", "900"),
+                ("x-ratelimit-remaining-tokens", "800"),
+                ("x-ratelimit-limit-requests", "100"),
+                ("x-ratelimit-remaining-requests", "7"),
+                ("anthropic-ratelimit-requests-limit", "100"),
+                ("anthropic-ratelimit-requests-remaining", "7"),
+                (name, value),
+            ]);
+            let all = [told(Unit::Tokens, 900, 800), told(Unit::Requests, 100, 7)];
+            let expected = &all[..1 + usize::from(is_read)];
+            assert_eq!(Says::RateLimits { requests: true }.in_headers(&lines, true, 9), expected, "{name}: {value}");
+            assert_eq!(Says::Anthropic.in_headers(&lines, true, 9), expected[1..], "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_is_not_told() {
+        for (limit, left) in [("0", "0"), ("-1", "5"), ("100", "-1"), ("many", "5"), ("100", "NaN"), ("1e40", "5")] {
+            let lines = [("x-ratelimit-limit-tokens", limit), ("x-ratelimit-remaining-tokens", left)];
+            assert_eq!(Says::RateLimits { requests: true }.in_headers(&headers(&lines), true, 9), [], "{limit} {left}");
+        }
+        let lines = headers(&[("azure-openai-deployment-utilization", "NaN%")]);
+        assert_eq!(Says::Utilization.in_headers(&lines, true, 9), []);
+    }
+
+    #[test]
+    fn the_text_of_a_refusal_says_what_is_used() {
+        let says = Says::RateLimits { requests: true };
+        let text = "Rate limit reached for gpt-4o on tokens per min (TPM): Limit 30000, Used 29000, Requested 1500. Please try again in 1s.";
+        assert_eq!(says.in_refusal(text, true), Some(told(Unit::Tokens, 30_000, 1_000)));
+        let text = "on requests per min (RPM): Limit 3, Used 3, Requested 1.";
+        assert_eq!(says.in_refusal(text, true), Some(told(Unit::Requests, 3, 0)));
+        for text in [
+            "",
+            "Limit 3, Used 3",
+            "(TPM): Limit x, Used 3",
+            "(TPM): Limit 0, Used 0",
+            "(TPM) Limit",
+            "per day (RPD): Limit 3, Used 3",
+        ] {
+            assert_eq!(says.in_refusal(text, true), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Provider profiles: how each provider counts tokens and reports its limits.
+
+pub(super) mod accounting;
+pub(super) mod burndown;
+pub(super) mod limit_headers;
+pub(super) mod profile;

@@ -1,0 +1,267 @@
+//! How each provider counts, as data.
+//!
+//! Knows what providers document of their limits; docs/configuration.md names the pages. Must not know whose deployments they
+//! are. The invariant it keeps: the first profile, `none`, changes nothing.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use http::HeaderMap;
+
+use super::accounting::{Counted, Counting};
+use super::burndown;
+use super::limit_headers::{Says, resets_off_the_minute};
+use crate::ledger::Mark;
+use crate::limiter::rejections::Spread;
+use crate::quota::WindowKind;
+use crate::{Claim, Handle, Portion, Quota, Timestamp, Unit};
+
+/// For so long a provider is left alone that has nothing left, or refuses and does not say why, but not beyond the minute that it counts.
+const UNTOLD_PAUSE: Duration = Duration::from_secs(10);
+
+/// The same where a limit refills all the time: a sixtieth of it comes back.
+const REFILLING: Duration = Duration::from_secs(1);
+
+/// From this percentage of a per-minute limit on, a single rejection means that the limit is used up.
+const NEARLY_USED: u64 = 75;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// What one provider documents.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Profile {
+    /// How a configuration names it.
+    pub name: &'static str,
+    /// Whether limits refill continuously. They hold as much as a window lets through.
+    pub refills: bool,
+    /// How a request counts against the limit. [`Profile::output_weight`] overrides the weight for known models.
+    pub counting: Counting,
+    /// How much a prompt token counts that was read from the cache.
+    pub cached_input: Option<Portion>,
+    /// What its answers say of its limits.
+    pub says: Says,
+    /// Its API's hosts: whole ones or their ends; or their first name alone.
+    pub hosts: &'static [&'static str],
+}
+
+/// A provider's limit that appears to be exhausted.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Shortage {
+    /// When to send again, unless the response gives a time itself.
+    pub until: Timestamp,
+    /// Set if the only evidence is one caller's 429s without figures, so that only that caller should pause. If a
+    /// second caller confirms it, pass this to [`Handle::learn`].
+    pub unconfirmed: Option<Mark>,
+}
+
+const fn counting(counted: Counted, output: u64) -> Counting {
+    Counting { counted, output }
+}
+
+#[rustfmt::skip]
+static ALL: [Profile; 8] = {
+    use Counted::{Asked, Held, Larger, Used};
+    use Says::{Anthropic, Nothing, Utilization};
+    const MINUTES: Says = Says::RateLimits { requests: true };
+    // Its header of requests is of a day.
+    const TOKENS: Says = Says::RateLimits { requests: false };
+    const FREE: Option<Portion> = Some(Portion::ZERO);
+    [
+        Profile { name: "none",      refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
+        Profile { name: "openai",    refills: true,  counting: counting(Larger, 1), cached_input: None, says: MINUTES,     hosts: &["api.openai.com"] },
+        Profile { name: "azure",     refills: false, counting: counting(Asked, 1),  cached_input: None, says: MINUTES,     hosts: &["openai.azure.com", "services.ai.azure.com", "cognitiveservices.azure.com"] },
+        Profile { name: "azure-ptu", refills: true,  counting: counting(Used, 4),   cached_input: FREE, says: Utilization, hosts: &[] },
+        Profile { name: "anthropic", refills: true,  counting: counting(Used, 1),   cached_input: FREE, says: Anthropic,   hosts: &["api.anthropic.com"] },
+        Profile { name: "bedrock",   refills: false, counting: counting(Held, 5),   cached_input: FREE, says: Nothing,     hosts: &["bedrock-runtime"] },
+        Profile { name: "vertex",    refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
+        Profile { name: "groq",      refills: true,  counting: counting(Held, 1),   cached_input: FREE, says: TOKENS,      hosts: &["api.groq.com"] },
+    ]
+};
+
+impl Profile {
+    /// Returns all of them.
+    pub const fn all() -> &'static [Self; 8] {
+        &ALL
+    }
+
+    /// Returns that of a deployment that names none: what was used counts, in windows of the clock.
+    pub const fn none() -> &'static Self {
+        &ALL[0]
+    }
+
+    /// Returns the profile with this name.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        ALL.iter().find(|profile| profile.name == name)
+    }
+
+    /// Returns a limit whose kind nobody has named as this provider counts it: refilled continuously, if it can be.
+    pub fn usual(&self, quota: Quota) -> Quota {
+        let burst = NonZeroU64::new(quota.amount()).filter(|_| self.refills);
+        burst.and_then(|burst| quota.of_kind(WindowKind::Bucket { burst }).ok()).unwrap_or(quota)
+    }
+
+    /// Returns whether a per-minute limit that names no kind is enforced together with its [`paired_bucket`].
+    ///
+    /// Azure documents fixed minutes, but its response headers fit a token bucket. Neither kind alone is safe against
+    /// the other, so both are enforced. The fixed limit keeps its key, so pods without the bucket still share it.
+    pub fn pairs_buckets(&self) -> bool {
+        self.name == "azure"
+    }
+
+    /// Returns whether the weight of an output token depends on the model.
+    pub fn weighs_by_model(&self) -> bool {
+        self.name == "bedrock"
+    }
+
+    /// Returns the weight of an output token for the first of these model ids that is recognized. Returns `None` if
+    /// there is none, or if the provider weighs all models alike.
+    pub fn output_weight<'a>(&self, models: impl IntoIterator<Item = &'a str>) -> Option<u64> {
+        models.into_iter().filter(|_| self.weighs_by_model()).find_map(burndown::multiplier)
+    }
+
+    /// Counts a request that is about to be sent. Twice a second it also returns the fleet's usage, for
+    /// [`Profile::learn`].
+    pub fn mark(&self, handle: &Handle) -> Option<Mark> {
+        if *self == *Self::none() {
+            return None;
+        }
+        let mark = handle.mark();
+        handle.rejections().count_request(mark.is_some());
+        mark
+    }
+
+    /// Learns the upstream's current limit from the response to a request for `asked`. `refusal` is the text of a 429.
+    ///
+    /// Returns until when to pause, unless the response gives a time itself. A pause is due if less is left than two
+    /// such requests need. After a 429 without figures it is due only if the limit is nearly used or rejections are
+    /// frequent.
+    pub fn learn(
+        &self,
+        handle: &Handle,
+        mark: Option<Mark>,
+        headers: &HeaderMap,
+        refusal: Option<&str>,
+        asked: Claim,
+    ) -> Option<Timestamp> {
+        self.learn_from(None, handle, mark, (headers, refusal), asked).map(|shortage| shortage.until)
+    }
+
+    /// Like [`Profile::learn`], for the request of one of several callers. A 429 without figures may be about that
+    /// request alone, so it lowers the limit only if other callers get such responses too.
+    pub fn learn_from(
+        &self,
+        caller: Option<u64>,
+        handle: &Handle,
+        mark: Option<Mark>,
+        (headers, refusal): (&HeaderMap, Option<&str>),
+        asked: Claim,
+    ) -> Option<Shortage> {
+        if *self == *Self::none() {
+            return None;
+        }
+        let bought = if self.says == Says::Utilization { by_the_minute(handle) } else { 0 };
+        let mut told = self.says.in_headers(headers, self.refills, bought);
+        if told.is_empty() {
+            told.extend(refusal.and_then(|text| self.says.in_refusal(text, self.refills)));
+        }
+        let mark = mark.or_else(|| refusal.map(|_| handle.mark_now()));
+        if let Some(mark) = mark.filter(|_| refusal.is_some() && told.is_empty()) {
+            let is_used_up = is_nearly_used(handle, mark);
+            let is_frequent = handle.rejections().count_rejection();
+            let until = pause_end(handle.now(), self.refills, is_used_up);
+            return match caller.map_or(Spread::Several, |caller| handle.rejections().attribute(caller, handle.now())) {
+                Spread::Several if is_used_up || is_frequent => {
+                    handle.learn(mark, &[]);
+                    Some(Shortage { until, unconfirmed: None })
+                }
+                spread if is_used_up || (is_frequent && spread == Spread::ThisCaller) => {
+                    Some(Shortage { until, unconfirmed: Some(mark) })
+                }
+                _ => None,
+            };
+        }
+        if self.pairs_buckets() {
+            // The reset time shows in which way the provider counts.
+            let sent = mark.map_or_else(|| handle.now(), |mark| mark.sent_at());
+            told.iter_mut().for_each(|told| told.refills = resets_off_the_minute(headers, told.unit, sent));
+        }
+        if let Some(mark) = mark.filter(|_| !told.is_empty()) {
+            handle.learn(mark, &told);
+        }
+        // A request for most of a limit leaves little, and others may still fit.
+        let low = told.iter().filter(|told| told.left < (2 * asked.amount(told.unit)).min(told.limit / 10));
+        let until = low.map(|told| pause_end(handle.now(), told.refills, false)).max()?;
+        Some(Shortage { until, unconfirmed: None })
+    }
+}
+
+/// Returns when a pause that starts now ends. A fixed minute that `is_used_up` has no room until the next one.
+fn pause_end(now: Timestamp, refills: bool, is_used_up: bool) -> Timestamp {
+    let rest = Duration::from_millis(60_000 - now.unix_ms() % 60_000);
+    now.plus(match refills {
+        true => REFILLING,
+        false if is_used_up => rest,
+        false => UNTOLD_PAUSE.min(rest),
+    })
+}
+
+/// Returns a token bucket with the rate and size of a fixed per-minute limit, unless the amount is too small for one.
+pub fn paired_bucket(quota: Quota) -> Option<Quota> {
+    let is_fixed_minute = quota.kind() == WindowKind::Fixed && quota.window().duration() == MINUTE;
+    let burst = NonZeroU64::new(quota.amount()).filter(|_| is_fixed_minute)?;
+    quota.of_kind(WindowKind::Bucket { burst }).ok()
+}
+
+/// Returns whether a quota is the [`paired_bucket`] of one of `all`.
+pub fn is_paired_bucket(quota: Quota, all: impl IntoIterator<Item = Quota>) -> bool {
+    all.into_iter().any(|other| paired_bucket(other) == Some(quota))
+}
+
+/// Returns whether the fleet had nearly used one of its per-minute limits when a request was sent.
+fn is_nearly_used(handle: &Handle, mark: Mark) -> bool {
+    handle.quotas().filter(|quota| quota.window().duration() == MINUTE).any(|quota| {
+        mark.used_of(quota.unit()).is_some_and(|used| used.saturating_mul(100) >= quota.amount() * NEARLY_USED)
+    })
+}
+
+/// Returns what a minute lets through of a deployment's tokens.
+fn by_the_minute(handle: &Handle) -> u64 {
+    handle.quotas().find(|quota| quota.unit() == Unit::Tokens).map_or(0, Quota::by_the_minute)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Clock, Limiter};
+
+    /// Twenty seconds after a minute has begun.
+    struct Still;
+
+    impl Clock for Still {
+        fn now(&self) -> Timestamp {
+            Timestamp::from_unix_ms(1_000 * 60_000 + 20_000)
+        }
+    }
+
+    #[test]
+    fn a_429_without_figures_counts_only_near_the_limit_or_when_it_repeats() {
+        for (tokens, requests, rejections, pause_s) in
+            [(740, 1, 4, None), (740, 1, 5, Some(10)), (750, 1, 1, Some(40)), (10, 75, 1, Some(40))]
+        {
+            let quotas = [Quota::tokens(1_000).per_minute(), Quota::requests(100).per_minute()];
+            let limiter = Limiter::builder().clock(Still).deployment("d", quotas).build().expect("valid");
+            let handle = limiter.handle("d").expect("configured");
+            handle.try_acquire(Claim::tokens(tokens).with(Unit::Requests, requests)).expect("it fits").start();
+            let vertex = Profile::named("vertex").expect("there is one");
+            let mut pause = None;
+            for _ in 0..rejections {
+                let mark = vertex.mark(&handle);
+                pause = vertex.learn(&handle, mark, &HeaderMap::new(), Some("Resource exhausted"), Claim::tokens(10));
+            }
+            let case = format!("{tokens} tokens, {requests} requests, {rejections} rejections");
+            assert_eq!(pause, pause_s.map(|seconds| Still.now().plus(Duration::from_secs(seconds))), "{case}");
+            assert_eq!(limiter.learned().is_empty(), pause_s.is_none(), "{case}");
+        }
+    }
+}

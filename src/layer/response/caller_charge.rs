@@ -1,0 +1,200 @@
+//! Reservations of a request in its callers' limits: in all of them, or in none.
+//!
+//! A request reserves its upper bound, unless it holds its caller's slot on this pod (`slots.rs`, docs/decisions/0057).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::layer::estimate::demand::{Demand, Room};
+use crate::layer::estimate::slots::{Slots, Ticket, span};
+use crate::layer::observer::Observer;
+use crate::layer::rejected::Rejected;
+use crate::layer::tuning::LAST_PART;
+use crate::limiter::InFlight;
+use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Standing, Timestamp, Unit};
+
+/// When to try again if the caller's own requests in flight are in the way.
+const RETRY_BEHIND_OWN: Duration = Duration::from_secs(1);
+
+/// A caller with limits.
+#[derive(Clone, Debug)]
+pub struct Payer {
+    /// Who it is.
+    pub caller: Caller,
+    /// The slots of this pod's callers.
+    pub slots: Arc<Slots>,
+    /// What it is, such as `key`, and the name that operators are shown.
+    pub shown: Shown,
+}
+
+/// A caller as operators are shown it.
+#[derive(Clone, Debug)]
+pub struct Shown {
+    /// What it is: `key`, `team x model`.
+    pub each: Arc<str>,
+    /// Its name. Of a key that is no part of the key.
+    pub who: Arc<str>,
+}
+
+/// What a request holds of one payer's limits.
+#[derive(Debug)]
+pub struct Paid {
+    /// Before `ticket`, so that it is refunded before the slot is freed.
+    permit: CallerPermit,
+    /// After `permit`, so that its report includes the refund.
+    _in_flight: Option<InFlight>,
+    /// `None` if the payer has no token limits.
+    ticket: Option<Ticket>,
+    demand: Demand,
+    shown: Shown,
+}
+
+const BEHIND_OWN: &str = "Requests of this caller that are still in flight hold part of the limit. A concurrent request \
+                          reserves the upper bound of its prompt plus max_tokens. Wait for a response, or lower max_tokens.";
+const STRICT: &str = "With `reserve: bound`, a request reserves the upper bound of its prompt plus max_tokens.";
+
+/// Reserves in the limits of all payers of a request. Dropped before it is sent, what is held gives itself back.
+///
+/// # Errors
+/// Which limit rejected the request, and what was asked of it. Nothing is charged.
+pub async fn reserve(
+    payers: &[Payer],
+    demand: &Demand,
+    observer: &dyn Observer,
+) -> Result<Vec<Paid>, (Rejected, Claim)> {
+    let mut paid = Vec::with_capacity(payers.len());
+    if demand.is_free {
+        return Ok(paid);
+    }
+    for payer in payers {
+        let shown = &payer.shown;
+        let (permit, ticket) =
+            payer.reserve(demand).await.inspect_err(|_| observer.refused_to(&shown.each, &shown.who))?;
+        paid.push(Paid { _in_flight: permit.in_flight(), permit, ticket, demand: *demand, shown: shown.clone() });
+    }
+    Ok(paid)
+}
+
+impl Payer {
+    async fn reserve(&self, demand: &Demand) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
+        let (caller, room) = (&self.caller, Room::of(self.caller.quotas()));
+        let bound = demand.bound(room);
+        // What the request reserves if no other is in flight.
+        let alone = if demand.is_strict || room.is_small(bound) { bound } else { demand.estimate(room) };
+        if !room.limits_tokens() || !room.fits(alone) {
+            let explain = |denied: CallerDenied| {
+                let is_too_large = matches!(denied.denied, Denied::TooLarge { .. });
+                (Rejected { denied, explanation: (demand.is_strict && is_too_large).then_some(STRICT) }, alone)
+            };
+            return caller.acquire(alone).await.map(|permit| (permit, None)).map_err(explain);
+        }
+        let now = caller.now();
+        let mut ticket = self.slots.enter(caller.id(), now);
+        if ticket.debt().is_some() {
+            // Boxed, because every request would carry the memory of what few need.
+            Box::pin(repay(caller, &ticket)).await.map_err(|denied| (denied.into(), alone))?;
+        }
+        let may_estimate = !demand.is_strict && !room.is_small(bound);
+        let has_slot = may_estimate && ticket.take_slot(now);
+        let claim = if has_slot { alone } else { bound };
+        let mut tried = claim;
+        loop {
+            let denied = match caller.acquire(tried).await {
+                Ok(permit) => {
+                    ticket.hold(tried, counts_until(&permit, caller.now()));
+                    return Ok((permit, Some(ticket)));
+                }
+                Err(denied) => denied,
+            };
+            let standing = denied.denied.standing();
+            let unit = standing.quota.unit();
+            if unit == Unit::Requests || matches!(denied.denied, Denied::Unreachable { .. }) {
+                return Err((denied.into(), claim));
+            }
+            let least = if may_estimate { alone.amount(unit).min(last_part(standing)) } else { alone.amount(unit) };
+            if !has_slot || tried.amount(unit) <= least {
+                let in_flight = ticket.in_flight().amount(unit);
+                let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= least;
+                let is_behind_own = may_fit && (in_flight > 0 || (may_estimate && !has_slot));
+                // The figures show what is in the way: the bound only if the request would be admitted later.
+                return Err((exhausted(denied, is_behind_own), if is_behind_own { claim } else { alone }));
+            }
+            // The estimate does not fit, so the request takes what is left. That figure may be out of date.
+            let left = Some(standing.remaining()).filter(|left| *left < tried.amount(unit));
+            tried = tried.with(unit, left.unwrap_or(0).max(least));
+        }
+    }
+}
+
+/// Returns how much of a limit must be left for the slot's holder to be admitted, whatever its estimate.
+fn last_part(standing: &Standing) -> u64 {
+    (standing.limit / LAST_PART).max(1)
+}
+
+/// Returns the rejection of a request that fits the limit when it is alone, so it is never too large.
+fn exhausted(CallerDenied { template, denied }: CallerDenied, is_behind_own: bool) -> Rejected {
+    let standing = Box::new(*denied.standing());
+    let later = denied.retry_after().unwrap_or(standing.resets_in);
+    let retry_after = if is_behind_own { later.min(RETRY_BEHIND_OWN) } else { later };
+    let denied = CallerDenied { template, denied: Denied::Exhausted { standing, retry_after } };
+    Rejected { denied, explanation: is_behind_own.then_some(BEHIND_OWN) }
+}
+
+/// Pays the caller's debts on this pod from the running parts of its sliding windows and buckets.
+async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
+    while let Some((quota, owed)) = ticket.debt() {
+        let Some(limit) = caller.only(quota) else {
+            // The limit is no longer configured.
+            ticket.repay(quota, owed);
+            continue;
+        };
+        let left = limit.standings().iter().map(Standing::remaining).fold(owed, u64::min);
+        let (claim, amount) = (|amount| Claim::NOTHING.with(quota.unit(), amount), left.max(1));
+        match limit.acquire(claim(amount)).await {
+            // A concurrent request may have paid meanwhile.
+            Ok(permit) => permit.settle_claim(claim(ticket.repay(quota, amount))),
+            Err(denied) if (1..amount).contains(&denied.denied.standing().remaining()) => {}
+            Err(denied) => return Err(denied),
+        }
+    }
+    Ok(())
+}
+
+/// Returns when a request that has reserved now no longer counts in any token limit.
+fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
+    let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
+    let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.looks_back().is_zero()) {
+        Some(window) => window.grid().window_at(start).end(),
+        None => now.plus(span(quota)),
+    });
+    ends.max().unwrap_or(now)
+}
+
+impl Paid {
+    /// Returns what was reserved.
+    pub fn claim(&self) -> Claim {
+        self.permit.claim()
+    }
+
+    /// Returns whether none of the windows that it was charged to has ended.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_current(&self) -> bool {
+        self.permit.is_current()
+    }
+
+    /// Replaces what was reserved by what was used.
+    pub(in crate::layer) fn settle(self, actual: Claim, observer: &dyn Observer) {
+        observer.used_by(&self.shown.each, &self.shown.who, actual);
+        match &self.ticket {
+            Some(ticket) => self.permit.settle_or_owe(actual, |quota, amount, now| ticket.owe(quota, amount, now)),
+            None => self.permit.settle_claim(actual),
+        }
+    }
+
+    /// Returns what the upstream may have used. `prompt` is its own count, if it has reported one. `seen` is the output
+    /// that is known, which matters only without `max_tokens`.
+    pub(in crate::layer) fn most(&self, prompt: Option<u64>, seen: u64) -> Claim {
+        let output = if self.demand.is_capped { self.demand.output() } else { self.demand.output().max(seen) };
+        Claim::prompt_and_output(prompt.unwrap_or(self.demand.prompt), output)
+    }
+}

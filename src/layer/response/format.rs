@@ -1,0 +1,46 @@
+//! How an answer will be read, which its head decides.
+//!
+//! Knows what a status and a content type mean for the charge. Must not know bodies. The invariant it keeps: a request
+//! that an upstream refused costs one request and no tokens.
+
+use http::{HeaderMap, HeaderValue, StatusCode, header};
+
+use super::body::Form;
+use super::settle::Settle;
+use crate::layer::dialect::Call;
+
+/// Returns how an answer is to be read. If its status already decides the charge, settles that.
+///
+/// The header `content-length` of a stream is removed, because hiding an event changes the length.
+pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settle, call: &Call) -> Form {
+    let may_have_worked = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
+    if status.is_client_error() && !may_have_worked {
+        charge.settle_rejected();
+    }
+    if encoding(headers).is_some() {
+        Form::Unreadable
+    } else if status.is_success() && is_event_stream(headers, call) {
+        headers.remove(header::CONTENT_LENGTH);
+        Form::stream(call.hide_usage)
+    } else {
+        Form::whole(!status.is_success())
+    }
+}
+
+/// Returns the body's content encoding, unless that is `identity`.
+pub fn encoding(headers: &HeaderMap) -> Option<&[u8]> {
+    let encodings = headers.get_all(header::CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
+    encodings.map(<[u8]>::trim_ascii).find(|encoding| !encoding.eq_ignore_ascii_case(b"identity"))
+}
+
+/// Some upstreams send a stream without a type, or as plain text.
+fn is_event_stream(headers: &HeaderMap, call: &Call) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    let is = |kind: &str| media_type(content_type).eq_ignore_ascii_case(kind.as_bytes());
+    is("text/event-stream") || (is("") || is("text/plain")) && call.streams()
+}
+
+/// Returns a content type without its parameters.
+pub fn media_type(content_type: &[u8]) -> &[u8] {
+    content_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii()
+}

@@ -1,0 +1,10 @@
+//! Reading usage from a response, and settling the reservation with it.
+
+pub(super) mod body;
+pub(super) mod caller_charge;
+pub(super) mod charge;
+pub(super) mod format;
+pub(super) mod memory_limit;
+pub(super) mod reader;
+pub(super) mod settle;
+pub(super) mod sse;

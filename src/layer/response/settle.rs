@@ -1,0 +1,52 @@
+//! The operations by which a response settles its reservation.
+
+use super::charge::Charge;
+use crate::layer::dialect::Report;
+
+/// The receiver of what a response reports: a [`Charge`], or a record for a charge in another process. Each method
+/// means the same as the method of [`Charge`] with that name.
+#[expect(missing_docs, reason = "they are documented on Charge")]
+pub trait Settle {
+    fn streamed(&mut self, text_bytes: u64);
+    fn told(&mut self, report: Report);
+    fn is_told(&self) -> bool;
+    fn is_settled(&self) -> bool;
+    fn settle(&mut self);
+    fn settle_failed(&mut self);
+    fn settle_rejected(&mut self);
+    fn settle_unreadable(&mut self);
+}
+
+impl Settle for Charge {
+    fn streamed(&mut self, text_bytes: u64) {
+        Self::streamed(self, text_bytes);
+    }
+
+    fn told(&mut self, report: Report) {
+        Self::told(self, report);
+    }
+
+    fn is_told(&self) -> bool {
+        Self::is_told(self)
+    }
+
+    fn is_settled(&self) -> bool {
+        Self::is_settled(self)
+    }
+
+    fn settle(&mut self) {
+        Self::settle(self);
+    }
+
+    fn settle_failed(&mut self) {
+        Self::settle_failed(self);
+    }
+
+    fn settle_rejected(&mut self) {
+        Self::settle_rejected(self);
+    }
+
+    fn settle_unreadable(&mut self) {
+        Self::settle_unreadable(self);
+    }
+}

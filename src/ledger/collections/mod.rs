@@ -1,0 +1,4 @@
+//! Small deterministic collections.
+
+pub(super) mod index_vec;
+pub(super) mod vec_map;

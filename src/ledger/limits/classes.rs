@@ -1,0 +1,238 @@
+//! The classes of callers that share one limit, as the configuration names them.
+//!
+//! A class keeps its number as long as a handle or a permit may speak of it. A class that is configured no more has no part of
+//! the limit, and its number is given to another when nobody uses it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::ledger::windows::class_shares::{Stakes, Term};
+use crate::quota::{Class, ClassId, ClassNo, DEFAULT_CLASS, Guarantee, Window};
+use crate::wallet::Crowd;
+
+/// The most numbers that one limit gives to classes, those of classes that are configured no more among them.
+const MOST: usize = 32;
+
+/// For how long it is remembered at least how much a class asked for, in milliseconds.
+const BLOCK_MS: u64 = 300_000;
+
+/// The classes of a limit, by number. A limit without classes has an empty list.
+#[derive(Debug, Default)]
+pub(crate) struct Classes(Vec<Known>);
+
+#[derive(Debug)]
+struct Known {
+    name: Arc<str>,
+    id: ClassId,
+    /// `None`: it is configured no more.
+    weight: Option<u32>,
+    /// Its guaranteed fraction of the limit, in millionths.
+    guaranteed: u32,
+    refused: u64,
+    crowd: Arc<Crowd>,
+}
+
+impl Classes {
+    /// Makes these the classes. `is_used` says whether somebody still speaks of a number.
+    pub(crate) fn configure(&mut self, classes: &[Class], is_used: impl Fn(ClassNo) -> bool) {
+        self.0.iter_mut().for_each(|known| known.weight = None);
+        if self.0.is_empty() && !classes.is_empty() {
+            self.0.push(Known::new(&Class { name: DEFAULT_CLASS.into(), weight: 1 }));
+        }
+        if let Some(default) = self.0.first_mut().filter(|_| !classes.is_empty()) {
+            default.weight = Some(1); // Unless it is named below.
+        }
+        for class in classes {
+            let place = self.0.iter().position(|known| known.name == class.name);
+            let place = place.or_else(|| {
+                (1..self.0.len()).find(|place| {
+                    let class = ClassNo::at(*place);
+                    self.0[*place].weight.is_none() && !is_used(class) && !is_used(class.heavy())
+                })
+            });
+            let place = place.or_else(|| (self.0.len() >= MOST).then_some(MOST - 1));
+            match place {
+                Some(place) if self.0[place].name == class.name => self.0[place].weight = Some(class.weight),
+                Some(place) => self.0[place] = Known::new(class),
+                None => self.0.push(Known::new(class)),
+            }
+        }
+    }
+
+    /// Returns how many numbers are given to classes, and to their heavy callers.
+    pub(crate) const fn len(&self) -> usize {
+        self.0.len() * 2
+    }
+
+    /// Returns the callers of a class.
+    pub(crate) fn crowd(&self, class: ClassNo) -> Option<&Arc<Crowd>> {
+        self.0.get(class.place()).map(|known| &known.crowd)
+    }
+
+    /// Returns the configured classes, with their numbers.
+    pub(crate) fn configured(&self) -> impl Iterator<Item = (ClassNo, &Arc<str>, u32)> {
+        let all = self.0.iter().enumerate();
+        all.filter_map(|(place, known)| Some((ClassNo::at(place), &known.name, known.weight?)))
+    }
+
+    /// Returns the number of the class that a peer names.
+    pub(crate) fn number_of(&self, id: ClassId) -> Option<ClassNo> {
+        self.named(id).or_else(|| self.named(id.heavy()).map(ClassNo::heavy))
+    }
+
+    fn named(&self, id: ClassId) -> Option<ClassNo> {
+        self.0.iter().position(|known| known.id == id).map(ClassNo::at)
+    }
+
+    /// Returns how peers name a class.
+    pub(crate) fn id_of(&self, class: ClassNo) -> Option<ClassId> {
+        let id = self.0.get(class.place())?.id;
+        Some(if class.is_heavy() { id.heavy() } else { id })
+    }
+
+    /// Returns the weight of each number's class.
+    pub(crate) fn weights(&self) -> impl Iterator<Item = u32> {
+        self.0.iter().flat_map(|known| [known.weight.unwrap_or(0); 2])
+    }
+
+    /// Replaces the guarantees of all classes.
+    pub(crate) fn guarantee(&mut self, guarantees: &[Guarantee]) {
+        for known in &mut self.0 {
+            let own = guarantees.iter().find(|guarantee| guarantee.class == known.name);
+            known.guaranteed = own.map_or(0, |guarantee| guarantee.millionths);
+        }
+    }
+
+    pub(crate) fn has_guarantees(&self) -> bool {
+        self.0.iter().any(|known| known.guaranteed > 0)
+    }
+
+    /// Returns the guarantee of each number's class, in millionths.
+    pub(crate) fn guarantees(&self) -> Vec<u64> {
+        self.0.iter().flat_map(|known| [u64::from(known.guaranteed); 2]).collect()
+    }
+
+    /// Returns the guarantee of the class with this name, in millionths.
+    pub(crate) fn guarantee_of(&self, class: &str) -> u32 {
+        self.0.iter().find(|known| *known.name == *class).map_or(0, |known| known.guaranteed)
+    }
+
+    /// Counts a request that was refused.
+    pub(crate) fn count_refusal(&mut self, class: ClassNo) {
+        if let Some(known) = self.0.get_mut(class.place()) {
+            known.refused += 1;
+        }
+    }
+
+    /// Returns how many requests of a class were refused.
+    pub(crate) fn refused(&self, class: ClassNo) -> u64 {
+        self.0.get(class.place()).map_or(0, |known| known.refused)
+    }
+}
+
+impl Known {
+    fn new(class: &Class) -> Self {
+        let crowd = Arc::new(Crowd::new());
+        Self {
+            name: Arc::clone(&class.name),
+            id: ClassId::of(&class.name),
+            weight: Some(class.weight),
+            guaranteed: 0,
+            refused: 0,
+            crowd,
+        }
+    }
+}
+
+/// What is kept for classes of callers in the windows of one quota.
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    pub(crate) asked: Asked,
+    open: BTreeMap<u64, SharedWindow>,
+}
+
+#[derive(Debug, Default)]
+struct SharedWindow {
+    /// This replica's part of the last instalment.
+    share: Option<u64>,
+    stakes: Option<Stakes>,
+    /// The stakes of an earlier instalment, until the next ones take over their floors.
+    previous: Option<Stakes>,
+    /// The sum of the shares that no stakes have covered yet.
+    uncovered: Option<u64>,
+}
+
+impl Shared {
+    /// Notes what this replica was dealt of the window with this number. Its stakes are parts of that, and begin anew.
+    pub(crate) fn deal(&mut self, number: u64, share: u64) {
+        self.restore(number, share);
+        let window = self.open.entry(number).or_default();
+        window.share = Some(share);
+        window.previous = window.stakes.take().or(window.previous.take());
+    }
+
+    /// Adds a share to those of which the next stakes of a window guarantee a fraction.
+    pub(crate) fn restore(&mut self, number: u64, share: u64) {
+        *self.open.entry(number).or_default().uncovered.get_or_insert(0) += share;
+    }
+
+    /// Returns what was dealt last of a window, if that was noted.
+    pub(crate) fn share(&self, number: u64) -> Option<u64> {
+        self.open.get(&number)?.share
+    }
+
+    pub(crate) fn stakes(&self, number: u64) -> Option<&Stakes> {
+        self.open.get(&number)?.stakes.as_ref()
+    }
+
+    pub(crate) fn stakes_mut(&mut self, number: u64) -> Option<&mut Stakes> {
+        self.open.get_mut(&number)?.stakes.as_mut()
+    }
+
+    pub(crate) fn all_stakes(&mut self) -> impl Iterator<Item = &mut Stakes> {
+        self.open.values_mut().flat_map(|window| window.stakes.iter_mut().chain(&mut window.previous))
+    }
+
+    /// Sets the stakes of a window's latest instalment. `used`: what each class has used here by now.
+    pub(crate) fn set_stakes(&mut self, number: u64, mut stakes: Stakes, used: &[i64]) {
+        let window = self.open.entry(number).or_default();
+        let previous = window.stakes.take().or(window.previous.take());
+        stakes.continue_floors(previous.as_ref(), window.uncovered.take(), used);
+        window.stakes = Some(stakes);
+    }
+
+    /// Forgets a window that has closed.
+    pub(crate) fn close(&mut self, number: u64) {
+        self.open.remove(&number);
+    }
+}
+
+/// The most that each class asked for in one window of this block of minutes, and in one of the block before.
+#[derive(Debug, Default)]
+pub(crate) struct Asked {
+    block: u64,
+    most: Vec<[u64; 2]>,
+}
+
+impl Asked {
+    /// Notes what each class has asked for in a window, or its instalment, by now.
+    pub(crate) fn note(&mut self, asked: &[u64], window: Window) {
+        let length_ms = window.length().as_millis() as u64;
+        let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);
+        if block > self.block {
+            let is_next = block == self.block + 1;
+            self.most.iter_mut().for_each(|most| *most = [0, if is_next { most[0] } else { 0 }]);
+            self.block = block;
+        }
+        if self.most.len() < asked.len() {
+            self.most.resize(asked.len(), [0, 0]);
+        }
+        self.most.iter_mut().zip(asked).for_each(|(most, asked)| most[0] = most[0].max(*asked));
+    }
+
+    /// Returns what is known of each class before a window begins.
+    pub(crate) fn terms(&self, weights: impl Iterator<Item = u32>) -> Vec<Term> {
+        let asked = self.most.iter().map(|most| most[0].max(most[1])).chain(std::iter::repeat(0));
+        weights.zip(asked).map(|(weight, asked)| Term { weight, asked }).collect()
+    }
+}

@@ -1,0 +1,87 @@
+//! Guaranteed shares across reloads, restarts and the slices of a bucket (docs/decisions/0060).
+//!
+//! The wallets of a limit with a guarantee are closed to the fast path, and the ledger checks every request against
+//! the floors. So it does not matter in which wallet a right lies.
+
+use crate::ledger::Ledger;
+use crate::ledger::limits::KeyState;
+use crate::ledger::windows::class_shares::Stakes;
+use crate::quota::{Guarantee, KeyNo, LimitId, LimitNo, Timestamp, Window};
+
+impl KeyState {
+    /// Returns whether a class has a guaranteed share of the window with this number.
+    pub(in crate::ledger) fn has_guarantees(&self, number: u64) -> bool {
+        self.stakes(number).is_some_and(Stakes::has_guarantees)
+    }
+
+    /// Moves what guaranteed classes left of a bucket's earlier slices on to the `running` one. Refunds can still change
+    /// every open slice, so all of them are computed again.
+    pub(in crate::ledger) fn refill_floors(&mut self, running: u64) {
+        if self.carry.is_none() || !self.has_guarantees(running) {
+            return;
+        }
+        let mut earlier: Option<(u64, Vec<u64>)> = None;
+        for number in self.open.keys().filter(|number| *number <= running).collect::<Vec<_>>() {
+            let shares = |from: u64| self.carry.as_ref().map_or(0, |carry| carry.shares_alive(from, number));
+            let (alive, between) = (shares(0), shares(earlier.as_ref().map_or(0, |(number, _)| number + 1)));
+            let used = self.used_by_class(number);
+            let Some(stakes) = self.stakes_mut(number) else { continue };
+            match &earlier {
+                Some((_, floors)) => stakes.refill_floors(floors, between, alive),
+                // The slice before it has closed, so its result is final.
+                None if stakes.is_refilled() => {}
+                None => stakes.refill_floors(&[], between, alive),
+            }
+            earlier = Some((number, stakes.floors(&used)));
+        }
+    }
+}
+
+impl Ledger {
+    /// Sets the guaranteed shares of a limit's classes. They also apply to what is left of the open windows.
+    pub(crate) fn configure_guarantees(&mut self, limit: LimitNo, guarantees: &[Guarantee]) {
+        if guarantees.is_empty() && !self.limits[limit].classes.has_guarantees() {
+            return;
+        }
+        self.limits[limit].classes.guarantee(guarantees);
+        let guarantees = self.limits[limit].classes.guarantees();
+        for key in self.limits[limit].slots.clone() {
+            let shared = self.limits.keys[key].shared.iter_mut();
+            shared.flat_map(|shared| shared.all_stakes()).for_each(|stakes| stakes.set_guarantees(&guarantees));
+        }
+        self.mark_parked(limit);
+    }
+
+    /// Returns the amount of each quota in force that is guaranteed to a class, in key order.
+    pub(crate) fn guaranteed(&self, limit: &str, class: &str, now: Timestamp) -> Vec<u64> {
+        let now = self.time.now.max(now);
+        let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
+        let millionths = u128::from(self.limits[limit].classes.guarantee_of(class));
+        let amounts = self.limits.in_force(limit, now).map(|key| {
+            let state = &self.limits.keys[key];
+            state.version_at(state.window_at(now).start()).quota.slices().most()
+        });
+        amounts.map(|amount| (u128::from(amount) * millionths / u128::from(Guarantee::WHOLE)) as u64).collect()
+    }
+
+    /// Starts the floors of a window that an earlier process began. What each class used is not stored, so the
+    /// guarantees count as unused, as far as the remaining rights cover them.
+    pub(in crate::ledger) fn restore_floors(&mut self, key: KeyNo, number: u64) {
+        let total: u64 = self.limits[self.limits.keys[key].limit].classes.guarantees().iter().step_by(2).sum();
+        let KeyState { open, shared, .. } = &mut self.limits.keys[key];
+        let (Some(account), Some(shared), 1..) = (open.get(&number), shared, total) else { return };
+        let replicas = self.kept.as_ref().and_then(|kept| kept.replicas_at(account.window.start())).unwrap_or(1);
+        let share = account.key.quota.slices().vested(account.dealt).div_ceil(replicas.max(1));
+        let left = account.rights().max(0) as u64;
+        let covered = u128::from(left) * u128::from(Guarantee::WHOLE) / u128::from(total);
+        shared.restore(number, u128::from(share.max(left)).min(covered) as u64);
+    }
+
+    /// Reports again for which classes rights were recently transferred to peers.
+    pub(in crate::ledger) fn repeat_transfers(&mut self, key: KeyNo, window: Window) {
+        let peers = self.limits.keys[key].stakes_mut(window.number()).map(Stakes::take_repeats);
+        for peer in peers.unwrap_or_default() {
+            self.tell_shares(key, window, Some((peer, self.actors.id_of(peer))));
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Whether all replicas have the same limits.
+//!
+//! Peers tell what they are configured with, and their rows show what they enforce. Differences are shown
+//! to operators and change no decision, because rights pass between quotas that differ in the amount only
+//! (docs/decisions/0020).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::status::{Mismatch, SILENT};
+use crate::ledger::Ledger;
+use crate::ledger::limits::Other;
+use crate::ledger::message::{ReplicaId, Row};
+use crate::ledger::note::Note;
+use crate::ledger::peers::config::{Configuration, MAX_TOLD, ids_of};
+use crate::ledger::roster::MAX_MEMBERS;
+use crate::quota::{Key, LimitId, LimitNo, Timestamp};
+
+impl Ledger {
+    /// Returns what peers are told of the configuration, whether or not it is in force yet.
+    pub fn configuration(&self, now: Timestamp) -> Configuration {
+        let differing = self.configured.differing(|peer| self.is_alive(*peer, now));
+        let quotas = differing.into_iter().flat_map(|part| self.limits.configured_keys(ids_of(part)));
+        Configuration { parts: self.configured.own().clone(), quotas: quotas.take(MAX_TOLD).collect() }
+    }
+
+    /// Takes what a peer says that it is configured with.
+    pub fn handle_configured(&mut self, from: ReplicaId, theirs: Configuration) {
+        let before = self.configured.by(from);
+        if from == self.roster.me() || before == Some(&theirs) {
+            return;
+        }
+        let news = theirs.quotas.iter().filter(|key| before.is_none_or(|before| !before.quotas.contains(key)));
+        let news: Vec<Key> = news.copied().collect();
+        for (limit, theirs) in self.limits.differing(&news) {
+            let limit = Arc::clone(&self.limits[limit].name);
+            self.notes.add(Note::Mismatch { limit, peer: from, theirs });
+        }
+        // A peer that is not on the roster yet may still come, unless too many have told already.
+        let is_crowded = self.configured.is_crowded();
+        self.configured
+            .note(from, theirs, |peer| !self.roster.is_gone(peer) && (!is_crowded || self.roster.knows(peer)));
+    }
+
+    /// Says whether a peer was heard lately and is not known to be gone.
+    fn is_alive(&self, peer: ReplicaId, now: Timestamp) -> bool {
+        let is_heard = self.peers.get(peer).is_some_and(|peer| now.since(peer.heard) < SILENT);
+        is_heard && !self.roster.is_gone(peer)
+    }
+
+    /// Returns which living peers have other quotas than this replica, by the number of the limit.
+    pub(in crate::ledger) fn mismatches(&self, now: Timestamp) -> BTreeMap<LimitNo, Vec<Mismatch>> {
+        let mut found = BTreeMap::<LimitNo, Vec<Mismatch>>::new();
+        for (theirs, peers) in self.configured.answers() {
+            for (limit, theirs) in self.limits.differing(&theirs.quotas) {
+                let peers = peers.iter().copied().filter(|peer| self.is_alive(*peer, now));
+                found.entry(limit).or_default().extend(peers.map(|peer| Mismatch { peer, theirs }));
+            }
+        }
+        for (number, limit) in self.limits.iter().filter(|(_, limit)| !limit.mismatches.is_empty()) {
+            let id = LimitId::of(&limit.name);
+            let seen = limit
+                .mismatches
+                .iter()
+                .filter(|((peer, _), _)| self.is_alive(*peer, now) && !self.configured.covers(*peer, id));
+            let seen = seen.filter_map(|((peer, _), other)| Some(Mismatch { peer: *peer, theirs: other.quota? }));
+            found.entry(number).or_default().extend(seen);
+        }
+        found
+    }
+
+    /// Notes that a peer enforces another quota than this replica in a window that is not over yet.
+    pub(in crate::ledger) fn note_mismatch(&mut self, row: &Row, now: Timestamp) {
+        let quota = row.key.quota;
+        let since = row.window.start();
+        let is_over = quota.grid().window_at(since).end() <= now;
+        let Some(number) = self.limits.number_of(row.key.limit).filter(|_| !is_over) else { return };
+        if !self.limits[number].configured || self.roster.is_gone(row.replica) {
+            return;
+        }
+        let limit = &mut self.limits[number];
+        let known = limit.mismatches.get(&(row.replica, quota.unit()));
+        if known.is_some_and(|known| known.since > since) {
+            return;
+        }
+        if known.is_none() {
+            limit.mismatches.retain(|(peer, _), _| !self.roster.is_gone(*peer));
+        }
+        if limit.mismatches.len() >= MAX_MEMBERS {
+            return;
+        }
+        let other = Other { since, quota: Some(quota) };
+        let known = limit.mismatches.insert((row.replica, quota.unit()), other);
+        // What the peer told of was compared when it told, and a peer that has not told yet is about to.
+        let is_news = known.and_then(|known| known.quota) != Some(quota);
+        if is_news && self.configured.by(row.replica).is_some() && !self.configured.covers(row.replica, row.key.limit) {
+            let limit = Arc::clone(&limit.name);
+            self.notes.add(Note::Mismatch { limit, peer: row.replica, theirs: quota });
+        }
+    }
+
+    /// Notes that a peer enforces the same quota as this replica in a window.
+    pub(in crate::ledger) fn note_match(&mut self, limit: LimitNo, row: &Row) {
+        let unit = row.key.quota.unit();
+        let since = row.window.start();
+        let known = self.limits[limit].mismatches.get_mut(&(row.replica, unit));
+        if let Some(known) = known.filter(|known| known.since <= since) {
+            *known = Other { since, quota: None };
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! What this replica makes of the rows and roster messages that it is sent.
+//!
+//! All of it is merged by maximum. So a message may come again, from anybody, and late, and changes
+//! nothing then.
+
+use crate::ledger::Ledger;
+use crate::ledger::message::{ReplicaId, RosterMessage, Row};
+use crate::ledger::peers::change_log::RowAt;
+use crate::ledger::windows::account::Merged;
+use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
+
+impl Ledger {
+    /// Takes a row, from the replica that it is about or from one that passes it on.
+    pub(in crate::ledger) fn handle_row(&mut self, from: ReplicaId, row: &Row, now: Timestamp) {
+        if row.replica == self.roster.me() {
+            return;
+        }
+        let Some((key, window)) = self.limits.find_or_hold(&row.key, row.window, now) else {
+            self.notes.ignored.unknown_key += 1;
+            self.note_mismatch(row, now);
+            return;
+        };
+        if window.start() > now.plus(MAX_LEAD + EPSILON * 2) {
+            self.notes.ignored.future_window += 1;
+            return;
+        }
+        let Some(actor) = self.actor(row.replica) else { return };
+        let mut given = Vec::with_capacity(row.given.len());
+        for (to, total) in &row.given {
+            if let Some(to) = self.actor(*to) {
+                given.push((to, *total));
+            }
+        }
+        if self.open(key, window, now).is_none() {
+            if window.start() > now {
+                self.notes.ignored.future_window += 1;
+            } else {
+                self.notes.ignored.closed_window += 1;
+            }
+            return;
+        }
+        let state = &mut self.limits.keys[key];
+        let account = state.open.get_mut(&window.number()).expect("opened above");
+        let Merged { credit, refused, news, is_busy } = account.merge(actor, row, &given, &state.ring);
+        if from == row.replica
+            && let Some(question) = account.questions.get_mut(&actor)
+        {
+            question.close(); // Whatever was asked of it, this is its answer.
+        }
+        self.notes.ignored.impossible_gift += u64::from(refused > 0);
+        let peer = account.peers.get_mut(&actor).expect("merged above");
+        if news {
+            peer.changed = self.sending.changes.note(RowAt { key, window: window.number(), actor });
+            self.roster.handle_news_of(row.replica, now);
+        }
+        let limit = state.limit;
+        let is_same = account.key == row.key;
+        if is_busy {
+            self.limits[limit].peers_busy = now;
+        }
+        if is_same {
+            self.note_match(limit, row);
+        } else {
+            self.note_mismatch(row, now); // Only the amount differs, so its rights count here as well.
+        }
+        if credit > 0 {
+            self.serve(limit, now);
+        }
+        // A crash loses whatever is only in the wallet: a gift, or the share of a window that this row has opened.
+        if window.end() > now {
+            self.spread(key, window.number(), 0);
+        }
+        // A peer may keep what it has for other classes, or for its own queue: it is asked again a little later.
+        let asks_on = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
+        if from == row.replica && asks_on && self.waiting.contains(limit) {
+            self.ask_for_parked(limit, now);
+        }
+    }
+
+    /// Takes a roster message, from the replica that wrote it or from one that passes it on.
+    pub(in crate::ledger) fn handle_roster(&mut self, message: &RosterMessage, now: Timestamp) {
+        let known = self.roster.knows(message.from);
+        let read = self.roster.read_of(message.from);
+        let owed = self.roster.handle_message(message, now);
+        self.roster.handle_news_of(message.from, now);
+        if !known && let Some(contact) = self.peers.get(message.from).and_then(|peer| peer.contact) {
+            // The header came first, when nobody knew its sender yet.
+            self.roster.handle_contact(&contact, now);
+        }
+        self.roster_moved(now);
+        let has_read = self.roster.read_of(message.from) > read;
+        let me = self.roster.me();
+        let is_asked = has_read || !message.members.iter().any(|member| member.id == me);
+        if owed && (is_asked || self.has_news_for(message.from, now)) {
+            self.send_roster(message.from, now);
+        }
+    }
+}

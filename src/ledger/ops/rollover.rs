@@ -1,0 +1,277 @@
+//! Windows opening, freezing and closing.
+//!
+//! A window has an account here from its first touch until settlements can no longer reach it. It is never
+//! forgotten and opened again in between, because this replica would take its share twice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::ledger::Ledger;
+use crate::ledger::limits::{HeldBack, KeyState};
+use crate::ledger::note::Note;
+use crate::ledger::windows::account::Account;
+use crate::quota::{KeyNo, Shape, Timestamp, Window, WindowKind};
+use crate::wallet::RING;
+
+/// In how many steps the next windows of all quotas are opened, over the first half of their lead. Each ranks all
+/// replicas, and 1,000 of them at once would take a tick of 20 ms in a fleet of 300.
+const STEPS: u32 = 8;
+
+impl Ledger {
+    /// Opens a quota's next window if its turn in the lead has come, takes the shares that are due, and closes old
+    /// windows. Returns how often the whole roster was looked at.
+    pub(in crate::ledger) fn roll(&mut self, key: KeyNo, now: Timestamp) -> usize {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let next = state.window_after(now);
+        let in_use = state.own && state.open.get(&window.number()).is_some_and(|account| account.touched);
+        let step = next.start().since(next.opens()) / (2 * STEPS);
+        let turn = next.opens().plus(step * (key.0 % STEPS as usize) as u32);
+        let opens = in_use && now >= turn && !state.open.contains_key(&next.number());
+        if opens {
+            self.open(key, next, now);
+        }
+        let dealt = self.freeze_open(key, now);
+        self.deal_rest(key, now);
+        self.carry_over(key, now);
+        self.close_old(key, now);
+        let state = &self.limits.keys[key];
+        for account in state.open.values().filter(|account| state.is_shut_to_hits(account.window, now)) {
+            // Settlements still reach it. The parked bit keeps hits away if the clock steps back.
+            state.ring.set_parked(account.window.number(), true);
+        }
+        usize::from(opens) + dealt
+    }
+
+    /// Decides from which window on this replica takes no share, and opens the windows before that.
+    ///
+    /// It first takes the shares that its next tick would take. A peer that ticked earlier has already counted this
+    /// replica in those windows, so nobody else could use that part of them.
+    pub(in crate::ledger) fn fix_end(&mut self, now: Timestamp) {
+        for key in self.limits.active.clone() {
+            self.roll(key, now);
+        }
+        self.roster.retire(now);
+        self.open_entitled(now);
+    }
+
+    /// Opens every window in which peers may count this replica, whether or not it was used. A replica that
+    /// leaves hands over its share of them, which nobody else could ever take.
+    pub(in crate::ledger) fn open_entitled(&mut self, now: Timestamp) {
+        let keys: Vec<KeyNo> = self.limits.iter().flat_map(|(_, limit)| limit.keys.iter().copied()).collect();
+        for key in keys {
+            let state = &self.limits.keys[key];
+            for window in [state.window_at(now), state.window_after(now)] {
+                if self.roster.end().is_some_and(|end| window.start() < end) {
+                    self.open(key, window, now);
+                }
+            }
+        }
+    }
+
+    /// Returns whether a share is still to come before this replica's announced end.
+    pub(in crate::ledger) fn awaits_last_share(&self, now: Timestamp) -> bool {
+        let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.own);
+        states.any(|state| {
+            let next = state.slices.latest_instalment(state.window_at(now), now).end();
+            self.roster.end().is_some_and(|end| next < end) && !self.roster.has_frozen(next)
+        })
+    }
+
+    /// Returns the account of a window, and opens it if this is the first touch. `None` if the window has
+    /// closed, or is open in an earlier quota with the same windows.
+    pub(in crate::ledger) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
+        let running = self.limits.keys[key].window_at(now);
+        // Only these have a wallet: some windows that have ended, the running one and the next.
+        let reach = self.limits.keys[key].slices.reach;
+        if window.number() + reach < running.number() || window.number() > running.number() + 1 {
+            return None;
+        }
+        if !self.limits.keys[key].open.contains_key(&window.number()) {
+            if closes(window, reach) <= now {
+                return None; // It was open and has closed, or was never used here.
+            }
+            if self.limits.open_in_another(key, window).is_some() {
+                return None;
+            }
+            let version = self.limits.keys[key].version_in(window)?;
+            // The window one round before may still have the same place in the ring.
+            self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
+            let state = &mut self.limits.keys[key];
+            let mode = state.mode;
+            let open = &mut state.open;
+            let account =
+                open.get_or_insert_with(&window.number(), || Account::open(version, mode, window, &state.ring));
+            account.is_late = window.end() <= now;
+            self.go_on_with(key, window.number(), now);
+            self.follow_sum(key, window, now);
+            self.limits.active.insert(key);
+            self.freeze_open(key, now);
+            self.mark_wallets(key, window);
+        }
+        self.limits.keys[key].open.get_mut(&window.number())
+    }
+
+    /// Takes this replica's share of every instalment that is due in a quota's open windows. No share is
+    /// taken anywhere else, and none of a time that was dealt before. Returns how often the whole roster was
+    /// looked at.
+    pub(in crate::ledger) fn freeze_open(&mut self, key: KeyNo, now: Timestamp) -> usize {
+        let given_before = self.limits.given_before(key);
+        let upstream = self.upstream_of(key);
+        let (KeyState { ring, open, carry, own, shared, held_back, slices: latest, .. }, dealt) =
+            self.limits.with_dealt(key);
+        let roster = &mut self.roster;
+        let kept = &mut self.kept;
+        let mut looks = 0;
+        let mut is_lost = false;
+        // `None`: not yet. `Some(None)`: this replica has no share of it and never will.
+        let mut share = |account: &mut Account, instalment: Window, amount: u64| {
+            let shape = Shape::of(&account.key);
+            if !dealt.is_free(shape, *own, instalment) {
+                return Some(None);
+            }
+            looks += 1;
+            let mut place = roster.freeze(&account.key, instalment, now);
+            if let Some(kept) = kept.as_ref().filter(|_| place.is_none() && !roster.is_leaving()) {
+                place = kept.place_before(&account.key, instalment);
+            }
+            let Some(place) = place else { return roster.is_too_early(instalment).then_some(None) };
+            dealt.note(shape, *own, instalment, now);
+            is_lost |= !kept.as_mut().is_none_or(|kept| kept.take(account, instalment, place));
+            let quota = account.key.quota;
+            let all = place.share(amount);
+            let start = instalment.start().max(now);
+            let left = upstream.map_or(all, |upstream| upstream.left_of(quota, all, start, now));
+            if left < all && quota.kind() == WindowKind::Fixed {
+                let window = account.window.number();
+                *held_back = Some(Box::new(HeldBack { window, share: all, amount: all - left }));
+            }
+            Some(Some(left))
+        };
+        let can_be_charged = |account: &&mut Account| now < latest.charged_until(account.window).min(ring.until());
+        for account in open.values_mut().filter(can_be_charged) {
+            let slices = account.key.quota.slices();
+            while account.dealt < slices.instalments {
+                let instalment = slices.instalment_of(account.window, account.dealt);
+                let due = if account.dealt == 0 { account.window.opens() } else { instalment.start() };
+                if now < due {
+                    break;
+                }
+                if let Some(carry) = carry {
+                    for number in carry.undealt(account.window.number()) {
+                        let slice = slices.earlier(account.window, number);
+                        let Some(share) = share(account, slice, slices.amount) else { return looks };
+                        carry.deal_late(number, share);
+                    }
+                    if carry.next > account.window.number() || account.window.end() > ring.until() {
+                        // It was dealt before its first touch, or the bucket ends within it, and the quota
+                        // that replaces the bucket deals the rest of that time.
+                        account.deal(0, ring);
+                        break;
+                    }
+                }
+                let amount = slices.instalment(account.dealt);
+                let Some(share) = share(account, instalment, amount) else { break };
+                if let Some(carry) = carry {
+                    carry.deal(account.window.number(), share);
+                }
+                let is_first = account.dealt == 0 && account.window.start() == ring.from();
+                let missing = if is_first { given_before } else { 0 };
+                let share = share.unwrap_or(0).saturating_sub(missing);
+                account.deal(share, ring);
+                if let Some(shared) = shared {
+                    shared.deal(account.window.number(), share);
+                }
+            }
+        }
+        if is_lost {
+            self.lose_state();
+        }
+        looks
+    }
+
+    /// Moves what a bucket's ended slices left into the running one.
+    pub(in crate::ledger) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &mut self.limits.keys[key];
+        let running = state.window_at(now).number();
+        if let Some(carry) = state.carry.as_mut().filter(|_| state.ring.is_in_force(now)) {
+            carry.move_on(running, &mut state.open, &state.ring);
+            state.refill_floors(running);
+            if state.owned(running) < 0 {
+                self.limits.indebted.insert((key, running));
+            }
+        }
+    }
+
+    /// Closes old windows where no tick does, so that what was uncovered in them is counted.
+    pub fn close_all_old(&mut self, now: Timestamp) {
+        let now = self.time.advance(now);
+        for key in self.limits.active.clone() {
+            self.share_out_alone(key, now);
+            self.close_old(key, now);
+        }
+    }
+
+    /// Closes the windows of a quota that settlements can no longer reach.
+    pub(in crate::ledger) fn close_old(&mut self, key: KeyNo, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        let open = state.open.values().filter(|account| closes(account.window, state.slices.reach) > now);
+        let keep = open.map(|account| account.window.number()).min().unwrap_or(u64::MAX);
+        self.close_before(key, keep, now);
+    }
+
+    /// Closes every window of a quota before the one with this number, and counts what was used in it and
+    /// what nobody could cover.
+    pub(in crate::ledger) fn close_before(&mut self, key: KeyNo, keep: u64, now: Timestamp) {
+        while let Some(account) = self.limits.keys[key].open.first()
+            && account.window.number() < keep
+            && account.window.end() <= now
+        {
+            let Some(account) = self.limits.keys[key].open.pop_first() else { break };
+            let window = account.window;
+            let over = self.sum_bound(&account);
+            let state = &mut self.limits.keys[key];
+            let (allowed, uncovered) = match over {
+                Some((limit, bound)) => account.overshot(limit, bound, &state.ring),
+                None => account.overspent(&state.ring),
+            };
+            if let Some(carry) = &mut state.carry {
+                carry.close(window.number(), &account, &state.ring);
+            }
+            if let Some(kept) = &mut self.kept {
+                kept.close(&account);
+            }
+            if let Some(shared) = &mut state.shared {
+                shared.close(window.number());
+            }
+            let usage = account.close(&state.ring);
+            state.closed.admitted += usage.reserved;
+            state.closed.refunded += usage.refunded;
+            state.closed.overshoot += allowed;
+            self.limits.indebted.remove(&(key, window.number()));
+            if uncovered > 0 {
+                self.note_uncovered(key, window, uncovered);
+            }
+        }
+        if self.limits.keys[key].open.is_empty() {
+            (self.limits.keys[key].demand, self.limits.keys[key].demand_rest) = (0, 0);
+            self.limits.active.remove(&key);
+        }
+    }
+
+    /// Counts an amount that was used beyond all rights left in a window, and tells the operator.
+    pub(in crate::ledger) fn note_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
+        let state = &mut self.limits.keys[key];
+        state.closed.uncovered = state.closed.uncovered.saturating_add(amount);
+        let limit = state.limit;
+        let unit = state.key.quota.unit();
+        let limit = Arc::clone(&self.limits[limit].name);
+        self.notes.add(Note::Uncovered { limit, unit, amount, window });
+    }
+}
+
+/// Returns until when settlements can reach a window: `reach` windows after its end, but at most ten
+/// minutes.
+pub(in crate::ledger) fn closes(window: Window, reach: u64) -> Timestamp {
+    window.end().plus((window.length() * reach as u32).min(Duration::from_secs(600)))
+}

@@ -1,0 +1,248 @@
+//! What this replica tells its peers: its rows and its roster.
+//!
+//! A row is sent when it has changed, and a few times more in case it is lost. Peers merge what they are
+//! told by maximum, so sending too much costs bandwidth only.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::ledger::Ledger;
+use crate::ledger::limits::KeyState;
+use crate::ledger::message::{Message, ReplicaId, RosterMessage, Row, Target};
+use crate::ledger::peers::change_log::RowAt;
+use crate::ledger::peers::index::Actor;
+use crate::ledger::windows::account::Account;
+use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
+
+/// How many ticks in a row a changed row is sent. At 20 % loss it then reaches a peer in 99 of 100 cases.
+/// Other peers and chitchat pass on the rest.
+const SENDS: u8 = 3;
+
+/// How many copies of rows a replica sends in a second, over all peers. At 55 bytes each, as in wire
+/// version 1, that is 0.75 MB with what frames add. If there are more, quotas take turns. Peers then have
+/// older hints whom to ask for rights, but a peer that asks is still answered at once.
+const COPIES_PER_S: u64 = 12_000;
+
+/// How many gifts take the room of a row.
+const GIFTS_PER_COPY: usize = 3;
+
+/// How many replicas tell a newcomer of a large roster in the same tick.
+const TELLERS: u64 = 8;
+
+/// The most members in the roster that chitchat carries.
+#[cfg(feature = "cluster")]
+const MOST_FOR_ALL: usize = 200;
+
+/// After how many unanswered roster messages a peer is sent one at every tenth tick only.
+const EAGER_TRIES: u32 = 20;
+
+impl Ledger {
+    /// Sends every row that changed, now and at the next ticks, as far as this tick has room. The next tick
+    /// begins with the quota for which there was none.
+    pub(in crate::ledger) fn publish_rows(&mut self) {
+        let peers = self.roster.peers().count().max(1) as u64;
+        let copies = COPIES_PER_S * self.time.interval.as_millis() as u64 / 1_000;
+        // A replica that leaves sends all of them, because it has no later ticks.
+        let mut room = if self.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
+        let turn = std::mem::replace(&mut self.sending.next_published, KeyNo::FIRST);
+        let keys: Vec<KeyNo> =
+            self.limits.active.range(turn..).chain(self.limits.active.range(..turn)).copied().collect();
+        self.sending.rounds = 1;
+        for (place, key) in keys.iter().copied().enumerate() {
+            if room == 0 {
+                self.sending.next_published = key;
+                self.sending.rounds = keys.len().div_ceil(place) as u32;
+                return;
+            }
+            let numbers: Vec<u64> = self.limits.keys[key].open.keys().collect();
+            for number in numbers {
+                let gives = self.limits.may_give(key, self.limits.keys[key].open[&number].window, self.time.now);
+                let state = &mut self.limits.keys[key];
+                let account = state.open.get_mut(&number).expect("listed above");
+                if account.publish(&state.ring, gives) {
+                    account.repeat = SENDS;
+                    account.changed = self.sending.changes.note(RowAt { key, window: number, actor: Actor::ME });
+                }
+                let window = account.window;
+                self.repeat_transfers(key, window);
+                if self.attached && self.tell_shares(key, window, None) {
+                    room = room.saturating_sub(2);
+                }
+                let state = &mut self.limits.keys[key];
+                let account = state.open.get_mut(&number).expect("listed above");
+                if account.repeat > 0 && self.attached {
+                    account.repeat -= 1;
+                    for row in self.rows_of(key, window, Actor::ME) {
+                        room = room.saturating_sub(1 + row.given.len() / GIFTS_PER_COPY);
+                        self.sending.send(Target::Everyone, Message::Row(row));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sends this replica's row to one peer at once. Of the rights it gave away it names those of that peer.
+    pub(in crate::ledger) fn answer(&mut self, key: KeyNo, window: Window, actor: Actor, id: ReplicaId) {
+        let me = self.roster.me();
+        let gives = self.limits.may_give(key, window, self.time.now);
+        let state = &mut self.limits.keys[key];
+        let Some(account) = state.open.get_mut(&window.number()) else { return };
+        if account.publish(&state.ring, gives) {
+            account.repeat = SENDS;
+            account.changed = self.sending.changes.note(RowAt { key, window: window.number(), actor: Actor::ME });
+        }
+        let total = account.given_to(actor);
+        let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
+        let row = own_row(me, state, &state.open[&window.number()], given);
+        // The peer must know which rights are guaranteed before its waiting requests can spend them.
+        if state.has_guarantees(window.number()) {
+            self.tell_shares(key, window, Some((actor, id)));
+        }
+        self.sending.send(Target::Replica(id), Message::Row(row));
+        // Also after the row, which may be what opens the window there.
+        self.tell_shares(key, window, Some((actor, id)));
+    }
+
+    /// Sends the roster to peers that have not read or not answered it.
+    pub(in crate::ledger) fn announce(&mut self, now: Timestamp) {
+        if !self.attached {
+            return;
+        }
+        self.sending.renew_roster_room();
+        self.greet(self.roster.awaited());
+        let owing: Vec<ReplicaId> =
+            self.roster.peers().map(|(id, _)| id).filter(|id| self.roster.owes_answer(*id)).collect();
+        for id in owing {
+            let tries = self.peers.get(id).map_or(0, |peer| peer.roster_tries);
+            let sent = self.peers.get(id).map_or(Timestamp::ZERO, |peer| peer.roster_sent);
+            let pause = if tries < EAGER_TRIES { self.time.interval } else { self.time.interval * 10 };
+            if now >= sent.plus(pause) {
+                self.send_roster(id, now);
+            }
+        }
+    }
+
+    /// Sends the roster to whichever replicas run at these addresses.
+    pub(in crate::ledger) fn greet(&mut self, addresses: Vec<SocketAddr>) {
+        if self.attached && !addresses.is_empty() {
+            let message = self.roster.message_to(None, false, &mut self.sending.roster_room);
+            for address in addresses {
+                self.sending.send(Target::Address(address), Message::Roster(Arc::clone(&message)));
+            }
+        }
+    }
+
+    /// Sends the roster to a replica that is gone here but writes as if it were not, because it may go on
+    /// spending.
+    pub(in crate::ledger) fn tell_unaware(&mut self, to: ReplicaId, now: Timestamp) {
+        let is_due = self.peers.get(to).is_none_or(|peer| now >= peer.roster_sent.plus(self.time.interval));
+        if self.attached && is_due && self.roster.is_unaware(to) {
+            self.send_roster(to, now);
+        }
+    }
+
+    /// Sends the roster to one peer.
+    pub(in crate::ledger) fn send_roster(&mut self, to: ReplicaId, now: Timestamp) {
+        let message = self.roster.message_to(Some(to), self.is_turn_of(to, now), &mut self.sending.roster_room);
+        if let Some(peer) = self.peers.get_mut(to) {
+            peer.roster_tries = if self.roster.owes_answer(to) { peer.roster_tries.saturating_add(1) } else { 0 };
+            peer.roster_sent = now;
+        }
+        self.sending.send(Target::Replica(to), Message::Roster(message));
+        if let Some(digest) = self.roster.digest() {
+            self.sending.send(Target::Replica(to), Message::Digest(digest));
+        }
+    }
+
+    /// Says whether a roster message would tell a peer anything now. Without this, two replicas that both
+    /// wait for room or for their turn would answer one another without end.
+    pub(in crate::ledger) fn has_news_for(&self, to: ReplicaId, now: Timestamp) -> bool {
+        self.roster.has_news_for(to, self.is_turn_of(to, now), self.sending.roster_room)
+    }
+
+    /// Says whether this replica tells a peer much of a large roster in this tick. About [`TELLERS`] replicas
+    /// do so at a time.
+    fn is_turn_of(&self, to: ReplicaId, now: Timestamp) -> bool {
+        let turns = self.peers.len() as u64 / TELLERS + 1;
+        let tick = now.unix_ms() / self.time.interval.as_millis().max(1) as u64;
+        ((to.bits() ^ self.roster.me().bits()) as u64).wrapping_add(tick).is_multiple_of(turns)
+    }
+
+    /// Returns this replica's rows of open windows, the latest change first. Chitchat carries them to peers
+    /// that our own datagrams do not reach.
+    pub fn own_rows(&self) -> Vec<Row> {
+        let mut rows: Vec<(u64, Row)> = Vec::new();
+        for key in self.limits.active.iter().copied() {
+            let state = &self.limits.keys[key];
+            for account in state.open.values().filter(|account| account.version > 0) {
+                rows.extend(self.rows_of(key, account.window, Actor::ME).into_iter().map(|row| (account.changed, row)));
+            }
+        }
+        rows.sort_by_key(|(changed, row)| (std::cmp::Reverse(*changed), row.key, row.window));
+        rows.into_iter().map(|(_, row)| row).collect()
+    }
+
+    /// Returns a number that rises whenever a row of [`Ledger::own_rows`] changes.
+    pub const fn changes(&self) -> u64 {
+        self.sending.changes.latest()
+    }
+
+    /// Returns the roster message as it stands.
+    pub fn roster_message(&mut self) -> Arc<RosterMessage> {
+        self.roster.message()
+    }
+
+    /// Returns what chitchat carries of the roster for peers that our own datagrams do not reach.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn roster_for_all(&mut self) -> Arc<RosterMessage> {
+        self.roster.message_for_all(MOST_FOR_ALL)
+    }
+
+    /// Returns one replica's account as rows: one, or more if it has given to more replicas than a row can
+    /// name.
+    pub(in crate::ledger) fn rows_of(&self, key: KeyNo, window: Window, actor: Actor) -> Vec<Row> {
+        let state = &self.limits.keys[key];
+        let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
+        let given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
+        let row = if actor == Actor::ME {
+            own_row(self.roster.me(), state, account, Vec::new())
+        } else {
+            let Some(peer) = account.peers.get(&actor) else { return Vec::new() };
+            let replica = self.actors.id_of(actor);
+            // The peer may enforce another amount, and its row must say so.
+            let other = self.limits[state.limit].mismatches.get(&(replica, account.key.quota.unit()));
+            let other = other.and_then(|other| Some(Key { quota: other.quota?, ..account.key }));
+            Row {
+                replica,
+                key: other.filter(|other| Shape::of(other) == Shape::of(&account.key)).unwrap_or(account.key),
+                window: window.id(),
+                version: peer.version.into(),
+                reserved: peer.reserved,
+                refunded: peer.refunded,
+                given: Vec::new(),
+                spendable: peer.spendable,
+                demand: peer.demand.into(),
+                typical: peer.typical.into(),
+            }
+        };
+        if given.is_empty() {
+            return vec![row];
+        }
+        given.chunks(Row::MAX_GIVEN).map(|part| Row { given: part.to_vec(), ..row.clone() }).collect()
+    }
+}
+
+fn own_row(me: ReplicaId, state: &KeyState, account: &Account, given: Vec<(ReplicaId, u64)>) -> Row {
+    Row {
+        replica: me,
+        key: account.key,
+        window: account.window.id(),
+        version: account.version,
+        reserved: account.published.reserved,
+        refunded: account.published.refunded,
+        given,
+        spendable: account.published.owned,
+        demand: state.demand,
+        typical: state.typical,
+    }
+}

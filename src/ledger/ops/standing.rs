@@ -1,0 +1,186 @@
+//! Where a quota stands, and what a refused caller is told.
+
+use std::time::Duration;
+
+use super::admit::{Short, wanted};
+use crate::ledger::Ledger;
+use crate::ledger::queue::Ask;
+use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, Obstacle, Standing, Timestamp, Window};
+use crate::wallet::Edge;
+
+impl Ledger {
+    /// Returns where a quota stands in the window of `now`, or in its first window if it is not in force
+    /// yet.
+    pub(in crate::ledger) fn standing_of(&self, key: KeyNo, now: Timestamp) -> Standing {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now.max(state.ring.from()));
+        let quota = state.version_at(window.start()).quota;
+        let slices = quota.slices();
+        let limit = slices.most();
+        let (used, balance, owned, reachable) = match state.open.get(&window.number()) {
+            Some(account) => (
+                state.used_in(window),
+                state.balance(window.number()),
+                account.owned(&state.ring),
+                self.reachable_rights(key, window, None, &self.reachable(now)),
+            ),
+            // Nobody has touched this window here, so it is described as its first touch would open it.
+            None if !state.mode.has_rights() => (0, self.ceiling(key, window, now).unwrap_or(0) as i64, 0, 0),
+            None => {
+                let (share, carried) = self.rights_untouched(key, window, now);
+                let owned = share as i64 + carried;
+                let rest = if self.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
+                // Nothing is known of what the others did. Those that do not answer keep their part.
+                let others = self.replicas_in(None, window) - 1;
+                let reachable = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now)).count();
+                let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
+                (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable as u64)
+            }
+        };
+        let spendable = balance.max(0) as u64;
+        // The part of it that is backed by rights. With the allowance, peers' rights would look smaller.
+        let rights = if state.mode_in(window).has_rights() { owned.max(0) as u64 } else { spendable };
+        let margin = limit.saturating_sub(used).saturating_sub(rights);
+        let margin_reachable = reachable.min(margin);
+        Standing {
+            quota,
+            window_start: window.start(),
+            window_end: window.end(),
+            limit,
+            vested: if state.mode_in(window).has_rights() { slices.vested_at(window, now) } else { limit },
+            used,
+            margin_reachable,
+            margin_unreachable: margin - margin_reachable,
+            spendable,
+            debt: owned.min(0).unsigned_abs(),
+            resets_in: window.end().since(now),
+        }
+    }
+
+    /// Returns the same with what callers of a class can spend, here and with what peers can give them.
+    fn standing_for(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
+        let standing = self.standing_of(key, now);
+        let state = &self.limits.keys[key];
+        if !state.ring.has_classes() {
+            return standing;
+        }
+        let window = state.window_at(now);
+        let reachable = self.reachable_rights(key, window, Some(class), &self.reachable(now));
+        let spendable = standing.spendable.min(state.open_to(class, window.number(), now));
+        Standing { spendable, margin_reachable: standing.margin_reachable.min(reachable), ..standing }
+    }
+
+    /// Returns what the first touch of a window would bring: this replica's share and, in a bucket, what is
+    /// carried from earlier slices, of which some may not have been dealt yet.
+    ///
+    /// Of a window that vests it is the first instalment only, because a look at all of them takes too long.
+    fn rights_untouched(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
+        let state = &self.limits.keys[key];
+        let version = state.version_at(window.start());
+        let slices = version.quota.slices();
+        if let Some(left) = self.kept.as_ref().and_then(|kept| kept.left_of(&version, window)) {
+            return (left, 0);
+        }
+        let share = |instalment, amount| {
+            let place = self.roster.place(&version, instalment, now);
+            let place = place.or_else(|| self.kept.as_ref()?.place_before(&version, instalment));
+            let left = self.let_through(key, version.quota, amount, window.start(), now);
+            place.map_or(0, |place| place.share(left))
+        };
+        let first = share(slices.instalment_of(window, 0), slices.instalment(0));
+        let Some(carry) = &state.carry else { return (first, 0) };
+        let number = window.number();
+        let undealt = carry.yet_to_deal(number);
+        let first = if undealt.start > number { 0 } else { first };
+        let late = undealt.map(|number| share(slices.earlier(window, number), slices.amount)).sum();
+        (first, carry.left_for(number, late, &state.open, &state.ring))
+    }
+
+    /// Says whether a request is not worth a wait: it asks for more than twice what this replica and its
+    /// reachable peers can spend (docs/algorithm.md section 8, the measured form).
+    pub(in crate::ledger) fn is_hopeless(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> bool {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let own = state.open_to(ask.class, window.number(), now);
+        let amount = wanted(&ask.claim, state.key.quota.unit());
+        let reachable = self.reachable_rights(key, window, Some(ask.class), &self.reachable(now));
+        own.saturating_add(reachable) < amount.div_ceil(2)
+    }
+
+    /// Returns the refusal of a claim. `short`: what does not cover it, if there is something; otherwise the first quota in
+    /// force is named.
+    pub(in crate::ledger) fn refusal(
+        &mut self,
+        limit: LimitNo,
+        short: Option<Short>,
+        ask: &Ask,
+        now: Timestamp,
+    ) -> Denied {
+        let key = match short {
+            Some(short) => short.key,
+            None => self.limits.in_force(limit, now).next().unwrap_or(self.limits[limit].keys[0]),
+        };
+        if let Some(retry_after) = short.and_then(|short| short.rest(ask.edge, now)) {
+            let last = self.limits.keys[key].window_at(now).start().minus(Duration::from_millis(1));
+            return Denied::Exhausted { standing: Box::new(self.standing_for(key, ask.class, last)), retry_after };
+        }
+        let amount = wanted(&ask.claim, self.limits.keys[key].key.quota.unit());
+        let standing = self.standing_for(key, ask.class, now);
+        let retry_after = self.retry_after(key, &standing, amount, ask.edge, now);
+        let standing = Box::new(standing);
+        match self.obstacle(key, &standing, amount, now) {
+            Some(why) => Denied::Unreachable { standing, retry_after, why },
+            None => Denied::Exhausted { standing, retry_after },
+        }
+    }
+
+    /// Returns what keeps this replica from an amount that the fleet has, or `None` if the fleet does not
+    /// have it.
+    fn obstacle(&self, key: KeyNo, standing: &Standing, amount: u64, now: Timestamp) -> Option<Obstacle> {
+        let state = &self.limits.keys[key];
+        let in_time = standing.spendable + standing.margin_reachable;
+        if self.roster.is_leaving() {
+            Some(Obstacle::Leaving)
+        } else if standing.vested.saturating_sub(standing.used) < amount
+            || in_time >= amount
+            || !self.attached
+            || !state.mode_in(state.window_at(now)).has_rights()
+        {
+            None
+        } else if self.roster.first().is_none() {
+            Some(Obstacle::NotJoined)
+        } else if self.roster.is_clock_off() {
+            Some(Obstacle::ClockOff)
+        } else if self.roster.is_declared_gone() || self.roster.is_fenced(now) {
+            Some(Obstacle::Excluded)
+        } else if self.roster.peers().any(|(id, _)| !self.is_reachable(id, now)) {
+            Some(Obstacle::PeersSilent)
+        } else {
+            (self.peers.clocks_off() > 0).then_some(Obstacle::PeerClockOff)
+        }
+    }
+
+    /// Returns how long it is until the request can be expected to fit, with a random spread
+    /// (docs/algorithm.md section 6).
+    fn retry_after(&mut self, key: KeyNo, standing: &Standing, amount: u64, edge: Edge, now: Timestamp) -> Duration {
+        let state = &self.limits.keys[key];
+        let slices = standing.quota.slices();
+        let window = slices.length();
+        let earliest = if standing.spendable + standing.margin_reachable >= amount {
+            // What peers hold can be fetched within a few round trips.
+            Duration::from_millis(100).min(window)
+        } else {
+            let running = state.window_at(now);
+            let covered = slices.covered_at(running, standing.used, amount, now);
+            // At first it must fit into this window as well, which it does not.
+            let guarded_ms = if slices.guarded && covered >= running.end() { edge.early_ms } else { 0 };
+            covered.plus(Duration::from_millis(guarded_ms)).since(now)
+        };
+        // All refused callers come back for the same window. They are spread over the time that their backlog
+        // needs at the limit's rate, but over at most a tenth of the window.
+        let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
+        let backlog_ms = backlog * window.as_millis() / u128::from(slices.amount);
+        let spread_ms = (window.as_millis() / 10).min(backlog_ms) as u64;
+        self.time.behind(self.time.clock) + earliest + Duration::from_millis(self.random.below(spread_ms + 1))
+    }
+}

@@ -1,0 +1,69 @@
+//! Detection of limits that are full of reservations while little of them is used.
+//!
+//! The result is advice for operators. No admission decision depends on it.
+
+use super::rollover::closes;
+use crate::ledger::Ledger;
+use crate::ledger::queue::Ask;
+use crate::ledger::windows::account::Account;
+use crate::quota::{KeyNo, LimitId, LimitNo, Timestamp, Unit};
+
+/// A window counts as full from this percentage on. The rest may be spread over pods in parts smaller than a request.
+const FULL_PERCENT: u128 = 75;
+
+/// A full window is reported if less than this percentage of it was used.
+const UNDERUSED_PERCENT: u128 = 50;
+
+impl Ledger {
+    /// Returns the percentage of a token limit that the fleet used in a recent window, if that is below 50% although
+    /// reservations filled the window and requests on this replica were rejected or waited for refunds.
+    ///
+    /// Returns `None` for token buckets, and while a peer is unreachable, because its usage is unknown then.
+    pub fn underused_percent(&self, limit: &str, now: Timestamp) -> Option<u8> {
+        let now = self.time.now.max(now);
+        let limit = self.limits.number_of(LimitId::of(limit))?;
+        let percent = self.limits.in_force(limit, now).filter_map(|key| self.used_percent_if_full(key, now)).max()?;
+        let is_known = || self.roster.peers().all(|(id, _)| self.is_reachable(id, now));
+        (percent < UNDERUSED_PERCENT && is_known()).then_some(percent as u8)
+    }
+
+    /// Marks the running window of each token quota that is too full for a request.
+    pub(in crate::ledger) fn mark_full(&mut self, limit: LimitNo, ask: &Ask, now: Timestamp) {
+        for position in 0..self.limits[limit].keys.len() {
+            let key = self.limits[limit].keys[position];
+            let state = &mut self.limits.keys[key];
+            let (unit, number) = (state.key.quota.unit(), state.window_at(now).number());
+            // A bucket's slices share their capacity, so the usage of one says nothing about the limit.
+            if unit == Unit::Requests || state.carry.is_some() {
+                continue;
+            }
+            let is_short = state.balance_of(ask.class, number, now) < ask.claim.amount(unit) as i64;
+            if let Some(account) = state.open.get_mut(&number).filter(|account| is_short && !account.was_full) {
+                account.was_full = u128::from(account.used(&state.ring)) * 100 >= capacity(account) * FULL_PERCENT;
+            }
+        }
+    }
+
+    /// Returns the fleet's usage of the latest window whose responses have had time to end, if that window was full.
+    /// Reservations that are still open count as used, so the result is never too low.
+    fn used_percent_if_full(&self, key: KeyNo, now: Timestamp) -> Option<u128> {
+        let state = &self.limits.keys[key];
+        let settled = state.open.values().filter(|account| {
+            let end = account.window.end();
+            let closes = closes(account.window, state.slices.reach);
+            // From 30 s after its end, for a window of a minute.
+            (end.plus(closes.since(end) / 4)..closes).contains(&now)
+        });
+        let settled: Vec<&Account> = settled.collect();
+        // A sliding window consists of several slices.
+        let from = settled.last()?.window.end().minus(state.key.quota.window().duration());
+        let slices = || settled.iter().filter(|account| account.window.end() > from);
+        let used: u128 = slices().map(|account| u128::from(account.used(&state.ring))).sum();
+        let capacity: u128 = slices().map(|account| capacity(account)).sum();
+        slices().any(|account| account.was_full).then(|| used * 100 / capacity.max(1))
+    }
+}
+
+fn capacity(account: &Account) -> u128 {
+    account.key.quota.slices().amount.into()
+}

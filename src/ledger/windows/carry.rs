@@ -1,0 +1,145 @@
+//! What a bucket keeps from one slice to the next.
+//!
+//! A right of a bucket can be spent for a fixed number of slices, in one wallet at a time (docs/algorithm.md
+//! section 12). The oldest rights are spent first, so it is enough to know sums: what was dealt of each slice, and how
+//! much of all that is *gone*, which means used or expired. Going from slice to slice,
+//! `gone = max(gone, all that has expired by now) + used there`. What was dealt and is not gone belongs to the running
+//! slice. A late refund makes the use of its slice smaller, so the same sum says what comes back and what of it would
+//! have expired meanwhile.
+
+use std::collections::BTreeMap;
+
+use super::account::Account;
+use crate::ledger::collections::vec_map::Few;
+use crate::wallet::Wallets;
+
+/// A bucket's rights on one replica, over all slices.
+#[derive(Debug)]
+pub(crate) struct Carry {
+    lifetime: u64,
+    /// The first slice of which this replica has not taken its share yet.
+    pub(in crate::ledger) next: u64,
+    /// The shares taken here, by slice, as long as something depends on them.
+    shares: BTreeMap<u64, u64>,
+    /// What of `shares` was gone when the last closed slice ended.
+    gone: i64,
+    /// Shares of slices without an account, which are in no wallet yet.
+    loose: u64,
+}
+
+impl Carry {
+    /// Returns an empty bucket whose first share is that of slice `first`.
+    pub(in crate::ledger) const fn new(lifetime: u64, first: u64) -> Self {
+        Self { lifetime, next: first, shares: BTreeMap::new(), gone: 0, loose: 0 }
+    }
+
+    /// Returns the slices before `slice` whose shares were not taken and could still be spent in it.
+    pub(in crate::ledger) fn undealt(&mut self, slice: u64) -> std::ops::Range<u64> {
+        self.next = self.yet_to_deal(slice).start;
+        self.next..slice
+    }
+
+    /// Returns the same without noting that earlier slices have expired.
+    pub(in crate::ledger) fn yet_to_deal(&self, slice: u64) -> std::ops::Range<u64> {
+        self.next.max((slice + 1).saturating_sub(self.lifetime))..slice
+    }
+
+    /// Returns what earlier slices would leave to a running one that was not used yet, as [`Carry::move_on`] counts
+    /// it. Negative is debt. `late`: the shares that would be taken with its first use.
+    pub(in crate::ledger) fn left_for(&self, running: u64, late: u64, open: &Few<Account>, ring: &Wallets) -> i64 {
+        let first = open.keys().next().unwrap_or(running).min(running);
+        let mut gone = self.gone.max(self.expired(first));
+        for account in open.values().take_while(|account| account.window.number() < running) {
+            gone = gone.max(self.expired(account.window.number())) + account.own_use(ring);
+        }
+        let dealt: u64 = self.shares.range(..running).map(|(_, share)| share).sum();
+        (dealt + late) as i64 - gone.max(self.expired(running))
+    }
+
+    /// Returns the sum of the shares from slice `from` on that were dealt before `slice` and can still be spent in it.
+    pub(in crate::ledger) fn shares_alive(&self, from: u64, slice: u64) -> u64 {
+        let from = from.max((slice + 1).saturating_sub(self.lifetime)).min(slice);
+        self.shares.range(from..slice).map(|(_, share)| share).sum()
+    }
+
+    /// Notes this replica's share of a slice, or that it has none. To be called in the order of slices.
+    pub(in crate::ledger) fn deal(&mut self, slice: u64, share: Option<u64>) {
+        self.next = self.next.max(slice + 1);
+        if let Some(share) = share {
+            self.shares.insert(slice, share);
+        }
+    }
+
+    /// Does the same for a slice without an account.
+    pub(in crate::ledger) fn deal_late(&mut self, slice: u64, share: Option<u64>) {
+        self.deal(slice, share);
+        self.loose += share.unwrap_or(0);
+    }
+
+    /// Moves what earlier slices left into the running one, or takes out what they have used in the end.
+    pub(in crate::ledger) fn move_on(&mut self, running: u64, open: &mut Few<Account>, ring: &Wallets) {
+        let first = open.keys().next().unwrap_or(running).min(running);
+        self.drop_before(first);
+        let mut gone = self.gone;
+        for account in open.range_mut(..running) {
+            let slice = account.window.number();
+            // With the parked bit nobody takes from it any more, so what is read here stays true.
+            ring.set_parked(slice, true);
+            gone = gone.max(self.expired(slice)) + account.own_use(ring);
+        }
+        gone = gone.max(self.expired(running));
+        let dealt: u64 = self.shares.range(..running).map(|(_, share)| share).sum();
+        let Some(carried) = open.get(&running).map(|account| account.carried) else { return };
+        let change = dealt as i64 - gone - carried;
+        if change > 0 {
+            let mut found = self.loose.min(change as u64);
+            for account in open.range_mut(..running).iter_mut().rev() {
+                found += account.carry_out(change as u64 - found, ring);
+            }
+            self.account(open, running).carry_in(found, ring);
+        } else if change < 0 {
+            self.account(open, running).carry_debt(change.unsigned_abs(), ring);
+            let mut rest = change.unsigned_abs();
+            for account in open.range_mut(..running).iter_mut().rev() {
+                let part = rest.min(account.owned(ring).min(0).unsigned_abs());
+                account.cover(part, ring);
+                rest -= part;
+            }
+        }
+        self.loose = 0;
+    }
+
+    /// Counts a slice that closes. To be called with the oldest first.
+    pub(in crate::ledger) fn close(&mut self, slice: u64, account: &Account, ring: &Wallets) {
+        self.drop_before(slice);
+        self.gone = self.gone.max(self.expired(slice)) + account.own_use(ring);
+        self.drop_before(slice + 1);
+    }
+
+    /// Empties the bucket, because what a replica took while it was alone is not the fleet's.
+    pub(in crate::ledger) fn forfeit(&mut self) {
+        self.shares.clear();
+        self.gone = 0;
+        self.loose = 0;
+    }
+
+    /// Returns what was dealt and can no longer be spent in this slice.
+    fn expired(&self, slice: u64) -> i64 {
+        let Some(last) = slice.checked_sub(self.lifetime) else { return 0 };
+        self.shares.range(..=last).map(|(_, share)| *share as i64).sum()
+    }
+
+    /// Forgets the shares that had expired before this slice.
+    fn drop_before(&mut self, slice: u64) {
+        let expired = self.expired(slice);
+        if expired > 0 {
+            self.gone = self.gone.max(expired) - expired;
+            let alive = (slice + 1).saturating_sub(self.lifetime);
+            self.shares = self.shares.split_off(&alive);
+        }
+    }
+
+    fn account<'a>(&self, open: &'a mut Few<Account>, slice: u64) -> &'a mut Account {
+        open.get_mut(&slice).expect("looked up above")
+    }
+}

@@ -1,0 +1,130 @@
+//! Guaranteed shares within one replica's stakes (docs/algorithm.md section 15).
+//!
+//! A class's *floor* is its guaranteed fraction of this replica's share, less what it has taken. It does not depend on
+//! demand, and it is never lent. It belongs to the whole class, so it is stored with the class's heavy callers, whose
+//! stake includes that of the others.
+
+use super::{Stake, Stakes, WHOLE, number};
+use crate::ledger::peers::index::Actor;
+use crate::quota::ClassNo;
+
+/// How many ticks repeat the class of a transfer. More than repeat the transfer itself.
+const REPEATS: u8 = 5;
+
+impl Stakes {
+    /// Sets the guaranteed fraction of each class number, in millionths.
+    pub(crate) fn set_guarantees(&mut self, guarantees: &[u64]) {
+        if guarantees.iter().any(|guaranteed| *guaranteed > 0) && self.classes.len() < guarantees.len() {
+            self.classes.resize(guarantees.len(), Stake::default());
+        }
+        for (stake, guaranteed) in self.classes.iter_mut().zip(guarantees) {
+            let carried = i128::from(stake.carried) * i128::from(*guaranteed.min(&stake.guaranteed));
+            stake.carried = carried.checked_div(stake.guaranteed.into()).unwrap_or(0) as i64;
+            stake.guaranteed = *guaranteed;
+        }
+    }
+
+    /// Returns whether any class has a guaranteed share.
+    pub(crate) fn has_guarantees(&self) -> bool {
+        self.classes.iter().any(|stake| stake.guaranteed > 0)
+    }
+
+    /// Returns the floor of each class, by its place.
+    pub(crate) fn floors(&self, used: &[i64]) -> Vec<u64> {
+        (0..self.classes.len() / 2).map(|place| self.floor(ClassNo::at(place), used)).collect()
+    }
+
+    /// Starts the floors at those of the `previous` instalment, plus the guaranteed fraction of what was `dealt` since.
+    pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, dealt: Option<u64>, used: &[i64]) {
+        // Common stakes are fractions of the whole window from its start.
+        let dealt = dealt.filter(|_| !self.is_common);
+        if !self.has_guarantees() || previous.is_none() && dealt.is_none() {
+            return;
+        }
+        let (floors, share) = (previous.map_or_else(Vec::new, |previous| previous.floors(used)), self.share);
+        self.carry(&floors, |stake, floor| {
+            floor as i64 + stake.guaranteed_of(dealt.unwrap_or(0) as i64) - stake.guaranteed_of(share)
+        });
+    }
+
+    /// Adds what the floors of a bucket's `earlier` slice left, and the guaranteed fraction of the shares `between` the
+    /// two slices. The sum is capped at that fraction of the shares that are still `alive`.
+    pub(crate) fn refill_floors(&mut self, earlier: &[u64], between: u64, alive: u64) {
+        self.carry(earlier, |stake, floor| {
+            (floor as i64 + stake.guaranteed_of(between as i64)).min(stake.guaranteed_of(alive as i64))
+        });
+        self.is_refilled = true;
+    }
+
+    pub(crate) const fn is_refilled(&self) -> bool {
+        self.is_refilled
+    }
+
+    /// Limits what is `open` to a class by weight, so that it has its own floor and leaves the floors of the others.
+    /// `left` may include an allowance. Floors must be covered by `rights`, because peers can fetch nothing else.
+    pub(crate) fn within_floors(&self, class: ClassNo, open: u64, (left, rights): (u64, u64), used: &[i64]) -> u64 {
+        let light = ClassNo::at(class.place());
+        let own = self.floor(light, used);
+        let others = self.floors(used).into_iter().fold(0, u64::saturating_add).saturating_sub(own);
+        let own = if class.is_heavy() { own.saturating_sub(self.kept(light, used)) } else { own };
+        open.min(if others > 0 { rights.saturating_sub(others) } else { left }).max(own.min(left))
+    }
+
+    /// Notes a transfer to a peer. Its class is reported again in case the message is lost, because the peer would
+    /// otherwise let any class spend it.
+    pub(super) fn note_transfer(&mut self, peer: Actor) {
+        if self.has_guarantees() {
+            self.unconfirmed.insert(peer, REPEATS);
+        }
+    }
+
+    /// Returns the peers to which a transfer is reported again in this tick.
+    pub(crate) fn take_repeats(&mut self) -> Vec<Actor> {
+        let peers = self.unconfirmed.keys().copied().collect();
+        self.unconfirmed.retain(|_, left| {
+            *left -= 1;
+            *left > 0
+        });
+        peers
+    }
+
+    /// Returns the fraction of the limit that is split by weight, and the weights that split it. A class whose
+    /// guarantee exceeds its weighted part gets the guarantee and takes no part in the split (water-filling).
+    pub(super) fn split_by_weight(&self, mut weights: u64) -> (u64, u64) {
+        let weight = |stake: &Stake| if stake.has_turned_up { u64::from(stake.term.weight) } else { 0 };
+        let mut guaranteed: Vec<&Stake> = self.classes.iter().step_by(2).filter(|stake| stake.guaranteed > 0).collect();
+        let mut rest = WHOLE;
+        while let Some(place) = guaranteed
+            .iter()
+            .position(|stake| (weight(stake) * rest).checked_div(weights).unwrap_or(0) < stake.guaranteed)
+        {
+            let stake = guaranteed.swap_remove(place);
+            rest = rest.saturating_sub(stake.guaranteed);
+            weights -= weight(stake);
+        }
+        (rest, weights)
+    }
+
+    fn floor(&self, light: ClassNo, used: &[i64]) -> u64 {
+        let stake = self.classes.get(usize::from(light.0)).filter(|stake| stake.guaranteed > 0);
+        stake.map_or(0, |stake| {
+            let taken = self.taken(light, used).saturating_add(self.taken(light.heavy(), used));
+            stake.guaranteed_of(self.share).saturating_sub(taken).max(0) as u64
+        })
+    }
+
+    fn carry(&mut self, floors: &[u64], carried: impl Fn(&Stake, u64) -> i64) {
+        for (place, stake) in self.classes.iter_mut().enumerate() {
+            if number(place).is_heavy() && stake.guaranteed > 0 {
+                stake.carried = carried(stake, floors.get(number(place).place()).copied().unwrap_or(0));
+            }
+        }
+    }
+}
+
+impl Stake {
+    /// Returns the guaranteed fraction of an amount. It is rounded up, so that the floors of all replicas cover it.
+    pub(super) fn guaranteed_of(&self, amount: i64) -> i64 {
+        (amount.max(0) as u128 * u128::from(self.guaranteed)).div_ceil(WHOLE.into()) as i64
+    }
+}

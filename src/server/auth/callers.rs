@@ -1,0 +1,294 @@
+//! Who asks, and what of their own limits a request takes.
+//!
+//! Knows whose a credential is, and which limits bind its requests. Must not know how a limit is held over
+//! all pods. The invariants it keeps: who somebody is comes from the credential; a header says so only where the
+//! credential is a gateway's; and a request takes of all its caller's limits or of none.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use ring::digest::{SHA256, digest};
+
+use super::credentials::presented;
+use crate::config::callers::{self, CLASS, KEY, KeyHash, MODEL, USER};
+use crate::layer::parts::{self, Demand, Paid, Payer, Rejected, Shown, Slots};
+use crate::telemetry::Telemetry;
+use crate::{Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
+
+/// Operators are shown so many bytes of a key's hash, which find its line in the file.
+const KEY_SHOWN: usize = 4;
+
+/// The callers that are known, and their limits.
+pub(crate) struct Callers {
+    limiter: Limiter,
+    telemetry: Arc<Telemetry>,
+    slots: Arc<Slots>,
+    known: RwLock<Arc<Known>>,
+}
+
+#[derive(Default)]
+struct Known {
+    templates: Vec<Template>,
+    keys: BTreeMap<KeyHash, Key>,
+    /// Every header in which a gateway says for whom it asks.
+    naming: HashSet<HeaderName>,
+    limits_tokens: bool,
+}
+
+struct Template {
+    labels: Vec<String>,
+    limits: Limits,
+}
+
+/// The limits that each of some callers has.
+struct Limits {
+    each: Arc<str>,
+    callers: crate::Callers,
+    slots: Arc<Slots>,
+}
+
+struct Key {
+    known: Arc<callers::Known>,
+    /// Limits of its own.
+    own: Option<Limits>,
+}
+
+/// Who asks, as far as it decides whose part of a limit a request takes.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Asker {
+    /// The label `class` of the credential; of a gateway's, what its request says.
+    pub(in crate::server) class: Option<String>,
+    pub(in crate::server) is_gateway: bool,
+    /// Whether the callers file lists the credential.
+    pub(in crate::server) is_listed: bool,
+    /// What tells it from the others of its class: its credential or, of a gateway's, the user that its request names.
+    pub(in crate::server) name: Vec<u8>,
+}
+
+/// What a request holds of its caller's limits.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Held {
+    pub(in crate::server) asker: Asker,
+    payers: Vec<Payer>,
+    demand: Demand,
+    pub(in crate::server) paid: Vec<Paid>,
+}
+
+impl Callers {
+    /// Returns the callers of a file that was read.
+    ///
+    /// # Errors
+    /// If the limiter cannot hold one of the limits.
+    pub(crate) fn new(
+        limiter: Limiter,
+        read: &callers::Callers,
+        telemetry: Arc<Telemetry>,
+    ) -> Result<Self, CallersError> {
+        let callers = Self { limiter, telemetry, slots: Arc::default(), known: RwLock::default() };
+        callers.replace(read)?;
+        Ok(callers)
+    }
+
+    /// Knows these from now on, and no others. What was used of a limit stays used.
+    ///
+    /// # Errors
+    /// If the limiter cannot hold one of the limits: nothing changed.
+    pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), CallersError> {
+        let mut templates = Vec::new();
+        for template in &read.templates {
+            let limits = self.limits(&template.labels.join(" x "), &template.quotas)?;
+            templates.push(Template { labels: template.labels.clone(), limits });
+        }
+        let mut keys = Vec::new();
+        for (hash, known) in &read.keys {
+            let own = (!known.quotas.is_empty()).then(|| self.limits(KEY, &known.quotas)).transpose()?;
+            keys.push((*hash, Key { known: known.clone(), own }));
+        }
+        let naming = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
+        let own = read.keys.values().flat_map(|known| &known.quotas);
+        let mut quotas = read.templates.iter().flat_map(|template| &template.quotas).chain(own);
+        let limits_tokens = quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
+        let known = Known { templates, keys: keys.into_iter().collect(), naming, limits_tokens };
+        *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
+        Ok(())
+    }
+
+    fn limits(&self, name: &str, quotas: &[Quota]) -> Result<Limits, CallersError> {
+        let callers = self.limiter.callers(name, quotas.iter().copied())?.with_fleet_figures();
+        Ok(Limits { each: name.into(), callers, slots: Arc::clone(&self.slots) })
+    }
+
+    /// Returns whether a request carries the credential of a caller that is known.
+    pub(in crate::server) fn accept(&self, headers: &HeaderMap) -> bool {
+        self.known().find(headers).is_some()
+    }
+
+    /// Returns the hash of a request's key if it is known, and the user that the request names if that is a gateway's.
+    pub(in crate::server) fn identify<'a>(&self, headers: &'a HeaderMap) -> Option<(KeyHash, Option<&'a HeaderValue>)> {
+        let known = self.known();
+        let (hash, key) = known.find(headers)?;
+        Some((hash, key.known.headers.get(USER).and_then(|header| headers.get(header))))
+    }
+
+    /// Reserves in all limits of who asks.
+    ///
+    /// # Errors
+    /// Which limit refused, and what was asked of it; nothing is charged.
+    pub(in crate::server) async fn reserve(
+        &self,
+        headers: &HeaderMap,
+        model: &str,
+        demand: Demand,
+    ) -> Result<Held, (Rejected, Claim)> {
+        let known = self.known();
+        let found = known.find(headers);
+        if known.ignores_a_name(found, headers) {
+            self.telemetry.ignored_name();
+        }
+        let Some((hash, key)) = found else { return Ok(Held::default()) };
+        let payers = known.payers((hash, key), headers, model);
+        let asker = key.asker(hash, headers);
+        let mut paid = parts::reserve(&payers, &demand, &*self.telemetry).await;
+        if let Err((rejected, _)) = &mut paid {
+            Box::pin(rejected.denied.refresh(&callers_of(&payers), FIGURES_WITHIN)).await;
+        }
+        Ok(Held { asker, payers, demand, paid: paid? })
+    }
+
+    /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
+    ///
+    /// # Errors
+    /// As [`Callers::reserve`].
+    pub(in crate::server) async fn renew(&self, held: &mut Held) -> Result<(), (Rejected, Claim)> {
+        held.paid.clear();
+        held.paid = parts::reserve(&held.payers, &held.demand, &*self.telemetry).await?;
+        Ok(())
+    }
+
+    /// Returns the number of callers, or `usize::MAX` if the only key is a gateway's that names users.
+    pub(in crate::server) fn count(&self) -> usize {
+        let keys = &self.known().keys;
+        let names_users = keys.len() == 1 && keys.values().any(|key| key.known.headers.contains_key(USER));
+        if names_users { usize::MAX } else { keys.len() }
+    }
+
+    /// Returns whether any caller has a limit that counts prompt tokens.
+    pub(in crate::server) fn limits_tokens(&self) -> bool {
+        self.known().limits_tokens
+    }
+
+    /// Returns whether callers have limits that depend on the requested model.
+    pub(in crate::server) fn limits_models(&self) -> bool {
+        self.known().templates.iter().any(|template| template.labels.iter().any(|label| label == MODEL))
+    }
+
+    fn known(&self) -> Arc<Known> {
+        Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// How long a response waits for the fleet's figures of its caller.
+const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(50);
+
+fn callers_of(payers: &[Payer]) -> Vec<&Caller> {
+    payers.iter().map(|payer| &payer.caller).collect()
+}
+
+impl Held {
+    /// Returns whether none of the windows that the caller was charged for has ended.
+    pub(in crate::server) fn is_current(&self) -> bool {
+        self.paid.iter().all(Paid::is_current)
+    }
+
+    /// Brings [`Held::standings`] up to date with the fleet.
+    pub(in crate::server) async fn refresh(&self) {
+        if !self.payers.is_empty() {
+            // Boxed, because requests without caller limits would carry its memory.
+            Box::pin(Caller::refresh_all(&callers_of(&self.payers), FIGURES_WITHIN)).await;
+        }
+    }
+
+    /// Returns where the caller's limits stand.
+    pub(in crate::server) fn standings(&self) -> Vec<Standing> {
+        self.payers.iter().flat_map(|payer| payer.caller.standings()).collect()
+    }
+}
+
+impl Known {
+    fn find(&self, headers: &HeaderMap) -> Option<(KeyHash, &Key)> {
+        if self.keys.is_empty() {
+            return None;
+        }
+        // A hash is looked up, so how long that takes says nothing of a key.
+        presented(headers).find_map(|presented| {
+            let hash: KeyHash = digest(&SHA256, presented).as_ref().try_into().ok()?;
+            self.keys.get(&hash).map(|key| (hash, key))
+        })
+    }
+
+    /// Says whether a request names somebody in a header that its credential may not use.
+    fn ignores_a_name(&self, found: Option<(KeyHash, &Key)>, headers: &HeaderMap) -> bool {
+        let mut named = self.naming.iter().filter(|header| headers.contains_key(*header));
+        named.any(|header| !found.is_some_and(|(_, key)| key.known.headers.values().any(|own| own == header)))
+    }
+
+    /// Returns the callers whose limits a request takes of: one for each template whose labels it has.
+    fn payers(&self, (hash, key): (KeyHash, &Key), headers: &HeaderMap, model: &str) -> Vec<Payer> {
+        let is_gateway = !key.known.headers.is_empty();
+        let label = |name: &String| -> Option<&[u8]> {
+            match name.as_str() {
+                MODEL => Some(model.as_bytes()),
+                // A gateway's requests are those of whom it names.
+                KEY => (!is_gateway).then_some(&hash[..]),
+                name => {
+                    let named = key.known.headers.get(name).and_then(|header| headers.get(header));
+                    named.map(|value| value.as_bytes()).or_else(|| key.known.labels.get(name).map(String::as_bytes))
+                }
+            }
+        };
+        let user = key.known.labels.get(USER).map(String::as_str);
+        let templates = self.templates.iter().filter(|template| key.own.is_none() || template.labels != [KEY]);
+        let each = templates.filter_map(|template| {
+            let values: Vec<&[u8]> = template.labels.iter().map(&label).collect::<Option<_>>()?;
+            Some(template.limits.payer(&template.labels, &values, user))
+        });
+        let own = key.own.iter().map(|own| own.payer(&[KEY.to_owned()], &[&hash[..]], user));
+        own.chain(each).collect()
+    }
+}
+
+impl Key {
+    fn asker(&self, hash: KeyHash, headers: &HeaderMap) -> Asker {
+        let named = self.known.headers.get(CLASS).and_then(|header| headers.get(header));
+        let named = named.and_then(|value| value.to_str().ok());
+        let class = named.or_else(|| self.known.labels.get(CLASS).map(String::as_str)).map(str::to_owned);
+        let user = self.known.headers.get(USER).and_then(|header| headers.get(header));
+        let name = user.map_or(&hash[..], HeaderValue::as_bytes).to_vec();
+        Asker { class, is_gateway: !self.known.headers.is_empty(), is_listed: true, name }
+    }
+}
+
+impl Limits {
+    /// Returns who pays. Operators are shown whose a key is, if the file says so.
+    fn payer(&self, labels: &[String], values: &[&[u8]], user: Option<&str>) -> Payer {
+        let shown = labels.iter().zip(values).map(|(label, value)| {
+            if label != KEY {
+                return String::from_utf8_lossy(value);
+            }
+            let digits: String = value.iter().take(KEY_SHOWN).map(|byte| format!("{byte:02x}")).collect();
+            Cow::from(user.map_or(digits.clone(), |user| format!("{digits} ({user})")))
+        });
+        let who = shown.collect::<Vec<Cow<'_, str>>>().join(" x ");
+        let shown = Shown { each: Arc::clone(&self.each), who: who.into() };
+        Payer { caller: self.callers.caller(values), slots: Arc::clone(&self.slots), shown }
+    }
+}
+
+impl fmt::Debug for Callers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Callers")
+    }
+}

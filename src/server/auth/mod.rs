@@ -1,0 +1,5 @@
+//! Authentication of callers, and the limits that apply to each.
+
+pub(super) mod callers;
+pub(super) mod credentials;
+pub(super) mod sender;

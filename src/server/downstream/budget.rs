@@ -1,0 +1,284 @@
+//! Max-min fair sharing of a bounded resource, such as body memory, between tenants.
+//!
+//! One tenant alone can use all of it but a small headroom. When it is full, a request takes the place of the newest
+//! requests of a tenant that holds more than its own tenant then would. Credentials are compared first and then the users
+//! of one gateway, so naming more users does not enlarge a gateway's share.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+use crate::layer::parts::Turns;
+
+/// The heaviest tenant leaves one part in so many free, so that others' small requests need not evict anything.
+const HEADROOM: usize = 64;
+
+/// The owner of a request: hashes of its credential or address, and of the user that a gateway names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::server) struct Tenant {
+    pub(in crate::server) credential: u64,
+    pub(in crate::server) user: u64,
+}
+
+/// The budget has no room for this tenant.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::server) struct Full;
+
+/// A bounded amount.
+#[derive(Debug)]
+pub(in crate::server) struct Budget {
+    capacity: usize,
+    state: Mutex<State>,
+    next_id: AtomicU64,
+    /// Notified when an amount is returned.
+    released: Notify,
+}
+
+/// A lease's tenant and its number, which grows with time.
+type Key = (Tenant, u64);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The sum of `leases`. It never exceeds the capacity.
+    promised: usize,
+    /// What is in use: with evicted leases until they are dropped, and without those that wait for that. It never
+    /// exceeds the capacity either.
+    used: usize,
+    /// The leases that were not evicted.
+    leases: BTreeMap<Key, Entry>,
+    credentials: BTreeMap<u64, usize>,
+    tenants: BTreeMap<Tenant, usize>,
+    turns: BTreeMap<Tenant, Turns>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    amount: usize,
+    evicted: Arc<Notify>,
+}
+
+/// One request's part of a budget. Dropping it returns the part.
+#[derive(Debug)]
+pub(in crate::server) struct Lease {
+    budget: Arc<Budget>,
+    key: Key,
+    used: usize,
+    evicted: Arc<Notify>,
+}
+
+impl Budget {
+    pub(in crate::server) fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { capacity, state: Mutex::default(), next_id: AtomicU64::new(0), released: Notify::new() })
+    }
+
+    /// Returns an empty lease. `evicted` is notified if its request has to end for another tenant's.
+    pub(in crate::server) fn lease(self: &Arc<Self>, tenant: Tenant, evicted: Arc<Notify>) -> Lease {
+        let key = (tenant, self.next_id.fetch_add(1, Ordering::Relaxed));
+        Lease { budget: Arc::clone(self), key, used: 0, evicted }
+    }
+
+    /// Returns the turns at blocking threads that a tenant's requests share for as long as it has a lease.
+    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<Turns> {
+        let mut state = self.state();
+        state.tenants.contains_key(&tenant).then(|| state.turns.entry(tenant).or_default().clone())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Lease {
+    /// Grows to `amount`, or to the whole budget if that is less. Waits until evicted requests have returned theirs.
+    pub(in crate::server) async fn grow_to(&mut self, amount: usize) -> Result<(), Full> {
+        let (budget, amount) = (&*self.budget, amount.min(self.budget.capacity));
+        if amount <= self.used {
+            return Ok(());
+        }
+        let mut is_promised = false;
+        loop {
+            let released = {
+                let mut state = budget.state();
+                if (is_promised || self.used > 0) && !state.leases.contains_key(&self.key) {
+                    return Err(Full);
+                }
+                if !std::mem::replace(&mut is_promised, true) {
+                    state.promise(self.key, Entry { amount, evicted: self.evicted.clone() }, budget.capacity)?;
+                }
+                if amount - self.used <= budget.capacity - state.used {
+                    state.used += amount - self.used;
+                    self.used = amount;
+                    return Ok(());
+                }
+                budget.released.notified()
+            };
+            released.await;
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let mut state = self.budget.state();
+        state.remove(self.key);
+        state.used -= self.used;
+        if !state.tenants.contains_key(&self.key.0) {
+            state.turns.remove(&self.key.0);
+        }
+        drop(state);
+        self.budget.released.notify_waiters();
+    }
+}
+
+impl State {
+    /// Replaces a lease's entry by a larger one, and evicts what that takes. After an error nothing has changed.
+    fn promise(&mut self, key: Key, entry: Entry, capacity: usize) -> Result<(), Full> {
+        let (tenant, amount) = (key.0, entry.amount);
+        let mut removed: Vec<(Key, Entry)> = self.remove(key).map(|before| (key, before)).into_iter().collect();
+        let mut fits = self.promised.saturating_add(amount) <= capacity - capacity / HEADROOM
+            || !self.tenants.contains_key(&tenant)
+            || self.victim(tenant, amount).is_some();
+        while fits && amount > capacity - self.promised {
+            let victim = self.victim(tenant, amount).and_then(|victim| Some((victim, self.remove(victim)?)));
+            fits = victim.is_some();
+            removed.extend(victim);
+        }
+        if !fits {
+            removed.into_iter().for_each(|(key, entry)| self.insert(key, entry));
+            return Err(Full);
+        }
+        removed.iter().filter(|(victim, _)| *victim != key).for_each(|(_, entry)| entry.evicted.notify_one());
+        self.insert(key, entry);
+        Ok(())
+    }
+
+    /// Returns the newest lease of the heaviest tenant that holds more than `tenant` would with `amount`.
+    fn victim(&self, tenant: Tenant, amount: usize) -> Option<Key> {
+        let heaviest_user = |credential| {
+            let users = Tenant { credential, user: 0 }..=Tenant { credential, user: u64::MAX };
+            self.tenants.range(users).max_by_key(|(_, held)| **held)
+        };
+        let exceeds = |held: usize, own: Option<&usize>| held > amount.saturating_add(own.copied().unwrap_or(0));
+        let (credential, held) = self.credentials.iter().max_by_key(|(_, held)| **held)?;
+        let (victim, _) = match exceeds(*held, self.credentials.get(&tenant.credential)) {
+            true => heaviest_user(*credential)?,
+            false => heaviest_user(tenant.credential).filter(|(_, held)| exceeds(**held, self.tenants.get(&tenant)))?,
+        };
+        self.leases.range((*victim, 0)..=(*victim, u64::MAX)).next_back().map(|(key, _)| *key)
+    }
+
+    fn insert(&mut self, key: Key, entry: Entry) {
+        self.promised += entry.amount;
+        *self.credentials.entry(key.0.credential).or_default() += entry.amount;
+        *self.tenants.entry(key.0).or_default() += entry.amount;
+        self.leases.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: Key) -> Option<Entry> {
+        let entry = self.leases.remove(&key)?;
+        self.promised -= entry.amount;
+        subtract(&mut self.credentials, key.0.credential, entry.amount);
+        subtract(&mut self.tenants, key.0, entry.amount);
+        Some(entry)
+    }
+}
+
+fn subtract<K: Ord>(sums: &mut BTreeMap<K, usize>, key: K, amount: usize) {
+    let Some(sum) = sums.get_mut(&key) else { return };
+    *sum -= amount;
+    if *sum == 0 {
+        sums.remove(&key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn poll<T>(future: impl Future<Output = T>) -> Poll<T> {
+        pin!(future).poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    fn lease(budget: &Arc<Budget>, credential: u64, user: u64) -> Lease {
+        budget.lease(Tenant { credential, user }, Arc::default())
+    }
+
+    /// Takes leases of 10 until one is refused or has to wait.
+    fn fill(budget: &Arc<Budget>, tenant: impl Fn(u64) -> (u64, u64)) -> Vec<Lease> {
+        let leases = (0..).map(tenant).map(|(credential, user)| lease(budget, credential, user));
+        leases.map_while(|mut lease| (poll(lease.grow_to(10)) == Poll::Ready(Ok(()))).then_some(lease)).collect()
+    }
+
+    /// Drops the leases that were evicted and returns how many they were.
+    fn end_evicted(leases: &mut Vec<Lease>) -> usize {
+        let before = leases.len();
+        leases.retain(|lease| poll(lease.evicted.notified()).is_pending());
+        before - leases.len()
+    }
+
+    #[test]
+    fn one_tenant_gets_all_but_the_headroom_and_a_small_request_evicts_nothing() {
+        let budget = Budget::new(640);
+        let mut heavy = fill(&budget, |_| (1, 0));
+        assert_eq!(heavy.len(), 63);
+        assert_eq!(poll(lease(&budget, 2, 0).grow_to(10)), Poll::Ready(Ok(())));
+        assert_eq!(end_evicted(&mut heavy), 0);
+        drop(heavy);
+        assert_eq!(poll(lease(&budget, 1, 0).grow_to(640)), Poll::Ready(Ok(())));
+    }
+
+    #[test]
+    fn a_large_request_waits_for_the_newest_ones_of_the_heaviest_tenant_to_end() {
+        let budget = Budget::new(640);
+        let mut heavy = fill(&budget, |_| (1, 0));
+        assert_eq!(poll(lease(&budget, 2, 0).grow_to(400)), Poll::Ready(Err(Full)), "more than its half");
+        assert_eq!(end_evicted(&mut heavy), 0);
+        let mut light = lease(&budget, 2, 0);
+        let mut growing = pin!(light.grow_to(100));
+        assert!(poll(growing.as_mut()).is_pending());
+        assert_eq!(end_evicted(&mut heavy), 9);
+        assert_eq!(heavy.last().unwrap().key.1, 53);
+        assert!(fill(&budget, |_| (1, 0)).is_empty(), "what was freed is promised");
+        assert_eq!(poll(growing), Poll::Ready(Ok(())));
+    }
+
+    #[test]
+    fn users_of_a_gateway_share_its_part() {
+        let budget = Budget::new(640);
+        let mut of_one_user = fill(&budget, |_| (1, 7));
+        assert!(poll(lease(&budget, 1, 8).grow_to(100)).is_pending());
+        assert_eq!(end_evicted(&mut of_one_user), 9);
+        drop(of_one_user);
+        let mut key = lease(&budget, 2, 0);
+        assert_eq!(poll(key.grow_to(300)), Poll::Ready(Ok(())));
+        assert_eq!(fill(&budget, |user| (1, user)).len(), 34);
+        assert!(poll(key.evicted.notified()).is_pending());
+    }
+
+    proptest! {
+        #[test]
+        fn no_more_than_the_capacity_is_used_and_all_comes_back(
+            steps in prop::collection::vec((0..8_usize, 0..3_u64, 0..2_u64, 0..700_usize, any::<bool>()), 0..60),
+        ) {
+            let budget = Budget::new(640);
+            let mut leases: Vec<Lease> = (0..8).map(|_| lease(&budget, 0, 0)).collect();
+            for (at, credential, user, amount, is_new) in steps {
+                if is_new {
+                    leases[at] = lease(&budget, credential, user);
+                }
+                let _ = poll(leases[at].grow_to(amount));
+                prop_assert!(leases.iter().map(|lease| lease.used).sum::<usize>() <= 640);
+            }
+            drop(leases);
+            let state = budget.state();
+            prop_assert_eq!((state.used, state.promised, state.credentials.len(), state.tenants.len()), (0, 0, 0, 0));
+        }
+    }
+}

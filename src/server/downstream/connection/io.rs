@@ -1,0 +1,138 @@
+//! The bytes of a connection, as they are read and written. Each read and write is reported to the connection's
+//! [`Pulse`].
+//!
+//! Knows the first bytes, which tell HTTP/2 from HTTP/1. Must not know requests. The invariant it keeps: bytes pass
+//! unchanged and in order, the first ones as well.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use super::activity::{HTTP2, Pulse};
+use super::grace::Grace;
+
+/// The answer to a request whose head did not end in time. It has OpenAI's form, which most callers read, because the
+/// path that would tell the caller's API is not known yet.
+const LATE: &[u8] = b"HTTP/1.1 408 Request Timeout\r\ncontent-type: application/json\r\ncontent-length: 132\r\n\
+connection: close\r\n\r\n{\"error\":{\"message\":\"The request's head did not end in time.\",\
+\"type\":\"invalid_request_error\",\"param\":null,\"code\":\"request_timeout\"}}";
+
+/// A socket that reports what passes to a [`Pulse`].
+pub(super) struct Watched<I> {
+    io: I,
+    pulse: Arc<Pulse>,
+    ahead: Ahead,
+    /// Set if the caller closed its side during a request. It may still read the response, as `nc` does.
+    closed: Option<Grace>,
+}
+
+/// The first bytes of a connection: they were read to tell HTTP/2 from HTTP/1, and are still to be passed on.
+#[derive(Default)]
+struct Ahead {
+    bytes: [u8; HTTP2.len()],
+    len: usize,
+}
+
+impl<I> Watched<I> {
+    pub(super) fn new(io: I, pulse: Arc<Pulse>) -> Self {
+        Self { io, pulse, ahead: Ahead::default(), closed: None }
+    }
+
+    /// Returns the bytes that were read ahead.
+    pub(super) fn came(&self) -> &[u8] {
+        &self.ahead.bytes[..self.ahead.len]
+    }
+}
+
+impl<I: AsyncRead + Unpin> Watched<I> {
+    /// Reads until HTTP/2 can be told from HTTP/1, or nothing more comes.
+    ///
+    /// hyper could do so itself, but it would keep these bytes in a second buffer, which doubles the memory of every
+    /// connection.
+    pub(super) async fn begins(&mut self) -> io::Result<()> {
+        let Ahead { bytes, len } = &mut self.ahead;
+        while HTTP2.starts_with(&bytes[..*len]) && *len < HTTP2.len() {
+            match self.io.read(&mut bytes[*len..]).await? {
+                0 => break,
+                came => *len += came,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Ahead {
+    /// Passes on as many bytes as fit, and returns whether there were any.
+    fn pass(&mut self, buf: &mut ReadBuf<'_>) -> bool {
+        let passed = self.len.min(buf.remaining());
+        if passed == 0 {
+            return false;
+        }
+        buf.put_slice(&self.bytes[..passed]);
+        self.bytes.copy_within(passed.., 0);
+        self.len -= passed;
+        true
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<I> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if this.pulse.late.load(Ordering::Relaxed) {
+            // No answer is in flight, so this text interrupts none.
+            let _ = Pin::new(&mut this.io).poll_write(cx, LATE);
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        let before = buf.filled().len();
+        if let Some(closed) = &mut this.closed {
+            return closed.poll(cx).map(Ok);
+        }
+        let passed = this.ahead.pass(buf);
+        match Pin::new(&mut this.io).poll_read(cx, buf) {
+            Poll::Pending if passed => {}
+            read => ready!(read)?,
+        }
+        let came = &buf.filled()[before..];
+        if came.is_empty() && buf.remaining() > 0 && !this.pulse.is_idle() {
+            return this.closed.insert(Grace::start()).poll(cx).map(Ok);
+        }
+        if !came.is_empty() && this.pulse.is_idle() {
+            this.pulse.heard(came);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<I: AsyncWrite + Unpin> AsyncWrite for Watched<I> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.io).poll_write(cx, bytes);
+        self.pulse.wrote(&written);
+        written
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.io).poll_write_vectored(cx, bytes);
+        self.pulse.wrote(&written);
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}

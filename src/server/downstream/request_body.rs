@@ -1,0 +1,231 @@
+//! Receiving of request bodies within `max_body`, and within each tenant's share of `max_bodies` and of the upload slots.
+//!
+//! A caller that is rejected gets its response even if it was still sending.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody as _};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Response, StatusCode, Version, header};
+use http_body_util::BodyExt;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::budget::{Budget, Full, Lease, Tenant};
+use super::buffer::Buffer;
+use super::connection::SlowSender;
+use crate::config::Proxy;
+use crate::layer::Family;
+use crate::layer::parts::refusal::{self, Refusal};
+use crate::layer::parts::{LARGE, MAX_INLINE, Turns, encoding, offload};
+
+/// After how long an unfinished HTTP/1 upload needs a slot.
+const SLOW_UPLOAD: Duration = Duration::from_millis(100);
+
+/// How long a caller whose response was already sent may pause before the rest of its body is no longer read.
+const DRAIN_IDLE: Duration = Duration::from_secs(2);
+
+/// About how far a connection's read buffer grows with the body that it receives.
+const READ_BUFFER: usize = 128 << 10;
+
+/// How many edited copies of an outline a request holds at most.
+const OUTLINE_COPIES: usize = 4;
+
+/// The bounds of all requests' bodies.
+#[derive(Debug)]
+pub(in crate::server) struct Intake {
+    max_body: usize,
+    /// How long the rest of a rejected request is read, and how long a request waits for evicted ones to end.
+    patience: Duration,
+    memory: Arc<Budget>,
+    /// Slow uploads may take three quarters of the connections.
+    uploads: Arc<Budget>,
+}
+
+/// One request's use of the [`Intake`].
+pub(in crate::server) struct Ticket<'a> {
+    intake: &'a Intake,
+    tenant: Tenant,
+    evicted: Arc<Notify>,
+}
+
+impl Intake {
+    pub(in crate::server) fn new(config: &Proxy) -> Self {
+        let connections = config.bounds.connections;
+        Self {
+            max_body: config.max_body,
+            patience: config.bounds.body_idle,
+            memory: Budget::new(config.max_bodies),
+            uploads: Budget::new(connections - connections / 4),
+        }
+    }
+
+    pub(in crate::server) fn ticket(&self, tenant: Tenant) -> Ticket<'_> {
+        Ticket { intake: self, tenant, evicted: Arc::default() }
+    }
+
+    /// Returns a tenant's turns at blocking threads.
+    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<Turns> {
+        self.memory.turns(tenant)
+    }
+
+    /// Returns the response to a rejected request, and reads the rest of its body. If the connection were closed while
+    /// the caller still writes, the caller would not get the response; with some callers an HTTP/2 stream does the same.
+    ///
+    /// A body that has no room is rejected at once, so that its caller can stop sending.
+    pub(in crate::server) async fn reject(
+        &self,
+        head: &Parts,
+        body: Body,
+        refusal: Refusal,
+        family: Family,
+    ) -> Response<Body> {
+        let mut response: Response<Body> = refusal.response(family);
+        // With `Expect: 100-continue` the caller has not sent its body, so there is nothing to read.
+        if body.is_end_stream() || head.headers.contains_key(header::EXPECT) {
+            return response;
+        }
+        let (most, is_http1) = (self.max_body.saturating_mul(2), head.version < Version::HTTP_2);
+        let status = response.status();
+        if status == StatusCode::SERVICE_UNAVAILABLE || (is_http1 && status == StatusCode::PAYLOAD_TOO_LARGE) {
+            tokio::spawn(timeout(self.patience, drain(body, most, DRAIN_IDLE)));
+            if is_http1 {
+                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+        } else {
+            let _ = timeout(self.patience, drain(body, most, self.patience)).await;
+        }
+        response
+    }
+
+    async fn charge(&self, lease: &mut Lease, bytes: usize) -> Result<(), Refusal> {
+        timeout(self.patience, lease.grow_to(bytes)).await.unwrap_or(Err(Full)).map_err(|Full| too_many_bodies())
+    }
+
+    /// Charges a body of this length.
+    async fn charge_body(&self, lease: &mut Lease, length: usize) -> Result<(), Refusal> {
+        if length > self.max_body {
+            let message =
+                format!("The request's body is larger than {} bytes, the most this proxy takes.", self.max_body);
+            return Err(Refusal::invalid(StatusCode::PAYLOAD_TOO_LARGE, message, None, Some("request_too_large")));
+        }
+        let read_buffer = if length > MAX_INLINE { length.min(READ_BUFFER) } else { 0 };
+        // Capped, so that a budget of twice `max_body` holds two such bodies.
+        self.charge(lease, length.saturating_add(read_buffer).min(self.max_body)).await
+    }
+}
+
+impl Ticket<'_> {
+    /// Resolves when the request has to end because a lighter tenant needs its memory.
+    pub(in crate::server) async fn evicted(&self) -> Refusal {
+        self.evicted.notified().await;
+        too_many_bodies()
+    }
+
+    /// Returns the whole body of the request, and leaves `body` empty.
+    ///
+    /// # Errors
+    /// If the body is compressed, too large, too slow or broken off, or if its tenant's share has no room for it.
+    pub(in crate::server) async fn read(&self, head: &Parts, body: &mut Body) -> Result<Buffer, Refusal> {
+        if let Some(encoding) = encoding(&head.headers) {
+            return Err(refusal::encoded(encoding));
+        }
+        let read = tokio::select! {
+            biased;
+            received = self.receive(head, body) => Ok(received?),
+            refusal = self.lose_slot(), if head.version < Version::HTTP_2 => Err(refusal),
+        };
+        // An upload without a slot is not drained, so that its connection is free at once.
+        *body = Body::empty();
+        read
+    }
+
+    async fn receive(&self, head: &Parts, body: &mut Body) -> Result<Buffer, Refusal> {
+        let intake = self.intake;
+        let exact = body.size_hint().exact();
+        let announced = exact.or_else(|| head.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
+        let announced = usize::try_from(announced.unwrap_or(0)).unwrap_or(usize::MAX);
+        let mut lease = intake.memory.lease(self.tenant, self.evicted.clone());
+        intake.charge_body(&mut lease, announced).await?;
+        let mut buffer = Buffer::new(announced, if exact.is_some() { announced } else { intake.max_body }, lease);
+        while let Some(frame) = body.frame().await {
+            let Ok(piece) = frame.map_err(|error| broken(&error))?.into_data() else { continue };
+            let length = buffer.bytes().len() + piece.len();
+            if length > announced {
+                intake.charge_body(&mut buffer.lease, length).await?;
+            }
+            buffer.push(&piece).map_err(|_| too_many_bodies())?;
+        }
+        Ok(buffer)
+    }
+
+    /// Takes an upload slot once the upload is slow. Resolves if there is none, or if a lighter tenant needs it.
+    async fn lose_slot(&self) -> Refusal {
+        sleep(SLOW_UPLOAD).await;
+        let evicted = Arc::<Notify>::default();
+        let mut slot = self.intake.uploads.lease(self.tenant, evicted.clone());
+        if slot.grow_to(1).await.is_ok() {
+            evicted.notified().await;
+        }
+        let message = "This pod has no room for more unfinished uploads of this caller (proxy.max_connections). Send \
+                       fewer requests at a time, or try again.";
+        let mut refusal = unavailable(message, "too_many_connections");
+        refusal.headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        refusal
+    }
+
+    /// Runs `parse` on a body, on a blocking thread if the body is large.
+    pub(in crate::server) async fn parse<T: Send + 'static>(
+        &self,
+        buffer: Buffer,
+        parse: impl FnOnce(Buffer) -> T + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let length = buffer.bytes().len();
+        if length <= LARGE {
+            return Ok(parse(buffer));
+        }
+        Box::pin(offload(length, self.intake.turns(self.tenant), || parse(buffer))).await.ok_or_else(too_many_bodies)
+    }
+
+    /// Charges the copies of an outline that is unusually long, such as that of a form with hundreds of parts.
+    pub(in crate::server) async fn charge_outline(&self, outline: &Bytes) -> Result<Option<Lease>, Refusal> {
+        if outline.len() <= 2 * MAX_INLINE {
+            return Ok(None);
+        }
+        let mut lease = self.intake.memory.lease(self.tenant, self.evicted.clone());
+        Box::pin(self.intake.charge(&mut lease, outline.len() * OUTLINE_COPIES)).await?;
+        Ok(Some(lease))
+    }
+}
+
+/// Reads and drops about `left` bytes of a body at most, until it ends or pauses for `idle`.
+async fn drain(mut body: Body, mut left: usize, idle: Duration) {
+    while left > 0
+        && let Ok(Some(Ok(frame))) = timeout(idle, body.frame()).await
+    {
+        left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
+    }
+}
+
+fn too_many_bodies() -> Refusal {
+    let message = "This pod has no room for more request bodies of this caller (proxy.max_bodies). Send fewer large \
+                   requests at a time, or try again.";
+    unavailable(message, "too_many_bodies")
+}
+
+fn unavailable(message: &'static str, code: &'static str) -> Refusal {
+    let mut refusal = Refusal::upstream(StatusCode::SERVICE_UNAVAILABLE, message, code);
+    refusal.headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    refusal
+}
+
+/// Returns the refusal of a request whose body did not come to its end.
+fn broken(error: &axum::Error) -> Refusal {
+    let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    if causes.any(|error| error.is::<SlowSender>()) {
+        let message = "The request's body did not come in time.";
+        return Refusal::invalid(StatusCode::REQUEST_TIMEOUT, message, None, Some("request_timeout"));
+    }
+    Refusal::invalid(StatusCode::BAD_REQUEST, "The request's body broke off.", None, None)
+}

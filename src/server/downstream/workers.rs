@@ -1,0 +1,150 @@
+//! The threads that serve the proxy's callers, each with a runtime of its own.
+//!
+//! Knows that a request which stays on one thread wakes no other, and that its thread's other connections wait while it runs. Must not
+//! know what is asked. The invariant it keeps: a thread runs for as long as it has a connection (docs/decisions/0051).
+
+use std::io;
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use http_body::Body;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::connection::Endpoints;
+
+/// The most threads. Each keeps connections of its own to every upstream, and a pod without a limit on its CPU sees all cores
+/// of its node.
+const MOST: usize = 16;
+
+/// The largest body that a thread reads itself: that takes less than a millisecond for ordinary text.
+const LARGE: u64 = 256 << 10;
+
+/// The threads of a port. Without any, the runtime that accepts a connection serves it.
+#[derive(Clone, Debug, Default)]
+pub(in crate::server) struct Threads(Arc<[Arc<Thread>]>);
+
+/// One thread. Each of its connections holds it, and it ends when it is dropped.
+#[derive(Debug)]
+pub(in crate::server) struct Thread {
+    pub(in crate::server) runtime: Handle,
+    _runs: oneshot::Sender<()>,
+}
+
+impl Threads {
+    /// Starts one for each thread of the runtime that calls this.
+    pub(in crate::server) fn start() -> io::Result<Self> {
+        let count = Handle::current().metrics().num_workers().min(MOST);
+        (0..count).map(|_| Thread::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// Returns the one that has the fewest connections.
+    pub(in crate::server) fn least_busy(&self) -> Option<Arc<Thread>> {
+        self.0.iter().min_by_key(|thread| Arc::strong_count(thread)).cloned()
+    }
+
+    /// Returns endpoints that leave each request whose body may be large to the runtime that calls this, so that it holds up no
+    /// other connection.
+    pub(in crate::server) fn spared(&self, endpoints: Endpoints) -> Endpoints {
+        if self.0.is_empty() {
+            return endpoints;
+        }
+        let shared = Handle::current();
+        Endpoints::new(move |request, from| {
+            if request.body().size_hint().upper().is_some_and(|bytes| bytes <= LARGE) {
+                return endpoints.answer(request, from);
+            }
+            // The set ends its task when it is dropped, which is when the caller hangs up.
+            let mut task = JoinSet::new();
+            task.spawn_on(endpoints.answer(request, from), &shared);
+            Box::pin(async move {
+                let answer = task.join_next().await.and_then(Result::ok);
+                answer.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+            })
+        })
+    }
+}
+
+impl Thread {
+    fn start() -> io::Result<Self> {
+        let (runs, ended) = oneshot::channel();
+        let (give, given) = oneshot::channel::<tokio::runtime::Runtime>();
+        // The thread comes first: if it failed later, the runtime would be dropped in a task, which panics.
+        std::thread::Builder::new()
+            .name("quotum-proxy".into())
+            .spawn(|| given.blocking_recv().and_then(|runtime| runtime.block_on(ended)))?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let thread = Self { runtime: runtime.handle().clone(), _runs: runs };
+        // The thread waits for it.
+        let _ = give.send(runtime);
+        Ok(thread)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use axum::body::{Body, Bytes, to_bytes};
+    use axum::extract::Request;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    fn ask(endpoints: &Endpoints, body: Body) -> impl Future<Output = axum::response::Response> + use<> {
+        endpoints.answer(Request::new(body), ([127, 0, 0, 1], 1).into())
+    }
+
+    fn body_of(bytes: u64) -> Body {
+        vec![0; bytes as usize].into()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+    async fn a_connection_goes_to_the_thread_that_has_fewest() {
+        let threads = Threads::start().unwrap();
+        let mut taken: Vec<_> = (0..6).map(|_| threads.least_busy().unwrap()).collect();
+        assert!(taken.iter().all(|thread| taken.iter().filter(|other| Arc::ptr_eq(thread, other)).count() == 2));
+        let freed = Arc::as_ptr(&taken.remove(4));
+        assert_eq!(Arc::as_ptr(&threads.least_busy().unwrap()), freed);
+    }
+
+    #[tokio::test]
+    async fn a_thread_ends_with_its_last_connection() {
+        let thread = Threads::start().unwrap().least_busy().unwrap();
+        assert_eq!(thread.runtime.spawn(async { 1 }).await.unwrap(), 1);
+        let endless = thread.runtime.spawn(pending::<()>());
+        drop(thread);
+        assert!(endless.await.unwrap_err().is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn a_body_that_may_be_large_is_read_in_the_shared_runtime() {
+        let threads = Threads::start().unwrap();
+        let endpoints = threads.spared(Endpoints::new(|_, _| {
+            Box::pin(async { std::thread::current().name().unwrap_or_default().to_owned().into_response() })
+        }));
+        let unknown = Body::from_stream(tokio_stream::once(io::Result::Ok(Bytes::new())));
+        for (body, is_own) in [(body_of(LARGE), true), (body_of(LARGE + 1), false), (unknown, false)] {
+            let answer = threads.least_busy().unwrap().runtime.spawn(ask(&endpoints, body)).await.unwrap();
+            assert_eq!(to_bytes(answer.into_body(), 1_000).await.unwrap() == "quotum-proxy", is_own);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_request_ends_when_its_caller_hangs_up() {
+        let (runs, mut running) = mpsc::unbounded_channel();
+        let endpoints = Threads::start().unwrap().spared(Endpoints::new(move |_, _| {
+            let runs = runs.clone();
+            Box::pin(async move {
+                runs.send(()).unwrap();
+                pending().await
+            })
+        }));
+        let asked = ask(&endpoints, body_of(LARGE + 1));
+        assert_eq!(running.recv().await, Some(()));
+        drop((asked, endpoints));
+        assert_eq!(running.recv().await, None);
+    }
+}

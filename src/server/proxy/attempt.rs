@@ -1,0 +1,227 @@
+//! One attempt of a request at one deployment: connect, check the reservation, send, and classify the result.
+//!
+//! A request leaves in the window of its reservation, and what the upstream cannot have used is refunded.
+
+use std::time::Duration;
+
+use axum::http::{Response, StatusCode};
+
+use super::{Head, Proxy};
+use crate::MAX_PAUSE;
+use crate::config::Failing;
+use crate::layer::Call;
+use crate::layer::parts::refusal::{self, Refusal};
+use crate::layer::parts::{Charge, Prompts, Shortage};
+use crate::server::auth::callers::Held;
+use crate::server::auth::sender::Sender;
+use crate::server::routing::backend::Served;
+use crate::server::routing::failover::Fate;
+use crate::server::routing::health::{Epoch, Rule};
+use crate::server::routing::select::Granted;
+use crate::server::routing::weighted::Route;
+use crate::server::upstream::Target;
+use crate::server::upstream::error::Failure;
+use crate::server::upstream::rejection::{self, Seen, Why};
+use crate::server::upstream::retry_after;
+
+/// An upstream's response.
+pub(in crate::server) type Answer = Response<Seen>;
+
+/// How long a deployment rests if LiteLLM's file says how many failures are allowed and not how long it rests:
+/// LiteLLM's default.
+const COOLDOWN: Duration = Duration::from_secs(5);
+
+/// How many consecutive failures are tolerated by default. Every upstream has one or two now and then.
+const IN_A_ROW: u32 = 2;
+
+/// What is the same in every attempt of a request.
+#[derive(Clone, Copy)]
+pub(in crate::server) struct Outgoing<'a> {
+    pub(in crate::server) head: &'a Head,
+    pub(in crate::server) call: &'a Call,
+    pub(in crate::server) prompts: &'a Prompts,
+    pub(in crate::server) to: Target<'a>,
+    /// The requested model, or the fallback that is being tried.
+    pub(in crate::server) model: &'a str,
+    /// Replaces the deployment's retries.
+    pub(in crate::server) retries: Option<u32>,
+    pub(in crate::server) has_fallbacks: bool,
+    pub(in crate::server) sender: Sender,
+}
+
+/// The result of an attempt.
+pub(in crate::server) struct Attempt {
+    /// The reservations of the deployment and the caller. They are settled already if another attempt can follow.
+    pub(in crate::server) charge: Charge,
+    pub(in crate::server) sent: Result<Answer, Failure>,
+    pub(in crate::server) why: Option<Why>,
+    pub(in crate::server) fate: Fate,
+    /// How long the upstream wants no requests.
+    pub(in crate::server) pause: Option<Duration>,
+    /// How many retries the configuration allows after this result.
+    pub(in crate::server) retries: u32,
+}
+
+impl Attempt {
+    /// Returns whether the upstream never saw the request, so that the caller still holds its reservation.
+    pub(in crate::server) fn was_free(&self) -> bool {
+        self.fate.is_unexecuted() && self.sent.is_err()
+    }
+}
+
+impl Proxy {
+    /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if its window ended before the
+    /// request could leave. `without_options` leaves out the `stream_options` that the proxy adds.
+    ///
+    /// # Errors
+    /// If the caller's window ended and the new one has no room.
+    pub(in crate::server) async fn attempt(
+        &self,
+        Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender }: Outgoing<'_>,
+        granted: Granted<'_>,
+        held: &mut Held,
+        without_options: bool,
+    ) -> Result<Option<Attempt>, Refusal> {
+        let (route, served) = (granted.candidate, &*granted.candidate.to);
+        let plain =
+            (without_options || !served.takes_stream_options()).then(|| call.without_stream_options()).flatten();
+        let sent_call = plain.as_ref().unwrap_or(call);
+        let claim = granted.permit.claim();
+        let mut charge =
+            Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
+        let body = sent_call.body_for(served.model_for(call, model).as_deref());
+        let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
+        // Not only with the response: a probe that takes minutes or hangs up would keep every caller away.
+        if prepared.is_ok() {
+            route.health.connected();
+        }
+        // All waiting is over. A reservation whose window ended meanwhile does not cover the request any more.
+        if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
+            self.telemetry.late();
+            if !held.is_current() {
+                let renewed = Box::pin(self.callers.renew(held)).await;
+                renewed.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, to.family))?;
+            }
+            if !(charge.is_current() && held.is_current()) {
+                // The connection returns to the pool, where the next attempt finds it.
+                return Ok(None);
+            }
+        }
+        // From here on the caller is charged whatever the deployment is, also if it hangs up.
+        charge.pay_for_callers(std::mem::take(&mut held.paid));
+        let epoch = route.health.epoch();
+        let mark = served.mark();
+        let sent = match prepared {
+            Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
+            Err(failure) => Err(failure),
+        };
+        let (sent, text) = match sent {
+            Ok(answer) if served.reads(answer.status()) => rejection::read(answer, served.upstream.idle()).await,
+            sent => (sent.map(rejection::unread), String::new()),
+        };
+        let status = sent.as_ref().map(Response::status);
+        charge.responded(status.ok().map(|status| status.as_u16()));
+        let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
+        // Only after a success, because some upstreams repeat the whole request in every rejection. Azure rejects
+        // `stream_options` only in requests with `data_sources`.
+        if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
+            served.takes_no_stream_options();
+        }
+        let fate = if why.is_some() { Fate::Elsewhere } else { Fate::of(status, charge.was_written()) };
+        let mut pause = None;
+        // A rejection of the proxy's own field says nothing about the upstream.
+        if why != Some(Why::StreamOptions) {
+            self.outcomes.begun(&served.configured.id, &sent);
+            // Providers limit token counting separately, so that limit's headers and 429s are not the deployment's.
+            let only_counts = prompts.are_only_counted();
+            let response = sent.as_ref().ok().filter(|_| !only_counts);
+            let shortage = response.and_then(|response| served.learn(sender, mark, (response, &text), claim));
+            match &sent {
+                Err(Failure::Unprocessed) => {}
+                Err(_) if !charge.was_written() => route.health.unreachable(),
+                Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
+                sent => pause = record(route, (sender, epoch), sent.as_ref().ok(), fate, shortage),
+            }
+        }
+        let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
+        let mut attempt = Attempt { charge, sent, why, fate, pause, retries };
+        if attempt.was_free() {
+            held.paid = attempt.charge.take_callers();
+            attempt.charge.refund();
+        } else if fate.is_unexecuted() || fate == Fate::Rejected {
+            // The upstream may have counted the request.
+            attempt.charge.settle_rejected();
+        } else if fate == Fate::Failed && (retries > 0 || has_fallbacks) {
+            // What it may have used stays charged. The rest is refunded, so that the next attempt can reserve it.
+            attempt.charge.settle_failed();
+        }
+        Ok(Some(attempt))
+    }
+}
+
+/// Records the response to a request that was sent, or its absence, in the upstream's health and pauses. Returns how
+/// long the sender should wait before it tries this upstream again.
+fn record(
+    route: &Route<Served>,
+    (sender, epoch): (Sender, Epoch),
+    response: Option<&Answer>,
+    fate: Fate,
+    shortage: Option<Shortage>,
+) -> Option<Duration> {
+    let (served, health, handle) = (&route.to, &route.health, &route.to.limits.handle);
+    let status = response.map(Response::status);
+    if response.is_some() {
+        health.responded();
+    }
+    // A time that the upstream gives takes precedence over the profile's guess.
+    let pause = response.and_then(retry_after::of).or_else(|| Some(shortage?.until.since(handle.now())));
+    let is_for_all = sender.is_only_caller
+        || shortage.is_some_and(|shortage| shortage.unconfirmed.is_none())
+        || response.is_some_and(retry_after::shows_exhaustion);
+    let own_pause = pause.filter(|_| !is_for_all).map(|pause| pause.min(MAX_PAUSE));
+    let rule = cooldown_rule(&served.configured.failing, status, fate, pause.is_some());
+    let mut shared_pause = pause.filter(|_| is_for_all);
+    if rule.is_none() && own_pause.is_none() {
+        health.succeeded(sender.id, epoch);
+    } else if let Some(confirmed) = health.failed(sender.id, rule, own_pause) {
+        shared_pause = Some(confirmed);
+        if let Some(mark) = shortage.and_then(|shortage| shortage.unconfirmed) {
+            handle.learn(mark, &[]);
+        }
+    }
+    if let Some(pause) = shared_pause {
+        tracing::debug!(deployment = %served.configured.id, ?pause, "the upstream asks for a pause");
+        handle.pause(handle.now().plus(pause));
+    }
+    pause.or_else(|| served.pause().filter(|_| status == Some(StatusCode::TOO_MANY_REQUESTS)))
+}
+
+/// Returns the rule by which a result counts towards cooldown, or `None` if it does not count.
+fn cooldown_rule(failing: &Failing, status: Option<StatusCode>, fate: Fate, pauses: bool) -> Option<Rule> {
+    let cooldown = failing.cooldown;
+    if let Some(allowed) = failing.allowed {
+        // As in LiteLLM, an invalid or forbidden request does not count.
+        let is_exempt =
+            matches!(fate, Fate::Answered | Fate::Rejected | Fate::Elsewhere) || status == Some(StatusCode::FORBIDDEN);
+        let cooldown = cooldown.or(Some(COOLDOWN));
+        return (!is_exempt).then_some(Rule { allowed, window: cooldown, cooldown });
+    }
+    let allowed = match status {
+        _ if pauses => return None,
+        Some(StatusCode::UNAUTHORIZED) => 0,
+        Some(StatusCode::TOO_MANY_REQUESTS) if cooldown.is_some() => 0,
+        _ if matches!(fate, Fate::Failed | Fate::NotNow) => IN_A_ROW,
+        _ => return None,
+    };
+    Some(Rule { allowed, window: None, cooldown })
+}
+
+/// Returns how often the configuration allows to send a request again after such an answer or failure.
+fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
+    let status = match sent {
+        Ok(answer) => answer.status(),
+        Err(Failure::Slow) => StatusCode::REQUEST_TIMEOUT,
+        Err(_) => return failing.retries,
+    };
+    failing.retries_after.get(&status.as_u16()).copied().unwrap_or(failing.retries)
+}

@@ -1,0 +1,522 @@
+//! The proxy: from a caller's request to an upstream's answer, through a limit.
+//!
+//! Knows who may ask for what, and the order of the first steps: credential, body, model. Must not know how a limit
+//! decides or how an upstream is asked. The invariant it keeps: a request that is answered without having been sent
+//! upstream has charged nothing.
+
+pub(super) mod attempt;
+pub(super) mod forward;
+pub(super) mod overrides;
+pub(super) mod parse;
+pub(super) mod path;
+pub(super) mod resource_ids;
+pub(super) mod resources;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, RawPathParams, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::routing::{MethodRouter, any, get, post};
+use serde_json::{Value, json};
+use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
+
+use self::overrides::Overrides;
+use self::parse::Parsed;
+use self::path::{Address, BASES};
+use self::resource_ids::{Holders, Kept, is_uncharged};
+use super::auth::callers::{Asker, Callers};
+use super::auth::credentials::Credentials;
+use super::auth::sender::{Addresses, Sender};
+use super::downstream::budget::Tenant;
+use super::downstream::request_body::{Intake, Ticket};
+use super::routing::backend::Served;
+use super::routing::models::Models;
+use super::routing::weighted::Place;
+use super::start_error::StartError;
+use super::upstream::client::Client;
+use super::upstream::identity::Tokens;
+use super::upstream::outcome::Outcomes;
+use super::upstream::{Target, Upstream};
+use crate::config::{self, Bounds, Deployment};
+use crate::layer::parts;
+use crate::layer::parts::refusal::Refusal;
+use crate::layer::{
+    AnthropicMessages, BadRequest, Dialect, Family, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses,
+    Other,
+};
+use crate::telemetry::Telemetry;
+use crate::{Limiter, UnknownDeployment};
+
+/// How long a browser remembers that a page's scripts may ask.
+const CORS_MAX_AGE: Duration = Duration::from_secs(3_600);
+
+/// The proxy.
+#[derive(Debug)]
+pub(crate) struct Proxy {
+    models: RwLock<Arc<Models>>,
+    /// Whether callers must present a key. It is fixed at startup, so that no reloaded file can open the proxy.
+    requires_key: bool,
+    addresses: Addresses,
+    pub(super) credentials: Arc<Credentials>,
+    pub(super) callers: Arc<Callers>,
+    pub(super) intake: Intake,
+    bounds: Bounds,
+    cors_origins: Vec<HeaderValue>,
+    with_uncharged: bool,
+    pub(super) telemetry: Arc<Telemetry>,
+    pub(super) outcomes: Arc<Outcomes>,
+    pub(super) holders: Holders,
+}
+
+/// The head of a request, and the address that it came from.
+pub(super) struct Head {
+    pub(super) parts: Parts,
+    pub(super) from: Option<IpAddr>,
+    pub(super) tenant: Tenant,
+}
+
+impl Proxy {
+    /// Returns a proxy for these deployments. `client` makes the HTTP client of each.
+    ///
+    /// # Errors
+    /// If the limiter does not know one of them, or cannot hold the limits of callers.
+    pub(crate) fn new(
+        deployments: &[Arc<Deployment>],
+        limiter: &Limiter,
+        credentials: Arc<Credentials>,
+        config: &config::Proxy,
+        telemetry: Arc<Telemetry>,
+        client: impl FnMut(&Deployment) -> Client,
+    ) -> Result<Arc<Self>, StartError> {
+        let proxy = Self {
+            models: RwLock::default(),
+            requires_key: config.callers_file.is_some() || !credentials.is_empty(),
+            addresses: Addresses::default(),
+            credentials,
+            callers: Arc::new(Callers::new(limiter.clone(), &config.callers, telemetry.clone())?),
+            intake: Intake::new(config),
+            bounds: config.bounds,
+            cors_origins: config.cors_origins.clone(),
+            outcomes: Outcomes::new(telemetry.clone()),
+            with_uncharged: config.uncharged,
+            telemetry,
+            holders: Holders::default(),
+        };
+        proxy.serve_these(deployments, limiter, client)?;
+        Ok(Arc::new(proxy))
+    }
+
+    /// Serves these deployments from now on. Requests in flight go on as before, and what was learnt of a deployment
+    /// that stays is kept.
+    ///
+    /// # Errors
+    /// If the limiter does not know one of them; nothing has changed.
+    pub(crate) fn serve_these(
+        &self,
+        deployments: &[Arc<Deployment>],
+        limiter: &Limiter,
+        mut client: impl FnMut(&Deployment) -> Client,
+    ) -> Result<(), UnknownDeployment> {
+        let before = self.models();
+        let previous: BTreeMap<&str, &Served> =
+            before.all().map(|served| (served.configured.id.as_str(), served)).collect();
+        let mut tokens = Tokens::after(before.all().filter_map(|served| served.upstream.token().cloned()));
+        let mut all = Vec::new();
+        for deployment in deployments {
+            let place = Place { order: deployment.order, weight: deployment.weight };
+            let client = client(deployment);
+            let token = deployment.access.token.as_ref().map(|source| tokens.get(source, &client, &self.telemetry));
+            let handle = limiter.handle(&deployment.id)?;
+            let upstream = Upstream::new(deployment.clone(), client, token);
+            let served =
+                Served::new(deployment.clone(), handle, upstream, previous.get(deployment.id.as_str()).copied());
+            all.push((Box::new(served), place));
+        }
+        let models = Models::new(all);
+        *self.models.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(models);
+        Ok(())
+    }
+
+    pub(super) fn models(&self) -> Arc<Models> {
+        Arc::clone(&self.models.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns all routes. Each is served below every base that clients write.
+    pub(crate) fn router(self: Arc<Self>) -> Router {
+        let mut router = Router::new();
+        let dialects = dialects();
+        for base in BASES {
+            for (path, dialect) in &dialects {
+                let to = metered(Arc::clone(dialect));
+                router = router.route(&format!("{base}{path}"), to.clone()).route(&format!("{base}{path}/"), to);
+            }
+            let others = [
+                ("/models", get(models)),
+                ("/models/{*model}", get(model)),
+                // Served if the body names a model.
+                ("/{*path}", any(any_other)),
+            ];
+            for (path, to) in others {
+                router = router.route(&format!("{base}{path}"), to);
+            }
+        }
+        router = router.method_not_allowed_fallback(wrong_method).fallback(unknown);
+        if !self.cors_origins.is_empty() {
+            router = router.layer(cors(&self.cors_origins)).layer(from_fn_with_state(Arc::clone(&self), other_pages));
+        }
+        router.with_state(self)
+    }
+
+    /// Answers one request in one dialect: with an upstream's answer, or a refusal.
+    async fn answer(
+        self: Arc<Self>,
+        dialect: Arc<dyn Dialect>,
+        from: Option<IpAddr>,
+        request: Request,
+    ) -> Response<Body> {
+        let (parts, mut body) = request.into_parts();
+        let head = Head { tenant: self.tenant(&parts.headers, from), parts, from };
+        let ticket = self.intake.ticket(head.tenant);
+        let refusal = tokio::select! {
+            biased;
+            served = self.serve(&dialect, &head, &ticket, &mut body) => match served {
+                Ok(response) => return response,
+                Err(refusal) => refusal,
+            },
+            refusal = ticket.evicted() => refusal,
+        };
+        self.intake.reject(&head.parts, body, refusal, dialect.family()).await
+    }
+
+    /// Returns the tenant whose share of memory and upload slots a request uses.
+    fn tenant(&self, headers: &HeaderMap, from: Option<IpAddr>) -> Tenant {
+        let credentials = &self.credentials;
+        match self.callers.identify(headers) {
+            Some((key, user)) => Tenant { credential: credentials.hash(&key), user: credentials.hash(&user) },
+            None if self.requires_key => Tenant { credential: credentials.caller(headers).unwrap_or(0), user: 0 },
+            // A request without an address comes from this process.
+            None => Tenant { credential: credentials.hash(&from.unwrap_or(IpAddr::from([127, 0, 0, 1]))), user: 0 },
+        }
+    }
+
+    /// Refuses a request. If its caller may not ask at all, that is the answer, and otherwise `refusal` is.
+    async fn refuse(&self, request: Request, refusal: impl FnOnce(&Parts) -> Refusal) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let refused = refuse_browser(&head).or_else(|| self.refuse_caller(&head.headers).err());
+        let refusal = refused.unwrap_or_else(|| refusal(&head));
+        self.intake.reject(&head, body, refusal, family(head.uri.path())).await
+    }
+
+    /// Serves one request in one dialect.
+    async fn serve(
+        &self,
+        dialect: &Arc<dyn Dialect>,
+        asked: &Head,
+        ticket: &Ticket<'_>,
+        body: &mut Body,
+    ) -> Result<Response<Body>, Refusal> {
+        let head = &asked.parts;
+        self.refuse_caller(&head.headers)?;
+        if dialect.is_known() {
+            refuse_type(&head.headers)?;
+        }
+        // The body stays charged until the response begins, because another attempt may need it until then.
+        let buffer = ticket.read(head, body).await?;
+        let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
+        let model = Address::of(head.uri.path()).model.map(String::from);
+        let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
+        let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
+            (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
+            _ => mend(bad),
+        })?;
+        let _outline = ticket.charge_outline(&parsed.call.body).await?;
+        let models = self.models();
+        let routes = models.get(&parsed.call.model).ok_or_else(|| match Other::usual_model(dialect.path()) {
+            Some(usual) if usual == parsed.call.model => unnamed_model(usual),
+            _ => unknown_model(&parsed.call.model),
+        })?;
+        if routes.all().any(|served| served.configured.access.refuses_guardrails) && parsed.asks_for_guardrails() {
+            return Err(unguarded());
+        }
+        let (call, prompt) = (&mut parsed.call, parsed.prompt);
+        let first = routes.all().min_by_key(|served| served.configured.access.litellm.is_none());
+        let first = first.ok_or_else(|| unknown_model(&call.model))?;
+        let limits_models = || self.callers.limits_models();
+        let overrides =
+            Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(mend)?;
+        let family = dialect.family();
+        let to = Target {
+            method: &head.method,
+            path: dialect.path(),
+            query: head.uri.query(),
+            family,
+            version: head.version,
+            bulk: &parsed.bulk,
+        };
+        if !routes.all().all(|served| served.upstream.fits(to.path, to.query)) {
+            return Err(too_long());
+        }
+        self.exchange(dialect, asked, (call, prompt), to, (&models, routes, &overrides)).await
+    }
+
+    /// Refuses a caller without an accepted credential, or with too many headers.
+    pub(super) fn refuse_caller(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        self.refuse_headers(headers)?;
+        if self.callers.accept(headers) { Ok(()) } else { self.refuse_unlisted(headers) }
+    }
+
+    /// Refuses a request whose key is not in the callers file, unless it has another credential or needs none.
+    pub(super) fn refuse_unlisted(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        if !self.requires_key || self.credentials.accept(headers) {
+            return Ok(());
+        }
+        let message = "Incorrect API key provided: present a credential of this proxy, as a bearer or in x-api-key.";
+        let mut refusal = Refusal::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
+        refusal.headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        Err(refusal)
+    }
+
+    /// Returns the sender of an authenticated request.
+    pub(super) fn sender(&self, head: &Head, asker: &Asker) -> Sender {
+        if !self.requires_key {
+            let id = self.credentials.hash(&head.from);
+            return Sender { id, is_only_caller: self.addresses.is_only(id) };
+        }
+        let listed = asker.name.is_empty().then(|| self.credentials.caller(&head.parts.headers)).flatten();
+        let id = listed.unwrap_or_else(|| self.credentials.hash(&asker.name));
+        Sender { id, is_only_caller: self.callers.count().saturating_add(self.credentials.count()) == 1 }
+    }
+
+    fn refuse_headers(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        let Bounds { headers: most, header_bytes: most_bytes, .. } = self.bounds;
+        let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        if headers.len() <= most && bytes <= most_bytes {
+            return Ok(());
+        }
+        self.telemetry.turned_away("headers");
+        let message = format!(
+            "The request has {} headers of {bytes} bytes; this proxy takes {most} headers of {most_bytes} bytes.",
+            headers.len()
+        );
+        let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+        Err(Refusal::invalid(status, message, None, Some("headers_too_large")))
+    }
+}
+
+/// Refuses a body whose `content-type` is not JSON.
+fn refuse_type(headers: &HeaderMap) -> Result<(), Refusal> {
+    let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(()) };
+    let media_type = parts::media_type(content_type.as_bytes());
+    let (_, suffix) = media_type.split_at(media_type.len().saturating_sub(b"+json".len()));
+    let is_json = media_type.eq_ignore_ascii_case(b"application/json") || suffix.eq_ignore_ascii_case(b"+json");
+    if media_type.is_empty() || is_json {
+        return Ok(());
+    }
+    let message = "The body's content-type is not understood here: send application/json.";
+    Err(Refusal::invalid(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, None, Some("unsupported_media_type")))
+}
+
+fn mend(bad: BadRequest) -> Refusal {
+    Refusal::invalid(StatusCode::BAD_REQUEST, bad.message, bad.param, None)
+}
+
+/// Returns the refusal of a request that names no model, where the API's usual one is not served.
+fn unnamed_model(usual: &str) -> Refusal {
+    let message = format!("Name a model that is served here: `{usual}`, which is meant where none is named, is not.");
+    Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found"))
+}
+
+/// Returns the layer that tells browsers that scripts of these pages may ask.
+fn cors(origins: &[HeaderValue]) -> CorsLayer {
+    let any = origins.iter().any(|origin| origin == "*");
+    let origins = if any { AllowOrigin::any() } else { AllowOrigin::list(origins.iter().cloned()) };
+    CorsLayer::new()
+        .allow_origin(origins)
+        .allow_methods(AllowMethods::mirror_request())
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers(ExposeHeaders::any())
+        .max_age(CORS_MAX_AGE)
+}
+
+/// Refuses a browser that asks for a page which is not configured: the layer of [`cors`] would not say why.
+async fn other_pages(State(proxy): State<Arc<Proxy>>, request: Request, next: Next) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let origin = head.headers.get(header::ORIGIN);
+    let is_allowed = proxy.cors_origins.iter().any(|allowed| allowed == "*" || Some(allowed) == origin);
+    match refuse_browser(&head).filter(|_| !is_allowed) {
+        Some(refusal) => refusal.response(family(head.uri.path())),
+        None => next.run(Request::from_parts(head, body)).await,
+    }
+}
+
+/// Refuses a browser that asks whether a script of another page may ask.
+fn refuse_browser(head: &Parts) -> Option<Refusal> {
+    let asks = head.method == Method::OPTIONS && head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let message = "Scripts of other web pages may not ask this proxy; its operator can allow them by their origin, in \
+                   proxy.cors_origins.";
+    asks.then(|| Refusal::invalid(StatusCode::FORBIDDEN, message, None, Some("cors_not_allowed")))
+}
+
+fn too_long() -> Refusal {
+    let message = "The request's path and query are too long to be sent on.";
+    Refusal::invalid(StatusCode::URI_TOO_LONG, message, None, Some("uri_too_long"))
+}
+
+/// Returns the refusal of a request that wants its prompt or answer checked by what does not run here.
+fn unguarded() -> Refusal {
+    let message =
+        "No guardrails run here, and this request asks for some: leave them out, or ask a proxy that runs them.";
+    Refusal::invalid(StatusCode::BAD_REQUEST, message, Some("guardrails"), Some("guardrails_not_run"))
+}
+
+pub(super) fn unknown_model(model: &str) -> Refusal {
+    let message = format!("The model `{model}` does not exist or is not served here.");
+    Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found"))
+}
+
+fn unknown_url(method: &Method, path: &str) -> Refusal {
+    let why = match is_uncharged(Address::of(path).below) {
+        true => {
+            "what it uses cannot be charged, so it is served only where the operator allows that, by proxy.uncharged, \
+             and never listed"
+        }
+        false => "or its body does not say for which model it is",
+    };
+    let message = format!("Unknown request URL: {method} {path}, {why}.");
+    Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("unknown_url"))
+}
+
+/// Returns the dialects that have a path of their own. A new one needs a new line here.
+fn dialects() -> [(&'static str, Arc<dyn Dialect>); 5] {
+    [
+        ("/chat/completions", Arc::new(OpenAiChat)),
+        ("/completions", Arc::new(OpenAiCompletions)),
+        ("/embeddings", Arc::new(OpenAiEmbeddings)),
+        ("/responses", Arc::new(OpenAiResponses)),
+        ("/messages", Arc::new(AnthropicMessages)),
+    ]
+}
+
+fn metered(dialect: Arc<dyn Dialect>) -> MethodRouter<Arc<Proxy>> {
+    post(move |State(proxy): State<Arc<Proxy>>, request: Request| proxy.answer(dialect, sender(&request), request))
+}
+
+/// Returns the address that a routed request came from.
+fn sender(request: &Request) -> Option<IpAddr> {
+    request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(address)| address.ip())
+}
+
+/// Returns the dialect of a path below the base that has none of its own.
+pub(super) fn other(path: &str, headers: &HeaderMap) -> Other {
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    Other::new(path, content_type.unwrap_or_default())
+}
+
+/// Serves every other path of an API, if the body names the model.
+async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    let address = Address::of(request.uri().path());
+    let path = address.below;
+    if let Some(kept) = Kept::of(request.method(), path, proxy.with_uncharged).filter(|_| !leads_elsewhere(path)) {
+        let ticket = proxy.intake.ticket(proxy.tenant(request.headers(), sender(&request)));
+        let (head, mut body) = request.into_parts();
+        let refusal = tokio::select! {
+            biased;
+            fetched = proxy.fetch(&kept, &head, &ticket, &mut body) => match fetched {
+                Ok(response) => return response,
+                Err(refusal) => refusal,
+            },
+            refusal = ticket.evicted() => refusal,
+        };
+        return proxy.intake.reject(&head, body, refusal, Family::of_caller(&head.headers)).await;
+    }
+    let dialect = other(path, request.headers());
+    let may_name_a_model = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
+    let is_closed = is_uncharged(path) && !proxy.with_uncharged;
+    if !may_name_a_model || is_closed || leads_elsewhere(path) || !address.is_of_an_api(request.uri().path()) {
+        return unknown(State(proxy), request).await;
+    }
+    proxy.answer(Arc::new(dialect), sender(&request), request).await
+}
+
+/// Returns whether a path would lead out of the upstream's base, to places that our key opens and that are no models.
+fn leads_elsewhere(path: &str) -> bool {
+    let mut plain = path.to_ascii_lowercase();
+    loop {
+        // Proxies on the way may decode it several times.
+        let decoded = plain.replace("%2e", ".").replace("%2f", "/").replace("%5c", "\\").replace("%25", "%");
+        if decoded == plain {
+            break;
+        }
+        plain = decoded;
+    }
+    let segments = plain.split(['/', '\\']).map(|segment| segment.split(';').next());
+    segments.into_iter().any(|segment| matches!(segment, Some("." | "..")))
+}
+
+/// Returns the API whose form of errors a caller of this path expects.
+fn family(path: &str) -> Family {
+    let path = Address::of(path).below;
+    if path == "/messages" || path.starts_with("/messages/") { Family::Anthropic } else { Family::OpenAi }
+}
+
+async fn models(State(proxy): State<Arc<Proxy>>, headers: HeaderMap) -> Response<Body> {
+    let family = Family::of_caller(&headers);
+    if let Err(refusal) = proxy.refuse_caller(&headers) {
+        return refusal.response(family);
+    }
+    let models = proxy.models();
+    let names = models.names();
+    let listed: Vec<_> = names.iter().map(|name| listed(name, family)).collect();
+    json_response(match family {
+        Family::OpenAi => json!({"object": "list", "data": listed}),
+        Family::Anthropic => {
+            json!({"data": listed, "has_more": false, "first_id": names.first(), "last_id": names.last()})
+        }
+    })
+}
+
+async fn model(State(proxy): State<Arc<Proxy>>, params: RawPathParams, headers: HeaderMap) -> Response<Body> {
+    let name = params.iter().find(|(param, _)| *param == "model").map_or("", |(_, name)| name);
+    let family = Family::of_caller(&headers);
+    if let Err(refusal) = proxy.refuse_caller(&headers) {
+        return refusal.response(family);
+    }
+    match proxy.models().get(name).is_some() {
+        true => json_response(listed(name, family)),
+        false => unknown_model(name).response(family),
+    }
+}
+
+fn listed(model: &str, family: Family) -> Value {
+    match family {
+        Family::OpenAi => json!({"id": model, "object": "model", "created": 0, "owned_by": "quotum"}),
+        Family::Anthropic => {
+            json!({"type": "model", "id": model, "display_name": model, "created_at": "1970-01-01T00:00:00Z"})
+        }
+    }
+}
+
+fn json_response(value: Value) -> Response<Body> {
+    let mut response = Response::new(Body::from(value.to_string()));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+async fn unknown(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    proxy.refuse(request, |head| unknown_url(&head.method, head.uri.path())).await
+}
+
+async fn wrong_method(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
+    let refused = proxy.refuse(request, |head: &Parts| {
+        let message = format!("Not allowed to {} on {}.", head.method, head.uri.path());
+        Refusal::invalid(StatusCode::METHOD_NOT_ALLOWED, message, None, Some("method_not_supported"))
+    });
+    refused.await
+}

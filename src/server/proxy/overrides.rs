@@ -1,0 +1,105 @@
+//! The fallbacks and retries of one request: those of its model, unless LiteLLM's request fields override them.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use serde_json::Value;
+
+use crate::config::Deployment;
+use crate::layer::parts::Prompt;
+use crate::layer::{BadRequest, Call};
+
+/// The most retries that a caller can request.
+const MAX_RETRIES: u64 = 10;
+
+/// The largest value of a field that is honoured, in bytes.
+const MAX_FIELD: usize = 16 << 10;
+
+/// How a request fails over.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Overrides<'a> {
+    pub(in crate::server) fallbacks: Cow<'a, [String]>,
+    /// Replaces the retries of every deployment.
+    pub(in crate::server) retries: Option<u32>,
+}
+
+impl<'a> Overrides<'a> {
+    /// Returns those of a request for the model of `deployment`. If that is from a LiteLLM file, LiteLLM's fields are
+    /// removed from the call.
+    ///
+    /// A caller's per-model limits are charged to the requested model. If `limits_models` returns true, a request
+    /// can therefore only choose among the configured fallbacks.
+    pub(in crate::server) fn take(
+        deployment: &'a Deployment,
+        (call, prompt): (&mut Call, &Prompt),
+        path: &str,
+        limits_models: impl FnOnce() -> bool,
+    ) -> Result<Self, BadRequest> {
+        let mut fallbacks = Cow::from(&deployment.failing.fallbacks);
+        let Some(configured) = &deployment.access.litellm else { return Ok(Self { fallbacks, retries: None }) };
+        if deployment.access.wildcard.is_some() && !configured.is_empty() {
+            fallbacks = configured.chain(&call.model).into();
+        }
+        let (mut retries, mut rules, mut depth, mut is_disabled) = (None, None, None, false);
+        for (name, json) in prompt.take_litellm_fields(&mut call.body, path) {
+            match name {
+                "num_retries" => retries = Some(count(name, &json)?.min(MAX_RETRIES) as u32),
+                "max_fallbacks" => depth = Some(usize::try_from(count(name, &json)?).unwrap_or(usize::MAX)),
+                "disable_fallbacks" => is_disabled = parse(name, &json, "true or false", |value| value.as_bool())?,
+                "fallbacks" => {
+                    rules =
+                        Some(parse(name, &json, "a list of at most 16 KiB", |list| list.is_array().then_some(list))?);
+                }
+                _ => warn_once(name, "quotum does not support it"),
+            }
+        }
+        if deployment.access.is_fallback && (is_disabled || rules.is_some() || depth == Some(0)) {
+            let message = "This model has a limit of 0 and is served only by its configured fallbacks. Request another \
+                           model, or remove the fallback fields.";
+            return Err(BadRequest::new("model", message));
+        }
+        if is_disabled {
+            fallbacks = Cow::default();
+        } else if rules.is_some() || depth.is_some() {
+            let mut own = (**configured).clone();
+            own.depth = depth.unwrap_or(own.depth);
+            if rules.is_some_and(|rules| !own.set_rules(&rules)) {
+                warn_once("fallbacks[]", "a fallback must be a model name without other parameters");
+            }
+            let mut chain = own.chain(&call.model);
+            if chain.iter().any(|model| !fallbacks.contains(model)) && limits_models() {
+                warn_once("fallbacks", "callers have limits per model, so only configured fallbacks are used");
+                chain.retain(|model| fallbacks.contains(model));
+            }
+            fallbacks = chain.into();
+        }
+        Ok(Self { fallbacks, retries })
+    }
+}
+
+fn count(name: &'static str, json: &Bytes) -> Result<u64, BadRequest> {
+    parse(name, json, "a whole number that is not negative", |value| {
+        let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
+        (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
+    })
+}
+
+fn parse<T>(
+    name: &'static str,
+    json: &Bytes,
+    expected: &str,
+    read: impl FnOnce(Value) -> Option<T>,
+) -> Result<T, BadRequest> {
+    let value = (json.len() <= MAX_FIELD).then(|| serde_json::from_slice(json).ok()).flatten();
+    value.and_then(read).ok_or_else(|| BadRequest::new(name, format!("'{name}' must be {expected}")))
+}
+
+/// Logs that a field has no effect, once for each name.
+fn warn_once(field: &'static str, reason: &'static str) {
+    static LOGGED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    if LOGGED.lock().unwrap_or_else(PoisonError::into_inner).insert(field) {
+        tracing::warn!(field, reason, "a LiteLLM request field was removed and not applied");
+    }
+}

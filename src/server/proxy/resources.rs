@@ -1,0 +1,183 @@
+//! Which account has what a caller asks for by its id.
+//!
+//! Knows how an account is found, and which of several answers is for the caller. Must not know limits, because what a model
+//! has made was paid for then.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Response, StatusCode};
+use http_body::Body as _;
+use serde_json::{Map, Value};
+use tower_http::timeout::TimeoutBody;
+
+use super::forward::{clean, failed};
+use super::parse;
+use super::path::Address;
+use super::resource_ids::Kept;
+use super::{Proxy, other, unknown_model};
+use crate::layer::parts::refusal::Refusal;
+use crate::layer::parts::{self, Bulk};
+use crate::layer::{Estimate as _, Family};
+use crate::server::downstream::buffer::Buffer;
+use crate::server::downstream::request_body::Ticket;
+use crate::server::routing::backend::Served;
+use crate::server::routing::models::Models;
+use crate::server::upstream::Target;
+use crate::server::upstream::error::Failure;
+use crate::server::upstream::rejection::{self, Seen};
+
+/// How long one deployment may take to say whether it has a response.
+const WITHIN: Duration = Duration::from_secs(30);
+
+/// An answer of at most so many bytes may be an error that is sent as a success.
+const SHORT: u64 = 512;
+
+/// Returns whether an answer is an error and nothing else. LM Studio sends one with 200 for every path that it lacks.
+fn is_only_an_error(text: &str) -> bool {
+    serde_json::from_str::<Map<String, Value>>(text).is_ok_and(|fields| fields.keys().eq(["error"]))
+}
+
+/// An answer that is no success, and how much it says: of several the one that says most is for the caller.
+fn weight(sent: Result<StatusCode, &Failure>) -> u8 {
+    match sent.map(|status| status.as_u16()) {
+        // An upstream that refuses our key, redirects or lacks the endpoint says nothing about the thing itself.
+        Ok(300..=399 | 401 | 403 | 405 | 501) => 0,
+        Ok(404) => 1,
+        // It may be there.
+        Ok(500..) | Err(_) => 2,
+        Ok(_) => 3,
+    }
+}
+
+impl Proxy {
+    /// Passes a request on to the account that keeps what it is about: the one where that was found before, else the first
+    /// that does not say that there is none.
+    pub(in crate::server) async fn fetch(
+        &self,
+        kept: &Kept,
+        head: &Parts,
+        ticket: &Ticket<'_>,
+        body: &mut Body,
+    ) -> Result<Response<Body>, Refusal> {
+        self.refuse_caller(&head.headers)?;
+        let buffer = ticket.read(head, body).await?;
+        let address = Address::of(head.uri.path());
+        let boundary = parse::boundary(&head.headers);
+        let reader =
+            (matches!(kept, Kept::New) && address.model.is_none()).then(|| other(address.below, &head.headers));
+        let parse = move |buffer: Buffer| {
+            let body = Arc::new(buffer).share();
+            let (body, bulk) = parts::outline(&body, boundary.as_deref()).unwrap_or_else(|_| Bulk::opaque(&body));
+            let read = reader.and_then(|reader| reader.read_outline(body.clone(), &bulk).ok());
+            (body, bulk, read.map(|(call, _)| call.model))
+        };
+        let (body, bulk, model) = ticket.parse(buffer, parse).await?;
+        let _outline = ticket.charge_outline(&body).await?;
+        let query = head.uri.query();
+        let family = Family::of_caller(&head.headers);
+        let to =
+            Target { method: &head.method, path: address.below, query, family, version: head.version, bulk: &bulk };
+        let models = self.models();
+        let (mut asked, known) = match kept {
+            Kept::One(id) => (accounts(models.all(), to), self.holders.of(id)),
+            Kept::New => (vec![keeper(&models, address.model.map(String::from).or(model), to)?], None),
+        };
+        asked.sort_by_key(|served| (known.as_ref() != Some(&served.configured.id), served.upstream.family() != family));
+        let is_alone = asked.len() == 1;
+        let mut told: Option<(u8, Result<Response<Body>, Failure>)> = None;
+        for served in asked {
+            let sending = async {
+                let prepared = served.upstream.prepare(to, &head.headers, body.clone()).await?;
+                served.upstream.send(prepared, &AtomicBool::default()).await
+            };
+            // The account that is sure to have it may take the time it needs.
+            let is_sure = is_alone || known.as_ref() == Some(&served.configured.id);
+            let within = if is_sure { Duration::MAX } else { WITHIN };
+            let sent = match tokio::time::timeout(within, sending).await.unwrap_or(Err(Failure::Slow)) {
+                Ok(answer) if !is_sure && answer.body().size_hint().exact().is_some_and(|bytes| bytes <= SHORT) => {
+                    let (sent, text) = rejection::read(answer, WITHIN).await;
+                    if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) && is_only_an_error(&text) {
+                        continue;
+                    }
+                    sent
+                }
+                sent => sent.map(rejection::unread),
+            };
+            let sent = sent.map(|answer| pass(answer, served.upstream.idle()));
+            if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) {
+                if let Kept::One(id) = kept {
+                    self.holders.note(id, &served.configured.id);
+                }
+                return sent.map_err(|failure| failed(&failure));
+            }
+            let weight = weight(sent.as_ref().map(Response::status));
+            if told.as_ref().is_none_or(|(most, _)| weight > *most) {
+                told = Some((weight, sent));
+            }
+            if is_sure && weight > 1 {
+                break;
+            }
+        }
+        match told {
+            Some((1.., sent)) => sent.map_err(|failure| failed(&failure)),
+            _ => Err(not_kept(kept)),
+        }
+    }
+}
+
+/// Returns one deployment of each account that serves any of these and that the request can be sent to.
+fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'a Served> {
+    let mut accounts: Vec<&Served> = Vec::new();
+    for served in all.filter(|served| served.upstream.fits(to.path, to.query)) {
+        if !accounts.iter().any(|other| other.upstream.is_as(&served.upstream)) {
+            accounts.push(served);
+        }
+    }
+    accounts
+}
+
+/// Returns where something new is kept: at the first account of the model that is named, where later requests find it, or else
+/// at the only one of the caller's API.
+fn keeper<'a>(models: &'a Models, named: Option<String>, to: Target<'_>) -> Result<&'a Served, Refusal> {
+    let mut accounts = match &named {
+        Some(model) => accounts(models.get(model).ok_or_else(|| unknown_model(model))?.all(), to),
+        None => accounts(models.all(), to),
+    };
+    if accounts.iter().any(|served| served.upstream.family() == to.family) {
+        accounts.retain(|served| served.upstream.family() == to.family);
+    }
+    match accounts[..] {
+        [only] => Ok(only),
+        [first, ..] if named.is_some() => Ok(first),
+        [] => Err(not_kept(&Kept::New)),
+        _ => Err(several_accounts(accounts.len())),
+    }
+}
+
+fn not_kept(kept: &Kept) -> Refusal {
+    let message = match kept {
+        Kept::One(id) => format!("No upstream of this proxy has anything with the id '{id}'."),
+        Kept::New => "No upstream of this proxy keeps that.".to_owned(),
+    };
+    Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("not_kept"))
+}
+
+fn several_accounts(count: usize) -> Refusal {
+    let message = format!(
+        "This proxy serves models of {count} accounts, and what one of them keeps the others cannot read. Say for which model \
+         it is: set your client's base URL to .../v1/deployments/MODEL for this request."
+    );
+    Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
+}
+
+fn pass(answer: Response<Seen>, idle: Duration) -> Response<Body> {
+    let (mut head, body) = answer.into_parts();
+    clean(&mut head.headers, body.size_hint().exact());
+    let mut response = Response::new(Body::new(TimeoutBody::new(idle, body)));
+    (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
+    response
+}

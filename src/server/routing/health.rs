@@ -1,0 +1,307 @@
+//! Circuit breakers for one upstream: one for connections, one for all callers, and one for each caller that fails.
+//!
+//! A request can cause its own failure, so one caller's failures affect only that caller (docs/decisions/0058). While
+//! a breaker is open, one request at a time probes the upstream, at growing intervals.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::pod::selector::Availability;
+
+/// The time until the first probe: 20% of the usual connect timeout, and long enough for a proxy in front of the
+/// upstream to restart.
+const FIRST: Duration = Duration::from_secs(1);
+
+/// The longest time between probes, so that a recovered upstream is noticed within half a minute.
+const LONGEST: Duration = Duration::from_secs(30);
+
+/// The most failing callers that are tracked. One more replaces the record that expires first.
+const MAX_CALLERS: usize = 1_024;
+
+/// How long a caller's record outlives its last failure, cooldown and pause.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// When failures open a breaker, and for how long.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::server) struct Rule {
+    /// One failure more than this opens it.
+    pub(in crate::server) allowed: u32,
+    /// The period in which failures add up. With `None` they must be consecutive.
+    pub(in crate::server) window: Option<Duration>,
+    /// The default is [`FIRST`].
+    pub(in crate::server) cooldown: Option<Duration>,
+}
+
+/// The number of failures before a request was sent. A success shows only that these earlier ones were no outage.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::server) struct Epoch(u64);
+
+/// One upstream's health, as this pod sees it.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Health {
+    /// While this is false, `state` is empty and requests do not lock it.
+    has_state: AtomicBool,
+    failures: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    connections: Breaker,
+    shared: Breaker,
+    tally: Tally,
+    callers: BTreeMap<u64, Record>,
+    /// The latest [`Epoch`] of a request that succeeded.
+    worked_after: u64,
+    next_sweep: Option<Instant>,
+}
+
+/// The recent failures of one caller.
+#[derive(Debug)]
+struct Record {
+    breaker: Breaker,
+    tally: Tally,
+    /// The numbers of the first and the last of its failures since its last success.
+    streak: Option<(u64, u64)>,
+    paused_until: Option<Instant>,
+    expires: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Breaker {
+    /// `None` while it is closed.
+    next_probe: Option<Instant>,
+    probes: u32,
+}
+
+/// Failures that count towards opening a breaker, by caller.
+#[derive(Debug, Default)]
+struct Tally {
+    counts: BTreeMap<u64, u32>,
+    /// The end of [`Rule::window`].
+    until: Option<Instant>,
+}
+
+impl Health {
+    /// Returns how much longer this caller's own pause lasts.
+    pub(in crate::server) fn pause_of(&self, caller: u64) -> Option<Duration> {
+        left(self.existing()?.callers.get(&caller)?.paused_until, Instant::now())
+    }
+
+    /// Returns what the breakers say about a request of this caller.
+    pub(in crate::server) fn availability(&self, caller: u64) -> Availability {
+        self.existing().map_or(Availability::Available, |state| state.availability(caller, Instant::now()))
+    }
+
+    /// The same for a request that will be sent if it is available. It becomes the probe of open breakers.
+    pub(in crate::server) fn enter(&self, caller: u64) -> Availability {
+        let Some(mut state) = self.existing() else { return Availability::Available };
+        let (state, now) = (&mut *state, Instant::now());
+        let availability = state.availability(caller, now);
+        if availability == Availability::Available {
+            state.connections.probe(now);
+            // A caller that keeps failing must not use up the probe that would end everybody's cooldown.
+            let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
+            own.filter(|own| own.is_open()).unwrap_or(&mut state.shared).probe(now);
+        }
+        availability
+    }
+
+    /// Returns the value that [`Health::succeeded`] needs for a request that is about to be sent.
+    pub(in crate::server) fn epoch(&self) -> Epoch {
+        Epoch(self.failures.load(Ordering::Relaxed))
+    }
+
+    /// Records a connection failure. Concurrent ones count once, and a probe was counted when it entered.
+    pub(in crate::server) fn unreachable(&self) {
+        let mut state = self.create();
+        if !state.connections.is_open() {
+            let delay = (FIRST * (1 << state.connections.probes)).min(LONGEST);
+            state.connections.open(Instant::now(), delay);
+        }
+    }
+
+    /// Records that a request has got a connection. That ends the wait for a probe, but only a response resets the
+    /// backoff, because an upstream may close every connection at once.
+    pub(in crate::server) fn connected(&self) {
+        if let Some(mut state) = self.existing() {
+            state.connections.next_probe = None;
+        }
+    }
+
+    /// Records a response of any status.
+    pub(in crate::server) fn responded(&self) {
+        if let Some(mut state) = self.existing() {
+            state.connections = Breaker::default();
+        }
+    }
+
+    /// Records a response that is no failure of the upstream.
+    pub(in crate::server) fn succeeded(&self, caller: u64, Epoch(sent_after): Epoch) {
+        let Some(mut state) = self.existing() else { return };
+        let now = Instant::now();
+        state.worked_after = state.worked_after.max(sent_after);
+        if std::mem::take(&mut state.shared).is_open() || !state.tally.outlasts_success(now) {
+            state.tally = Tally::default();
+        }
+        if let Some(record) = state.callers.get_mut(&caller) {
+            (record.breaker, record.streak) = (Breaker::default(), None);
+            if !record.tally.outlasts_success(now) {
+                record.tally = Tally::default();
+                if left(record.paused_until, now).is_none() {
+                    state.callers.remove(&caller);
+                }
+            }
+        }
+        if left(state.next_sweep, now).is_none() {
+            state.callers.retain(|_, record| record.expires > now);
+            state.next_sweep = Some(now + LONGEST);
+        }
+        if state.callers.is_empty() && state.tally.counts.is_empty() && !state.connections.is_open() {
+            self.has_state.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Records a failure that the request may have caused. It counts towards cooldown if there is a `rule`, and with
+    /// `pause` the caller's requests are not sent for that long.
+    ///
+    /// Returns how long everybody should pause, which is as long as a second caller is paused too.
+    pub(in crate::server) fn failed(
+        &self,
+        caller: u64,
+        rule: Option<Rule>,
+        pause: Option<Duration>,
+    ) -> Option<Duration> {
+        let (mut state, now) = (self.create(), Instant::now());
+        let number = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        let record = state.record(caller, now);
+        record.streak = Some((record.streak.map_or(number, |(first, _)| first), number));
+        record.paused_until = record.paused_until.max(pause.map(|pause| now + pause));
+        if let Some(rule) = rule
+            && record.tally.add(caller, rule, now) > rule.allowed
+        {
+            record.tally = Tally::default();
+            record.breaker.open(now, rule.cooldown.unwrap_or(FIRST));
+        }
+        let ends = [record.paused_until, record.breaker.next_probe, record.tally.until];
+        record.expires = ends.into_iter().flatten().fold(now, Instant::max) + RETENTION;
+        if let Some(rule) = rule {
+            state.count_for_all(caller, rule, now);
+        }
+        let pause = pause.filter(|_| state.is_evidence(caller, now))?;
+        let others = state.callers.iter().filter(|(other, _)| **other != caller && state.is_evidence(**other, now));
+        others.filter_map(|(_, other)| left(other.paused_until, now)).max().map(|other| other.min(pause))
+    }
+
+    fn existing(&self) -> Option<MutexGuard<'_, State>> {
+        self.has_state.load(Ordering::Relaxed).then(|| self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn create(&self) -> MutexGuard<'_, State> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_state.store(true, Ordering::Relaxed);
+        state
+    }
+}
+
+impl State {
+    fn availability(&self, caller: u64, now: Instant) -> Availability {
+        let own = self.callers.get(&caller).and_then(|record| record.breaker.next_probe);
+        match left(self.connections.next_probe, now) {
+            Some(left) => Availability::Unreachable(left),
+            None if left(self.shared.next_probe.max(own), now).is_some() => Availability::Cooldown,
+            None => Availability::Available,
+        }
+    }
+
+    fn record(&mut self, caller: u64, now: Instant) -> &mut Record {
+        if self.callers.len() >= MAX_CALLERS && !self.callers.contains_key(&caller) {
+            let oldest = self.callers.iter().min_by_key(|(_, record)| record.expires).map(|(caller, _)| *caller);
+            oldest.and_then(|oldest| self.callers.remove(&oldest));
+        }
+        let (breaker, tally) = Default::default();
+        self.callers.entry(caller).or_insert(Record { breaker, tally, streak: None, paused_until: None, expires: now })
+    }
+
+    /// Returns whether a caller's failures say something about the upstream. They do not if it keeps failing, or is
+    /// kept away, while the upstream has served others.
+    fn is_evidence(&self, caller: u64, now: Instant) -> bool {
+        self.callers.get(&caller).is_some_and(|record| {
+            let is_kept_away = record.breaker.is_open() || left(record.paused_until, now).is_some();
+            !record.streak.is_some_and(|(first, last)| first <= self.worked_after && (last > first || is_kept_away))
+        })
+    }
+
+    /// Counts a failure towards the shared breaker.
+    fn count_for_all(&mut self, caller: u64, rule: Rule, now: Instant) {
+        let mut tally = std::mem::take(&mut self.tally);
+        tally.add(caller, rule, now);
+        tally.counts.retain(|caller, _| self.is_evidence(*caller, now));
+        let (total, worst) = (tally.total(), tally.counts.values().copied().max().unwrap_or(0));
+        let cooldown = rule.cooldown.unwrap_or(FIRST);
+        if total <= rule.allowed || total == worst {
+            self.tally = tally;
+        } else if worst > 1 && total - worst == 1 {
+            // The second caller may just have been unlucky, so a probe decides soon.
+            if !self.shared.is_open() {
+                self.shared.open(now, cooldown.min(FIRST));
+            }
+            self.tally = tally;
+        } else {
+            self.shared.open(now, cooldown);
+        }
+    }
+}
+
+impl Breaker {
+    fn is_open(&self) -> bool {
+        self.next_probe.is_some()
+    }
+
+    /// Keeps requests away for at least this long.
+    fn open(&mut self, now: Instant, length: Duration) {
+        if !length.is_zero() {
+            self.next_probe = self.next_probe.max(Some(now + length));
+        }
+    }
+
+    /// Lets one request through if it is open, and doubles the time until the next one.
+    fn probe(&mut self, now: Instant) {
+        if self.is_open() {
+            self.probes = (self.probes + 1).min(16);
+            self.next_probe = Some(now + (FIRST * (1 << self.probes)).min(LONGEST));
+        }
+    }
+}
+
+impl Tally {
+    /// Counts a failure, and returns the total.
+    fn add(&mut self, caller: u64, rule: Rule, now: Instant) -> u32 {
+        if let Some(window) = rule.window.filter(|_| left(self.until, now).is_none()) {
+            *self = Self { counts: BTreeMap::new(), until: Some(now + window) };
+        }
+        let count = self.counts.entry(caller).or_default();
+        *count = count.saturating_add(1);
+        self.total()
+    }
+
+    fn total(&self) -> u32 {
+        self.counts.values().copied().fold(0, u32::saturating_add)
+    }
+
+    fn outlasts_success(&self, now: Instant) -> bool {
+        left(self.until, now).is_some()
+    }
+}
+
+/// Returns the time until an instant that is still ahead.
+fn left(until: Option<Instant>, now: Instant) -> Option<Duration> {
+    until?.checked_duration_since(now).filter(|left| !left.is_zero())
+}
+
+#[cfg(test)]
+mod tests;

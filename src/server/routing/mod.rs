@@ -1,0 +1,8 @@
+//! Choice of the deployment that serves a request: weights, failover and circuit breakers.
+
+pub(super) mod backend;
+pub(super) mod failover;
+pub(super) mod health;
+pub(super) mod models;
+pub(super) mod select;
+pub(super) mod weighted;

@@ -1,0 +1,72 @@
+//! The proxy's side of deployment selection (`pod::selector`): upstream health, and rejections as HTTP responses.
+
+use super::backend::Served;
+use super::weighted::{InTurn, Level, Route};
+use crate::config::ClassFrom;
+use crate::layer::Family;
+use crate::layer::parts::refusal::{self, Refusal};
+use crate::pod::deployment::Deployment;
+use crate::pod::selector::{self, Availability, Candidate, Rejection, Request, Selector};
+use crate::telemetry::Telemetry;
+
+/// The selection among the deployments of one model.
+pub(in crate::server) type Search<'a> =
+    Selector<'a, Route<Served>, std::slice::Iter<'a, Level<Served>>, InTurn<'a, Served>>;
+
+/// A reservation, and the route of the request that holds it.
+pub(in crate::server) type Granted<'a> = selector::Granted<'a, Route<Served>>;
+
+impl Candidate for Route<Served> {
+    fn deployment(&self) -> &Deployment {
+        &self.to.limits
+    }
+
+    fn class<'r>(&self, request: &Request<'r>) -> Option<&'r str> {
+        match &self.to.configured.classes.from {
+            ClassFrom::Key => request.class,
+            ClassFrom::Header(name) => request.gateway_headers?.get(name)?.to_str().ok(),
+        }
+    }
+
+    fn availability(&self, request: &Request<'_>) -> Availability {
+        pause(self, request).unwrap_or_else(|| self.health.availability(request.sender))
+    }
+
+    fn enter(&self, request: &Request<'_>, has_waited: bool) -> Availability {
+        has_waited.then(|| pause(self, request)).flatten().unwrap_or_else(|| self.health.enter(request.sender))
+    }
+}
+
+/// Returns the longer of the fleet's pause and the sender's own.
+fn pause(route: &Route<Served>, request: &Request<'_>) -> Option<Availability> {
+    let left = route.to.pause().max(route.health.pause_of(request.sender));
+    // Providers limit token counting separately.
+    left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
+}
+
+/// Returns the response for a request that no deployment admits, and counts it. `None` if none has rejected it.
+pub(in crate::server) fn refusal(
+    search: &mut Search<'_>,
+    model: &str,
+    family: Family,
+    telemetry: &Telemetry,
+) -> Option<Refusal> {
+    let (route, rejection) = search.rejection()?;
+    let id = &route.to.configured.id;
+    let mut refusal = match rejection {
+        Rejection::Denied(_, claim, denied) => {
+            refusal::denied_in_flight(&denied, (model, id), claim, route.to.limits.meter.refundable())
+        }
+        Rejection::Paused(left) => {
+            telemetry.refused(id, "upstream_paused");
+            refusal::cooling(model, id, left)
+        }
+        Rejection::Unreachable(left) => {
+            telemetry.refused(id, "upstream_unreachable");
+            refusal::down(model, id, left)
+        }
+    };
+    refusal::set_standings(&mut refusal.headers, &route.to.limits.handle.standings(), family);
+    refusal::set_wait(&mut refusal.headers, search.waited());
+    Some(refusal)
+}

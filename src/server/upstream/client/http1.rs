@@ -1,0 +1,183 @@
+//! HTTP/1 connections, spoken by hyper, and how long they may be reused.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::BoxError;
+use axum::body::Bytes;
+use axum::http::uri::Scheme;
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper_util::rt::TokioIo;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::connector::{ForwardProxy, Transport};
+use super::payload::Payload;
+use crate::config::Timeouts;
+use crate::server::upstream::error::{self, Failure};
+
+/// How long before the server's keep-alive timeout a connection stops being used. It covers a round trip: a request
+/// that crosses the server's close cannot be resent, because it may have been executed.
+const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
+
+/// How many bytes of a response are read ahead of its caller. It is also the largest size of a response's headers.
+const MAX_BUFFER: usize = 64 << 10;
+
+/// An open connection. Dropping it while it is idle closes the socket.
+pub(super) struct Connection {
+    sender: SendRequest<Payload>,
+    /// The task that reads and writes the socket.
+    driver: JoinHandle<hyper::Result<()>>,
+    host: HeaderValue,
+    forward_proxy: Option<ForwardProxy>,
+    /// When it reaches its maximum age.
+    retires_at: Instant,
+    /// When it has been idle for too long.
+    idle_until: Instant,
+}
+
+impl Connection {
+    pub(super) async fn open(transport: Transport, origin: &Uri, retires_at: Instant) -> Result<Self, BoxError> {
+        // RFC 9112, 5.1 has proxies remove that whitespace instead of rejecting the response.
+        let (mut sender, connection) = Builder::new()
+            .max_buf_size(MAX_BUFFER)
+            .allow_spaces_after_header_name_in_responses(true)
+            .handshake(TokioIo::new(transport.io))
+            .await?;
+        let driver = tokio::spawn(connection);
+        if let Err(closed) = sender.ready().await {
+            // The connection's own error has the cause.
+            return Err(driver.await?.err().unwrap_or(closed).into());
+        }
+        // The configured timeout applies after a response. However short it is, a new connection waits for a request.
+        let idle_until = Instant::now() + Timeouts::default().keep_alive;
+        let (host, forward_proxy) = (host_header(origin)?, transport.forward_proxy);
+        Ok(Self { sender, driver, host, forward_proxy, retires_at, idle_until })
+    }
+
+    pub(super) fn is_usable(&self, now: Instant) -> bool {
+        now < self.retires_at.min(self.idle_until) && self.sender.is_ready()
+    }
+
+    /// Adds `host`, and writes the request target in the form that the other end expects.
+    fn address(&self, request: &mut Request<Payload>) {
+        request.headers_mut().entry(header::HOST).or_insert_with(|| self.host.clone());
+        match &self.forward_proxy {
+            None => *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default(),
+            Some(proxy) => {
+                let authorization = proxy.authorization.clone();
+                request.headers_mut().extend(authorization.map(|value| (header::PROXY_AUTHORIZATION, value)));
+            }
+        }
+    }
+}
+
+/// The store for connections between two requests.
+pub(super) trait IdlePool: Send + Sync {
+    /// Stores a connection that is ready for its next request.
+    fn put(self: Arc<Self>, connection: Connection);
+
+    /// Returns how long a connection may be idle if the server announces no timeout.
+    fn keep_alive(&self) -> Duration;
+}
+
+/// Exclusive use of a connection for one request and its response.
+pub(in crate::server) struct Slot {
+    /// `None` only while the slot is dropped.
+    connection: Option<Connection>,
+    pool: Arc<dyn IdlePool>,
+    /// How long the connection may be idle after the response. `None` until there is one.
+    keep_alive: Option<Duration>,
+}
+
+impl Slot {
+    pub(super) fn new(connection: Connection, pool: Arc<dyn IdlePool>) -> Self {
+        Self { connection: Some(connection), pool, keep_alive: None }
+    }
+
+    pub(super) async fn send(mut self, mut request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
+        let connection = self.connection.as_mut().ok_or(Failure::Unprocessed)?;
+        connection.address(&mut request);
+        let sent = connection.sender.try_send_request(request).await;
+        // hyper returns the request if the connection closed before any of it was written.
+        let response = sent.map_err(|error| match error.message() {
+            Some(_) => Failure::Unprocessed,
+            None => Failure::Broken(error::of(error.error())),
+        })?;
+        if let Some(proxy) = &connection.forward_proxy
+            && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        {
+            // The status is the proxy's, which has not forwarded the request.
+            return Err(Failure::Unreachable(proxy.if_unauthorized.clone()));
+        }
+        self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(self.pool.keep_alive()));
+        Ok(response.map(|body| ResponseBody { body, _slot: self }))
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let Some(mut connection) = self.connection.take() else { return };
+        if !connection.sender.is_ready() {
+            // The exchange is unfinished. hyper would go on uploading, for ever if the upstream does not read.
+            return connection.driver.abort();
+        }
+        let now = Instant::now();
+        if let Some(keep_alive) = self.keep_alive {
+            connection.idle_until = now + keep_alive;
+        }
+        if connection.is_usable(now) {
+            Arc::clone(&self.pool).put(connection);
+        }
+    }
+}
+
+/// The body of a response. It holds its connection's slot.
+pub(crate) struct ResponseBody {
+    body: Incoming,
+    _slot: Slot,
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Returns the host of an origin, with its port unless that is the scheme's default.
+fn host_header(origin: &Uri) -> Result<HeaderValue, BoxError> {
+    let host = origin.host().ok_or("the address names no host")?;
+    let default_port = if origin.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+    Ok(match origin.port_u16().filter(|port| *port != default_port) {
+        Some(port) => format!("{host}:{port}").try_into()?,
+        None => host.try_into()?,
+    })
+}
+
+/// Returns how long a connection may be idle after a response with a header such as `keep-alive: timeout=5, max=100`.
+fn keep_alive(headers: &HeaderMap) -> Option<Duration> {
+    if headers.contains_key(header::TRANSFER_ENCODING) && headers.contains_key(header::CONTENT_LENGTH) {
+        // The response's end is ambiguous (RFC 9112, 6.3), so its remainder could be taken for the next response.
+        return Some(Duration::ZERO);
+    }
+    let mut parameters = headers.get("keep-alive")?.to_str().ok()?.split(',').filter_map(|pair| pair.split_once('='));
+    let (_, seconds) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
+    let timeout = Duration::from_secs(seconds.trim().parse::<u32>().ok()?.into());
+    Some(timeout - KEEP_ALIVE_MARGIN.min(timeout / 2))
+}

@@ -1,0 +1,178 @@
+//! HTTP/2 connections, spoken by the h2 crate, and how many streams they have room for.
+//!
+//! hyper's own wrapper around h2 queues requests beyond the server's stream limit, and gives no notice when the server
+//! has announced that limit. Here a connection is open only once its limit is known.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use axum::BoxError;
+use axum::body::Bytes;
+use axum::http::{Request, Response, Version, header};
+use h2::client::{Builder, SendRequest};
+use h2::{Ping, PingPong, RecvStream};
+use http_body::{Body, Frame, SizeHint};
+use tokio::time::Instant;
+
+use super::connector::Io;
+use super::payload::Payload;
+use crate::server::upstream::error::{self, Failure};
+
+/// The most streams on one connection, whatever the server allows.
+const MAX_STREAMS: u32 = 256;
+
+/// How many bytes of one response the server may send before they are read. The connection's window has room for
+/// [`MAX_STREAMS`] of these, so callers that do not read cannot stall another caller's response.
+const STREAM_WINDOW: u32 = 128 << 10;
+
+/// The largest size of a response's headers.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
+
+/// How often the server is pinged, and how long it may take to reply. Without pings, a connection that died silently
+/// would hold its requests until they time out.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Headers that HTTP/2 forbids (RFC 9113, 8.2.2). A deployment's configured headers may include them.
+const CONNECTION_HEADERS: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
+
+/// An open connection. Dropping it closes the socket once its streams have ended.
+pub(super) struct Connection {
+    /// Every slot holds a reference, so the reference count gives the number of streams.
+    sender: Arc<SendRequest<Bytes>>,
+    /// When it reaches its maximum age.
+    retires_at: Instant,
+}
+
+impl Connection {
+    /// Does the handshake and waits for the server's settings.
+    pub(super) async fn open(io: Box<dyn Io>, retires_at: Instant) -> Result<Self, BoxError> {
+        let handshake = Builder::new()
+            .initial_max_send_streams(0)
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS)
+            .max_header_list_size(MAX_HEADER_BYTES)
+            .enable_push(false)
+            .handshake(io);
+        let (sender, mut connection) = handshake.await.map_err(cause)?;
+        poll_fn(|cx| match Pin::new(&mut connection).poll(cx) {
+            Poll::Ready(ended) => Poll::Ready(Err(ended.map_or_else(cause, |()| "the connection was closed".into()))),
+            Poll::Pending if sender.current_max_send_streams() > 0 => Poll::Ready(Ok(())),
+            Poll::Pending => Poll::Pending,
+        })
+        .await?;
+        let pings = connection.ping_pong().ok_or("HTTP/2 pings are unavailable")?;
+        // Streams report the connection's error themselves.
+        tokio::spawn(async {
+            tokio::select! {
+                biased;
+                _ = connection => {}
+                () = ping_until_silent(pings) => {}
+            }
+        });
+        Ok(Self { sender: Arc::new(sender), retires_at })
+    }
+
+    /// Returns how many streams it may carry now. The server can change that at any time.
+    pub(super) fn capacity(&self) -> usize {
+        self.sender.current_max_send_streams().min(MAX_STREAMS as usize)
+    }
+
+    /// Returns whether it takes new streams: it is not too old, closed or going away.
+    pub(super) fn is_usable(&self, now: Instant) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        now < self.retires_at && matches!(SendRequest::clone(&self.sender).poll_ready(&mut cx), Poll::Ready(Ok(())))
+    }
+
+    /// Returns a slot if the connection is usable and has room.
+    pub(super) fn slot(&self, now: Instant) -> Option<Slot> {
+        let streams = Arc::strong_count(&self.sender) - 1;
+        (streams < self.capacity() && self.is_usable(now)).then(|| self.slot_unchecked())
+    }
+
+    /// Returns a slot without checking for room.
+    pub(super) fn slot_unchecked(&self) -> Slot {
+        Slot(Arc::clone(&self.sender))
+    }
+}
+
+/// Resolves when a ping gets no reply in time.
+async fn ping_until_silent(mut pings: PingPong) {
+    loop {
+        tokio::time::sleep(PING_INTERVAL).await;
+        if !matches!(tokio::time::timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+/// One stream's place on a connection.
+pub(in crate::server) struct Slot(Arc<SendRequest<Bytes>>);
+
+impl Slot {
+    pub(super) async fn send(self, request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
+        let (mut head, mut body) = request.into_parts();
+        head.version = Version::HTTP_2;
+        for name in CONNECTION_HEADERS {
+            head.headers.remove(name);
+        }
+        let opened = SendRequest::clone(&self.0).send_request(Request::from_parts(head, ()), body.remaining == 0);
+        // Nothing was written: the connection has closed since the slot was taken.
+        let (response, mut upload) = opened.map_err(|_| Failure::Unprocessed)?;
+        while let Some(chunk) = body.next() {
+            // h2 keeps the bytes without a copy, and writes them as flow control allows. The response reports errors.
+            let _ = upload.send_data(chunk, body.remaining == 0);
+        }
+        let response = response.await.map_err(|error| match error::is_unprocessed(&error) {
+            true => Failure::Unprocessed,
+            false => Failure::Broken(error::of(&*cause(error))),
+        })?;
+        let length = response.headers().get(header::CONTENT_LENGTH);
+        let remaining = length.and_then(|length| length.to_str().ok()?.parse().ok());
+        Ok(response.map(|stream| ResponseBody { stream, remaining, _slot: self }))
+    }
+}
+
+/// Unwraps an I/O error, which h2 does not expose as a source.
+fn cause(error: h2::Error) -> BoxError {
+    if !error.is_io() {
+        return error.into();
+    }
+    error.into_io().map_or_else(|| "I/O error".into(), Into::into)
+}
+
+/// The body of a response. It holds its stream's slot, and drops trailers.
+pub(crate) struct ResponseBody {
+    stream: RecvStream,
+    /// How many bytes are still to come, if the response has a length. h2 enforces it.
+    remaining: Option<u64>,
+    _slot: Slot,
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let Some(chunk) = ready!(self.stream.poll_data(cx)) else { return Poll::Ready(None) };
+        let chunk = chunk.map_err(cause)?;
+        // This fails only if the stream is gone, and the next poll reports that.
+        let _ = self.stream.flow_control().release_capacity(chunk.len());
+        self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(chunk.len() as u64));
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.is_end_stream() {
+            true => SizeHint::with_exact(0),
+            false => self.remaining.map_or_else(SizeHint::new, SizeHint::with_exact),
+        }
+    }
+}

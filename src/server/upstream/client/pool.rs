@@ -1,0 +1,178 @@
+//! Connection pool of one thread for one origin.
+//!
+//! A request never queues behind another request: it takes a free slot, or waits for a connection that is being opened
+//! with a slot for it. Connections stop taking requests at [`MAX_AGE`], so that DNS changes take effect.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use axum::BoxError;
+use axum::http::Uri;
+use axum::http::uri::Scheme;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::connector::Transport;
+use super::slot::Slot;
+use super::{http1, http2};
+use crate::config::Timeouts;
+use crate::server::upstream::error::{self, Failure};
+
+/// How long a connection takes new requests. Requests in flight on it may take longer.
+pub(in crate::server) const MAX_AGE: Duration = Duration::from_secs(60);
+
+/// How often expired and closed connections are dropped.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The stream limit assumed for an `https` origin before its first connection: RFC 9113's recommended minimum.
+const ASSUMED_STREAMS: usize = 100;
+
+/// A function that opens a transport to an origin.
+pub(super) type Dial =
+    Arc<dyn Fn(Uri) -> Pin<Box<dyn Future<Output = Result<Transport, BoxError>> + Send>> + Send + Sync>;
+
+/// A request that waits for a new connection. If the sender is dropped, the connection had no room for it.
+type Waiter = oneshot::Sender<Result<Slot, Failure>>;
+
+pub(super) struct Pool {
+    origin: Uri,
+    dial: Dial,
+    timeouts: Timeouts,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// Idle HTTP/1 connections. The last one is used first, so that surplus ones expire.
+    idle: Vec<http1::Connection>,
+    /// HTTP/2 connections. The first one with room is used.
+    multiplexed: Vec<http2::Connection>,
+    /// The queue of the newest connection being opened. It is bounded by `expected_slots`.
+    opening: Option<mpsc::Sender<Waiter>>,
+    /// How many requests the latest connection could carry. A burst opens all the connections that it needs at once.
+    expected_slots: usize,
+    has_sweeper: bool,
+}
+
+impl Pool {
+    pub(super) fn new(origin: Uri, dial: Dial, timeouts: Timeouts) -> Arc<Self> {
+        let expected_slots = if origin.scheme() == Some(&Scheme::HTTPS) { ASSUMED_STREAMS } else { 1 };
+        let state =
+            State { idle: Vec::new(), multiplexed: Vec::new(), opening: None, expected_slots, has_sweeper: false };
+        Arc::new(Self { origin, dial, timeouts, state: Mutex::new(state) })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a free slot. Every new connection serves or fails at least one waiter, so the loop ends.
+    pub(super) async fn checkout(self: Arc<Self>) -> Result<Slot, Failure> {
+        loop {
+            if let Some(slot) = self.free_slot() {
+                return Ok(slot);
+            }
+            if let Ok(result) = self.wait_for_connection().await {
+                return result;
+            }
+        }
+    }
+
+    fn free_slot(self: &Arc<Self>) -> Option<Slot> {
+        let (mut state, now) = (self.state(), Instant::now());
+        if let Some(slot) = state.multiplexed.iter().find_map(|connection| connection.slot(now)) {
+            return Some(Slot::Http2(slot));
+        }
+        let connection = std::iter::from_fn(|| state.idle.pop()).find(|connection| connection.is_usable(now))?;
+        Some(Slot::Http1(http1::Slot::new(connection, self.clone())))
+    }
+
+    /// Joins the queue of the connection being opened, or opens another one if that queue is full.
+    fn wait_for_connection(self: &Arc<Self>) -> oneshot::Receiver<Result<Slot, Failure>> {
+        let (mut waiter, result) = oneshot::channel();
+        let mut state = self.state();
+        if let Some(queue) = &state.opening {
+            match queue.try_send(waiter) {
+                Ok(()) => return result,
+                Err(rejected) => waiter = rejected.into_inner(),
+            }
+        }
+        let (queue, waiters) = mpsc::channel(state.expected_slots);
+        // A new queue has room.
+        let _ = queue.try_send(waiter);
+        state.opening = Some(queue);
+        // In a task of its own, so that a cancelled request does not cancel the connection for the others.
+        tokio::spawn(Arc::clone(self).open_for(waiters));
+        result
+    }
+
+    /// Opens a connection and hands its slots to the waiters. The slot of a cancelled waiter returns to the pool.
+    async fn open_for(self: Arc<Self>, mut waiters: mpsc::Receiver<Waiter>) {
+        // The connector's timeout covers TCP. The handshakes after it get as much time again.
+        let opened = tokio::time::timeout(self.timeouts.connect.saturating_mul(2), self.open(&waiters)).await;
+        let opened = opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
+        let mut slots = opened.map_err(|error| Failure::Unreachable(error::of(&*error)));
+        waiters.close();
+        while let Ok(waiter) = waiters.try_recv() {
+            if let Some(result) = slots.as_mut().map(Vec::pop).map_err(|failure| failure.clone()).transpose() {
+                let _ = waiter.send(result);
+            }
+        }
+    }
+
+    /// Opens a connection and returns at least one slot on it, and at most one for each waiter.
+    async fn open(self: &Arc<Self>, waiters: &mpsc::Receiver<Waiter>) -> Result<Vec<Slot>, BoxError> {
+        let transport = (self.dial)(self.origin.clone()).await?;
+        let retires_at = Instant::now() + MAX_AGE;
+        if !transport.is_http2 {
+            let connection = http1::Connection::open(transport, &self.origin, retires_at).await?;
+            self.state().expected_slots = 1;
+            return Ok(vec![Slot::Http1(http1::Slot::new(connection, self.clone()))]);
+        }
+        let connection = http2::Connection::open(transport.io, retires_at).await?;
+        let capacity = connection.capacity().max(1);
+        let slots = (0..waiters.len().min(capacity)).map(|_| Slot::Http2(connection.slot_unchecked())).collect();
+        self.add(|state| {
+            state.expected_slots = capacity;
+            state.multiplexed.push(connection);
+        });
+        Ok(slots)
+    }
+
+    /// Adds a connection, and starts the sweeper if it is not running.
+    fn add(self: &Arc<Self>, insert: impl FnOnce(&mut State)) {
+        // A slot may be dropped while its runtime shuts down.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let mut state = self.state();
+        insert(&mut state);
+        if !std::mem::replace(&mut state.has_sweeper, true) {
+            runtime.spawn(sweep(Arc::downgrade(self)));
+        }
+    }
+}
+
+impl http1::IdlePool for Pool {
+    fn put(self: Arc<Self>, connection: http1::Connection) {
+        self.add(|state| state.idle.push(connection));
+    }
+
+    fn keep_alive(&self) -> Duration {
+        self.timeouts.keep_alive
+    }
+}
+
+/// Drops expired and closed connections until the pool is empty.
+async fn sweep(pool: Weak<Pool>) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        let Some(pool) = pool.upgrade() else { return };
+        let (mut state, now) = (pool.state(), Instant::now());
+        state.idle.retain(|connection| connection.is_usable(now));
+        state.multiplexed.retain(|connection| connection.is_usable(now));
+        if state.idle.is_empty() && state.multiplexed.is_empty() {
+            state.has_sweeper = false;
+            return;
+        }
+    }
+}

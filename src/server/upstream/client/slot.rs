@@ -1,0 +1,53 @@
+//! Room for one request on a connection of either HTTP version.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::http::{HeaderValue, Method, Request, Response, header};
+use http_body_util::Either;
+
+use super::payload::Payload;
+use super::{http1, http2};
+use crate::server::upstream::error::Failure;
+
+/// The body of an upstream's response. Dropping it before its end cancels the request.
+pub(crate) type ResponseBody = Either<http1::ResponseBody, http2::ResponseBody>;
+
+/// Room for one request on an open connection. Dropping it unused returns the room to the pool.
+pub(in crate::server) enum Slot {
+    Http1(http1::Slot),
+    Http2(http2::Slot),
+}
+
+impl Slot {
+    /// Sends a request with an absolute URI and returns the response's headers. Sets `written` if bytes may have left.
+    ///
+    /// The request is never sent twice. Dropping the future cancels it, but the upstream may have executed it.
+    pub(in crate::server) async fn send(
+        self,
+        mut request: Request<Payload>,
+        written: &AtomicBool,
+    ) -> Result<Response<ResponseBody>, Failure> {
+        set_length(&mut request);
+        written.store(true, Ordering::Release);
+        let sent = match self {
+            Self::Http1(slot) => slot.send(request).await.map(|response| response.map(Either::Left)),
+            Self::Http2(slot) => slot.send(request).await.map(|response| response.map(Either::Right)),
+        };
+        if matches!(sent, Err(Failure::Unprocessed | Failure::Unreachable(_))) {
+            written.store(false, Ordering::Release);
+        }
+        sent
+    }
+}
+
+/// Replaces any framing headers with the body's length. Some servers reject an empty POST without one.
+fn set_length(request: &mut Request<Payload>) {
+    let length = request.body().remaining;
+    let has_body = length > 0 || matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
+    let headers = request.headers_mut();
+    headers.remove(header::TRANSFER_ENCODING);
+    match has_body {
+        true => headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length)),
+        false => headers.remove(header::CONTENT_LENGTH),
+    };
+}

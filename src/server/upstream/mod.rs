@@ -1,0 +1,376 @@
+//! The way to an upstream.
+//!
+//! Knows the upstream's base, our key for it, its timeouts, and which headers and parameters may pass. Must not know
+//! limits. The invariants it keeps: a caller's credential never reaches an upstream, a caller cannot choose whom our
+//! key bills, and of a failed request it is known whether any byte was written.
+
+pub(super) mod client;
+pub(super) mod clients;
+pub(super) mod error;
+pub(super) mod identity;
+pub(super) mod outcome;
+pub(super) mod rejection;
+pub(super) mod retry_after;
+pub(super) mod sigv4;
+pub(super) mod tls;
+pub(super) mod vertex;
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, Version, header};
+use jiff::Timestamp;
+use thread_local::ThreadLocal;
+use tokio::time::{Instant, timeout_at};
+
+use self::client::{Client, Payload, ResponseBody, Slot};
+use self::error::Failure;
+use self::identity::{Lease, Token};
+
+use crate::config::{CLAUDE_ON_VERTEX, Deployment};
+use crate::layer::Family;
+use crate::layer::parts::{Bulk, field, with_model};
+
+/// The most bytes of a path and its query: the type of an address holds no more.
+const MAX_TARGET: usize = u16::MAX as usize - 1;
+
+/// What is asked of an upstream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Target<'a> {
+    pub(crate) method: &'a Method,
+    /// Below the base.
+    pub(crate) path: &'a str,
+    pub(crate) query: Option<&'a str>,
+    /// Whose API it is, which decides in which header the key goes.
+    pub(crate) family: Family,
+    /// The version of HTTP that the caller speaks.
+    pub(crate) version: Version,
+    /// The long values of the body, which is an outline.
+    pub(crate) bulk: &'a Bulk,
+}
+
+/// One deployment's upstream.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    client: Client,
+    configured: Arc<Deployment>,
+    /// The key as a bearer, and as it is.
+    api_key: Option<[HeaderValue; 2]>,
+    /// An expiring credential that is used instead of a key.
+    token: Option<Token>,
+    /// The path that each thread last asked for without a query, and its address: most requests have the same.
+    latest: ThreadLocal<RefCell<Option<(String, Uri)>>>,
+}
+
+/// A request with its credentials and a connection that has room for it.
+pub(super) struct Prepared {
+    slot: Slot,
+    request: Request<Payload>,
+    /// The expiring credential in the request, if it has one.
+    lease: Option<Arc<Lease>>,
+    /// When `timeouts.first_byte` ends.
+    deadline: Instant,
+}
+
+impl Upstream {
+    pub(super) fn new(configured: Arc<Deployment>, client: Client, token: Option<Token>) -> Self {
+        let api_key = configured.api_key.as_ref().and_then(|key| {
+            let mut values = [
+                HeaderValue::from_str(&format!("Bearer {}", key.reveal())).ok()?,
+                HeaderValue::from_str(key.reveal()).ok()?,
+            ];
+            values.iter_mut().for_each(|value| value.set_sensitive(true));
+            Some(values)
+        });
+        Self { client, configured, api_key, token, latest: ThreadLocal::new() }
+    }
+
+    pub(super) fn token(&self) -> Option<&Token> {
+        self.token.as_ref()
+    }
+
+    /// Returns whether this is the same account at the same address.
+    pub(crate) fn is_as(&self, other: &Self) -> bool {
+        // One account may have a base for each of its models, and one beside them.
+        let own = self.base(OF_ACCOUNTS[0]);
+        let others = other.base(OF_ACCOUNTS[0]);
+        (own, &self.api_key) == (others, &other.api_key)
+            && self.configured.access.has_same_identity(&other.configured.access)
+    }
+
+    /// Returns whose API it is, as far as its configuration says.
+    pub(crate) fn family(&self) -> Family {
+        let is_said = self.configured.access.provider.as_deref() == Some("anthropic");
+        let is_there = self.configured.upstream.host().is_some_and(|host| host.ends_with("anthropic.com"));
+        if is_said || is_there { Family::Anthropic } else { Family::OpenAi }
+    }
+
+    /// Returns how long the answer's body may pause.
+    pub(crate) fn idle(&self) -> Duration {
+        self.configured.timeouts.idle
+    }
+
+    /// Builds a request and does all the waiting that comes before sending it: for credentials and for a connection.
+    ///
+    /// # Errors
+    /// Why the request cannot be sent. Nothing was written.
+    pub(super) async fn prepare(&self, to: Target<'_>, headers: &HeaderMap, body: Bytes) -> Result<Prepared, Failure> {
+        let body = self.beside_deployment(to.path, self.configured.access.completed(to.path, body));
+        let (path, query, body) = match self.on_vertex(to.path, &body) {
+            Some((path, body)) => (Cow::from(path), None, body),
+            None => (Cow::from(to.path), to.query, body),
+        };
+        let body = Payload::from(to.bulk.pieces(body));
+        let mut request = Request::new(());
+        *request.method_mut() = to.method.clone();
+        *request.uri_mut() =
+            self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the address is too long".into()))?;
+        *request.headers_mut() = self.headers(headers, to);
+        let mut lease = None;
+        if let Some(token) = &self.token {
+            let current = lease.insert(Box::pin(token.lease()).await.map_err(Failure::Unreachable)?);
+            let digest = if current.signs() { Box::pin(sigv4::digest_of(body.clone())).await } else { Vec::new() };
+            let authorized = current.authorize(&mut request, &digest);
+            authorized.ok_or_else(|| Failure::Unreachable("token: not a valid header value".into()))?;
+        }
+        if let Some(keys) = &self.configured.access.aws {
+            let digest = Box::pin(sigv4::digest_of(body.clone())).await;
+            let signed = sigv4::sign(&mut request, &digest, keys, Timestamp::now());
+            signed.ok_or_else(|| Failure::Unreachable("AWS's keys hold what no header can carry".into()))?;
+        }
+        let deadline = Instant::now() + self.configured.timeouts.first_byte;
+        let slot = timeout_at(deadline, self.client.connect(request.uri())).await.unwrap_or(Err(Failure::Slow))?;
+        Ok(Prepared { slot, request: request.map(|()| body), lease, deadline })
+    }
+
+    /// Sends a request at once and returns the response's headers. Sets `written` if bytes may have left.
+    ///
+    /// # Errors
+    /// Why there is no response.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request, but the upstream may have executed it.
+    pub(super) async fn send(
+        &self,
+        prepared: Prepared,
+        written: &AtomicBool,
+    ) -> Result<Response<ResponseBody>, Failure> {
+        let Prepared { slot, request, lease, deadline } = prepared;
+        let response = timeout_at(deadline, slot.send(request, written)).await.unwrap_or(Err(Failure::Slow))?;
+        if let Some(lease) = lease {
+            lease.observe(&response);
+        }
+        Ok(response)
+    }
+
+    /// Returns whether the base with this path and query is short enough.
+    pub(crate) fn fits(&self, path: &str, query: Option<&str>) -> bool {
+        let base = self.base(path).path_and_query().map_or(0, |base| base.as_str().len());
+        base + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
+    }
+
+    /// Returns the path and the body of a request if this is Claude on Vertex, which has them in a form of its own.
+    fn on_vertex(&self, path: &str, body: &Bytes) -> Option<(String, Bytes)> {
+        let is_there = self.configured.upstream.path().ends_with(CLAUDE_ON_VERTEX);
+        is_there.then(|| vertex::adapted(path, body)).flatten()
+    }
+
+    /// Returns the body of a request that goes beside Azure's deployment, with the name that only its address has.
+    fn beside_deployment(&self, path: &str, body: Bytes) -> Bytes {
+        let name = self.configured.access.deployment.as_ref().filter(|_| is_of_account(path));
+        let name = name.filter(|_| field(&body, "model").is_some());
+        name.and_then(|name| with_model(&body, name)).unwrap_or(body)
+    }
+
+    /// Returns whether this is Azure's older API or its catalogue, which read a key in a header of their own.
+    fn is_azure(&self) -> bool {
+        let is_catalogue = self.configured.upstream.host().is_some_and(|host| host.ends_with(".services.ai.azure.com"));
+        self.configured.upstream.path().contains("/openai/deployments/")
+            || (is_catalogue && self.configured.upstream.path() == "/models")
+    }
+
+    /// Returns the base of a path. Azure has another one for `/responses`.
+    fn base(&self, path: &str) -> &Uri {
+        self.configured.access.responses.as_ref().filter(|_| is_of_account(path)).unwrap_or(&self.configured.upstream)
+    }
+
+    fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
+        if query.is_some() {
+            return self.joined(path, query);
+        }
+        let mut latest = self.latest.get_or_default().borrow_mut();
+        if latest.as_ref().is_none_or(|(known, _)| known != path) {
+            *latest = Some((path.to_owned(), self.joined(path, None)?));
+        }
+        latest.as_ref().map(|(_, uri)| uri.clone())
+    }
+
+    fn joined(&self, path: &str, query: Option<&str>) -> Option<Uri> {
+        let base = self.base(path);
+        let mut joined = [base.path().trim_end_matches('/'), path].concat();
+        let query = query.map(without_version).filter(|query| !query.is_empty());
+        for (i, query) in base.query().into_iter().chain(query.as_deref()).enumerate() {
+            joined.push(if i == 0 { '?' } else { '&' });
+            joined.push_str(query);
+        }
+        let mut parts = base.clone().into_parts();
+        parts.path_and_query = Some(PathAndQuery::try_from(joined).ok()?);
+        Uri::from_parts(parts).ok()
+    }
+
+    fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
+        // With room for what is added here. The answer's headers are read into the same map.
+        let mut headers = HeaderMap::with_capacity(from.len() + 4);
+        let named = named_by_connection(from);
+        for (name, value) in from {
+            let text = name.as_str();
+            if !is_hop_by_hop(text) && !is_withheld(text) && !is_one_of(&named, text) {
+                headers.append(name, value.clone());
+            }
+        }
+        if let Some([bearer, key]) = &self.api_key {
+            match to.family {
+                _ if self.configured.access.is_token => headers.insert(header::AUTHORIZATION, bearer.clone()),
+                Family::OpenAi if self.is_azure() => headers.insert(API_KEY, key.clone()),
+                Family::OpenAi => headers.insert(header::AUTHORIZATION, bearer.clone()),
+                Family::Anthropic => headers.insert(X_API_KEY, key.clone()),
+            };
+        }
+        for (name, value) in &self.configured.access.headers {
+            headers.insert(name.clone(), value.clone());
+        }
+        // Answers must not be compressed, because their usage is read. Without this header they might be.
+        headers.insert(header::ACCEPT_ENCODING, const { HeaderValue::from_static("identity") });
+        headers.append(
+            header::VIA,
+            match to.version {
+                Version::HTTP_2 => const { HeaderValue::from_static("2 quotum") },
+                _ => const { HeaderValue::from_static("1.1 quotum") },
+            },
+        );
+        headers
+    }
+}
+
+/// Returns a query without `api-version`, which Azure's clients write: the deployment's own is in its base.
+fn without_version(query: &str) -> Cow<'_, str> {
+    if !query.contains("api-version=") {
+        return query.into();
+    }
+    let others: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("api-version=")).collect();
+    others.join("&").into()
+}
+
+/// What Azure has beside its deployments.
+const OF_ACCOUNTS: [&str; 8] =
+    ["/responses", "/batches", "/containers", "/conversations", "/files", "/uploads", "/vector_stores", "/videos"];
+
+fn is_of_account(path: &str) -> bool {
+    let mut rests = OF_ACCOUNTS.iter().filter_map(|kept| path.strip_prefix(kept));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Where Anthropic's API reads the key.
+const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+
+/// Where Azure's API reads it, and where callers of Azure's SDKs write it.
+const API_KEY: HeaderName = HeaderName::from_static("api-key");
+
+/// Returns whether upstreams do not get this header of a caller: credentials, what chooses whom our key bills, and what
+/// would make the answer unreadable here.
+fn is_withheld(name: &str) -> bool {
+    match name {
+        "authorization" | "cookie" | "x-api-key" | "api-key" => true,
+        // Azure's API Management and Google's APIs read a key here, too. So does LiteLLM.
+        "ocp-apim-subscription-key" | "x-goog-api-key" | "x-litellm-api-key" => true,
+        // A key may belong to several organizations or projects, each with limits and bills of its own.
+        "openai-organization" | "openai-project" | "x-goog-user-project" | "anthropic-workspace-id" => true,
+        // Azure would serve the request from another deployment, with its own limits and price.
+        "x-ms-spillover-deployment" => true,
+        // Anthropic and Ollama refuse what comes from a web page, and here it comes from the proxy.
+        "origin" => true,
+        "accept-encoding" | "host" | "content-length" => true,
+        _ => false,
+    }
+}
+
+/// Returns whether a header is about one connection only (RFC 9110, 7.6.1).
+pub(super) fn is_hop_by_hop(name: &str) -> bool {
+    matches!(
+        name,
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "proxy-authenticate"
+            | "proxy-authorization"
+            | "te"
+            | "trailer"
+            | "transfer-encoding"
+            | "upgrade"
+            | "expect"
+    )
+}
+
+/// Returns the names that the header `connection` lists: they are about this connection only, too.
+pub(super) fn named_by_connection(headers: &HeaderMap) -> Vec<&[u8]> {
+    let values = headers.get_all(header::CONNECTION).iter().map(HeaderValue::as_bytes);
+    values.flat_map(|value| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii).collect()
+}
+
+/// Returns whether a header is among these names.
+pub(super) fn is_one_of(named: &[&[u8]], name: &str) -> bool {
+    named.iter().any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper_util::client::legacy::connect::HttpConnector;
+
+    use super::*;
+    use crate::config::{Flags, parse};
+
+    fn upstream(base: &str) -> Upstream {
+        let text = format!(
+            "deployments: [{{ model: m, upstream: '{base}', api_key: ours, limits: [{{ unit: requests, amount: 1, window: 1s }}] }}]"
+        );
+        let config = parse(&text, "test.yaml", &|_| None, &Flags::default()).unwrap();
+        Upstream::new(config.deployments[0].clone(), Client::over(HttpConnector::new()), None)
+    }
+
+    #[test]
+    fn an_address_says_whose_api_it_is() {
+        assert_eq!(upstream("https://api.anthropic.com/v1").family(), Family::Anthropic);
+        assert_eq!(upstream("https://h.invalid/v1").family(), Family::OpenAi);
+    }
+
+    #[test]
+    fn a_key_goes_where_the_upstream_reads_it() {
+        let sent = |base: &str, family: Family| {
+            let upstream = upstream(base);
+            let from = [(header::AUTHORIZATION, "Bearer theirs"), (API_KEY, "theirs"), (X_API_KEY, "theirs")];
+            let from = from.map(|(name, value)| (name, HeaderValue::from_static(value))).into_iter().collect();
+            let bulk = &Bulk::default();
+            let to = Target { method: &Method::POST, path: "/", query: None, family, version: Version::HTTP_11, bulk };
+            let mut headers = upstream.headers(&from, to);
+            assert_eq!(headers.remove(header::VIA).unwrap(), "1.1 quotum");
+            let keys = headers.iter().filter(|(_, value)| !value.to_str().unwrap().contains("identity"));
+            keys.map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect::<Vec<_>>()
+        };
+        assert_eq!(sent("https://h.invalid/v1", Family::OpenAi), ["authorization: Bearer ours"]);
+        assert_eq!(sent("https://h.invalid/v1", Family::Anthropic), ["x-api-key: ours"]);
+        let azure = "https://h.invalid/openai/deployments/d?api-version=1";
+        assert_eq!(sent(azure, Family::OpenAi), ["api-key: ours"]);
+    }
+
+    #[test]
+    fn the_version_of_azures_api_is_the_deployments_to_name() {
+        for (query, passed) in [("api-version=1", ""), ("a=1&api-version=2&b", "a=1&b"), ("a=%zz&&b=+", "a=%zz&&b=+")] {
+            assert_eq!(without_version(query), passed);
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! Counts what became of the requests that were sent to upstreams.
+//!
+//! Knows the outcomes, and since when all requests to a deployment have failed. Must not know what a caller is told or
+//! charged. The invariants it keeps: every request that an upstream had the chance to answer is counted once, unless
+//! its caller leaves first; and that a deployment fails is logged at most once a minute.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::BoxError;
+use axum::body::{Body, Bytes};
+use axum::http::{Response, StatusCode};
+use hyper::body::{Frame, SizeHint};
+use prometheus_client::metrics::counter::Counter;
+use tokio::time::Instant;
+
+use super::error::Failure;
+use crate::config::Deployment;
+use crate::telemetry::{FailingUpstream, Telemetry};
+
+/// After so many failures in a row a deployment counts as failing. One or two happen to every upstream now and then.
+const IN_A_ROW: u32 = 5;
+
+/// How long it is not logged again that a deployment fails.
+const QUIET: Duration = Duration::from_secs(60);
+
+/// What became of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::server) enum Outcome {
+    /// Answered to the end, or until the caller hung up.
+    Ok,
+    /// Refused because of what the caller asked: every 4xx that is not listed below.
+    ClientError,
+    /// The deployment's key was refused: 401 or 403.
+    Denied,
+    /// Too many requests: 429, the upstream's own overload 529, or a stream that HTTP/2 says was not looked at.
+    Throttled,
+    /// Every 5xx except 529.
+    ServerError,
+    /// A redirect or a change of protocol.
+    Unusable,
+    /// The answer did not begin in time.
+    Timeout,
+    /// The connection broke off, or the answer paused for too long.
+    Cut,
+    /// No connection could be made.
+    Unreachable,
+}
+
+impl Outcome {
+    /// Returns the outcome that a status stands for.
+    fn of(status: StatusCode) -> Self {
+        match status.as_u16() {
+            401 | 403 => Self::Denied,
+            429 | 529 => Self::Throttled,
+            200..=299 => Self::Ok,
+            400..=499 => Self::ClientError,
+            500..=599 => Self::ServerError,
+            _ => Self::Unusable,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::ClientError => "client_error",
+            Self::Denied => "denied",
+            Self::Throttled => "throttled",
+            Self::ServerError => "server_error",
+            Self::Unusable => "unusable",
+            Self::Timeout => "timeout",
+            Self::Cut => "cut",
+            Self::Unreachable => "unreachable",
+        }
+    }
+
+    /// Returns whether the upstream is to blame; `None` if this outcome does not tell whether it works.
+    const fn is_bad(self) -> Option<bool> {
+        match self {
+            Self::Ok => Some(false),
+            Self::ClientError | Self::Throttled => None,
+            _ => Some(true),
+        }
+    }
+
+    /// Returns after how many of these in a row the deployment counts as failing.
+    const fn in_a_row(self) -> u32 {
+        match self {
+            // No request can cause these, so one is enough.
+            Self::Unreachable | Self::Denied => 1,
+            _ => IN_A_ROW,
+        }
+    }
+}
+
+impl From<&Failure> for Outcome {
+    fn from(failure: &Failure) -> Self {
+        match failure {
+            Failure::Unreachable(_) => Self::Unreachable,
+            // Upstreams close connections in an orderly way now and then, and refuse streams if there are too many.
+            Failure::Unprocessed => Self::Throttled,
+            Failure::Slow => Self::Timeout,
+            Failure::Broken(_) => Self::Cut,
+        }
+    }
+}
+
+/// The failures of one deployment.
+#[derive(Debug, Default)]
+struct Trouble {
+    in_a_row: u32,
+    /// Since when it counts as failing.
+    failing: Option<Instant>,
+    /// When that was logged last.
+    said: Option<Instant>,
+}
+
+/// What is to be logged about a deployment.
+#[derive(Debug, PartialEq, Eq)]
+enum News {
+    /// So many requests in a row have failed.
+    Fails(u32),
+    /// It works again, after failing for so long.
+    Works(Duration),
+}
+
+impl Trouble {
+    fn note(&mut self, is_bad: bool, enough: u32, now: Instant) -> Option<News> {
+        if !is_bad {
+            self.in_a_row = 0;
+            return self.failing.take().map(|since| News::Works(now.duration_since(since)));
+        }
+        self.in_a_row = self.in_a_row.saturating_add(1);
+        let quiet = self.said.is_some_and(|said| now.duration_since(said) < QUIET);
+        if self.in_a_row < enough || self.failing.is_some() || quiet {
+            return None;
+        }
+        (self.failing, self.said) = (Some(now), Some(now));
+        Some(News::Fails(self.in_a_row))
+    }
+}
+
+/// What became of the requests of each deployment.
+#[derive(Debug)]
+pub(in crate::server) struct Outcomes {
+    telemetry: Arc<Telemetry>,
+    records: Mutex<BTreeMap<String, Record>>,
+}
+
+/// What is kept of a deployment that was asked.
+#[derive(Debug, Default)]
+struct Record {
+    /// The metric's counter, which takes longer to find by its labels.
+    successes: Option<Counter>,
+    trouble: Trouble,
+}
+
+impl Outcomes {
+    pub(in crate::server) fn new(telemetry: Arc<Telemetry>) -> Arc<Self> {
+        Arc::new(Self { telemetry, records: Mutex::default() })
+    }
+
+    /// Counts a request that failed. One that succeeds is counted when its [body](Self::watched) has ended.
+    pub(in crate::server) fn begun<B>(&self, deployment: &str, sent: &Result<Response<B>, Failure>) {
+        let outcome = sent.as_ref().map_or_else(Outcome::from, |answer| Outcome::of(answer.status()));
+        if outcome == Outcome::Ok {
+            return;
+        }
+        let why = match sent {
+            Err(Failure::Unreachable(why) | Failure::Broken(why)) => Some(why.as_str()),
+            Err(Failure::Slow) => Some("timeout: no answer in time"),
+            _ => None,
+        };
+        self.note(deployment, outcome, sent.as_ref().ok().map(|answer| answer.status().as_u16()), why);
+    }
+
+    /// Returns the answer. If it is a success, it is counted when its body has ended.
+    pub(in crate::server) fn watched<B>(
+        self: &Arc<Self>,
+        deployment: &Arc<Deployment>,
+        answer: Response<B>,
+    ) -> Response<Body>
+    where
+        B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin + Send + 'static,
+    {
+        if !answer.status().is_success() {
+            return answer.map(Body::new);
+        }
+        let outcomes = self.clone();
+        let deployment = Arc::clone(deployment);
+        answer.map(|body| Body::new(Watched { body, deployment, outcomes, outcome: Outcome::Ok }))
+    }
+
+    fn note(&self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
+        if outcome != Outcome::Ok {
+            self.telemetry.answered(deployment, outcome.name());
+        }
+        let Some(is_bad) = outcome.is_bad() else { return };
+        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let Record { successes, trouble } = match records.get_mut(deployment) {
+            Some(record) => record,
+            None => records.entry(deployment.to_owned()).or_default(),
+        };
+        if !is_bad {
+            successes.get_or_insert_with(|| self.telemetry.answers(deployment, outcome.name())).inc();
+            if trouble.in_a_row == 0 {
+                return;
+            }
+        }
+        let news = trouble.note(is_bad, outcome.in_a_row(), Instant::now());
+        let in_a_row = trouble.in_a_row;
+        drop(records);
+        if is_bad {
+            self.telemetry.failing().insert(FailingUpstream {
+                deployment: deployment.to_owned(),
+                outcome: outcome.name().to_owned(),
+                status,
+                why: why.map(str::to_owned),
+                in_a_row,
+                last_unix_ms: unix_ms(),
+            });
+        } else {
+            self.telemetry.failing().remove(deployment);
+        }
+        match news {
+            Some(News::Fails(in_a_row)) => {
+                let outcome = outcome.name();
+                let reason = why.map(|why| format!(": {why}")).unwrap_or_default();
+                tracing::warn!(
+                    event = "upstream_failing",
+                    deployment,
+                    outcome,
+                    status,
+                    why,
+                    in_a_row,
+                    "the upstream of {deployment} fails: {in_a_row} in a row, the last one with {outcome}{reason}"
+                );
+            }
+            Some(News::Works(after)) => {
+                let seconds = after.as_secs();
+                tracing::info!(
+                    event = "upstream_works",
+                    deployment,
+                    seconds,
+                    "the upstream of {deployment} works again, {seconds} s after it was said to fail"
+                );
+            }
+            None => {}
+        }
+    }
+}
+
+fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The body of a success, which counts it when it is dropped.
+struct Watched<B> {
+    body: B,
+    deployment: Arc<Deployment>,
+    outcomes: Arc<Outcomes>,
+    outcome: Outcome,
+}
+
+impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Watched<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if matches!(frame, Some(Err(_))) {
+            self.outcome = Outcome::Cut;
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl<B> Drop for Watched<B> {
+    fn drop(&mut self) {
+        self.outcomes.note(&self.deployment.id, self.outcome, None, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_status_has_an_outcome() {
+        let names = [200, 204, 301, 400, 401, 403, 404, 408, 429, 500, 503, 529, 599].map(|status| {
+            let status = StatusCode::from_u16(status).unwrap();
+            format!("{} {}", status.as_u16(), Outcome::of(status).name())
+        });
+        let expected = [
+            "200 ok",
+            "204 ok",
+            "301 unusable",
+            "400 client_error",
+            "401 denied",
+            "403 denied",
+            "404 client_error",
+            "408 client_error",
+            "429 throttled",
+            "500 server_error",
+            "503 server_error",
+            "529 throttled",
+            "599 server_error",
+        ];
+        assert_eq!(names, expected);
+    }
+
+    #[test]
+    fn failing_is_said_after_five_in_a_row_and_once_a_minute() {
+        let (mut trouble, start) = (Trouble::default(), Instant::now());
+        let mut said = Vec::new();
+        // Four fail, one does not; then for two minutes five fail and one does not, every second.
+        let outcomes =
+            [true, true, true, true, false].into_iter().chain([true, true, true, true, true, false].repeat(120));
+        for (i, is_bad) in outcomes.enumerate() {
+            let ms = i as u64 * 1_000 / 6;
+            said.extend(
+                trouble.note(is_bad, IN_A_ROW, start + Duration::from_millis(ms)).map(|news| (ms / 1_000, news)),
+            );
+        }
+        let said: Vec<_> = said.iter().map(|(second, news)| (*second, matches!(news, News::Fails(5)))).collect();
+        assert_eq!(said, [(1, true), (1, false), (61, true), (61, false)]);
+    }
+}

@@ -1,0 +1,107 @@
+//! Which files a pod reads again while it serves, and what it does with them.
+//!
+//! Knows the settings that name such files. Must not know when they are read: that is `pod::reread`.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use super::auth::callers::Callers;
+use super::auth::credentials::Credentials;
+use super::downstream::tls::Tls;
+use crate::cluster::Cluster;
+use crate::config;
+use crate::config::secret_files::{self, FileError, Pair};
+use crate::config::{Config, Tls as TlsFiles};
+use crate::envoy::{Provider, Service};
+use crate::pod::reread::{Files, Reread};
+
+/// Returns the files that `config` names, and puts what stands in them now into force.
+pub(super) fn files(
+    config: &Config,
+    cluster: Option<&Arc<Cluster>>,
+    credentials: &Arc<Credentials>,
+    callers: Option<&Arc<Callers>>,
+    [tls, rls_tls]: [Option<&Arc<Tls>>; 2],
+    rls: Option<&Arc<Service>>,
+) -> Arc<Files> {
+    let mut all = Vec::new();
+    if let (Some(path), Some(cluster)) = (&config.gossip.key_file, cluster) {
+        all.push(Reread::key_file(path.clone(), cluster));
+    }
+    if let Some(path) = config.proxy.credentials_file.clone() {
+        let read = path.clone();
+        let credentials = credentials.clone();
+        let fixed = config.proxy.fixed_credentials.clone();
+        all.push(Reread::new(
+            "credentials",
+            move || Ok(vec![secret_files::read(&read)?]),
+            move |found| {
+                credentials.replace(&[secret_files::credentials(&path, &found.concat())?, fixed.clone()].concat());
+                Ok(())
+            },
+        ));
+    }
+    if let (Some(path), Some(callers)) = (config.proxy.callers_file.clone(), callers.cloned()) {
+        let read = path.clone();
+        // Those of the file at startup are logged with the configuration's remarks.
+        let logged = RefCell::new(config.proxy.callers.warnings(&path));
+        all.push(Reread::new(
+            "file of callers",
+            move || Ok(vec![secret_files::read(&read)?]),
+            move |found| {
+                let new = config::read_callers(&path, &found.concat())?;
+                callers.replace(&new).map_err(|error| FileError::unusable(&path, error.to_string()))?;
+                let before = logged.replace(new.warnings(&path));
+                for warning in logged.borrow().iter().filter(|warning| !before.contains(warning)) {
+                    tracing::warn!(event = "config_remark", "{warning}");
+                }
+                Ok(())
+            },
+        ));
+    }
+    let rls_files = config.rls.as_ref().and_then(|rls| Some(rls.secured.clone()?.tls));
+    for (files, tls) in [(config.proxy.tls.clone(), tls), (rls_files, rls_tls)] {
+        if let (Some(TlsFiles { pair, .. }), Some(tls)) = (files, tls.cloned()) {
+            all.push(certificate(pair, tls));
+        }
+    }
+    if let (Some(settings), Some(service)) = (&config.rls, rls.cloned())
+        && settings.xds.is_none()
+    {
+        let (path, selection, merges) = (settings.path.clone(), settings.selection, settings.merges);
+        let read = path.clone();
+        all.push(Reread::of(
+            "rules of the rate limit service",
+            move || config::rules::files::read(&read, selection),
+            move |found| {
+                let documents = found.into_iter().map(config::parse_rule_file).collect();
+                let loaded = service.load(Provider::Files, documents, merges);
+                loaded.map_err(|error| FileError::unusable(&path, error.to_string()))
+            },
+        ));
+    }
+    Files::new(all, log)
+}
+
+/// Shows a changed certificate to new connections.
+fn certificate(pair: Pair, tls: Arc<Tls>) -> Reread {
+    let read = pair.clone();
+    Reread::new(
+        "certificate",
+        move || Ok(read.read()?.to_vec()),
+        move |found| {
+            let [certificate, key] = found else { return Ok(()) };
+            let certified = pair.parse(&[certificate.clone(), key.clone()])?;
+            tls.replace(certified).map_err(|error| FileError::unusable(&pair.certificate, error.to_string()))
+        },
+    )
+}
+
+fn log(what: &'static str, applied: Result<(), FileError>) {
+    match applied {
+        Ok(()) => tracing::info!(event = "file_changed", what, "the {what} changed: the new one is in force"),
+        Err(error) => {
+            tracing::error!(event = "file_refused", what, %error, "the {what} changed and cannot be used: the old one is in force");
+        }
+    }
+}
