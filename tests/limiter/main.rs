@@ -1,0 +1,23 @@
+//! Tests of the limiter and the ledger through the public API. `fleet` runs replicas on a manual clock, without sockets.
+
+mod fleet;
+
+mod azure;
+mod blockers;
+mod callers_restart;
+mod classes;
+mod clocks;
+mod flood;
+mod kinds;
+mod laws;
+mod modes;
+mod parking;
+mod permits;
+mod reload;
+#[cfg(feature = "tower")]
+mod reserve;
+mod roster;
+mod state;
+#[cfg(feature = "tower")]
+mod waits;
+mod windows;

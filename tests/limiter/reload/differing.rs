@@ -1,0 +1,95 @@
+//! Pods with other limits: who has them is named without a request, however many limits there are.
+
+use quotum::{Builder, Limiter, Quota};
+
+use super::{LIMIT, MINUTE, START, fleet, minute};
+use crate::fleet::{DEPLOYMENT, Fleet};
+
+/// So many deployments with two limits each, those of some of them twice as large.
+fn many(deployments: usize, larger: impl Fn(usize) -> bool) -> Builder {
+    (0..deployments).fold(Limiter::builder(), |builder, number| {
+        let amount = if larger(number) { 2 * LIMIT } else { LIMIT };
+        builder.deployment(format!("gpt-{number}"), [minute(amount), Quota::requests(60).per_minute()])
+    })
+}
+
+fn configure(fleet: &mut Fleet, pod: usize, builder: Builder) {
+    let pod = &mut fleet.pods[pod];
+    pod.limiter = pod.limiter.reconfigure(builder).expect("a valid configuration");
+}
+
+/// Everybody tells everybody what it is configured with, twice. Returns how many quotas each named last.
+fn tell(fleet: &mut Fleet) -> Vec<usize> {
+    let mut named = Vec::new();
+    for _ in 0..3 {
+        fleet.run(1);
+        let say = |pod: &crate::fleet::Pod| (pod.id, pod.limiter.with_ledger(|ledger, now| ledger.configuration(now)));
+        let said: Vec<_> = fleet.pods.iter().map(say).collect();
+        for pod in &fleet.pods {
+            pod.limiter.with_ledger(|ledger, _| {
+                said.iter().for_each(|(from, configured)| ledger.handle_configured(*from, configured.clone()));
+            });
+        }
+        named = said.into_iter().map(|(_, configured)| configured.quotas.len()).collect();
+    }
+    named
+}
+
+/// Returns which limits a pod shows as another one's, with that pod and its amount.
+fn differing(fleet: &Fleet, pod: usize) -> Vec<(String, usize, u64)> {
+    let place = |id| fleet.pods.iter().position(|pod| pod.id == id).expect("one of the fleet");
+    let limits = fleet.pods[pod].limiter.status().limits;
+    let others = limits.iter().flat_map(|limit| limit.mismatches.iter().map(|other| (limit.name.clone(), other)));
+    let mut found: Vec<_> = others.map(|(name, other)| (name, place(other.peer), other.theirs.amount())).collect();
+    found.sort();
+    found
+}
+
+#[test]
+fn the_one_limit_of_a_thousand_that_differs_is_named_until_it_is_equal() {
+    let mut fleet = fleet(3);
+    (0..3).for_each(|pod| configure(&mut fleet, pod, many(1_000, |_| false)));
+    assert_eq!(tell(&mut fleet), [0; 3], "what is equal need not be told");
+    assert_eq!(differing(&fleet, 0), []);
+
+    configure(&mut fleet, 2, many(1_000, |number| number == 617));
+    assert!(tell(&mut fleet).iter().all(|named| (1..40).contains(named)), "a part of them is told");
+    let name = || "gpt-617".to_owned();
+    for pod in [0, 1] {
+        assert_eq!(differing(&fleet, pod), [(name(), 2, 2 * LIMIT)]);
+    }
+    assert_eq!(differing(&fleet, 2), [(name(), 0, LIMIT), (name(), 1, LIMIT)]);
+
+    (0..2).for_each(|pod| configure(&mut fleet, pod, many(1_000, |number| number == 617)));
+    tell(&mut fleet);
+    assert_eq!((0..3).flat_map(|pod| differing(&fleet, pod)).count(), 0);
+}
+
+#[test]
+fn of_more_limits_that_differ_than_can_be_told_some_are_named() {
+    let mut fleet = fleet(2);
+    (0..2).for_each(|pod| configure(&mut fleet, pod, many(1_000, |_| pod == 1)));
+    assert_eq!(tell(&mut fleet), [quotum::ledger::MAX_TOLD; 2]);
+    assert!(differing(&fleet, 0).len() > 50, "{:?}", differing(&fleet, 0));
+    // Who falls silent is not named any more.
+    fleet.kill(1);
+    fleet.run(60);
+    assert_eq!(differing(&fleet, 0), []);
+}
+
+#[test]
+fn who_no_longer_has_a_limit_has_no_other_one() {
+    let mut fleet = fleet(2);
+    let with = |amount: u64| Limiter::builder().deployment(DEPLOYMENT, [minute(amount)]);
+    configure(&mut fleet, 1, with(2 * LIMIT));
+    tell(&mut fleet);
+    fleet.run_until(START + MINUTE);
+    fleet.pods[1].handle = fleet.pods[1].limiter.handle(DEPLOYMENT).expect("it is configured");
+    assert!(fleet.pods[1].try_take(1), "so its rows tell of its limit, too");
+    tell(&mut fleet);
+    assert_eq!(differing(&fleet, 0), [(DEPLOYMENT.to_owned(), 1, 2 * LIMIT)]);
+
+    configure(&mut fleet, 1, Limiter::builder().deployment("another", [minute(LIMIT)]));
+    tell(&mut fleet);
+    assert_eq!(differing(&fleet, 0), []);
+}

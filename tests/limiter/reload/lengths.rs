@@ -1,0 +1,196 @@
+//! Windows of another length or kind: no window of either length holds more than the larger limit.
+
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use quotum::ledger::{Directory, RosterSettings, WindowKind, WindowLength};
+use quotum::{Claim, Quota};
+
+use super::{LIMIT, MINUTE, START, knowing, minute, switches};
+use crate::fleet::{self, Fleet};
+
+fn seconds(amount: u64, seconds: u64) -> Quota {
+    Quota::tokens(amount).per(Duration::from_secs(seconds))
+}
+
+/// A pod takes all it has, and all that it can get of its peers; returns what it took.
+fn greedy(fleet: &mut Fleet, pod: usize) -> u64 {
+    let mut taken = fleet.pods[pod].drain(1);
+    for tokens in [3_000, 1_000, 100, 1].into_iter().flat_map(|tokens| [tokens; 2]) {
+        let (handle, wakes) = (fleet.pods[pod].handle.clone(), Arc::default());
+        let mut waiting = handle.acquire(Claim::tokens(tokens));
+        let mut answer = fleet::poll(&mut waiting, &wakes);
+        if answer.is_pending() {
+            fleet.settle();
+            answer = fleet::poll(&mut waiting, &wakes);
+        }
+        if let Poll::Ready(Ok(mut permit)) = answer {
+            permit.start();
+            taken += tokens;
+        }
+        drop(waiting);
+        taken += fleet.pods[pod].drain(1);
+    }
+    taken
+}
+
+/// A pod gets its peers' rights without spending them.
+fn collect(fleet: &mut Fleet, pod: usize, tokens: u64) {
+    let (handle, wakes) = (fleet.pods[pod].handle.clone(), Arc::default());
+    let mut waiting = handle.acquire(Claim::tokens(tokens));
+    assert!(fleet::poll(&mut waiting, &wakes).is_pending());
+    fleet.settle();
+    let Poll::Ready(Ok(permit)) = fleet::poll(&mut waiting, &wakes) else { panic!("all of it is there") };
+    permit.refund();
+}
+
+/// Three pods, of which only the first ones know the limit, change from a minute to 20 s or back,
+/// some later than others; all want everything all the time. Returns the most that was taken in any
+/// minute and in any 20 s.
+fn worst(knowing_it: usize, quotas: [Quota; 2], told_at: [Option<u64>; 3]) -> (u64, u64) {
+    let mut fleet = knowing(knowing_it, quotas[0]);
+    let mut taken = std::collections::BTreeMap::<u64, u64>::new();
+    for second in (2..180).filter(|second| [1, 5, 10, 18].contains(&(second % 20))) {
+        for (pod, told_at) in told_at.iter().enumerate().take(knowing_it) {
+            if *told_at == Some(second) {
+                fleet.reload(pod, [quotas[1]]);
+            }
+        }
+        fleet.run_until(START + second * 1_000);
+        // The replica that has its turn first has the most.
+        for pod in (0..knowing_it).map(|pod| (pod + second as usize) % knowing_it) {
+            *taken.entry(second).or_default() += greedy(&mut fleet, pod);
+        }
+    }
+    let most = |length: u64| {
+        let windows = (0..180 / length).map(|window| taken.range(window * length..(window + 1) * length));
+        windows.map(|window| window.map(|(_, sum)| sum).sum()).max().unwrap_or(0)
+    };
+    (most(60), most(20))
+}
+
+#[test]
+fn a_change_of_length_lets_at_most_the_larger_limit_through_in_windows_of_both() {
+    for (knowing_it, told_at) in [(3, [Some(5), Some(70), None]), (2, [Some(30), None, None])] {
+        let (in_a_minute, in_20_s) = worst(knowing_it, [minute(LIMIT), seconds(LIMIT, 20)], told_at);
+        assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s, {knowing_it} know it");
+        assert!(in_a_minute <= 3 * LIMIT, "{in_a_minute} in a minute");
+        let (in_a_minute, in_20_s) = worst(knowing_it, [seconds(LIMIT / 3, 20), minute(LIMIT)], told_at);
+        assert!(in_a_minute <= LIMIT, "{in_a_minute} in a minute, {knowing_it} know it");
+        assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s");
+    }
+}
+
+#[test]
+fn what_was_given_away_before_a_change_is_not_dealt_again_after_it() {
+    let mut fleet = knowing(3, minute(LIMIT));
+    for pod in [0, 1] {
+        fleet.reload(pod, [seconds(LIMIT, 20)]);
+    }
+    fleet.run_until(START + 19_000);
+    // Pod 2, which was not told yet, gets the others' rights just before they could switch.
+    collect(&mut fleet, 2, LIMIT - 10);
+    fleet.run_until(START + 21_000);
+    let taken: Vec<u64> = (0..3).map(|pod| greedy(&mut fleet, pod)).collect();
+    assert_eq!(taken.iter().sum::<u64>(), LIMIT, "{taken:?} within one window of 20 s");
+}
+
+#[test]
+fn where_no_window_ends_as_a_new_one_starts_both_hold_in_between() {
+    // 60 s and 45 s meet every three minutes: here 120 s after START.
+    let mut fleet = Fleet::joined(minute(1_000), START + 1_000, 1);
+    fleet.reload(0, [seconds(700, 45)]);
+    let at = switches(&fleet, 0)[0].1;
+    let ends = START + MINUTE;
+    assert_eq!(at, START + 30_000);
+    fleet.run_until(at - 1_000);
+    let before = fleet.pods[0].drain(1);
+    fleet.run_until(at);
+    assert_eq!(before, 1_000);
+    assert_eq!(fleet.pods[0].drain(1), 0, "the minute goes on until its end");
+    assert_eq!(fleet.pods[0].handle.quotas().count(), 2);
+    fleet.run_until(ends);
+    assert_eq!(fleet.pods[0].drain(1), 700);
+    assert_eq!(fleet.pods[0].handle.quotas().collect::<Vec<_>>(), [seconds(700, 45)]);
+}
+
+/// Two pods, of which the second has the new windows from the start, or keeps the old ones. The first one gives all that it is
+/// asked for, of windows that hold beside others there.
+#[test]
+fn rights_that_are_given_while_two_lengths_hold_count_in_both() {
+    // The new length begins at 30 s, the minute ends at 60 s.
+    let (ends, at) = (START + MINUTE, START + 30_000);
+    let short = |amount| seconds(amount, 45);
+
+    let mut fleet = Fleet::joined(short(LIMIT / 2), START - 2 * MINUTE, 2);
+    fleet.reload(0, [minute(LIMIT)]);
+    fleet.run_until(START + 1_000);
+    assert_eq!(fleet.pods[0].handle.quotas().collect::<Vec<_>>(), [minute(LIMIT)]);
+    fleet.reload(0, [short(LIMIT / 2)]);
+    let mut in_the_minute = fleet.drain_all(1);
+    fleet.run_until(at + 1_000);
+    in_the_minute += greedy(&mut fleet, 1);
+    assert!(in_the_minute <= LIMIT, "{in_the_minute} in a minute");
+    fleet.run_until(ends + 1_000);
+    assert_eq!(greedy(&mut fleet, 1), LIMIT / 4, "what was kept for the minute is given once it is over");
+
+    let mut fleet = Fleet::joined(minute(LIMIT / 2), START + 1_000, 2);
+    fleet.reload(0, [short(LIMIT)]);
+    fleet.run_until(at - 5_000);
+    collect(&mut fleet, 1, LIMIT / 2);
+    fleet.run_until(at + 1_000);
+    let mut in_45_s = greedy(&mut fleet, 1);
+    assert_eq!(in_45_s, LIMIT / 2, "all of the minute, half of it from the first pod");
+    fleet.run_until(ends + 1_000);
+    in_45_s += fleet.drain_all(1);
+    assert_eq!(in_45_s, LIMIT, "what was given of the minute is missing in the first 45 s");
+}
+
+/// Returns the most that is taken in any minute while one limit follows the other. Everything is taken at once, but for
+/// the old limit's last window, of which it is taken in its last second.
+fn most_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
+    let mut fleet = Fleet::joined(old, START + 1_000, pods);
+    fleet.run_until(START + 5_000);
+    (0..pods).for_each(|pod| fleet.reload(pod, [new]));
+    let at = switches(&fleet, 0)[0].1;
+    let mut taken = std::collections::BTreeMap::<u64, u64>::new();
+    while fleet.now_ms < at + 3 * MINUTE {
+        fleet.run(5);
+        let is_held_back = old.window() == WindowLength::MINUTE && (at - MINUTE..at - 700).contains(&fleet.now_ms);
+        if !is_held_back || old.kind() != WindowKind::Fixed {
+            *taken.entry(fleet.now_ms).or_default() += fleet.drain_all(1);
+        }
+    }
+    taken.keys().map(|from| taken.range(from..&(from + MINUTE)).map(|(_, sum)| sum).sum()).max().unwrap_or(0)
+}
+
+#[test]
+fn windows_that_look_back_let_at_most_the_larger_limit_through_after_and_before_others() {
+    let fixed = minute(LIMIT / 2);
+    let others = [minute(LIMIT).sliding(), minute(LIMIT * 3 / 4).bucket(LIMIT / 4)];
+    for (pods, other) in [1, 3].into_iter().flat_map(|pods| others.map(|other| (pods, other))) {
+        for (old, new) in [(other, fixed), (fixed, other), (others[0], others[1]), (others[1], others[0])] {
+            let most = most_in_any_minute(pods, old, new);
+            // Two fixed windows that touch hold as much around their border.
+            assert!(most <= LIMIT, "{most} in a minute, {pods} pods change from {old} to {new}");
+        }
+    }
+}
+
+/// The case in which docs/guarantees.md allows the sum of both limits.
+#[test]
+fn a_length_that_is_rolled_out_by_restarts_can_let_both_limits_through() {
+    let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 2);
+    fleet.run_until(START + MINUTE + 1_000);
+    (0..2).for_each(|pod| assert!(fleet.pods[pod].try_take(1)));
+    fleet.pods[1].limiter.with_ledger(|ledger, now| ledger.leave(now));
+    fleet.run(20);
+    fleet.kill(1);
+    fleet.quota = seconds(LIMIT, 20);
+    let next = fleet.start(1, Directory::Static, RosterSettings::default());
+    fleet.list(next, &[fleet::address(0), fleet::address(1)]);
+    fleet.run_until(START + MINUTE + 41_000);
+    let taken = fleet.drain_all(1);
+    assert_eq!(taken, LIMIT - 2 + LIMIT / 2, "all of the minute, and the newcomer's part of the 20 s");
+}

@@ -1,0 +1,24 @@
+//! Who counts: the must-have roster scenarios of the design, by name.
+
+mod absence;
+mod condemned;
+mod dying;
+mod joining;
+mod leaving;
+mod rollout;
+
+use quotum::Quota;
+use quotum::ledger::RosterSettings;
+
+const MINUTE: u64 = 60_000;
+const LIMIT: u64 = 9_000;
+/// A nominal window start well after the epoch.
+const START: u64 = 1_000 * MINUTE;
+
+fn quota() -> Quota {
+    Quota::tokens(LIMIT).per_minute()
+}
+
+fn settings() -> RosterSettings {
+    RosterSettings::default()
+}

@@ -1,0 +1,97 @@
+//! A batch class cannot starve a quiet interactive one that has a guaranteed share: real processes on loopback.
+
+use std::process::Command;
+
+use crate::harness::fleet::Running;
+use crate::harness::{Folder, until};
+
+/// The keys `alice` and `bob`.
+const CALLERS: &str = "keys:
+  - { sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90, labels: { class: interactive } }
+  - { sha256: 81b637d8fcd2c6da6359e6963113a1170de795e4b725b84d1e0b4cfd9ec58ce9, labels: { class: batch } }
+";
+const INTERACTIVE: &str = "authorization: Bearer alice\r\n";
+const BATCH: &str = "authorization: Bearer bob\r\n";
+
+struct Setup {
+    stub: Running,
+    folder: Folder,
+}
+
+impl Setup {
+    fn new() -> Self {
+        let folder = Folder::new();
+        folder.write("callers.yaml", CALLERS);
+        Self { stub: Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap(), folder }
+    }
+
+    /// Writes a configuration with 1,800 tokens, which are 60 requests, in a window that no test outlives.
+    fn configure(&self, interactive: &str) -> String {
+        let (callers, state) = (self.folder.path("callers.yaml"), self.folder.path("state"));
+        let text = format!(
+            "proxy: {{ listen: '127.0.0.1:0', callers_file: '{callers}' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
+             node: {{ state_dir: '{state}' }}\n\
+             deployments:\n  - model: m\n    upstream: http://{}/v1\n    reserve: bound\n    wait: 0s\n    \
+             limits: [{{ unit: tokens, amount: 1800, window: 100d, at_once: true }}]\n    \
+             classes: {{ interactive: {interactive}, batch: 1 }}\n",
+            self.stub.addr("stub")
+        );
+        self.folder.write("quotum.yaml", &text)
+    }
+
+    fn serve(&self) -> Running {
+        let pod = Running::start(&self.folder, "pod", &["serve", "--config", &self.folder.path("quotum.yaml")]);
+        pod.unwrap_or_else(|_| panic!("{}", self.folder.read("pod.log")))
+    }
+}
+
+/// Sends up to so many requests, and returns how many were served before the first 429.
+fn served(pod: &Running, key: &str, most: usize) -> usize {
+    let is_served = |_: &usize| {
+        let response = pod.chat(key);
+        assert!(response.starts_with("HTTP/1.1 200") || response.starts_with("HTTP/1.1 429"), "{response}");
+        response.starts_with("HTTP/1.1 200")
+    };
+    (0..most).take_while(is_served).count()
+}
+
+fn printed(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_quotum")).env_clear().args(arguments).output().unwrap();
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+#[test]
+fn without_a_guarantee_batch_can_take_the_window_of_a_quiet_class() {
+    let setup = Setup::new();
+    setup.configure("9");
+    let pod = setup.serve();
+    assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [3, 56, 0]);
+}
+
+#[test]
+fn a_quiet_class_finds_its_guarantee_also_after_a_restart() {
+    let setup = Setup::new();
+    let checked = printed(&["check-config", &setup.configure("{ weight: 9, guaranteed: 50% }")]);
+    assert!(checked.contains("50% guaranteed to interactive"), "{checked}");
+    let mut pod = setup.serve();
+    // A request reserves more than it uses, so the last one of each half does not fit.
+    assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99)], [3, 29]);
+    pod.signal("TERM");
+    assert_eq!(pod.ended(), Some(0));
+    let pod = setup.serve();
+    assert_eq!([served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [0, 27]);
+}
+
+#[test]
+fn a_reload_adds_a_guarantee_and_status_shows_it() {
+    let setup = Setup::new();
+    setup.configure("9");
+    let pod = setup.serve();
+    assert_eq!(served(&pod, BATCH, 10), 10);
+    setup.configure("{ weight: 9, guaranteed: 50% }");
+    pod.signal("HUP");
+    until("the status shows the guarantee", || pod.status().to_string().contains(r#""guaranteed":900"#));
+    assert_eq!([served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [19, 30]);
+    let status = printed(&["status", "--admin", pod.addr("admin")]);
+    assert!(status.contains(", 900 guaranteed;"), "{status}");
+}

@@ -1,0 +1,17 @@
+//! Black-box tests that run the `quotum` binary.
+
+mod harness;
+
+mod demo;
+mod dev;
+mod environment;
+mod fleet_process;
+mod guaranteed_share;
+mod identity;
+mod networks;
+mod pages;
+mod ratelimit_metrics;
+mod ratelimit_settings;
+mod rejected_reloads;
+mod rule_files;
+mod server_process;
