@@ -1,7 +1,4 @@
-//! What the admin endpoints of `quotum serve` show beside what those of every pod do.
-//!
-//! Knows the credentials of the proxy. Must not know the endpoints: they are in
-//! `pod::admin`.
+//! State behind the admin endpoints of `quotum serve`. The endpoints themselves are in `pod::admin`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,13 +13,13 @@ use crate::cluster::Cluster;
 use crate::pod::admin::{self, Shown};
 use crate::telemetry::Telemetry;
 
-/// How often to look whether the pod has become ready.
+/// How often to poll whether the pod has become ready.
 const LOOK_FOR_READINESS: Duration = Duration::from_millis(100);
 
 /// The admin endpoints of one pod.
 #[derive(Debug)]
 pub(crate) struct Admin {
-    /// The limiter as it is configured now.
+    /// The limiter for the current configuration.
     limiter: Mutex<Limiter>,
     cluster: Option<Arc<Cluster>>,
     credentials: Arc<Credentials>,
@@ -46,25 +43,25 @@ impl Admin {
         })
     }
 
-    /// Names the deployments of this limiter from now on.
+    /// Replaces the limiter after a configuration reload.
     pub(crate) fn serve_these(&self, limiter: Limiter) {
         *self.limiter.lock().unwrap_or_else(PoisonError::into_inner) = limiter;
     }
 
-    /// Says from now on that no more traffic should be sent here.
+    /// Marks the pod as draining, which makes its readiness check fail.
     pub(crate) fn drain(&self) {
         self.draining.store(true, Ordering::Relaxed);
     }
 
-    /// Says once in the log that this pod may take traffic.
+    /// Waits until the pod is ready, then logs that once.
     pub(crate) async fn say_when_ready(self: Arc<Self>) {
         while admin::unready(&*self).is_some() {
             tokio::time::sleep(LOOK_FOR_READINESS).await;
         }
-        tracing::info!(event = "ready", "ready: may take traffic");
+        tracing::info!(event = "ready", "ready to serve traffic");
     }
 
-    /// Returns the endpoints.
+    /// Returns the router for the admin port.
     pub(crate) fn router(self: Arc<Self>) -> Router {
         admin::router(self)
     }

@@ -1,8 +1,7 @@
-//! One pod's proxy, from its first connection to the end of its leaving.
+//! Assembly, serving and graceful shutdown of one pod's proxy, independent of signals, files and the real network.
 //!
-//! Knows the order in which a pod leaves. Must not know signals, files or which network it is: it is given a listener
-//! and a client. The invariant it keeps: a pod that leaves in order has answered every request that it took in, and has
-//! handed its rights over before it ends.
+//! Invariant: a pod that shuts down gracefully has responded to every request it accepted, and has transferred its
+//! rights to its peers before it exits.
 
 use std::fmt;
 use std::io;
@@ -27,11 +26,11 @@ use crate::config::{Bounds, Config, Deployment, Timeouts};
 use crate::telemetry::Telemetry;
 use crate::{Builder, Limiter, Policy};
 
-/// How long leaving may take after the last request has ended. Peers that answer need a few gossip rounds, and others
-/// must not hold up a rollout.
+/// Time limit for leaving the cluster after the last request has finished. Reachable peers need only a few gossip
+/// rounds, and unreachable ones must not delay a rollout.
 pub const LEAVE_WITHIN: Duration = Duration::from_secs(10);
 
-/// The parts of a pod.
+/// The components of a pod: limiter, cluster, proxy and admin endpoints.
 pub struct Pod {
     pub(super) limiter: Limiter,
     pub(super) cluster: Option<Arc<Cluster>>,
@@ -52,10 +51,10 @@ impl fmt::Debug for Pod {
 }
 
 impl Pod {
-    /// Returns a pod for a configuration. `client` makes the HTTP clients to upstreams, one for each set of timeouts.
+    /// Creates a pod from a configuration. `client` builds the upstream HTTP clients, one for each set of timeouts.
     ///
     /// # Errors
-    /// If the limiter does not know one of the deployments, or cannot hold the limits of callers.
+    /// If the limiter does not know one of the deployments, or rejects a per-caller limit.
     pub fn new(
         config: &Config,
         limiter: Limiter,
@@ -90,7 +89,7 @@ impl Pod {
         Ok(Self { limiter, cluster, telemetry, credentials, proxy, admin, clients, bounds, linger, drain })
     }
 
-    /// Serves the connections to that listener from now on.
+    /// Starts serving proxy requests on `listener`.
     pub fn serve(&self, listener: impl Listener) -> Serving {
         self.serve_with(listener, None, Threads::default())
     }
@@ -103,7 +102,7 @@ impl Pod {
         serving
     }
 
-    /// Returns what serves no port yet.
+    /// Returns a [`Serving`] with no open ports.
     pub(super) fn begin(&self) -> Serving {
         Serving {
             admin: self.admin.clone(),
@@ -116,52 +115,48 @@ impl Pod {
     }
 }
 
-/// A pod's ports while it serves.
+/// Handle to a running pod's listeners, used to shut it down.
 #[derive(Debug)]
 pub struct Serving {
     admin: Arc<Admin>,
     cluster: Option<Arc<Cluster>>,
     stop: watch::Sender<bool>,
-    /// They end only when they are told to.
+    /// One accept loop per port. They normally run until `stop` is set.
     ports: JoinSet<io::Result<()>>,
     linger: Duration,
     drain: Duration,
 }
 
 impl Serving {
-    /// Serves the connections to another listener, too.
+    /// Starts serving on an additional listener.
     pub(super) fn open(&mut self, listener: impl Listener, endpoints: impl Into<Endpoints>, door: Door) {
         self.ports.spawn(listener::serve(listener, endpoints.into(), door, self.stop.subscribe()));
     }
 
-    /// Resolves if a port ends by itself, which is an error.
+    /// Resolves if a listener stops unexpectedly.
     pub(super) async fn ended(&mut self) -> Option<Result<io::Result<()>, JoinError>> {
         self.ports.join_next().await
     }
 
-    /// Leaves in order: tells the admin port that no more traffic should be sent here, lets the requests in flight end
-    /// within the time limit, and hands the rights over.
+    /// Shuts down gracefully: fails the readiness check, drains requests in flight within the time limit, and transfers
+    /// this pod's rights to its peers.
     pub async fn leave(mut self) {
         self.admin.drain();
-        // A forced deletion kills this process 2 s after SIGTERM, long before it has left.
+        // Tell peers first: a forced deletion kills this process 2 s after SIGTERM, long before shutdown completes.
         if let Some(cluster) = &self.cluster {
             cluster.retire().await;
         }
-        // Load balancers learn late that this pod ends, so it goes on serving for a while.
+        // Keep serving for a while, because load balancers take time to notice that this pod is shutting down.
         tokio::time::sleep(self.linger).await;
         self.stop.send_replace(true);
-        // Rights are handed over from now on, because the longest stream may take minutes.
+        // Start transferring rights before draining, because the longest stream may take minutes.
         if let Some(cluster) = &self.cluster {
             cluster.hand_over().await;
         }
         let drained = async { while self.ports.join_next().await.is_some() {} };
         if tokio::time::timeout(self.drain, drained).await.is_err() {
             let drain = self.drain;
-            tracing::warn!(
-                event = "cut_off",
-                ?drain,
-                "requests in flight are cut off: they took longer than proxy.drain"
-            );
+            tracing::warn!(event = "cut_off", ?drain, "aborting requests in flight: they took longer than proxy.drain");
             self.ports.shutdown().await;
         }
         if let Some(cluster) = &self.cluster
@@ -169,7 +164,8 @@ impl Serving {
         {
             tracing::warn!(
                 event = "not_handed_over",
-                "peers did not take all rights over in time; they are out of reach until their windows end"
+                "timed out transferring this pod's quota to its peers; the rest is unavailable until the \
+                 affected windows end"
             );
         }
     }

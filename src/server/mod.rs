@@ -1,8 +1,7 @@
-//! One pod: the proxy, its admin endpoints, and the limiter and cluster behind them.
+//! The `quotum serve` process: the proxy, its admin endpoints, and the limiter and cluster behind them.
 //!
-//! Knows the order in which a pod starts and stops. Must not know what each part does. The invariant it keeps: a line
-//! on standard output is true when it is written, and a pod that leaves in order has handed its rights over before it
-//! ends.
+//! Invariants: the addresses on standard output are already bound when they are printed, and a pod that shuts down
+//! gracefully transfers its rights to its peers before it exits.
 
 mod admin;
 mod auth;
@@ -22,7 +21,7 @@ mod watched_files;
 pub use self::lifecycle::{LEAVE_WITHIN, Pod, builder};
 pub use self::start_error::StartError;
 pub use self::upstream::client::Client;
-// Released paths.
+// Aliases that keep the released module paths working.
 pub use self::downstream::listener as listen;
 pub use self::lifecycle as pod;
 
@@ -54,7 +53,7 @@ use crate::layer::parts::{Counting, Profile};
 use crate::stub::{self, Behaviour, Stub};
 use crate::telemetry::{ReloadState, Telemetry};
 
-/// The version, with its commit where a repository is built and optimised.
+/// The version. Optimised builds from a git checkout include the commit.
 pub const VERSION: &str = match option_env!("QUOTUM_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),
@@ -67,23 +66,23 @@ fn limits(config: &Config) -> Builder {
     config.state_dir.iter().fold(limits, Builder::state_dir)
 }
 
-/// Runs a pod until it is told to stop.
+/// Runs a pod until it receives SIGINT or SIGTERM.
 ///
 /// # Errors
-/// Says why it did not start; nothing is left running.
+/// If the pod cannot start. Nothing is left running.
 pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError> {
-    // From here on a signal is noticed, so that one that arrives during the start ends the pod in order.
+    // Install the handlers first, so that a signal during startup still causes a graceful shutdown.
     let mut signals = Signals::new()?;
     let hangup = signal(SignalKind::hangup())?;
     config.remarks.iter().for_each(|remark| tracing::warn!(event = "config_remark", "{remark}"));
     fd_limit::raise(config.proxy.bounds.connections);
-    // A pod that answers Envoy alone has no proxy.
+    // A pod that only runs Envoy's rate limit service has no proxy port.
     let has_proxy = config.rls.is_none() || !config.deployments.is_empty();
     let proxy_port = if has_proxy { Some(bind(config.proxy.listen, "proxy").await?) } else { None };
     let threads = if has_proxy { workers::Threads::start()? } else { workers::Threads::default() };
     let rls_ports = match &config.rls {
         Some(rls) => {
-            Some([bind(rls.grpc, "rate limit service").await?, bind(rls.http, "rate limit service's JSON").await?])
+            Some([bind(rls.grpc, "rate limit service").await?, bind(rls.http, "rate limit service's JSON API").await?])
         }
         None => None,
     };
@@ -97,7 +96,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         let listener = listener::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
         config.deployments.push(Arc::new(embedded(listener.local_addr()?)));
         let stub = Stub::new(Behaviour::default());
-        // It runs until the process ends, because requests that drain still need their upstream.
+        // The stub runs until the process exits, because draining requests still need their upstream.
         tokio::spawn(stub::serve(stub, listener, std::future::pending()));
     }
     let limiter = limits(&config).build()?;
@@ -113,7 +112,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         Some(rls) => {
             let service = envoy::Service::new(pod.limiter.clone(), pod.telemetry.clone(), rls.answers.clone())?;
             if rls.xds.is_none() {
-                // A folder that does not exist yet is an empty rule set.
+                // A rules directory that does not exist yet counts as an empty rule set.
                 service.replace(rls.rules.clone())?;
             }
             Some(Arc::new(service.with_metrics(rls.metrics.clone())))
@@ -177,30 +176,30 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     tokio::spawn(reload.watch(files, hangup));
     tokio::select! {
         biased;
-        number = signals.next() => tracing::info!(event = "draining", signal = number, "told to end: draining"),
+        number = signals.next() => tracing::info!(event = "draining", signal = number, "received a shutdown signal; draining"),
         ended = serving.ended() => {
-            tracing::error!(event = "proxy_ended", ?ended, "a port ended by itself");
+            tracing::error!(event = "proxy_ended", ?ended, "a listener stopped unexpectedly; shutting down");
         }
     }
     tokio::select! {
         biased;
         number = signals.next() => {
-            tracing::warn!(event = "ended_at_once", signal = number, "ended before everything was drained");
+            tracing::warn!(event = "ended_at_once", signal = number, "received a signal while draining; exiting immediately");
             std::process::exit(128 + number);
         }
         () = serving.leave() => {}
     }
     if let Some(limiter) = alone {
-        // In a fleet, leaving does this. Rights that stay in the wallets are lost to the next process.
+        // Persist the unused rights, or the restarted process would lose them. In a cluster, leaving does this.
         limiter.with_ledger(|ledger, _| ledger.close_state());
     }
     stop_admin.send_replace(true);
     admin_task.abort();
-    tracing::info!(event = "left", "drained, and left the fleet");
+    tracing::info!(event = "left", "shutdown complete");
     Ok(())
 }
 
-/// The signals that end a pod.
+/// The shutdown signals, SIGINT and SIGTERM.
 struct Signals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
@@ -211,7 +210,7 @@ impl Signals {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
 
-    /// Returns the number of the next one.
+    /// Waits for the next signal and returns its number.
     async fn next(&mut self) -> i32 {
         tokio::select! {
             biased;
@@ -221,7 +220,7 @@ impl Signals {
     }
 }
 
-/// Returns the TLS settings towards a control plane, by the certificates that are there now.
+/// Builds the TLS client settings for an xDS control plane from the current certificate files.
 fn towards(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientConfig, String> {
     let read = || {
         let authorities =
@@ -241,7 +240,7 @@ async fn bind(at: Listen, what: &'static str) -> Result<TcpListener, StartError>
     listener::bind(at).await.map_err(|source| StartError::Listen { what, at: listener::name(at), source })
 }
 
-/// Returns the one deployment of a pod that was given none.
+/// Returns the default deployment, backed by the embedded stub, for a pod with none configured.
 fn embedded(stub: SocketAddr) -> Deployment {
     let upstream = axum::http::Uri::builder().scheme("http").authority(stub.to_string()).path_and_query("/v1");
     Deployment {
@@ -307,7 +306,7 @@ const fn address_of(listen: Listen) -> SocketAddr {
     }
 }
 
-/// Returns where the other pods are listed: on Kubernetes the API server is asked, too, if it may be.
+/// Returns the source of peer addresses. On Kubernetes this includes the API server, if the pod has access to it.
 fn seeds(gossip: &Gossip) -> Result<Seeds, StartError> {
     match (&gossip.pods, &gossip.seeds) {
         (Some(pods), Seeds::Name { host, port }) => pods.seeds(Some(host), *port).map_err(StartError::Platform),
@@ -316,7 +315,7 @@ fn seeds(gossip: &Gossip) -> Result<Seeds, StartError> {
     }
 }
 
-/// Prints the pod's addresses on standard output, in the one line that scripts wait for.
+/// Prints the pod's addresses to standard output as one JSON line, which scripts wait for.
 fn announce(
     proxy: Option<&TcpListener>,
     admin: &TcpListener,
@@ -342,13 +341,13 @@ fn announce(
     tracing::info!(event = "started", node = status.node, version = VERSION, "started as replica {}", status.replica);
     let mut out = std::io::stdout().lock();
     if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
-        // A script that waits for the line waits in vain, but callers are served all the same.
-        tracing::warn!(event = "not_announced", %error, "this could not be printed on standard output: {line}");
+        // Not fatal: a script that waits for the line will hang, but the pod can still serve callers.
+        tracing::warn!(event = "not_announced", %error, "failed to print the startup line to standard output: {line}");
     }
     Ok(())
 }
 
-/// Returns the admin endpoints of a pod that is alone and serves nothing.
+/// Returns the admin router for a standalone limiter, without a cluster or a proxy.
 pub fn admin_alone(limiter: Limiter) -> axum::Router {
     let credentials = Arc::new(credentials::Credentials::new(&[]));
     admin::Admin::new(limiter, None, credentials, Arc::new(Telemetry::new())).router()

@@ -1,8 +1,6 @@
-//! Reading the configuration again while the pod serves.
+//! Hot reload of the configuration.
 //!
-//! Knows what can change while the pod runs, and when to look. Must not know how a limit changes or a request is
-//! served. The invariant it keeps: a file with any mistake changes nothing at all, and the mistake is logged with its
-//! file, line and field.
+//! Invariant: a file with any error changes nothing, and the error is logged with its file, line and field.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,13 +22,13 @@ use crate::config::{Config, ConfigError, Deployment, Source, Timeouts, stamp_of,
 use crate::pod::reread::Files;
 use crate::telemetry::{ReloadState, Telemetry};
 
-/// How often to look at the file. Kubernetes itself takes up to a minute to bring a changed ConfigMap. The content is
-/// compared and not the file's time, because a ConfigMap changes by a link.
+/// How often the files are polled. Kubernetes itself takes up to a minute to deliver a changed ConfigMap. Contents are
+/// compared instead of modification times, because a ConfigMap is updated by swapping a symlink.
 const EVERY: Duration = Duration::from_secs(5);
 
 type MakeClient = dyn Fn(&Deployment) -> Client + Send + Sync;
 
-/// Everything that a changed configuration reaches.
+/// The components that a reload updates.
 pub(crate) struct Reload {
     pub(super) source: Source,
     pub(super) limiter: Limiter,
@@ -42,19 +40,19 @@ pub(crate) struct Reload {
     pub(super) state: Mutex<State>,
 }
 
-/// What was read last.
+/// The result of the last reload.
 pub(super) struct State {
-    /// The configuration that is in force.
+    /// The active configuration.
     running: Config,
-    /// Its files, with a hash of what stood in each when it was read last.
+    /// The configuration's files, each with a hash of its contents when it was last read.
     seen: Vec<(PathBuf, Option<u64>)>,
-    /// Why the configuration was refused, if it was. It is read again each time, because the mistake may stand in a
+    /// The error, if the last reload was rejected. While it is set, every poll reloads, because the error may be in a
     /// file that is not in `seen`.
     refused: Option<String>,
     clients: Clients,
 }
 
-/// Why nothing was changed.
+/// The reason why a reload was rejected.
 type Refused = Box<dyn std::error::Error + Send + Sync>;
 
 impl State {
@@ -70,8 +68,8 @@ impl fmt::Debug for Reload {
 }
 
 impl Pod {
-    /// Returns a function that reloads the configuration and the files that it names, as SIGHUP does, on the calling
-    /// thread. The simulator uses it. The arguments are those that the pod was made of.
+    /// Returns a function that reloads the configuration and the files it refers to on the calling thread, as SIGHUP
+    /// does. Used by the simulator. Pass the same arguments that the pod was created with.
     pub fn into_reloader<C>(self, config: Config, source: Source, client: C) -> impl Fn()
     where
         C: Fn(Timeouts) -> Client + Send + Sync + 'static,
@@ -94,7 +92,7 @@ impl Reload {
         Self { state: State::new(config, clients), source, limiter, proxy, admin, result, telemetry, client }
     }
 
-    /// Looks every few seconds, and at once after SIGHUP. Does not return.
+    /// Checks for changes every few seconds, and immediately on SIGHUP. Never returns.
     pub(crate) async fn watch(self, files: Arc<Files>, mut hangup: Signal) {
         let this = Arc::new(self);
         loop {
@@ -111,7 +109,7 @@ impl Reload {
         }
     }
 
-    /// Reads the configuration if one of its files has changed, or if `told` by an operator.
+    /// Reloads the configuration if one of its files has changed, or unconditionally if `forced` (SIGHUP).
     fn look(&self, told: bool) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let file = self.source.file();
@@ -119,7 +117,8 @@ impl Reload {
             if told {
                 tracing::warn!(
                     event = "config_without_file",
-                    "told to read the configuration again, and there is no file: start with --config"
+                    "cannot reload: there is no configuration file. Start quotum with --config to enable \
+                     reloading"
                 );
             }
             return;
@@ -141,7 +140,7 @@ impl Reload {
             Err(_) if is_known && !told => {}
             Ok(changes) => {
                 let changes = changes.unwrap_or_else(|| "nothing changed".into());
-                tracing::info!(event = "config_changed", file = name, "the configuration was read again: {changes}");
+                tracing::info!(event = "config_changed", file = name, "configuration reloaded: {changes}");
                 self.telemetry.reloaded("changed");
                 self.result.accept();
             }
@@ -149,7 +148,7 @@ impl Reload {
                 tracing::error!(
                     event = "config_refused",
                     file = name,
-                    "the configuration cannot be used, the old one is in force: {error}"
+                    "configuration reload rejected; keeping the previous configuration: {error}"
                 );
                 self.telemetry.reloaded("refused");
                 let shown = match error.downcast_ref::<ConfigError>() {
@@ -161,10 +160,10 @@ impl Reload {
         }
     }
 
-    /// Puts the files' configuration into force, and returns what that changed.
+    /// Loads and applies the configuration, and returns a summary of the changes.
     fn apply(&self, state: &mut State) -> Result<Option<String>, Refused> {
         let config = self.source.load()?;
-        // A certificate that is half rotated must not replace the one that works.
+        // Reject new certificate errors, so that a half-rotated certificate does not replace a working one.
         let known = tls_errors(&state.running);
         if let Some(error) = tls_errors(&config).into_iter().find(|error| !known.contains(error)) {
             return Err(error.clone().into());
@@ -182,7 +181,7 @@ impl Reload {
         if !fixed.is_empty() {
             tracing::warn!(
                 event = "restart_needed",
-                "changed, and in force only after a restart: {}",
+                "these changes take effect only after a restart: {}",
                 fixed.join(", ")
             );
         }
@@ -200,7 +199,7 @@ fn tls_errors(config: &Config) -> Vec<&FileError> {
     all.flat_map(|tls| &tls.errors).collect()
 }
 
-/// Names what changed among the deployments, and when.
+/// Describes which deployments were added, changed or removed, and when changed limits take effect.
 fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limiter) -> Option<String> {
     let mut known: BTreeMap<&str, &Arc<Deployment>> =
         before.iter().map(|deployment| (deployment.id.as_str(), deployment)).collect();
@@ -218,9 +217,9 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
     let now = limiter.now();
     for limit in limiter.status().limits {
         for switch in &limit.switches {
-            let told = format!("{} is {} in {:?}", limit.name, switch.to, switch.at.since(now));
+            let told = format!("{} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
             if said.last() != Some(&told) {
-                said.push(told); // It may follow several.
+                said.push(told); // Several quotas may switch to the same new one.
             }
         }
     }
@@ -261,7 +260,7 @@ fn fixed(running: &Config, read: &Config) -> Vec<&'static str> {
         ("proxy.uncharged", p.uncharged != q.uncharged),
         ("proxy.max_body", p.max_body != q.max_body),
         ("proxy.max_bodies", p.max_bodies != q.max_bodies),
-        ("proxy's bounds", p.bounds != q.bounds),
+        ("proxy timeouts or size limits", p.bounds != q.bounds),
         ("proxy.linger", p.linger != q.linger),
         ("proxy.drain", p.drain != q.drain),
         ("admin.listen", running.admin != read.admin),
@@ -281,7 +280,7 @@ mod tests {
     use crate::config::{Flags, parse};
 
     #[test]
-    fn what_needs_a_restart_is_named() {
+    fn changes_that_need_a_restart_are_listed() {
         let read = |rest: &str| {
             let limits = "limits: [{ unit: tokens, amount: 1, window: 1s }]";
             let text = format!("deployments: [{{ model: m, upstream: 'http://h/v1', {limits} }}]\n{rest}");
@@ -291,7 +290,10 @@ mod tests {
         assert_eq!(fixed(&usual, &usual), Vec::<&str>::new());
         let told = |rest: &str| fixed(&usual, &read(rest));
         assert_eq!(told("proxy: { max_bodies: 2GiB }"), ["proxy.max_bodies"]);
-        assert_eq!(told("proxy: { drain: 5s, timeouts: { idle: 5s } }"), ["proxy's bounds", "proxy.drain"]);
+        assert_eq!(
+            told("proxy: { drain: 5s, timeouts: { idle: 5s } }"),
+            ["proxy timeouts or size limits", "proxy.drain"]
+        );
         assert_eq!(told("gossip: { patience: 5s }\nadmin: { listen: '[::1]:1' }"), ["gossip.patience", "admin.listen"]);
         let litellm = |key: &str| {
             let text = format!(

@@ -1,5 +1,5 @@
-//! The metrics endpoints of a pod that runs Envoy's rate limit service: quotum's metrics and the reference's in one
-//! response.
+//! Metrics endpoints of a pod that runs Envoy's rate limit service. They serve quotum's metrics together with those
+//! that Envoy's reference implementation exports.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) struct Scrape {
 }
 
 impl Scrape {
-    /// Returns the admin endpoints with the reference's metrics added.
+    /// Returns the admin router, with the reference implementation's metrics added.
     pub(super) fn admin_router(self) -> Router {
         self.admin.clone().router().layer(from_fn(move |request: Request, next: Next| {
             let response = self.on_admin_port(&request);
@@ -42,7 +42,7 @@ impl Scrape {
         Router::new().fallback(move |request: Request| {
             let own = self.export.as_ref().map_or("", |export| &export.path);
             let path = request.uri().path();
-            // In Go, a pattern that ends with a slash also matches every path below it.
+            // Match like Go's `ServeMux`: a pattern that ends with a slash also matches every path under it.
             let response = if !(path == own || own.ends_with('/') && path.starts_with(own)) {
                 (StatusCode::NOT_FOUND, format!("Not found. Metrics are at {own}.\n")).into_response()
             } else if is_read(&request) {
@@ -69,7 +69,7 @@ impl Scrape {
             Format::Classic => (CLASSIC_TEXT, classic(&own)),
             Format::OpenMetrics => (OPENMETRICS_TEXT, own),
         };
-        // Our own come last, because they include the line that ends OpenMetrics text.
+        // quotum's metrics come last, because they include OpenMetrics' `# EOF` line.
         let text = self.service.metrics.render(format, with_values) + own.as_str();
         ([(header::CONTENT_TYPE, content_type)], text).into_response()
     }

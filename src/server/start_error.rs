@@ -1,35 +1,33 @@
-//! Why a pod did not start, and the exit code that says so.
-//!
-//! Knows the errors of all parts that start. Must not know in which order they do.
+//! Startup errors and their exit codes.
 
 use crate::cluster::JoinError;
 use crate::{BuildError, CallersError, UnknownDeployment};
 
-/// Why a pod did not start.
+/// An error that prevents a pod from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A port is in use or the address is not this machine's.
-    #[error("cannot listen at {at} for the {what}: {source}; free the port or configure another one")]
+    /// A port is in use or the address is not local.
+    #[error("cannot listen at {at} for the {what}: {source}. Free the port or configure another one")]
     Listen { what: &'static str, at: String, source: std::io::Error },
     /// The cluster could not be joined.
     #[error("{0}{cause}", cause = source_of(.0))]
     Join(JoinError),
-    /// The limiter does not take the deployments.
+    /// The limiter rejected the deployments' limits.
     #[error(transparent)]
     Build(#[from] BuildError),
     /// A deployment was configured that the limiter does not know.
     #[error(transparent)]
     Unknown(#[from] UnknownDeployment),
-    /// The limits of callers cannot be held.
+    /// The limiter rejected a per-caller limit.
     #[error(transparent)]
     Callers(#[from] CallersError),
     /// TLS cannot be set up.
     #[error("TLS cannot be set up: {0}")]
     Tls(#[from] rustls::Error),
-    /// The platform's API cannot be asked as configured.
+    /// The platform's API cannot be used for discovery with this configuration.
     #[error("gossip.pods: {0}")]
     Platform(String),
-    /// The operating system refuses something every process needs.
+    /// A basic operating system call failed, such as installing a signal handler or starting a thread.
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }

@@ -1,6 +1,5 @@
-//! Which files a pod reads again while it serves, and what it does with them.
-//!
-//! Knows the settings that name such files. Must not know when they are read: that is `pod::reread`.
+//! The files that a pod reloads while running (keys, callers, certificates and rules), and how each is applied.
+//! `pod::reread` decides when they are read.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use crate::config::{Config, Tls as TlsFiles};
 use crate::envoy::{Provider, Service};
 use crate::pod::reread::{Files, Reread};
 
-/// Returns the files that `config` names, and puts what stands in them now into force.
+/// Returns watchers for the files that `config` refers to, and applies their current contents.
 pub(super) fn files(
     config: &Config,
     cluster: Option<&Arc<Cluster>>,
@@ -43,10 +42,10 @@ pub(super) fn files(
     }
     if let (Some(path), Some(callers)) = (config.proxy.callers_file.clone(), callers.cloned()) {
         let read = path.clone();
-        // Those of the file at startup are logged with the configuration's remarks.
+        // Warnings about the file at startup were already logged with the configuration's warnings.
         let logged = RefCell::new(config.proxy.callers.warnings(&path));
         all.push(Reread::new(
-            "file of callers",
+            "callers file",
             move || Ok(vec![secret_files::read(&read)?]),
             move |found| {
                 let new = config::read_callers(&path, &found.concat())?;
@@ -83,7 +82,7 @@ pub(super) fn files(
     Files::new(all, log)
 }
 
-/// Shows a changed certificate to new connections.
+/// Returns a watcher that applies a changed certificate to new connections.
 fn certificate(pair: Pair, tls: Arc<Tls>) -> Reread {
     let read = pair.clone();
     Reread::new(
@@ -99,9 +98,9 @@ fn certificate(pair: Pair, tls: Arc<Tls>) -> Reread {
 
 fn log(what: &'static str, applied: Result<(), FileError>) {
     match applied {
-        Ok(()) => tracing::info!(event = "file_changed", what, "the {what} changed: the new one is in force"),
+        Ok(()) => tracing::info!(event = "file_changed", what, "the {what} changed and the new version is in use"),
         Err(error) => {
-            tracing::error!(event = "file_refused", what, %error, "the {what} changed and cannot be used: the old one is in force");
+            tracing::error!(event = "file_refused", what, %error, "the {what} changed but the new version is unusable; keeping the previous version");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Who asks, and what of their own limits a request takes.
+//! Identification of callers by API key, and reservation against their per-caller limits.
 //!
-//! Knows whose a credential is, and which limits bind its requests. Must not know how a limit is held over
-//! all pods. The invariants it keeps: who somebody is comes from the credential; a header says so only where the
-//! credential is a gateway's; and a request takes of all its caller's limits or of none.
+//! Invariants: a caller's identity comes from its API key, and identity headers are trusted only with a gateway's key.
+//! A request reserves from all of its caller's limits or from none.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -18,10 +17,10 @@ use crate::layer::parts::{self, Demand, Paid, Payer, Rejected, Shown, Slots};
 use crate::telemetry::Telemetry;
 use crate::{Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
 
-/// Operators are shown so many bytes of a key's hash, which find its line in the file.
+/// Number of bytes of an API key's hash that operators are shown: enough to find its line in the callers file.
 const KEY_SHOWN: usize = 4;
 
-/// The callers that are known, and their limits.
+/// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
     limiter: Limiter,
     telemetry: Arc<Telemetry>,
@@ -33,7 +32,7 @@ pub(crate) struct Callers {
 struct Known {
     templates: Vec<Template>,
     keys: BTreeMap<KeyHash, Key>,
-    /// Every header in which a gateway says for whom it asks.
+    /// All headers that any gateway uses to identify the end user of a request.
     naming: HashSet<HeaderName>,
     limits_tokens: bool,
 }
@@ -43,7 +42,7 @@ struct Template {
     limits: Limits,
 }
 
-/// The limits that each of some callers has.
+/// A per-caller limit: quotas that apply separately to each matching caller.
 struct Limits {
     each: Arc<str>,
     callers: crate::Callers,
@@ -52,23 +51,23 @@ struct Limits {
 
 struct Key {
     known: Arc<callers::Known>,
-    /// Limits of its own.
+    /// Limits set on this API key itself. They replace the `each: key` limit.
     own: Option<Limits>,
 }
 
-/// Who asks, as far as it decides whose part of a limit a request takes.
+/// The caller attributes that decide which class share of a limit a request uses.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Asker {
-    /// The label `class` of the credential; of a gateway's, what its request says.
+    /// The API key's `class` label. A gateway may override it with a request header.
     pub(in crate::server) class: Option<String>,
     pub(in crate::server) is_gateway: bool,
-    /// Whether the callers file lists the credential.
+    /// Whether the API key is in the callers file.
     pub(in crate::server) is_listed: bool,
-    /// What tells it from the others of its class: its credential or, of a gateway's, the user that its request names.
+    /// Distinguishes the caller within its class: the hash of its API key, or the user named in a gateway's request.
     pub(in crate::server) name: Vec<u8>,
 }
 
-/// What a request holds of its caller's limits.
+/// A request's reservations against its caller's limits.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Held {
     pub(in crate::server) asker: Asker,
@@ -78,10 +77,10 @@ pub(in crate::server) struct Held {
 }
 
 impl Callers {
-    /// Returns the callers of a file that was read.
+    /// Creates the callers from a parsed callers file.
     ///
     /// # Errors
-    /// If the limiter cannot hold one of the limits.
+    /// If the limiter rejects one of the limits.
     pub(crate) fn new(
         limiter: Limiter,
         read: &callers::Callers,
@@ -92,10 +91,10 @@ impl Callers {
         Ok(callers)
     }
 
-    /// Knows these from now on, and no others. What was used of a limit stays used.
+    /// Replaces all callers with those of a reloaded file. Usage that was already counted is kept.
     ///
     /// # Errors
-    /// If the limiter cannot hold one of the limits: nothing changed.
+    /// If the limiter rejects one of the limits. Nothing is changed in that case.
     pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), CallersError> {
         let mut templates = Vec::new();
         for template in &read.templates {
@@ -121,22 +120,22 @@ impl Callers {
         Ok(Limits { each: name.into(), callers, slots: Arc::clone(&self.slots) })
     }
 
-    /// Returns whether a request carries the credential of a caller that is known.
+    /// Returns whether a request carries an API key from the callers file.
     pub(in crate::server) fn accept(&self, headers: &HeaderMap) -> bool {
         self.known().find(headers).is_some()
     }
 
-    /// Returns the hash of a request's key if it is known, and the user that the request names if that is a gateway's.
+    /// Returns the hash of a request's API key if it is listed, and the user header if the key belongs to a gateway.
     pub(in crate::server) fn identify<'a>(&self, headers: &'a HeaderMap) -> Option<(KeyHash, Option<&'a HeaderValue>)> {
         let known = self.known();
         let (hash, key) = known.find(headers)?;
         Some((hash, key.known.headers.get(USER).and_then(|header| headers.get(header))))
     }
 
-    /// Reserves in all limits of who asks.
+    /// Reserves from every limit that applies to the request's caller.
     ///
     /// # Errors
-    /// Which limit refused, and what was asked of it; nothing is charged.
+    /// The limit that rejected the request, and the claim made on it. Nothing is charged.
     pub(in crate::server) async fn reserve(
         &self,
         headers: &HeaderMap,
@@ -168,7 +167,7 @@ impl Callers {
         Ok(())
     }
 
-    /// Returns the number of callers, or `usize::MAX` if the only key is a gateway's that names users.
+    /// Returns the number of callers, or `usize::MAX` if the only API key belongs to a gateway that identifies users.
     pub(in crate::server) fn count(&self) -> usize {
         let keys = &self.known().keys;
         let names_users = keys.len() == 1 && keys.values().any(|key| key.known.headers.contains_key(USER));
@@ -190,7 +189,7 @@ impl Callers {
     }
 }
 
-/// How long a response waits for the fleet's figures of its caller.
+/// How long a response may be delayed to fetch its caller's fleet-wide usage.
 const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(50);
 
 fn callers_of(payers: &[Payer]) -> Vec<&Caller> {
@@ -203,15 +202,15 @@ impl Held {
         self.paid.iter().all(Paid::is_current)
     }
 
-    /// Brings [`Held::standings`] up to date with the fleet.
+    /// Fetches the caller's fleet-wide usage, so that [`Held::standings`] is up to date.
     pub(in crate::server) async fn refresh(&self) {
         if !self.payers.is_empty() {
-            // Boxed, because requests without caller limits would carry its memory.
+            // Boxed, so that this future does not enlarge the future of requests without caller limits.
             Box::pin(Caller::refresh_all(&callers_of(&self.payers), FIGURES_WITHIN)).await;
         }
     }
 
-    /// Returns where the caller's limits stand.
+    /// Returns the quota status of each of the caller's limits.
     pub(in crate::server) fn standings(&self) -> Vec<Standing> {
         self.payers.iter().flat_map(|payer| payer.caller.standings()).collect()
     }
@@ -222,26 +221,26 @@ impl Known {
         if self.keys.is_empty() {
             return None;
         }
-        // A hash is looked up, so how long that takes says nothing of a key.
+        // The lookup is by hash, so its timing reveals nothing about valid keys.
         presented(headers).find_map(|presented| {
             let hash: KeyHash = digest(&SHA256, presented).as_ref().try_into().ok()?;
             self.keys.get(&hash).map(|key| (hash, key))
         })
     }
 
-    /// Says whether a request names somebody in a header that its credential may not use.
+    /// Returns whether a request has an identity header that its API key is not allowed to use.
     fn ignores_a_name(&self, found: Option<(KeyHash, &Key)>, headers: &HeaderMap) -> bool {
         let mut named = self.naming.iter().filter(|header| headers.contains_key(*header));
         named.any(|header| !found.is_some_and(|(_, key)| key.known.headers.values().any(|own| own == header)))
     }
 
-    /// Returns the callers whose limits a request takes of: one for each template whose labels it has.
+    /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
     fn payers(&self, (hash, key): (KeyHash, &Key), headers: &HeaderMap, model: &str) -> Vec<Payer> {
         let is_gateway = !key.known.headers.is_empty();
         let label = |name: &String| -> Option<&[u8]> {
             match name.as_str() {
                 MODEL => Some(model.as_bytes()),
-                // A gateway's requests are those of whom it names.
+                // A gateway's requests are charged to the users that it names, not to its own key.
                 KEY => (!is_gateway).then_some(&hash[..]),
                 name => {
                     let named = key.known.headers.get(name).and_then(|header| headers.get(header));
@@ -272,7 +271,8 @@ impl Key {
 }
 
 impl Limits {
-    /// Returns who pays. Operators are shown whose a key is, if the file says so.
+    /// Returns the caller to charge for these label values. Its display name includes the API key's `user` label, if
+    /// set.
     fn payer(&self, labels: &[String], values: &[&[u8]], user: Option<&str>) -> Payer {
         let shown = labels.iter().zip(values).map(|(label, value)| {
             if label != KEY {

@@ -1,7 +1,6 @@
-//! What callers must present, if anything.
+//! The API keys that callers may authenticate with.
 //!
-//! Knows hashes of the credentials. Must not keep the credentials themselves. The invariant it keeps: how long a
-//! comparison takes tells nothing about the right credential.
+//! Invariants: only hashes of the keys are stored, and comparison time reveals nothing about a valid key.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -11,10 +10,10 @@ use axum::http::{HeaderMap, header};
 
 use crate::config::Secret;
 
-/// The accepted credentials.
+/// The set of accepted API keys.
 pub(crate) struct Credentials {
-    /// Two keyed hashes (SipHash) of each: 128 bits under keys no caller knows, so
-    /// that neither a match nor a near miss can be constructed.
+    /// Two keyed hashes (SipHash) of each API key, 128 bits in total. The hash keys are secret, so a caller cannot
+    /// construct a match or a near match.
     hashes: RwLock<Vec<[u64; 2]>>,
     keys: [RandomState; 2],
 }
@@ -33,45 +32,44 @@ impl Credentials {
         credentials
     }
 
-    /// Accepts these from now on, and no others.
+    /// Replaces the accepted API keys.
     pub(crate) fn replace(&self, secrets: &[Secret]) {
         let hashes = secrets.iter().map(|secret| hash(&self.keys, secret.reveal().as_bytes())).collect();
         *self.hashes.write().unwrap_or_else(PoisonError::into_inner) = hashes;
     }
 
-    /// Returns whether there is no credential.
+    /// Returns whether no API key is configured.
     pub(crate) fn is_empty(&self) -> bool {
         self.hashes.read().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// Returns whether the request carries an accepted credential: as bearer, in `x-api-key`, or in `api-key`, where
-    /// Azure's clients write it.
+    /// Returns whether the request carries an accepted API key as a bearer token, in `x-api-key`, or in Azure's
+    /// `api-key`.
     pub(crate) fn accept(&self, headers: &HeaderMap) -> bool {
         presented(headers).any(|presented| self.knows(presented))
     }
 
-    /// Returns the number of credentials.
+    /// Returns the number of API keys.
     pub(crate) fn count(&self) -> usize {
         self.hashes.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Returns a keyed hash of the credential with which a request was accepted.
+    /// Returns a keyed hash of the API key with which a request was authenticated.
     pub(crate) fn caller(&self, headers: &HeaderMap) -> Option<u64> {
-        // A request's only credential must be the accepted one, which saves a second search.
+        // If the request has only one key, it must be the accepted one, so skip the second lookup.
         let has_one = presented(headers).nth(1).is_none();
         let accepted = presented(headers).find(|presented| has_one || self.knows(presented))?;
         Some(self.keys[0].hash_one(accepted))
     }
 
-    /// Returns a number for something else that tells callers apart, such as an address. Other processes have other
-    /// numbers.
+    /// Returns a keyed hash of any other caller identifier, such as an IP address. The hash differs between processes.
     pub(crate) fn hash(&self, who: &impl std::hash::Hash) -> u64 {
         self.keys[1].hash_one(who)
     }
 
     fn knows(&self, presented: &[u8]) -> bool {
         let presented = hash(&self.keys, presented);
-        // Every hash is compared in full, whatever the earlier ones were.
+        // Constant time: every hash is compared in full, even after a match.
         let hashes = self.hashes.read().unwrap_or_else(PoisonError::into_inner);
         let found = hashes.iter().fold(0u64, |found, known| {
             let difference = (known[0] ^ presented[0]) | (known[1] ^ presented[1]);
@@ -81,7 +79,7 @@ impl Credentials {
     }
 }
 
-/// Returns the credentials that a request carries.
+/// Returns the API keys in a request's headers.
 pub(in crate::server) fn presented(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| {
         let (scheme, credential) = value.as_bytes().split_at_checked(7)?;
@@ -101,7 +99,7 @@ mod tests {
     use axum::http::HeaderValue;
 
     #[test]
-    fn bearer_and_api_key_are_both_read() {
+    fn key_is_read_from_bearer_and_api_key_headers() {
         let credentials = Credentials::new(&[Secret::new("one"), Secret::new("two")]);
         let with = |name: &'static str, value: &'static str| {
             let mut headers = HeaderMap::new();

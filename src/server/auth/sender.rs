@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The caller that sent a request.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) struct Sender {
-    /// A keyed hash of its credential, of the user that its gateway names or, in an open proxy, of its address.
+    /// A keyed hash of the API key, of the user named by a gateway or, if the proxy requires no key, of the IP address.
     pub(in crate::server) id: u64,
-    /// Whether the proxy has no other caller. Its rate limit responses then apply to the whole fleet.
+    /// Whether this is the proxy's only caller. If so, an upstream's 429 to this caller pauses the whole fleet.
     pub(in crate::server) is_only_caller: bool,
 }
 
-/// Tracks whether all requests to an open proxy have come from one address.
+/// Tracks whether all requests to a proxy without authentication have come from one IP address.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Addresses(AtomicU64);
 

@@ -1,8 +1,8 @@
 //! Max-min fair sharing of a bounded resource, such as body memory, between tenants.
 //!
-//! One tenant alone can use all of it but a small headroom. When it is full, a request takes the place of the newest
-//! requests of a tenant that holds more than its own tenant then would. Credentials are compared first and then the users
-//! of one gateway, so naming more users does not enlarge a gateway's share.
+//! A single tenant can use all of it except a small headroom. When the budget is full, a new request evicts the newest
+//! requests of a tenant that holds more than the new request's tenant would. Usage is compared by API key first and
+//! then by user within a gateway, so a gateway cannot enlarge its share by naming more users.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,39 +12,40 @@ use tokio::sync::Notify;
 
 use crate::layer::parts::Turns;
 
-/// The heaviest tenant leaves one part in so many free, so that others' small requests need not evict anything.
+/// The heaviest tenant must leave `1 / HEADROOM` of the capacity free, so that small requests from other tenants need
+/// no eviction.
 const HEADROOM: usize = 64;
 
-/// The owner of a request: hashes of its credential or address, and of the user that a gateway names.
+/// The owner of a request: hashes of its API key or IP address, and of the user named by a gateway.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::server) struct Tenant {
     pub(in crate::server) credential: u64,
     pub(in crate::server) user: u64,
 }
 
-/// The budget has no room for this tenant.
+/// Error returned when the tenant's share of the budget is exhausted.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::server) struct Full;
 
-/// A bounded amount.
+/// A resource with a fixed capacity that is shared fairly between tenants.
 #[derive(Debug)]
 pub(in crate::server) struct Budget {
     capacity: usize,
     state: Mutex<State>,
     next_id: AtomicU64,
-    /// Notified when an amount is returned.
+    /// Notified when a lease is dropped.
     released: Notify,
 }
 
-/// A lease's tenant and its number, which grows with time.
+/// A lease's tenant and sequence number. Newer leases have higher numbers.
 type Key = (Tenant, u64);
 
 #[derive(Debug, Default)]
 struct State {
     /// The sum of `leases`. It never exceeds the capacity.
     promised: usize,
-    /// What is in use: with evicted leases until they are dropped, and without those that wait for that. It never
-    /// exceeds the capacity either.
+    /// The amount actually in use. It includes evicted leases until they are dropped, and excludes leases that are
+    /// waiting for that. It never exceeds the capacity.
     used: usize,
     /// The leases that were not evicted.
     leases: BTreeMap<Key, Entry>,
@@ -73,13 +74,14 @@ impl Budget {
         Arc::new(Self { capacity, state: Mutex::default(), next_id: AtomicU64::new(0), released: Notify::new() })
     }
 
-    /// Returns an empty lease. `evicted` is notified if its request has to end for another tenant's.
+    /// Returns an empty lease. `evicted` is notified if the request must be aborted to free capacity for another
+    /// tenant.
     pub(in crate::server) fn lease(self: &Arc<Self>, tenant: Tenant, evicted: Arc<Notify>) -> Lease {
         let key = (tenant, self.next_id.fetch_add(1, Ordering::Relaxed));
         Lease { budget: Arc::clone(self), key, used: 0, evicted }
     }
 
-    /// Returns the turns at blocking threads that a tenant's requests share for as long as it has a lease.
+    /// Returns the limit on concurrent blocking tasks that a tenant's requests share, or `None` if it has no lease.
     pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<Turns> {
         let mut state = self.state();
         state.tenants.contains_key(&tenant).then(|| state.turns.entry(tenant).or_default().clone())
@@ -91,7 +93,8 @@ impl Budget {
 }
 
 impl Lease {
-    /// Grows to `amount`, or to the whole budget if that is less. Waits until evicted requests have returned theirs.
+    /// Grows the lease to `amount`, capped at the capacity. Waits until any evicted requests have released their
+    /// leases.
     pub(in crate::server) async fn grow_to(&mut self, amount: usize) -> Result<(), Full> {
         let (budget, amount) = (&*self.budget, amount.min(self.budget.capacity));
         if amount <= self.used {
@@ -133,7 +136,7 @@ impl Drop for Lease {
 }
 
 impl State {
-    /// Replaces a lease's entry by a larger one, and evicts what that takes. After an error nothing has changed.
+    /// Replaces a lease's entry with a larger one, evicting other leases if needed. On error, nothing is changed.
     fn promise(&mut self, key: Key, entry: Entry, capacity: usize) -> Result<(), Full> {
         let (tenant, amount) = (key.0, entry.amount);
         let mut removed: Vec<(Key, Entry)> = self.remove(key).map(|before| (key, before)).into_iter().collect();
@@ -154,7 +157,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the newest lease of the heaviest tenant that holds more than `tenant` would with `amount`.
+    /// Picks the lease to evict: the newest one of the heaviest tenant, if that holds more than `tenant` would with
+    /// `amount` added.
     fn victim(&self, tenant: Tenant, amount: usize) -> Option<Key> {
         let heaviest_user = |credential| {
             let users = Tenant { credential, user: 0 }..=Tenant { credential, user: u64::MAX };
@@ -210,13 +214,13 @@ mod tests {
         budget.lease(Tenant { credential, user }, Arc::default())
     }
 
-    /// Takes leases of 10 until one is refused or has to wait.
+    /// Takes leases of 10 until one is rejected or has to wait.
     fn fill(budget: &Arc<Budget>, tenant: impl Fn(u64) -> (u64, u64)) -> Vec<Lease> {
         let leases = (0..).map(tenant).map(|(credential, user)| lease(budget, credential, user));
         leases.map_while(|mut lease| (poll(lease.grow_to(10)) == Poll::Ready(Ok(()))).then_some(lease)).collect()
     }
 
-    /// Drops the leases that were evicted and returns how many they were.
+    /// Drops the evicted leases and returns their number.
     fn end_evicted(leases: &mut Vec<Lease>) -> usize {
         let before = leases.len();
         leases.retain(|lease| poll(lease.evicted.notified()).is_pending());
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn one_tenant_gets_all_but_the_headroom_and_a_small_request_evicts_nothing() {
+    fn one_tenant_gets_all_but_the_headroom() {
         let budget = Budget::new(640);
         let mut heavy = fill(&budget, |_| (1, 0));
         assert_eq!(heavy.len(), 63);
@@ -235,22 +239,22 @@ mod tests {
     }
 
     #[test]
-    fn a_large_request_waits_for_the_newest_ones_of_the_heaviest_tenant_to_end() {
+    fn large_request_evicts_newest_leases_of_heaviest_tenant() {
         let budget = Budget::new(640);
         let mut heavy = fill(&budget, |_| (1, 0));
-        assert_eq!(poll(lease(&budget, 2, 0).grow_to(400)), Poll::Ready(Err(Full)), "more than its half");
+        assert_eq!(poll(lease(&budget, 2, 0).grow_to(400)), Poll::Ready(Err(Full)), "exceeds its fair half");
         assert_eq!(end_evicted(&mut heavy), 0);
         let mut light = lease(&budget, 2, 0);
         let mut growing = pin!(light.grow_to(100));
         assert!(poll(growing.as_mut()).is_pending());
         assert_eq!(end_evicted(&mut heavy), 9);
         assert_eq!(heavy.last().unwrap().key.1, 53);
-        assert!(fill(&budget, |_| (1, 0)).is_empty(), "what was freed is promised");
+        assert!(fill(&budget, |_| (1, 0)).is_empty(), "the freed capacity is promised to the waiting lease");
         assert_eq!(poll(growing), Poll::Ready(Ok(())));
     }
 
     #[test]
-    fn users_of_a_gateway_share_its_part() {
+    fn gateway_users_split_the_gateways_share() {
         let budget = Budget::new(640);
         let mut of_one_user = fill(&budget, |_| (1, 7));
         assert!(poll(lease(&budget, 1, 8).grow_to(100)).is_pending());
@@ -264,7 +268,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_more_than_the_capacity_is_used_and_all_comes_back(
+        fn usage_stays_within_capacity_and_is_fully_released(
             steps in prop::collection::vec((0..8_usize, 0..3_u64, 0..2_u64, 0..700_usize, any::<bool>()), 0..60),
         ) {
             let budget = Budget::new(640);

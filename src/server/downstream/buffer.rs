@@ -1,7 +1,7 @@
-//! Memory of one request body, which stays charged to its lease until the last slice of it is dropped.
+//! Buffer for one request body. Its memory stays charged to its lease until the last slice of it is dropped.
 //!
-//! Large bodies are mapped from the operating system and returned to it. The allocator would copy them as they grow, and
-//! keep their memory in each thread's arena after they are freed.
+//! Large bodies use an anonymous memory mapping, which goes back to the operating system when dropped. The allocator
+//! would copy them as they grow, and keep their memory in per-thread arenas after they are freed.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use memmap2::{MmapMut, MmapOptions};
 use super::budget::Lease;
 use crate::layer::parts::MAX_INLINE;
 
-/// The longest body on the heap, where it costs no system calls.
+/// Largest body that is stored on the heap, which avoids the system calls of a mapping.
 const MAX_HEAP_BODY: usize = 128 << 10;
 
-/// How many bytes of bodies may be on the heap before only short ones are put there.
+/// Once bodies take this many bytes of heap in total, only those up to `MAX_INLINE` are stored on the heap.
 const MAX_HEAP: usize = 16 << 20;
 
 static ON_HEAP: AtomicUsize = AtomicUsize::new(0);
@@ -25,11 +25,11 @@ static ON_HEAP: AtomicUsize = AtomicUsize::new(0);
 #[derive(Debug)]
 pub(in crate::server) struct Buffer {
     heap: Vec<u8>,
-    /// The mapping that is used instead, and how much of it is filled.
+    /// The memory mapping used instead of `heap` for a large body, and the number of bytes written to it.
     mapped: Option<(MmapMut, usize)>,
-    /// The length that was announced, or 0.
+    /// The declared content length, or 0 if unknown.
     announced: usize,
-    /// The length that the body can reach.
+    /// The maximum length of the body.
     most: usize,
     /// The last field, so that it is dropped after the memory.
     pub(in crate::server) lease: Lease,
@@ -40,10 +40,10 @@ impl Buffer {
         Self { heap: Vec::new(), mapped: None, announced, most, lease }
     }
 
-    /// Appends a piece.
+    /// Appends a chunk.
     ///
     /// # Errors
-    /// If the system has no memory, or the body becomes longer than was announced.
+    /// If the system is out of memory, or the body exceeds its declared length.
     pub(in crate::server) fn push(&mut self, piece: &[u8]) -> io::Result<()> {
         if self.mapped.is_none() {
             let length = self.announced.max(self.heap.len() + piece.len());
@@ -78,7 +78,7 @@ impl Buffer {
         self.mapped.as_mut().map_or(&mut self.heap, |(map, filled)| &mut map[..*filled])
     }
 
-    /// Returns the body without a copy. The buffer can be changed again once all slices of it are dropped.
+    /// Returns the body without copying. The buffer becomes mutable again once all slices of it are dropped.
     pub(in crate::server) fn share(self: &Arc<Self>) -> Bytes {
         struct Shared(Arc<Buffer>);
 

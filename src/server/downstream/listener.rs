@@ -1,7 +1,6 @@
-//! Listening: where, how many, and until when.
+//! Binding of ports, and the accept loop.
 //!
-//! Knows addresses and how many connections there are. Must not know what is spoken on them. The invariants it keeps:
-//! an address that cannot be used is an error that names it, and there are never more connections than the bound.
+//! Invariants: a bind error names the address, and the number of open connections never exceeds the configured maximum.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,25 +20,24 @@ use super::socket::say_at_once;
 use crate::cluster::log_throttle::Complaints;
 use crate::config::Listen;
 
-/// How long to wait when the operating system has no connection to give, mostly because
-/// the process may open no more files.
+/// Delay before retrying after `accept` fails, usually because the process has run out of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
 
-/// After how long without a packet TCP asks whether a caller is still there, and how often it asks again.
+/// TCP keep-alive: idle time before the first probe, and the interval between probes.
 const ALIVE_AFTER: Duration = Duration::from_secs(60);
 const ALIVE_EVERY: Duration = Duration::from_secs(15);
 
-/// The answer to a connection that is one too many. A load balancer then goes to another pod.
+/// The response to a connection over the limit. It makes a load balancer try another pod.
 const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n\
-content-length: 146\r\nconnection: close\r\n\r\n{\"error\":{\"message\":\"This pod serves as many connections as it \
-may; try again.\",\"type\":\"server_error\",\"param\":null,\"code\":\"too_many_connections\"}}";
+content-length: 142\r\nconnection: close\r\n\r\n{\"error\":{\"message\":\"This pod has reached its connection \
+limit. Try again.\",\"type\":\"server_error\",\"param\":null,\"code\":\"too_many_connections\"}}";
 
-/// Where connections come from: a port of this machine, or of a simulated one.
+/// A source of incoming connections: a TCP port or a simulated one.
 pub trait Listener: Send + 'static {
     /// A caller's connection.
     type Stream: Stream;
 
-    /// Returns the next connection and who made it.
+    /// Returns the next connection and its remote address.
     ///
     /// # Cancel safety
     /// Dropping the future loses no connection.
@@ -51,10 +49,10 @@ impl Listener for TcpListener {
 
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
         let (io, from) = Self::accept(self).await?;
-        // Small answers should not wait for acknowledgements. An error is ignored, because they are only slower then.
+        // Disable Nagle's algorithm so that small responses are not delayed. A failure only costs latency, so ignore
+        // it.
         let _ = io.set_nodelay(true);
-        // A caller may wait ten minutes for an answer, and network gateways forget connections that are silent for
-        // four.
+        // A response may take ten minutes, and NAT gateways drop connections that are idle for four.
         let alive = TcpKeepalive::new().with_time(ALIVE_AFTER).with_interval(ALIVE_EVERY);
         let _ = SockRef::from(&io).set_tcp_keepalive(&alive);
         Ok((io, from))
@@ -64,13 +62,13 @@ impl Listener for TcpListener {
 /// Binds a port.
 ///
 /// # Errors
-/// If it is in use, or the address is not this machine's.
+/// If the port is in use or the address is not local.
 pub(in crate::server) async fn bind(listen: Listen) -> io::Result<TcpListener> {
     match listen {
         Listen::At(at) => bind_at(at).await,
         Listen::Everywhere(port) => match bind_at((Ipv6Addr::UNSPECIFIED, port).into()).await {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                // A machine without IPv6.
+                // Fall back to IPv4 on a machine without IPv6.
                 bind_at((Ipv4Addr::UNSPECIFIED, port).into()).await
             }
             bound => bound,
@@ -78,19 +76,19 @@ pub(in crate::server) async fn bind(listen: Listen) -> io::Result<TcpListener> {
     }
 }
 
-/// Binds an address, with as long a queue of new connections as the system allows.
+/// Binds an address with the largest listen backlog that the system allows.
 ///
-/// tokio's queue holds 128. The system drops a connection that finds it full, and the caller tries again a second later.
+/// tokio's default backlog is 128. When it is full, the system drops new connections and callers retry a second later.
 ///
 /// # Errors
-/// If the port is in use, or the address is not this machine's.
+/// If the port is in use or the address is not local.
 pub async fn bind_at(at: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(at).await?;
     SockRef::from(&listener).listen(i32::MAX)?;
     Ok(listener)
 }
 
-/// Returns the address as an error names it.
+/// Formats the address for error messages.
 pub(in crate::server) fn name(listen: Listen) -> String {
     match listen {
         Listen::At(at) => at.to_string(),
@@ -98,7 +96,7 @@ pub(in crate::server) fn name(listen: Listen) -> String {
     }
 }
 
-/// Serves until `stop` turns true, then lets the requests in flight end.
+/// Accepts connections until `stop` becomes true, then waits for requests in flight to finish.
 pub(in crate::server) async fn serve(
     mut listener: impl Listener,
     endpoints: impl Into<Endpoints>,
@@ -123,7 +121,7 @@ pub(in crate::server) async fn serve(
                             event,
                             bound,
                             times,
-                            "connections are refused: there are max_connections of them; counted, and said once a minute"
+                            "rejecting new connections: max_connections reached (logged at most once a minute)"
                         );
                     }
                     door.telemetry.turned_away("connections");
@@ -136,7 +134,7 @@ pub(in crate::server) async fn serve(
                 Err(error) => {
                     if let Some(times) = complaints.note("accept", Instant::now()) {
                         let event = "accept_failed";
-                        tracing::error!(event, %error, times, "a connection could not be accepted; said once a minute");
+                        tracing::error!(event, %error, times, "a connection could not be accepted (logged at most once a minute)");
                     }
                     tokio::time::sleep(ACCEPT_AGAIN).await;
                 }
@@ -148,15 +146,14 @@ pub(in crate::server) async fn serve(
     Ok(())
 }
 
-/// Refuses a connection without waiting. With TLS it is closed without a word, because a word would need a handshake
-/// first.
+/// Rejects a connection without blocking. On a TLS port it is just closed, because a response would need a handshake.
 fn refuse(mut io: impl Stream, has_tls: bool) {
     if !has_tls {
         say_at_once(&mut io, FULL);
     }
 }
 
-/// Returns whether the caller gave up before its connection was accepted.
+/// Returns whether an `accept` error only means that the caller disconnected first.
 fn is_callers(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)

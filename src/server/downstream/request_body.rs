@@ -1,6 +1,6 @@
-//! Receiving of request bodies within `max_body`, and within each tenant's share of `max_bodies` and of the upload slots.
+//! Reading of request bodies, within `max_body` and within each tenant's share of `max_bodies` and of the upload slots.
 //!
-//! A caller that is rejected gets its response even if it was still sending.
+//! A rejected caller receives its error response even if it is still sending.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,30 +20,30 @@ use crate::layer::Family;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{LARGE, MAX_INLINE, Turns, encoding, offload};
 
-/// After how long an unfinished HTTP/1 upload needs a slot.
+/// An HTTP/1 upload that is still unfinished after this long needs an upload slot.
 const SLOW_UPLOAD: Duration = Duration::from_millis(100);
 
-/// How long a caller whose response was already sent may pause before the rest of its body is no longer read.
+/// Idle timeout for draining a request body after its error response has been sent.
 const DRAIN_IDLE: Duration = Duration::from_secs(2);
 
-/// About how far a connection's read buffer grows with the body that it receives.
+/// Approximate maximum size of a connection's read buffer, which grows with the body being received.
 const READ_BUFFER: usize = 128 << 10;
 
-/// How many edited copies of an outline a request holds at most.
+/// Maximum number of edited copies of the outline (the body without its long values) that a request holds.
 const OUTLINE_COPIES: usize = 4;
 
-/// The bounds of all requests' bodies.
+/// Reads request bodies, enforcing the size limit and the shared memory and upload budgets.
 #[derive(Debug)]
 pub(in crate::server) struct Intake {
     max_body: usize,
-    /// How long the rest of a rejected request is read, and how long a request waits for evicted ones to end.
+    /// Time limit for draining a rejected request's body, and for waiting until evicted requests release their memory.
     patience: Duration,
     memory: Arc<Budget>,
-    /// Slow uploads may take three quarters of the connections.
+    /// Slots for slow uploads, which may occupy 75% of the connections.
     uploads: Arc<Budget>,
 }
 
-/// One request's use of the [`Intake`].
+/// One request's handle to the [`Intake`].
 pub(in crate::server) struct Ticket<'a> {
     intake: &'a Intake,
     tenant: Tenant,
@@ -65,15 +65,16 @@ impl Intake {
         Ticket { intake: self, tenant, evicted: Arc::default() }
     }
 
-    /// Returns a tenant's turns at blocking threads.
+    /// Returns the limit on concurrent blocking tasks that a tenant's requests share.
     pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<Turns> {
         self.memory.turns(tenant)
     }
 
-    /// Returns the response to a rejected request, and reads the rest of its body. If the connection were closed while
-    /// the caller still writes, the caller would not get the response; with some callers an HTTP/2 stream does the same.
+    /// Returns the response to a rejected request, and drains the rest of its body. Closing the connection while the
+    /// caller is still writing would lose the response, and some clients also lose it if an HTTP/2 stream is reset.
     ///
-    /// A body that has no room is rejected at once, so that its caller can stop sending.
+    /// A 503, or a 413 on HTTP/1, is returned immediately and the body is drained in the background, so that the caller
+    /// can stop sending.
     pub(in crate::server) async fn reject(
         &self,
         head: &Parts,
@@ -103,11 +104,10 @@ impl Intake {
         timeout(self.patience, lease.grow_to(bytes)).await.unwrap_or(Err(Full)).map_err(|Full| too_many_bodies())
     }
 
-    /// Charges a body of this length.
+    /// Charges a body of this length to the memory budget, or rejects it if it exceeds `max_body`.
     async fn charge_body(&self, lease: &mut Lease, length: usize) -> Result<(), Refusal> {
         if length > self.max_body {
-            let message =
-                format!("The request's body is larger than {} bytes, the most this proxy takes.", self.max_body);
+            let message = format!("The request body exceeds this proxy's limit of {} bytes.", self.max_body);
             return Err(Refusal::invalid(StatusCode::PAYLOAD_TOO_LARGE, message, None, Some("request_too_large")));
         }
         let read_buffer = if length > MAX_INLINE { length.min(READ_BUFFER) } else { 0 };
@@ -117,16 +117,16 @@ impl Intake {
 }
 
 impl Ticket<'_> {
-    /// Resolves when the request has to end because a lighter tenant needs its memory.
+    /// Resolves when the request is evicted because a tenant that uses less memory needs the space.
     pub(in crate::server) async fn evicted(&self) -> Refusal {
         self.evicted.notified().await;
         too_many_bodies()
     }
 
-    /// Returns the whole body of the request, and leaves `body` empty.
+    /// Reads the whole request body, leaving `body` empty.
     ///
     /// # Errors
-    /// If the body is compressed, too large, too slow or broken off, or if its tenant's share has no room for it.
+    /// If the body is compressed, too large, too slow or truncated, or does not fit in its tenant's share of memory.
     pub(in crate::server) async fn read(&self, head: &Parts, body: &mut Body) -> Result<Buffer, Refusal> {
         if let Some(encoding) = encoding(&head.headers) {
             return Err(refusal::encoded(encoding));
@@ -136,7 +136,7 @@ impl Ticket<'_> {
             received = self.receive(head, body) => Ok(received?),
             refusal = self.lose_slot(), if head.version < Version::HTTP_2 => Err(refusal),
         };
-        // An upload without a slot is not drained, so that its connection is free at once.
+        // Drop the body instead of draining it, so that an upload without a slot frees its connection immediately.
         *body = Body::empty();
         read
     }
@@ -160,7 +160,8 @@ impl Ticket<'_> {
         Ok(buffer)
     }
 
-    /// Takes an upload slot once the upload is slow. Resolves if there is none, or if a lighter tenant needs it.
+    /// Takes an upload slot once the upload counts as slow. Resolves with an error response if no slot is free, or if
+    /// the slot is evicted for a tenant that holds fewer.
     async fn lose_slot(&self) -> Refusal {
         sleep(SLOW_UPLOAD).await;
         let evicted = Arc::<Notify>::default();
@@ -168,8 +169,8 @@ impl Ticket<'_> {
         if slot.grow_to(1).await.is_ok() {
             evicted.notified().await;
         }
-        let message = "This pod has no room for more unfinished uploads of this caller (proxy.max_connections). Send \
-                       fewer requests at a time, or try again.";
+        let message = "This caller has too many unfinished uploads on this pod (proxy.max_connections). Send fewer \
+             requests at a time, or try again.";
         let mut refusal = unavailable(message, "too_many_connections");
         refusal.headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         refusal
@@ -188,7 +189,8 @@ impl Ticket<'_> {
         Box::pin(offload(length, self.intake.turns(self.tenant), || parse(buffer))).await.ok_or_else(too_many_bodies)
     }
 
-    /// Charges the copies of an outline that is unusually long, such as that of a form with hundreds of parts.
+    /// Charges the memory for copies of an unusually long outline, such as that of a multipart form with hundreds of
+    /// parts.
     pub(in crate::server) async fn charge_outline(&self, outline: &Bytes) -> Result<Option<Lease>, Refusal> {
         if outline.len() <= 2 * MAX_INLINE {
             return Ok(None);
@@ -199,7 +201,7 @@ impl Ticket<'_> {
     }
 }
 
-/// Reads and drops about `left` bytes of a body at most, until it ends or pauses for `idle`.
+/// Discards up to about `left` bytes of a body. Stops early if it ends or stalls for `idle`.
 async fn drain(mut body: Body, mut left: usize, idle: Duration) {
     while left > 0
         && let Ok(Some(Ok(frame))) = timeout(idle, body.frame()).await
@@ -209,8 +211,8 @@ async fn drain(mut body: Body, mut left: usize, idle: Duration) {
 }
 
 fn too_many_bodies() -> Refusal {
-    let message = "This pod has no room for more request bodies of this caller (proxy.max_bodies). Send fewer large \
-                   requests at a time, or try again.";
+    let message = "This caller's request bodies exceed its share of this pod's memory (proxy.max_bodies). Send fewer large \
+         requests at a time, or try again.";
     unavailable(message, "too_many_bodies")
 }
 
@@ -220,12 +222,12 @@ fn unavailable(message: &'static str, code: &'static str) -> Refusal {
     refusal
 }
 
-/// Returns the refusal of a request whose body did not come to its end.
+/// Returns the error response for a request body that timed out or was truncated.
 fn broken(error: &axum::Error) -> Refusal {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     if causes.any(|error| error.is::<SlowSender>()) {
-        let message = "The request's body did not come in time.";
+        let message = "The request body was not received in time.";
         return Refusal::invalid(StatusCode::REQUEST_TIMEOUT, message, None, Some("request_timeout"));
     }
-    Refusal::invalid(StatusCode::BAD_REQUEST, "The request's body broke off.", None, None)
+    Refusal::invalid(StatusCode::BAD_REQUEST, "The request body ended unexpectedly.", None, None)
 }

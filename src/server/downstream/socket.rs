@@ -1,6 +1,4 @@
-//! The bytes of a caller's connection, from a port of this machine or of a simulated one.
-//!
-//! Must not know what is spoken on it.
+//! Abstraction over a caller's byte stream: a TCP socket or a simulated one.
 
 use std::io;
 use std::pin::Pin;
@@ -9,15 +7,15 @@ use std::task::{Context, Waker};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// A caller's connection, on which nothing was spoken yet.
+/// A newly accepted connection, before any TLS or HTTP.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
-    /// Returns the first byte that comes without taking it from the stream; `None` at the end.
+    /// Peeks at the first byte without consuming it. Returns `None` at EOF.
     fn first(&mut self) -> impl Future<Output = io::Result<Option<u8>>> + Send;
 
-    /// Returns the connection as one of the runtime that was entered.
+    /// Registers the connection with the current tokio runtime.
     ///
     /// # Errors
-    /// If that runtime cannot watch it.
+    /// If the runtime cannot register it.
     fn moved_here(self) -> io::Result<Self>
     where
         Self: Sized,
@@ -38,7 +36,7 @@ impl Stream for TcpStream {
     }
 }
 
-/// Writes what can be written without waiting.
+/// Best-effort write: sends as much as is possible without blocking.
 pub(in crate::server) fn say_at_once(io: &mut impl Stream, words: &[u8]) {
     let _ = Pin::new(io).poll_write(&mut Context::from_waker(Waker::noop()), words);
 }

@@ -1,7 +1,6 @@
-//! TLS, on the listening ports and to an xDS server. Upstreams are in `trust`.
+//! TLS for the listening ports and for the connection to an xDS server. TLS to upstreams is in `upstream::tls`.
 //!
-//! Knows rustls, with ring. Must not know what is spoken inside, or in which files certificates are. The invariant it
-//! keeps: a new certificate counts for new connections, and the others go on.
+//! Invariant: a reloaded certificate applies to new connections and does not affect existing ones.
 
 use std::fmt;
 use std::io;
@@ -20,14 +19,14 @@ use tokio_rustls::server::TlsStream;
 
 use super::socket::{Stream, say_at_once};
 
-/// The first byte of every TLS connection: a record of the handshake (RFC 8446, 5.1).
+/// The first byte of every TLS connection: the handshake record type (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 0x16;
 
-/// The answer to a caller that speaks plain HTTP on a port with TLS.
-const NOT_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 42\r\n\
-connection: close\r\n\r\nThis port speaks TLS: use https, not http\n";
+/// The response to a plain HTTP request on a TLS port.
+const NOT_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 45\r\n\
+connection: close\r\n\r\nThis port requires TLS. Use https, not http.\n";
 
-/// The certificate that callers are shown, and who vouches for them if they must show one, too.
+/// Server TLS settings: the certificate, and the CAs for verifying client certificates if those are required.
 pub(crate) struct Tls {
     config: RwLock<Arc<ServerConfig>>,
     authorities: Vec<CertificateDer<'static>>,
@@ -48,10 +47,10 @@ impl Tls {
         Self::asking(certified, Vec::new())
     }
 
-    /// As [`Tls::new`]; if there are authorities, callers must show a certificate of one.
+    /// Like [`Tls::new`], but requires a client certificate issued by one of `authorities`, unless that list is empty.
     ///
     /// # Errors
-    /// As [`Tls::new`], and if one of them cannot be an authority.
+    /// As [`Tls::new`], and if one of the certificates is not a valid CA.
     pub(crate) fn asking(
         certified: Arc<CertifiedKey>,
         authorities: Vec<CertificateDer<'static>>,
@@ -59,31 +58,31 @@ impl Tls {
         Ok(Self { config: RwLock::new(server(certified, &authorities)?), authorities, client_name: None })
     }
 
-    /// Accepts only callers whose certificate is valid for this name, if there is one.
+    /// Requires client certificates to be valid for `client_name`, if it is set.
     pub(crate) fn requiring(self, client_name: Option<ServerName<'static>>) -> Self {
         Self { client_name, ..self }
     }
 
-    /// Shows this certificate to new connections from now on.
+    /// Replaces the certificate for new connections.
     ///
     /// # Errors
-    /// As [`Tls::new`]; the old one stays.
+    /// As [`Tls::new`]. The old certificate stays in use.
     pub(crate) fn replace(&self, certified: Arc<CertifiedKey>) -> Result<(), Error> {
         let config = server(certified, &self.authorities)?;
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = config;
         Ok(())
     }
 
-    /// Returns the connection once both sides agree.
+    /// Performs the TLS handshake.
     ///
     /// # Errors
-    /// If the caller hung up, or does not speak TLS as we do.
+    /// If the caller disconnects or the handshake fails.
     pub(in crate::server) async fn accept<I: Stream>(&self, mut io: I) -> io::Result<TlsStream<I>> {
         if io.first().await?.is_some_and(|first| first != HANDSHAKE) {
             say_at_once(&mut io, NOT_TLS);
-            // If these bytes stayed unread, closing would reset the connection, and the caller would lose the answer.
+            // Closing with unread bytes would reset the connection, and the caller would lose the response.
             discard_at_once(&mut io);
-            return Err(io::Error::other("the caller speaks something else"));
+            return Err(io::Error::other("the client did not start a TLS handshake"));
         }
         let config = self.config.read().unwrap_or_else(PoisonError::into_inner).clone();
         let stream = TlsAcceptor::from(config).accept(io).await?;
@@ -96,7 +95,7 @@ impl Tls {
     }
 }
 
-/// Reads what can be read without waiting.
+/// Discards whatever can be read without blocking.
 fn discard_at_once(io: &mut impl Stream) {
     let mut bytes = [0; 4_096];
     let mut cx = Context::from_waker(Waker::noop());
@@ -129,11 +128,11 @@ fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, Error
     Ok(roots)
 }
 
-/// Returns the TLS settings for a server that one of these authorities vouches for, or a public one if there are none. This side
-/// shows its certificate, if it has one.
+/// Returns client TLS settings that trust `authorities`, or the public roots if it is empty. `own` is the optional
+/// client certificate.
 ///
 /// # Errors
-/// If rustls cannot offer its default protocol versions with ring, or one of these cannot be an authority.
+/// If rustls cannot offer its default protocol versions with ring, or one of the certificates is not a valid CA.
 pub(in crate::server) fn mutual(
     authorities: &[CertificateDer<'static>],
     own: Option<Arc<CertifiedKey>>,

@@ -1,7 +1,7 @@
-//! The threads that serve the proxy's callers, each with a runtime of its own.
+//! Worker threads for the proxy's connections, each with its own single-threaded runtime (docs/decisions/0051).
 //!
-//! Knows that a request which stays on one thread wakes no other, and that its thread's other connections wait while it runs. Must not
-//! know what is asked. The invariant it keeps: a thread runs for as long as it has a connection (docs/decisions/0051).
+//! A request that stays on one thread causes no cross-thread wake-ups, but it blocks that thread's other connections
+//! while it runs. Invariant: a thread keeps running as long as it has a connection.
 
 use std::io;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use tokio::task::JoinSet;
 
 use super::connection::Endpoints;
 
-/// The most threads. Each keeps connections of its own to every upstream, and a pod without a limit on its CPU sees all cores
-/// of its node.
+/// Maximum number of threads. Each has its own connections to every upstream, and a pod without a CPU limit sees all
+/// cores of its node.
 const MOST: usize = 16;
 
-/// The largest body that a thread reads itself: that takes less than a millisecond for ordinary text.
+/// Largest body that is handled on a worker thread. Parsing this much ordinary text takes less than a millisecond.
 const LARGE: u64 = 256 << 10;
 
-/// The threads of a port. Without any, the runtime that accepts a connection serves it.
+/// The worker threads of a port. If there are none, connections are served on the runtime that accepts them.
 #[derive(Clone, Debug, Default)]
 pub(in crate::server) struct Threads(Arc<[Arc<Thread>]>);
 
-/// One thread. Each of its connections holds it, and it ends when it is dropped.
+/// One worker thread. Each of its connections holds a reference, and the thread exits when the last one is dropped.
 #[derive(Debug)]
 pub(in crate::server) struct Thread {
     pub(in crate::server) runtime: Handle,
@@ -34,19 +34,19 @@ pub(in crate::server) struct Thread {
 }
 
 impl Threads {
-    /// Starts one for each thread of the runtime that calls this.
+    /// Starts as many threads as the current runtime has workers, up to the maximum.
     pub(in crate::server) fn start() -> io::Result<Self> {
         let count = Handle::current().metrics().num_workers().min(MOST);
         (0..count).map(|_| Thread::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
     }
 
-    /// Returns the one that has the fewest connections.
+    /// Returns the thread with the fewest connections.
     pub(in crate::server) fn least_busy(&self) -> Option<Arc<Thread>> {
         self.0.iter().min_by_key(|thread| Arc::strong_count(thread)).cloned()
     }
 
-    /// Returns endpoints that leave each request whose body may be large to the runtime that calls this, so that it holds up no
-    /// other connection.
+    /// Wraps `endpoints` so that requests with a large or unknown body size run on the current (shared) runtime, where
+    /// they do not block a worker's other connections.
     pub(in crate::server) fn spared(&self, endpoints: Endpoints) -> Endpoints {
         if self.0.is_empty() {
             return endpoints;
@@ -56,7 +56,7 @@ impl Threads {
             if request.body().size_hint().upper().is_some_and(|bytes| bytes <= LARGE) {
                 return endpoints.answer(request, from);
             }
-            // The set ends its task when it is dropped, which is when the caller hangs up.
+            // Dropping the set aborts the task, so the request is cancelled when the caller disconnects.
             let mut task = JoinSet::new();
             task.spawn_on(endpoints.answer(request, from), &shared);
             Box::pin(async move {
@@ -71,13 +71,14 @@ impl Thread {
     fn start() -> io::Result<Self> {
         let (runs, ended) = oneshot::channel();
         let (give, given) = oneshot::channel::<tokio::runtime::Runtime>();
-        // The thread comes first: if it failed later, the runtime would be dropped in a task, which panics.
+        // Spawn the thread first. If spawning failed after the runtime was built, the runtime would be dropped inside a
+        // task, which panics.
         std::thread::Builder::new()
             .name("quotum-proxy".into())
             .spawn(|| given.blocking_recv().and_then(|runtime| runtime.block_on(ended)))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let thread = Self { runtime: runtime.handle().clone(), _runs: runs };
-        // The thread waits for it.
+        // Cannot fail: the thread is waiting to receive the runtime.
         let _ = give.send(runtime);
         Ok(thread)
     }
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-    async fn a_connection_goes_to_the_thread_that_has_fewest() {
+    async fn connection_goes_to_least_busy_thread() {
         let threads = Threads::start().unwrap();
         let mut taken: Vec<_> = (0..6).map(|_| threads.least_busy().unwrap()).collect();
         assert!(taken.iter().all(|thread| taken.iter().filter(|other| Arc::ptr_eq(thread, other)).count() == 2));
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_thread_ends_with_its_last_connection() {
+    async fn thread_exits_with_its_last_connection() {
         let thread = Threads::start().unwrap().least_busy().unwrap();
         assert_eq!(thread.runtime.spawn(async { 1 }).await.unwrap(), 1);
         let endless = thread.runtime.spawn(pending::<()>());
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_may_be_large_is_read_in_the_shared_runtime() {
+    async fn large_body_runs_on_shared_runtime() {
         let threads = Threads::start().unwrap();
         let endpoints = threads.spared(Endpoints::new(|_, _| {
             Box::pin(async { std::thread::current().name().unwrap_or_default().to_owned().into_response() })
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_request_ends_when_its_caller_hangs_up() {
+    async fn large_request_is_cancelled_on_disconnect() {
         let (runs, mut running) = mpsc::unbounded_channel();
         let endpoints = Threads::start().unwrap().spared(Endpoints::new(move |_, _| {
             let runs = runs.clone();

@@ -1,6 +1,7 @@
 //! One attempt of a request at one deployment: connect, check the reservation, send, and classify the result.
 //!
-//! A request leaves in the window of its reservation, and what the upstream cannot have used is refunded.
+//! Invariants: a request is sent within the window that it reserved in, and tokens that the upstream cannot have used
+//! are refunded.
 
 use std::time::Duration;
 
@@ -27,14 +28,13 @@ use crate::server::upstream::retry_after;
 /// An upstream's response.
 pub(in crate::server) type Answer = Response<Seen>;
 
-/// How long a deployment rests if LiteLLM's file says how many failures are allowed and not how long it rests:
-/// LiteLLM's default.
+/// LiteLLM's default cooldown, used if a LiteLLM file sets the number of allowed failures but no cooldown time.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
-/// How many consecutive failures are tolerated by default. Every upstream has one or two now and then.
+/// Number of consecutive failures tolerated by default. Any upstream has one or two occasionally.
 const IN_A_ROW: u32 = 2;
 
-/// What is the same in every attempt of a request.
+/// The request data that an attempt needs, whichever deployment it goes to.
 #[derive(Clone, Copy)]
 pub(in crate::server) struct Outgoing<'a> {
     pub(in crate::server) head: &'a Head,
@@ -43,7 +43,7 @@ pub(in crate::server) struct Outgoing<'a> {
     pub(in crate::server) to: Target<'a>,
     /// The requested model, or the fallback that is being tried.
     pub(in crate::server) model: &'a str,
-    /// Replaces the deployment's retries.
+    /// Overrides the deployment's number of retries.
     pub(in crate::server) retries: Option<u32>,
     pub(in crate::server) has_fallbacks: bool,
     pub(in crate::server) sender: Sender,
@@ -51,30 +51,30 @@ pub(in crate::server) struct Outgoing<'a> {
 
 /// The result of an attempt.
 pub(in crate::server) struct Attempt {
-    /// The reservations of the deployment and the caller. They are settled already if another attempt can follow.
+    /// The reservations of the deployment and the caller. Already settled if another attempt can follow.
     pub(in crate::server) charge: Charge,
     pub(in crate::server) sent: Result<Answer, Failure>,
     pub(in crate::server) why: Option<Why>,
     pub(in crate::server) fate: Fate,
-    /// How long the upstream wants no requests.
+    /// How long to back off before sending to this upstream again.
     pub(in crate::server) pause: Option<Duration>,
     /// How many retries the configuration allows after this result.
     pub(in crate::server) retries: u32,
 }
 
 impl Attempt {
-    /// Returns whether the upstream never saw the request, so that the caller still holds its reservation.
+    /// Returns whether the request never reached the upstream, in which case the caller keeps its reservation.
     pub(in crate::server) fn was_free(&self) -> bool {
         self.fate.is_unexecuted() && self.sent.is_err()
     }
 }
 
 impl Proxy {
-    /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if its window ended before the
-    /// request could leave. `without_options` leaves out the `stream_options` that the proxy adds.
+    /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if the window ended before the
+    /// request could be sent. `without_options` omits the `stream_options` that the proxy adds.
     ///
     /// # Errors
-    /// If the caller's window ended and the new one has no room.
+    /// If the caller's window ended and its limit rejects the request in the new window.
     pub(in crate::server) async fn attempt(
         &self,
         Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender }: Outgoing<'_>,
@@ -91,11 +91,12 @@ impl Proxy {
             Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
         let body = sent_call.body_for(served.model_for(call, model).as_deref());
         let prepared = served.upstream.prepare(to, &head.parts.headers, body).await;
-        // Not only with the response: a probe that takes minutes or hangs up would keep every caller away.
+        // Record this on connect, not on response: otherwise a slow or cancelled probe would keep the breaker open for
+        // every caller.
         if prepared.is_ok() {
             route.health.connected();
         }
-        // All waiting is over. A reservation whose window ended meanwhile does not cover the request any more.
+        // Last check before sending: a reservation whose window ended while connecting does not cover the request.
         if prepared.is_ok() && !(charge.is_current() && held.is_current()) {
             self.telemetry.late();
             if !held.is_current() {
@@ -107,7 +108,7 @@ impl Proxy {
                 return Ok(None);
             }
         }
-        // From here on the caller is charged whatever the deployment is, also if it hangs up.
+        // From here on the caller is charged together with the deployment, even if it disconnects.
         charge.pay_for_callers(std::mem::take(&mut held.paid));
         let epoch = route.health.epoch();
         let mark = served.mark();
@@ -122,17 +123,18 @@ impl Proxy {
         let status = sent.as_ref().map(Response::status);
         charge.responded(status.ok().map(|status| status.as_u16()));
         let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
-        // Only after a success, because some upstreams repeat the whole request in every rejection. Azure rejects
-        // `stream_options` only in requests with `data_sources`.
+        // Conclude that `stream_options` is unsupported only after a retry without it succeeds, because some upstreams
+        // echo the whole request in every error. Azure rejects it only in requests with `data_sources`.
         if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
             served.takes_no_stream_options();
         }
         let fate = if why.is_some() { Fate::Elsewhere } else { Fate::of(status, charge.was_written()) };
         let mut pause = None;
-        // A rejection of the proxy's own field says nothing about the upstream.
+        // A rejection of a field that the proxy added does not count against the upstream's health.
         if why != Some(Why::StreamOptions) {
             self.outcomes.begun(&served.configured.id, &sent);
-            // Providers limit token counting separately, so that limit's headers and 429s are not the deployment's.
+            // Providers rate-limit token counting separately, so its headers and 429s do not describe the deployment's
+            // limit.
             let only_counts = prompts.are_only_counted();
             let response = sent.as_ref().ok().filter(|_| !only_counts);
             let shortage = response.and_then(|response| served.learn(sender, mark, (response, &text), claim));
@@ -152,15 +154,16 @@ impl Proxy {
             // The upstream may have counted the request.
             attempt.charge.settle_rejected();
         } else if fate == Fate::Failed && (retries > 0 || has_fallbacks) {
-            // What it may have used stays charged. The rest is refunded, so that the next attempt can reserve it.
+            // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
+            // it.
             attempt.charge.settle_failed();
         }
         Ok(Some(attempt))
     }
 }
 
-/// Records the response to a request that was sent, or its absence, in the upstream's health and pauses. Returns how
-/// long the sender should wait before it tries this upstream again.
+/// Updates the upstream's circuit breakers and pauses with the result of a sent request. Returns how long the sender
+/// should wait before trying this upstream again.
 fn record(
     route: &Route<Served>,
     (sender, epoch): (Sender, Epoch),
@@ -173,7 +176,7 @@ fn record(
     if response.is_some() {
         health.responded();
     }
-    // A time that the upstream gives takes precedence over the profile's guess.
+    // A retry time from the upstream takes precedence over the provider profile's estimate.
     let pause = response.and_then(retry_after::of).or_else(|| Some(shortage?.until.since(handle.now())));
     let is_for_all = sender.is_only_caller
         || shortage.is_some_and(|shortage| shortage.unconfirmed.is_none())
@@ -190,7 +193,7 @@ fn record(
         }
     }
     if let Some(pause) = shared_pause {
-        tracing::debug!(deployment = %served.configured.id, ?pause, "the upstream asks for a pause");
+        tracing::debug!(deployment = %served.configured.id, ?pause, "pausing the deployment because its upstream requested a backoff");
         handle.pause(handle.now().plus(pause));
     }
     pause.or_else(|| served.pause().filter(|_| status == Some(StatusCode::TOO_MANY_REQUESTS)))
@@ -216,7 +219,7 @@ fn cooldown_rule(failing: &Failing, status: Option<StatusCode>, fate: Fate, paus
     Some(Rule { allowed, window: None, cooldown })
 }
 
-/// Returns how often the configuration allows to send a request again after such an answer or failure.
+/// Returns the number of retries that the configuration allows after this response or failure.
 fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
     let status = match sent {
         Ok(answer) => answer.status(),

@@ -1,6 +1,6 @@
-//! One request from admission to its response, over as many attempts as it takes.
+//! Forwarding of one request, from admission to response, including retries and failover.
 //!
-//! Every attempt that reaches an upstream is reserved and charged separately, at its deployment and for its caller.
+//! Every attempt that reaches an upstream is reserved and charged separately, to its deployment and to its caller.
 
 use std::sync::Arc;
 
@@ -24,24 +24,25 @@ use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{Seen, Why};
 use crate::server::upstream::{Target, is_hop_by_hop, is_one_of, named_by_connection};
 
-/// How often a request reserves again because it was late. The connection is open by then, so once is usually enough.
+/// Maximum number of times a request reserves again because its window ended before it was sent. The connection is open
+/// by then, so once is usually enough.
 const MAX_RENEWALS: u32 = 8;
 
-/// Headers that clients remember for the host that sent them, which would be this proxy's and not the upstream's.
-/// Cookies are of no use either: callers' cookies are withheld from upstreams.
+/// Response headers that are dropped because clients would associate them with this proxy's host, not the upstream's.
+/// Cookies are useless anyway, since callers' cookies are not forwarded.
 static OF_THEIR_HOST: [HeaderName; 3] = [header::SET_COOKIE, header::STRICT_TRANSPORT_SECURITY, header::ALT_SVC];
 
-/// What follows an attempt.
+/// The action to take after an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// The caller gets its result.
+    /// Return this result to the caller.
     Return,
-    /// It is repeated without the `stream_options` that the proxy added.
+    /// Retry without the `stream_options` that the proxy added.
     RetryWithoutOptions,
-    /// Another deployment, a retry or a fallback is tried. If none is left, the caller gets this result.
+    /// Try another deployment, a retry or a fallback. If none is left, return this result.
     FailOver,
-    /// The same, but a deployment's rejection is preferred to this result: a caller that gets a 401 does not come back,
-    /// and a rejection says when there is room.
+    /// Like `FailOver`, but if another deployment's limit rejected the request, return that rejection instead. It tells
+    /// the caller when to retry, whereas a 401 would make it give up.
     FailOverOrReject,
 }
 
@@ -55,7 +56,7 @@ fn next_step(fate: Fate, why: Option<Why>, status: Option<StatusCode>) -> Step {
 }
 
 impl Proxy {
-    /// Returns the response to a valid request, or why no deployment takes it.
+    /// Forwards a validated request and returns the response, or the rejection if no deployment admits it.
     pub(in crate::server) async fn exchange(
         &self,
         dialect: &Arc<dyn Dialect>,
@@ -71,13 +72,13 @@ impl Proxy {
         let tokenizers = meters().map(|meter| if for_callers { meter.model_tokenizer() } else { meter.tokenizer() });
         let turns = || self.intake.turns(head.tenant);
         let prompts = &Prompts::count_outline(dialect, (call, prompt), to.bulk, tokenizers, turns).await;
-        // First, because a caller's own limits reject most often, and at once.
+        // Check the caller's own limits first: they are the most likely to reject, and do so without waiting.
         let demand = Demand::new((call, prompts), meters());
         let model = routes.all().next().map(|served| served.configured.charged_model(&call.model));
         let held = self.callers.reserve(headers, model.as_deref().unwrap_or(&call.model), demand).await;
         let mut held = held.map_err(|(denied, claim)| refusal::denied_caller(&denied, &call.model, claim, family))?;
         let asker = std::mem::take(&mut held.asker);
-        // The key may have been revoked while the body arrived, and the request would then have no limits.
+        // Check the key again: if it was revoked while the body was uploading, the request would have no limits.
         if !asker.is_listed {
             self.refuse_unlisted(headers)?;
         }
@@ -86,10 +87,10 @@ impl Proxy {
         let request = Request { call, prompts, class, caller: Some(&asker.name), sender: sender.id, gateway_headers };
         let mut pursuit = Pursuit::new(models, routes, &overrides.fallbacks, request, &self.telemetry);
         let mut granted = pursuit.begin().await;
-        // The deployment that has rejected `stream_options`.
+        // The deployment that just rejected `stream_options`, if any.
         let mut strict_route: Option<&Route<Served>> = None;
         let (mut was_unprocessed, mut renewals) = (false, 0);
-        // The rare paths are boxed, because every request would carry their memory.
+        // Futures on rare paths are boxed, so that they do not enlarge the future of every request.
         while let Some(current) = granted {
             let route = current.candidate;
             let without_options = strict_route.is_some_and(|strict| std::ptr::eq(strict, route));
@@ -111,7 +112,7 @@ impl Proxy {
                 Step::RetryWithoutOptions => Box::pin(pursuit.once_more(route)).await,
                 _ => Box::pin(pursuit.go_on(attempt.fate, attempt.retries, attempt.pause)).await,
             };
-            // The upstream had closed the connection or refused the stream, which one more try gets around.
+            // The upstream closed the connection or refused the stream without processing the request, so retry once.
             if granted.is_none() && matches!(attempt.sent, Err(Failure::Unprocessed)) && !was_unprocessed {
                 (granted, was_unprocessed) = (Box::pin(pursuit.again(route)).await, true);
             }
@@ -120,7 +121,8 @@ impl Proxy {
                 false => Ok(()),
             };
             if let Err((denied, claim)) = renewed {
-                // These responses are about the proxy's own field and key, and would mislead the caller.
+                // These errors concern the proxy's own field or API key and would mislead the caller, so return the
+                // rate limit error.
                 if step == Step::RetryWithoutOptions || status == Some(StatusCode::UNAUTHORIZED) {
                     return Err(refusal::denied_caller(&denied, &call.model, claim, family));
                 }
@@ -130,7 +132,7 @@ impl Proxy {
             } else if let Some(refusal) = (step == Step::FailOverOrReject).then(|| pursuit.refusal(family)).flatten() {
                 return Err(refusal);
             }
-            // Refunds the reservation of a request that no upstream saw.
+            // Refund the caller's reservation if the request never reached an upstream.
             held.paid.clear();
             held.refresh().await;
             let mut response = self.respond(attempt, dialect, call, &route.to, &held);
@@ -169,7 +171,7 @@ impl Proxy {
     }
 }
 
-/// Returns the upstream's answer for the caller. Its body holds the reservation, and settles it.
+/// Converts an upstream response into the caller's response. Its body owns the reservation and settles it.
 fn pass(
     answer: Answer,
     mut charge: Charge,
@@ -180,16 +182,16 @@ fn pass(
     let (mut head, body) = answer.into_parts();
     let status = head.status;
     if status.is_redirection() {
-        // A caller's SDK would follow it, and send the prompt past every limit.
+        // The caller's SDK would follow the redirect and bypass every limit.
         charge.settle_failed();
-        let message = "The upstream answered with a redirect, which is neither followed nor passed on: its address in \
-                       this proxy's configuration is not where its API is.";
+        let message = "The upstream returned a redirect, which quotum does not follow or forward. Check the upstream URL \
+             in the proxy's configuration.";
         return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_redirect"));
     }
     if status.is_informational() {
-        // The proxy never asks for another protocol.
+        // The proxy never requests a protocol upgrade.
         charge.settle_failed();
-        let message = "The upstream answered with a change of protocol that nobody asked for.";
+        let message = "The upstream responded with an unexpected protocol upgrade.";
         return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_cut"));
     }
     clean(&mut head.headers, body.size_hint().exact());
@@ -203,12 +205,12 @@ fn pass(
     Ok(Response::from_parts(head, Metered::new(body, charge, dialect, form, served.upstream.idle())))
 }
 
-/// Removes the headers of an answer that are not for callers, and a length that is not that of its body.
+/// Removes the response headers that must not reach callers, and a `content-length` that does not match the body.
 pub(in crate::server) fn clean(headers: &mut HeaderMap, length: Option<u64>) {
     let named = named_by_connection(headers);
     let gone = headers.keys().filter(|name| {
         let text = name.as_str();
-        // Which pages may read an answer is for `proxy.cors_origins` to say.
+        // CORS is controlled by `proxy.cors_origins`, not by the upstream.
         let is_theirs = OF_THEIR_HOST.contains(name) || text.starts_with("access-control-");
         is_hop_by_hop(text) || refusal::is_rate_limit(name) || is_theirs || is_one_of(&named, text)
     });
@@ -217,26 +219,26 @@ pub(in crate::server) fn clean(headers: &mut HeaderMap, length: Option<u64>) {
         headers.remove(name);
     }
     if !tells_length(headers, length) {
-        // A wrong length comes with `transfer-encoding`, which overrides it. The server writes the right one.
+        // A mismatch means that `transfer-encoding` overrode the length. hyper writes the correct one.
         headers.remove(header::CONTENT_LENGTH);
     }
 }
 
-/// Returns whether the headers have exactly one length, and it is this one.
+/// Returns whether there is exactly one `content-length` header and it equals `length`.
 fn tells_length(headers: &HeaderMap, length: Option<u64>) -> bool {
     let mut told = headers.get_all(header::CONTENT_LENGTH).iter();
     let is_right = told.next().is_some_and(|told| told.to_str().ok().and_then(|told| told.parse().ok()) == length);
     is_right && length.is_some() && told.next().is_none()
 }
 
-/// Returns what a caller is told of a failure. The reason is left out, because it names what is behind the proxy.
+/// Returns the error response for an upstream failure. The cause is omitted because it would reveal internal details.
 pub(in crate::server) fn failed(failure: &Failure) -> Refusal {
     let (status, message, code) = match failure {
         Failure::Unreachable(_) => (StatusCode::BAD_GATEWAY, "The upstream cannot be reached.", "upstream_unreachable"),
         Failure::Broken(_) | Failure::Unprocessed => {
-            (StatusCode::BAD_GATEWAY, "The upstream broke off before it answered.", "upstream_cut")
+            (StatusCode::BAD_GATEWAY, "The upstream closed the connection before responding.", "upstream_cut")
         }
-        Failure::Slow => (StatusCode::GATEWAY_TIMEOUT, "The upstream did not answer in time.", "upstream_timeout"),
+        Failure::Slow => (StatusCode::GATEWAY_TIMEOUT, "The upstream did not respond in time.", "upstream_timeout"),
     };
     Refusal::upstream(status, message, code)
 }

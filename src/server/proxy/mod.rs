@@ -1,8 +1,6 @@
-//! The proxy: from a caller's request to an upstream's answer, through a limit.
+//! The proxy's HTTP API: routing, authentication, body parsing and model lookup, before a request is forwarded.
 //!
-//! Knows who may ask for what, and the order of the first steps: credential, body, model. Must not know how a limit
-//! decides or how an upstream is asked. The invariant it keeps: a request that is answered without having been sent
-//! upstream has charged nothing.
+//! Invariant: a request that is never sent upstream is not charged.
 
 pub(super) mod attempt;
 pub(super) mod forward;
@@ -54,14 +52,14 @@ use crate::layer::{
 use crate::telemetry::Telemetry;
 use crate::{Limiter, UnknownDeployment};
 
-/// How long a browser remembers that a page's scripts may ask.
+/// How long browsers may cache a CORS preflight response.
 const CORS_MAX_AGE: Duration = Duration::from_secs(3_600);
 
-/// The proxy.
+/// State shared by all requests to the proxy.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     models: RwLock<Arc<Models>>,
-    /// Whether callers must present a key. It is fixed at startup, so that no reloaded file can open the proxy.
+    /// Whether callers must present an API key. Fixed at startup, so that a reload cannot turn authentication off.
     requires_key: bool,
     addresses: Addresses,
     pub(super) credentials: Arc<Credentials>,
@@ -75,7 +73,7 @@ pub(crate) struct Proxy {
     pub(super) holders: Holders,
 }
 
-/// The head of a request, and the address that it came from.
+/// A request's method, URI and headers, with its remote address and tenant.
 pub(super) struct Head {
     pub(super) parts: Parts,
     pub(super) from: Option<IpAddr>,
@@ -83,10 +81,10 @@ pub(super) struct Head {
 }
 
 impl Proxy {
-    /// Returns a proxy for these deployments. `client` makes the HTTP client of each.
+    /// Creates a proxy for these deployments. `client` builds the HTTP client of each.
     ///
     /// # Errors
-    /// If the limiter does not know one of them, or cannot hold the limits of callers.
+    /// If the limiter does not know one of the deployments, or rejects a per-caller limit.
     pub(crate) fn new(
         deployments: &[Arc<Deployment>],
         limiter: &Limiter,
@@ -113,11 +111,11 @@ impl Proxy {
         Ok(Arc::new(proxy))
     }
 
-    /// Serves these deployments from now on. Requests in flight go on as before, and what was learnt of a deployment
-    /// that stays is kept.
+    /// Replaces the deployments. Requests in flight are unaffected, and deployments that remain keep their learned
+    /// state.
     ///
     /// # Errors
-    /// If the limiter does not know one of them; nothing has changed.
+    /// If the limiter does not know one of the deployments. Nothing is changed in that case.
     pub(crate) fn serve_these(
         &self,
         deployments: &[Arc<Deployment>],
@@ -148,7 +146,7 @@ impl Proxy {
         Arc::clone(&self.models.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns all routes. Each is served below every base that clients write.
+    /// Returns the router. Every route is served under each of the supported path prefixes.
     pub(crate) fn router(self: Arc<Self>) -> Router {
         let mut router = Router::new();
         let dialects = dialects();
@@ -160,7 +158,7 @@ impl Proxy {
             let others = [
                 ("/models", get(models)),
                 ("/models/{*model}", get(model)),
-                // Served if the body names a model.
+                // Any other path is forwarded if its body names a model.
                 ("/{*path}", any(any_other)),
             ];
             for (path, to) in others {
@@ -174,7 +172,7 @@ impl Proxy {
         router.with_state(self)
     }
 
-    /// Answers one request in one dialect: with an upstream's answer, or a refusal.
+    /// Handles one request in the given API dialect, returning the upstream's response or a rejection.
     async fn answer(
         self: Arc<Self>,
         dialect: Arc<dyn Dialect>,
@@ -206,7 +204,7 @@ impl Proxy {
         }
     }
 
-    /// Refuses a request. If its caller may not ask at all, that is the answer, and otherwise `refusal` is.
+    /// Rejects a request with `refusal`. CORS, header size and authentication errors take precedence over it.
     async fn refuse(&self, request: Request, refusal: impl FnOnce(&Parts) -> Refusal) -> Response<Body> {
         let (head, body) = request.into_parts();
         let refused = refuse_browser(&head).or_else(|| self.refuse_caller(&head.headers).err());
@@ -214,7 +212,7 @@ impl Proxy {
         self.intake.reject(&head, body, refusal, family(head.uri.path())).await
     }
 
-    /// Serves one request in one dialect.
+    /// Authenticates, reads, parses and forwards one request.
     async fn serve(
         &self,
         dialect: &Arc<dyn Dialect>,
@@ -227,7 +225,7 @@ impl Proxy {
         if dialect.is_known() {
             refuse_type(&head.headers)?;
         }
-        // The body stays charged until the response begins, because another attempt may need it until then.
+        // The body stays charged to the memory budget until the response starts, because a retry may need it.
         let buffer = ticket.read(head, body).await?;
         let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
         let model = Address::of(head.uri.path()).model.map(String::from);
@@ -266,18 +264,20 @@ impl Proxy {
         self.exchange(dialect, asked, (call, prompt), to, (&models, routes, &overrides)).await
     }
 
-    /// Refuses a caller without an accepted credential, or with too many headers.
+    /// Rejects a request that has too many headers or no accepted API key.
     pub(super) fn refuse_caller(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         self.refuse_headers(headers)?;
         if self.callers.accept(headers) { Ok(()) } else { self.refuse_unlisted(headers) }
     }
 
-    /// Refuses a request whose key is not in the callers file, unless it has another credential or needs none.
+    /// Rejects a request whose API key is not in the callers file, unless it is another accepted key or none is
+    /// required.
     pub(super) fn refuse_unlisted(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         if !self.requires_key || self.credentials.accept(headers) {
             return Ok(());
         }
-        let message = "Incorrect API key provided: present a credential of this proxy, as a bearer or in x-api-key.";
+        let message =
+            "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`.";
         let mut refusal = Refusal::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
         refusal.headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         Err(refusal)
@@ -302,7 +302,8 @@ impl Proxy {
         }
         self.telemetry.turned_away("headers");
         let message = format!(
-            "The request has {} headers of {bytes} bytes; this proxy takes {most} headers of {most_bytes} bytes.",
+            "The request has {} headers totalling {bytes} bytes. This proxy allows at most {most} headers and \
+             {most_bytes} bytes.",
             headers.len()
         );
         let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
@@ -310,7 +311,7 @@ impl Proxy {
     }
 }
 
-/// Refuses a body whose `content-type` is not JSON.
+/// Rejects a body whose `content-type` is not JSON.
 fn refuse_type(headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(()) };
     let media_type = parts::media_type(content_type.as_bytes());
@@ -319,7 +320,7 @@ fn refuse_type(headers: &HeaderMap) -> Result<(), Refusal> {
     if media_type.is_empty() || is_json {
         return Ok(());
     }
-    let message = "The body's content-type is not understood here: send application/json.";
+    let message = "Unsupported content-type. Send the body as application/json.";
     Err(Refusal::invalid(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, None, Some("unsupported_media_type")))
 }
 
@@ -327,13 +328,14 @@ fn mend(bad: BadRequest) -> Refusal {
     Refusal::invalid(StatusCode::BAD_REQUEST, bad.message, bad.param, None)
 }
 
-/// Returns the refusal of a request that names no model, where the API's usual one is not served.
+/// Returns the error for a request that names no model when the endpoint's default model is not configured.
 fn unnamed_model(usual: &str) -> Refusal {
-    let message = format!("Name a model that is served here: `{usual}`, which is meant where none is named, is not.");
+    let message =
+        format!("This endpoint's default model, `{usual}`, is not configured. Name a model that is served here.");
     Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found"))
 }
 
-/// Returns the layer that tells browsers that scripts of these pages may ask.
+/// Returns the CORS layer that allows browser requests from these origins.
 fn cors(origins: &[HeaderValue]) -> CorsLayer {
     let any = origins.iter().any(|origin| origin == "*");
     let origins = if any { AllowOrigin::any() } else { AllowOrigin::list(origins.iter().cloned()) };
@@ -345,7 +347,7 @@ fn cors(origins: &[HeaderValue]) -> CorsLayer {
         .max_age(CORS_MAX_AGE)
 }
 
-/// Refuses a browser that asks for a page which is not configured: the layer of [`cors`] would not say why.
+/// Rejects a CORS preflight from an origin that is not allowed. The [`cors`] layer alone would give no explanation.
 async fn other_pages(State(proxy): State<Arc<Proxy>>, request: Request, next: Next) -> Response<Body> {
     let (head, body) = request.into_parts();
     let origin = head.headers.get(header::ORIGIN);
@@ -356,23 +358,23 @@ async fn other_pages(State(proxy): State<Arc<Proxy>>, request: Request, next: Ne
     }
 }
 
-/// Refuses a browser that asks whether a script of another page may ask.
+/// Returns a 403 if the request is a CORS preflight.
 fn refuse_browser(head: &Parts) -> Option<Refusal> {
     let asks = head.method == Method::OPTIONS && head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let message = "Scripts of other web pages may not ask this proxy; its operator can allow them by their origin, in \
-                   proxy.cors_origins.";
+    let message = "Browser requests from this origin are not allowed. The proxy's operator can add the origin to \
+         proxy.cors_origins.";
     asks.then(|| Refusal::invalid(StatusCode::FORBIDDEN, message, None, Some("cors_not_allowed")))
 }
 
 fn too_long() -> Refusal {
-    let message = "The request's path and query are too long to be sent on.";
+    let message = "The request's path and query are too long to forward to the upstream.";
     Refusal::invalid(StatusCode::URI_TOO_LONG, message, None, Some("uri_too_long"))
 }
 
-/// Returns the refusal of a request that wants its prompt or answer checked by what does not run here.
+/// Returns the error for a request that asks for guardrails, which quotum does not run.
 fn unguarded() -> Refusal {
-    let message =
-        "No guardrails run here, and this request asks for some: leave them out, or ask a proxy that runs them.";
+    let message = "This request asks for guardrails, which quotum does not run. Remove `guardrails` from the request, or \
+         use a proxy that runs them.";
     Refusal::invalid(StatusCode::BAD_REQUEST, message, Some("guardrails"), Some("guardrails_not_run"))
 }
 
@@ -384,16 +386,16 @@ pub(super) fn unknown_model(model: &str) -> Refusal {
 fn unknown_url(method: &Method, path: &str) -> Refusal {
     let why = match is_uncharged(Address::of(path).below) {
         true => {
-            "what it uses cannot be charged, so it is served only where the operator allows that, by proxy.uncharged, \
-             and never listed"
+            "This endpoint is disabled because its usage cannot be metered. Set `proxy.uncharged: true` to \
+             enable it. Requests that list an account's objects are never forwarded"
         }
-        false => "or its body does not say for which model it is",
+        false => "Check the URL, and that the request body names a model",
     };
-    let message = format!("Unknown request URL: {method} {path}, {why}.");
+    let message = format!("Unknown request URL: {method} {path}. {why}.");
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("unknown_url"))
 }
 
-/// Returns the dialects that have a path of their own. A new one needs a new line here.
+/// Returns the API dialects that have a dedicated path. Register new dialects here.
 fn dialects() -> [(&'static str, Arc<dyn Dialect>); 5] {
     [
         ("/chat/completions", Arc::new(OpenAiChat)),
@@ -413,13 +415,13 @@ fn sender(request: &Request) -> Option<IpAddr> {
     request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(address)| address.ip())
 }
 
-/// Returns the dialect of a path below the base that has none of its own.
+/// Returns the generic dialect for a path (without its prefix) that has no dedicated one.
 pub(super) fn other(path: &str, headers: &HeaderMap) -> Other {
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     Other::new(path, content_type.unwrap_or_default())
 }
 
-/// Serves every other path of an API, if the body names the model.
+/// Handles all other API paths: requests for stored resources, and requests whose body names a model.
 async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
     let address = Address::of(request.uri().path());
     let path = address.below;
@@ -445,11 +447,12 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     proxy.answer(Arc::new(dialect), sender(&request), request).await
 }
 
-/// Returns whether a path would lead out of the upstream's base, to places that our key opens and that are no models.
+/// Detects path traversal (`.` or `..` segments), which could escape the upstream's base URL and reach non-model
+/// endpoints with the proxy's API key.
 fn leads_elsewhere(path: &str) -> bool {
     let mut plain = path.to_ascii_lowercase();
     loop {
-        // Proxies on the way may decode it several times.
+        // Decode repeatedly, because each intermediate proxy may decode the path once.
         let decoded = plain.replace("%2e", ".").replace("%2f", "/").replace("%5c", "\\").replace("%25", "%");
         if decoded == plain {
             break;
@@ -460,7 +463,7 @@ fn leads_elsewhere(path: &str) -> bool {
     segments.into_iter().any(|segment| matches!(segment, Some("." | "..")))
 }
 
-/// Returns the API whose form of errors a caller of this path expects.
+/// Returns the API family whose error format a caller of this path expects.
 fn family(path: &str) -> Family {
     let path = Address::of(path).below;
     if path == "/messages" || path.starts_with("/messages/") { Family::Anthropic } else { Family::OpenAi }
@@ -515,7 +518,7 @@ async fn unknown(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<
 
 async fn wrong_method(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
     let refused = proxy.refuse(request, |head: &Parts| {
-        let message = format!("Not allowed to {} on {}.", head.method, head.uri.path());
+        let message = format!("Method {} is not allowed for {}.", head.method, head.uri.path());
         Refusal::invalid(StatusCode::METHOD_NOT_ALLOWED, message, None, Some("method_not_supported"))
     });
     refused.await

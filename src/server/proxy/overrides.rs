@@ -11,26 +11,26 @@ use crate::config::Deployment;
 use crate::layer::parts::Prompt;
 use crate::layer::{BadRequest, Call};
 
-/// The most retries that a caller can request.
+/// Maximum number of retries that a caller can request.
 const MAX_RETRIES: u64 = 10;
 
-/// The largest value of a field that is honoured, in bytes.
+/// Maximum size of an override field's value, in bytes.
 const MAX_FIELD: usize = 16 << 10;
 
-/// How a request fails over.
+/// The failover settings of one request.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Overrides<'a> {
     pub(in crate::server) fallbacks: Cow<'a, [String]>,
-    /// Replaces the retries of every deployment.
+    /// Overrides every deployment's number of retries.
     pub(in crate::server) retries: Option<u32>,
 }
 
 impl<'a> Overrides<'a> {
-    /// Returns those of a request for the model of `deployment`. If that is from a LiteLLM file, LiteLLM's fields are
-    /// removed from the call.
+    /// Returns the failover settings for a request to `deployment`'s model. If the deployment comes from a LiteLLM
+    /// file, LiteLLM's request fields are applied and removed from the body.
     ///
-    /// A caller's per-model limits are charged to the requested model. If `limits_models` returns true, a request
-    /// can therefore only choose among the configured fallbacks.
+    /// A caller's per-model limits are charged to the requested model. So if `limits_models` returns true, a request
+    /// can only choose among the configured fallbacks.
     pub(in crate::server) fn take(
         deployment: &'a Deployment,
         (call, prompt): (&mut Call, &Prompt),
@@ -80,7 +80,7 @@ impl<'a> Overrides<'a> {
 }
 
 fn count(name: &'static str, json: &Bytes) -> Result<u64, BadRequest> {
-    parse(name, json, "a whole number that is not negative", |value| {
+    parse(name, json, "a non-negative whole number", |value| {
         let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
         (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
     })

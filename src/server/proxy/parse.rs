@@ -1,4 +1,4 @@
-//! Parsing of a received body: without copying it, and on a blocking thread if it is large.
+//! Zero-copy parsing of a request body. Large bodies are parsed on a blocking thread.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use crate::layer::parts::{self, Bulk, LARGE, Prompt};
 use crate::layer::{BadRequest, Call, Dialect};
 use crate::server::downstream::buffer::Buffer;
 
-/// A request that was understood.
+/// A parsed request.
 pub(in crate::server) struct Parsed {
-    /// Its body is an outline.
+    /// The request. Its body is an outline: long values are kept in `bulk`.
     pub(in crate::server) call: Call,
     pub(in crate::server) prompt: Prompt,
     pub(in crate::server) bulk: Bulk,
-    /// Found out beforehand if the body is large.
+    /// Precomputed for large bodies, while still on the blocking thread.
     asks_for_guardrails: Option<bool>,
-    /// Keeps a short body charged after an edit has replaced it.
+    /// Keeps a short body charged to the memory budget even after an edit has replaced it.
     _buffer: Arc<Buffer>,
 }
 
 impl Parsed {
-    /// Reads a body. `boundary` is that of a form, and `model` replaces the one in the body.
+    /// Parses a body. `boundary` is the multipart boundary, if any, and `model` overrides the model in the body.
     pub(in crate::server) fn new(
         buffer: Buffer,
         dialect: &dyn Dialect,
@@ -48,7 +48,7 @@ impl Parsed {
     }
 }
 
-/// Returns the boundary of a request's body if that is a form.
+/// Returns the multipart boundary if the request body is a form.
 pub(in crate::server) fn boundary(headers: &HeaderMap) -> Option<String> {
     parts::boundary(headers.get(header::CONTENT_TYPE)?.to_str().ok()?)
 }

@@ -1,14 +1,13 @@
-//! Where callers look for an API.
+//! The URL path prefixes that OpenAI, LiteLLM and Azure clients put in front of an endpoint.
 //!
-//! Knows what OpenAI's, LiteLLM's and Azure's clients write before a path. Must not know what is served there. The
-//! invariant it keeps: an endpoint has one path below the base, whichever base a caller writes.
+//! Invariant: an endpoint has the same path under every prefix.
 
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-/// The bases that clients write, in the router's syntax: OpenAI's `/v1`, none at all, which LiteLLM's clients use, and
-/// Azure's for Anthropic's API, for all deployments and for a single one.
+/// The supported prefixes, in the router's syntax: OpenAI's `/v1`, none (LiteLLM's clients), and Azure's prefixes for
+/// Anthropic's API, for all deployments and for a single deployment.
 pub(in crate::server) const BASES: [&str; 7] = [
     "/v1",
     "",
@@ -19,7 +18,7 @@ pub(in crate::server) const BASES: [&str; 7] = [
     "/v1/deployments/{deployment}",
 ];
 
-/// The first words of the paths that are served without a base.
+/// First segments of the paths that are served without a prefix.
 const WITHOUT_BASE: [&str; 11] = [
     "audio",
     "chat",
@@ -34,18 +33,18 @@ const WITHOUT_BASE: [&str; 11] = [
     "videos",
 ];
 
-/// A path, taken apart.
+/// A request path, split into its prefix's model and its endpoint.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::server) struct Address<'a> {
-    /// What stands below the base.
+    /// The path without its prefix, such as `/chat/completions`.
     pub(in crate::server) below: &'a str,
-    /// The model, if the base names it.
+    /// The model, if the prefix names one.
     pub(in crate::server) model: Option<Cow<'a, str>>,
 }
 
 impl<'a> Address<'a> {
     pub(in crate::server) fn of(path: &'a str) -> Self {
-        // Azure's client writes `/v1/deployments/` if its address ends in `/v1`.
+        // Azure's client sends `/v1/deployments/` if its base URL ends in `/v1`.
         let azure = ["/openai/deployments/", "/v1/deployments/"].into_iter().find_map(|base| path.strip_prefix(base));
         if let Some(rest) = azure {
             let (name, below) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -61,8 +60,8 @@ impl<'a> Address<'a> {
         Self { below: path, model: None }
     }
 
-    /// Returns whether the path may be an endpoint of an API: every path below a base may, and without a base those
-    /// that are known. At some upstreams our key opens more than models, and callers should not get there by a slip.
+    /// Returns whether the path may be an API endpoint: any path under a prefix, or a known path without one. At some
+    /// upstreams the proxy's API key also grants access to other services, which callers must not reach by accident.
     pub(in crate::server) fn is_of_an_api(&self, path: &str) -> bool {
         let first = self.below.split('/').nth(1).unwrap_or_default();
         !first.is_empty() && (self.below.len() < path.len() || WITHOUT_BASE.contains(&first))
@@ -74,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_the_same_below_every_base() {
+    fn endpoint_is_the_same_under_every_prefix() {
         for path in
             ["/v1/chat/completions", "/chat/completions", "/openai/v1/chat/completions", "/openai/chat/completions"]
         {

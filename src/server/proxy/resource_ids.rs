@@ -1,44 +1,45 @@
-//! What an upstream keeps for callers: responses, files, videos, asked for by their id.
+//! Recognition of requests for resources that upstreams store, such as responses, files and videos. These requests
+//! carry an id instead of a model (docs/decisions/0030).
 //!
-//! Knows which requests are about such a thing and name no model (docs/decisions/0030), and where things were found. The
-//! invariant it keeps: only what a caller can name is shown, never a list of what all callers have made.
+//! Invariant: a caller can only access a resource by its id. List endpoints, which would show other callers' resources,
+//! are never forwarded.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use axum::http::Method;
 
-/// The most things whose deployment is remembered.
+/// Maximum number of resource ids whose deployment is cached.
 const MAX_KNOWN: usize = 10_000;
 
-/// What models make, with the path below the base. Looking at it, cancelling and deleting it cost nothing, and whatever else
-/// is asked of it makes something new.
+/// Paths of resources that models generate. Retrieving, cancelling and deleting them is free. Any other operation
+/// generates something new.
 const BY_MODELS: [&str; 2] = ["/responses", "/videos"];
 
-/// What callers make themselves. No request about it counts against a model's limit.
+/// Paths of resources that callers create. Requests for them never count against a model's limit.
 const BY_CALLERS: [&str; 5] = ["/containers", "/conversations", "/files", "/uploads", "/vector_stores"];
 
-/// Batches, which callers make where the operator lets them: providers count them against limits of their own, and they run
-/// any model of the account.
+/// Batch endpoints, enabled only by `proxy.uncharged`. Providers count batches against separate limits, and a batch can
+/// use any model in the account.
 const BATCHES: [&str; 2] = ["/batches", "/messages/batches"];
 
-/// What else has work done that no answer tells of: tests and training, which run later, and realtime sessions, for which
-/// a caller gets a key that leads past this proxy. Azure has two names for those.
+/// Other endpoints whose usage no response reports: evals and fine-tuning, which run later, and realtime sessions,
+/// which give the caller a key that bypasses this proxy. Azure has two paths for realtime.
 const UNTOLD: [&str; 4] = ["/evals", "/fine_tuning", "/realtime", "/realtimeapi"];
 
-/// Chats that were stored: made by models, and all that can be done with one is to look at it, label and delete it.
+/// Stored chat completions, which can only be retrieved, labelled and deleted.
 const CHATS: &str = "/chat/completions";
 
-/// What a request asks for that is about no model.
+/// The stored resource that a request refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::server) enum Kept {
-    /// What has this id.
+    /// The existing resource with this id.
     One(String),
-    /// Something new, which is given an id.
+    /// A resource that the request creates.
     New,
 }
 
-/// Where things were found: that saves asking everybody again, and is no more than that.
+/// Cache from resource id to the deployment that has it. Only an optimisation: on a miss, all accounts are queried.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Holders(Mutex<BTreeMap<String, String>>);
 
@@ -57,7 +58,8 @@ impl Holders {
 }
 
 impl Kept {
-    /// Returns what a request below the base is about, if upstreams keep that and callers may reach it.
+    /// Returns the stored resource that a request refers to, if callers may access it. `below` is the path without its
+    /// prefix.
     pub(in crate::server) fn of(method: &Method, below: &str, with_uncharged: bool) -> Option<Self> {
         if !matches!(*method, Method::GET | Method::POST | Method::DELETE) {
             return None;
@@ -71,13 +73,13 @@ impl Kept {
             Some(named) => (named, method == Method::POST && !named.ends_with("/cancel")),
             None => (by_callers().chain([&CHATS]).find_map(under)?, false),
         };
-        // Without one, or with blanks in its place, it would be the list.
+        // With a missing or blank id, the upstream would return the list of all resources.
         let id = named.split('/').next().filter(|id| id.starts_with(|first: char| first.is_ascii_alphanumeric()))?;
         (!makes_new).then(|| Self::One(id.to_owned()))
     }
 }
 
-/// Returns whether a path below the base is about work that cannot be charged.
+/// Returns whether a path (without its prefix) starts work that cannot be metered.
 pub(in crate::server) fn is_uncharged(below: &str) -> bool {
     let mut rests = BATCHES.iter().chain(&UNTOLD).filter_map(|kind| below.strip_prefix(kind));
     rests.any(|rest| rest.is_empty() || rest.starts_with('/'))

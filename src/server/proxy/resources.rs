@@ -1,7 +1,6 @@
-//! Which account has what a caller asks for by its id.
+//! Forwarding of requests for stored resources to the provider account that has them.
 //!
-//! Knows how an account is found, and which of several answers is for the caller. Must not know limits, because what a model
-//! has made was paid for then.
+//! These requests are not charged: a generated resource was charged when it was created.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -30,32 +29,32 @@ use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::rejection::{self, Seen};
 
-/// How long one deployment may take to say whether it has a response.
+/// Timeout for each account while searching for the one that has a resource.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// An answer of at most so many bytes may be an error that is sent as a success.
+/// Successful responses up to this many bytes are checked for being an error sent with a 2xx status.
 const SHORT: u64 = 512;
 
-/// Returns whether an answer is an error and nothing else. LM Studio sends one with 200 for every path that it lacks.
+/// Returns whether a body contains only an `error` field. LM Studio returns that with status 200 for unknown paths.
 fn is_only_an_error(text: &str) -> bool {
     serde_json::from_str::<Map<String, Value>>(text).is_ok_and(|fields| fields.keys().eq(["error"]))
 }
 
-/// An answer that is no success, and how much it says: of several the one that says most is for the caller.
+/// Ranks an unsuccessful result by how informative it is. The caller gets the highest-ranked one.
 fn weight(sent: Result<StatusCode, &Failure>) -> u8 {
     match sent.map(|status| status.as_u16()) {
-        // An upstream that refuses our key, redirects or lacks the endpoint says nothing about the thing itself.
+        // An authentication error, a redirect or a missing endpoint reveals nothing about the resource.
         Ok(300..=399 | 401 | 403 | 405 | 501) => 0,
         Ok(404) => 1,
-        // It may be there.
+        // The resource may exist in this account.
         Ok(500..) | Err(_) => 2,
         Ok(_) => 3,
     }
 }
 
 impl Proxy {
-    /// Passes a request on to the account that keeps what it is about: the one where that was found before, else the first
-    /// that does not say that there is none.
+    /// Forwards a request to the account that has its resource. Tries the cached account first, then the others until
+    /// one succeeds.
     pub(in crate::server) async fn fetch(
         &self,
         kept: &Kept,
@@ -94,7 +93,7 @@ impl Proxy {
                 let prepared = served.upstream.prepare(to, &head.headers, body.clone()).await?;
                 served.upstream.send(prepared, &AtomicBool::default()).await
             };
-            // The account that is sure to have it may take the time it needs.
+            // The search timeout does not apply to the cached account, or if there is only one.
             let is_sure = is_alone || known.as_ref() == Some(&served.configured.id);
             let within = if is_sure { Duration::MAX } else { WITHIN };
             let sent = match tokio::time::timeout(within, sending).await.unwrap_or(Err(Failure::Slow)) {
@@ -129,7 +128,7 @@ impl Proxy {
     }
 }
 
-/// Returns one deployment of each account that serves any of these and that the request can be sent to.
+/// Returns one deployment for each distinct provider account that the request can be sent to.
 fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'a Served> {
     let mut accounts: Vec<&Served> = Vec::new();
     for served in all.filter(|served| served.upstream.fits(to.path, to.query)) {
@@ -140,8 +139,8 @@ fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'
     accounts
 }
 
-/// Returns where something new is kept: at the first account of the model that is named, where later requests find it, or else
-/// at the only one of the caller's API.
+/// Picks the account in which to create a resource: the named model's first account, so that later requests find it, or
+/// otherwise the only account for the caller's API.
 fn keeper<'a>(models: &'a Models, named: Option<String>, to: Target<'_>) -> Result<&'a Served, Refusal> {
     let mut accounts = match &named {
         Some(model) => accounts(models.get(model).ok_or_else(|| unknown_model(model))?.all(), to),
@@ -160,16 +159,17 @@ fn keeper<'a>(models: &'a Models, named: Option<String>, to: Target<'_>) -> Resu
 
 fn not_kept(kept: &Kept) -> Refusal {
     let message = match kept {
-        Kept::One(id) => format!("No upstream of this proxy has anything with the id '{id}'."),
-        Kept::New => "No upstream of this proxy keeps that.".to_owned(),
+        Kept::One(id) => format!("No upstream of this proxy has a resource with the id '{id}'."),
+        Kept::New => "No upstream of this proxy can store this resource.".to_owned(),
     };
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("not_kept"))
 }
 
 fn several_accounts(count: usize) -> Refusal {
     let message = format!(
-        "This proxy serves models of {count} accounts, and what one of them keeps the others cannot read. Say for which model \
-         it is: set your client's base URL to .../v1/deployments/MODEL for this request."
+        "This proxy uses {count} provider accounts, and files and other stored resources belong to one account. \
+         Choose the model that will use this resource: set your client's base URL to .../v1/deployments/MODEL \
+         for this request."
     );
     Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
 }

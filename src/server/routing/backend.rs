@@ -1,6 +1,4 @@
-//! One deployment as requests see it: its limit, its meter and its upstream.
-//!
-//! Must not know in which order deployments are asked.
+//! Runtime state of one deployment: its limit, its meter and its upstream.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -29,7 +27,7 @@ pub(in crate::server) struct Served {
 }
 
 impl Served {
-    /// Returns a deployment that keeps what its `previous` version has learned.
+    /// Creates a backend, carrying over the learned state of its `previous` version after a reload.
     pub(in crate::server) fn new(
         configured: Arc<Deployment>,
         handle: Handle,
@@ -51,7 +49,8 @@ impl Served {
         Self { configured, limits, upstream, takes_stream_options }
     }
 
-    /// Returns the upstream's name for the model, if the caller wrote another one. `routed` is the name that led here.
+    /// Returns the upstream's name for the model if it differs from the one in the request. `routed` is the model name
+    /// that selected this deployment.
     pub(in crate::server) fn model_for(&self, call: &Call, routed: &str) -> Option<Cow<'_, str>> {
         let Deployment { model, upstream_model, access, .. } = &*self.configured;
         if let Some(wildcard) = &access.wildcard {
@@ -61,18 +60,20 @@ impl Served {
         own.map(Cow::from)
     }
 
-    /// Notes what the fleet has used, if the answer to the next request is to be asked what the upstream has left.
+    /// Takes a snapshot of the fleet's usage before a request, if the provider profile compares it with the remaining
+    /// quota that the response reports.
     pub(in crate::server) fn mark(&self) -> Option<Mark> {
         self.limits.profile.mark(&self.limits.handle)
     }
 
-    /// Returns whether the text of an answer may say why it is a refusal, or what is left.
+    /// Returns whether a response body with this status should be read, to find the cause of an error or the remaining
+    /// quota.
     pub(in crate::server) fn reads(&self, status: StatusCode) -> bool {
         let tells_limits = matches!(self.limits.profile.says, Says::RateLimits { .. });
         Why::may_be_told(status) || tells_limits && status == StatusCode::TOO_MANY_REQUESTS
     }
 
-    /// Learns from a response what the upstream lets through now. `text` is that of a rejection.
+    /// Updates the learned provider limit from a response. `text` is the body of an error response.
     pub(in crate::server) fn learn<B>(
         &self,
         sender: Sender,
@@ -95,11 +96,12 @@ impl Served {
         self.takes_stream_options.load(Ordering::Relaxed)
     }
 
-    /// Remembers that the upstream refuses `stream_options`.
+    /// Records that the upstream rejects `stream_options`, so that the proxy stops adding it.
     pub(in crate::server) fn takes_no_stream_options(&self) {
         if self.takes_stream_options.swap(false, Ordering::Relaxed) {
             let deployment = &self.configured.id;
-            tracing::warn!(%deployment, "the upstream refuses stream_options; streams without usage are charged as `unreported` says");
+            tracing::warn!(%deployment, "the upstream rejects stream_options; streams without usage are charged according to the \
+                 `unreported` setting");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Where a request goes after it has failed.
+//! Failover, retries and model fallbacks for one request.
 //!
-//! Knows which failed requests cannot have been executed, and what LiteLLM's file asks for beyond that. Must not know
-//! how a request is sent or charged. The invariants it keeps: a request that may have been executed is sent again only
-//! if the file says so, and every further attempt has a reservation of its own.
+//! Invariants: a request that may have been executed is sent again only if the configuration enables retries or
+//! fallbacks, and every attempt has its own reservation.
 
 use std::time::Duration;
 
@@ -18,33 +17,32 @@ use crate::pod::selector::Request;
 use crate::server::upstream::error::Failure;
 use crate::telemetry::Telemetry;
 
-/// How long the proxy waits before it asks a deployment again, unless the answer says how long: twice as long each
-/// time, up to `LONGEST_WAIT`.
+/// Initial delay before a retry. It doubles each time, up to `MAX_BACKOFF`. A longer `retry-after` takes precedence.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
 const LONGEST_WAIT: Duration = Duration::from_secs(8);
 
-/// The longest wait that an answer may ask for, because the caller waits, too.
+/// Longest `retry-after` that a retry waits for, because the caller is waiting too.
 const LONGEST_ASKED: Duration = Duration::from_secs(60);
 
-/// What became of an attempt.
+/// Classification of an attempt's result, which decides whether to fail over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum Fate {
-    /// Its answer goes to the caller.
+    /// The response is final and goes to the caller.
     Answered,
-    /// The request was refused because of what it asks. Another model may take it.
+    /// The upstream rejected the request's content. A fallback model may accept it.
     Rejected,
-    /// This deployment refuses our key or does not know the model. The request was not executed.
+    /// The upstream rejected the proxy's API key or does not know the model. The request was not executed.
     NotHere,
-    /// Only another deployment can take it, which is no fault of this one. The request was not executed.
+    /// Only another deployment can serve the request, though this one is healthy. The request was not executed.
     Elsewhere,
-    /// The deployment has no room or could not be reached. The request was not executed.
+    /// The upstream is rate limited or unreachable. The request was not executed.
     NotNow,
-    /// It may have been executed.
+    /// The request failed, and may have been executed.
     Failed,
 }
 
 impl Fate {
-    /// Returns what became of a request. `was_written` says whether any of its bytes may have left.
+    /// Classifies a status or failure. `was_written` is whether any bytes of the request may have been sent.
     pub(in crate::server) fn of(sent: Result<StatusCode, &Failure>, was_written: bool) -> Self {
         let status = match sent {
             Ok(status) => status.as_u16(),
@@ -67,20 +65,20 @@ impl Fate {
     }
 }
 
-/// One request on its way from one deployment to the next.
+/// The failover state of one request: the deployments, retries and fallbacks that are left to try.
 pub(in crate::server) struct Pursuit<'a> {
     models: &'a Models,
     request: Request<'a>,
     telemetry: &'a Telemetry,
     routes: &'a Routes<Served>,
     search: Search<'a>,
-    /// The search for the model that the caller named, once fallbacks are asked. If none of them takes the request, its
-    /// refusal is the answer.
+    /// The selector for the requested model, saved while fallbacks are tried. If they all reject the request, the
+    /// caller gets this model's rejection.
     first: Option<(&'a Routes<Served>, Box<Search<'a>>)>,
-    /// How often the request was sent again to this model.
+    /// Number of retries so far for the current model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
-    /// The name under which `routes` were found.
+    /// The model name that `routes` belongs to.
     model: &'a str,
 }
 
@@ -108,12 +106,13 @@ impl<'a> Pursuit<'a> {
         }
     }
 
-    /// Reserves at the first deployment that takes the request. If none does, waits at one that will soon have room.
+    /// Reserves at the first deployment that admits the request. If none does, waits at one that will soon have
+    /// capacity.
     pub(in crate::server) async fn begin(&mut self) -> Option<Granted<'a>> {
         if let Some(granted) = self.search.next().await {
             return Some(granted);
         }
-        // Boxed, because every request would carry the memory of what few need.
+        // Boxed, so that this rare path does not enlarge the future of every request.
         Box::pin(self.begin_elsewhere()).await
     }
 
@@ -127,8 +126,8 @@ impl<'a> Pursuit<'a> {
         self.search.wait().await
     }
 
-    /// Reserves at the deployment that gets a failed request next; `None` if the caller gets the last answer. `retries` is
-    /// how often the request may be sent again to this model, `asked` how long the upstream wants no requests.
+    /// Reserves for the next attempt after a failure, or returns `None` if there is nothing left to try. `retries` is
+    /// the number of retries allowed for this model, and `retry_after` is the backoff that the upstream requested.
     pub(in crate::server) async fn go_on(
         &mut self,
         fate: Fate,
@@ -149,13 +148,13 @@ impl<'a> Pursuit<'a> {
         self.fall_back().await
     }
 
-    /// Reserves once more at the same deployment.
+    /// Reserves again at the same deployment.
     pub(in crate::server) async fn again(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
         self.search.again(route).await
     }
 
-    /// The same for a request that was late, or was rejected for a field that the proxy had added. Without room it goes
-    /// to another deployment, or waits as a new request does.
+    /// Reserves again after the window ended before sending, or after the upstream rejected a field that the proxy
+    /// added. Tries the same deployment, then the others, and then waits like a new request.
     pub(in crate::server) async fn once_more(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
         if let Some(granted) = self.search.again(route).await {
             return Some(granted);
@@ -166,7 +165,8 @@ impl<'a> Pursuit<'a> {
         }
     }
 
-    /// Reserves at a deployment that was not asked yet. If there is none, waits and begins anew with all of them.
+    /// Reserves at a deployment that has not been tried yet. If there is none, backs off and starts over with all of
+    /// them.
     async fn retry(&mut self, asked: Option<Duration>) -> Option<Granted<'a>> {
         if let Some(granted) = self.search.next().await {
             return Some(granted);
@@ -177,7 +177,7 @@ impl<'a> Pursuit<'a> {
         self.search.next().await
     }
 
-    /// Reserves at a deployment of the next fallback.
+    /// Reserves at a deployment of the next fallback model that admits the request.
     async fn fall_back(&mut self) -> Option<Granted<'a>> {
         loop {
             let model = self.fallbacks.next()?;
@@ -202,7 +202,8 @@ impl<'a> Pursuit<'a> {
         self.search.waited() + self.first.as_ref().map_or(Duration::ZERO, |(_, search)| search.waited())
     }
 
-    /// Returns what the caller is told if no deployment takes its request, and counts the refusal; `None` if one did.
+    /// Returns the error response for a request that no deployment admitted, and counts it. `None` if there was no
+    /// rejection.
     pub(in crate::server) fn refusal(&mut self, family: Family) -> Option<Refusal> {
         let refusal =
             |search: &mut Search<'a>| select::refusal(search, &self.request.call.model, family, self.telemetry);
@@ -215,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_have_been_executed_is_told_from_what_cannot() {
+    fn outcomes_distinguish_executed_from_unexecuted() {
         let of = |status: u16| Fate::of(Ok(StatusCode::from_u16(status).unwrap()), true);
         let fates =
             [200, 307, 400, 413, 401, 402, 403, 404, 429, 408, 409, 500, 503, 529].map(|status| (status, of(status)));

@@ -19,7 +19,7 @@ const FIRST: Duration = Duration::from_secs(1);
 /// The longest time between probes, so that a recovered upstream is noticed within half a minute.
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// The most failing callers that are tracked. One more replaces the record that expires first.
+/// Maximum number of failing callers that are tracked. When full, the record that expires first is evicted.
 const MAX_CALLERS: usize = 1_024;
 
 /// How long a caller's record outlives its last failure, cooldown and pause.
@@ -28,15 +28,16 @@ const RETENTION: Duration = Duration::from_secs(600);
 /// When failures open a breaker, and for how long.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) struct Rule {
-    /// One failure more than this opens it.
+    /// The breaker opens when the number of failures exceeds this.
     pub(in crate::server) allowed: u32,
-    /// The period in which failures add up. With `None` they must be consecutive.
+    /// The period over which failures are counted. With `None` they must be consecutive.
     pub(in crate::server) window: Option<Duration>,
-    /// The default is [`FIRST`].
+    /// How long the breaker stays open before the first probe. Defaults to [`FIRST`].
     pub(in crate::server) cooldown: Option<Duration>,
 }
 
-/// The number of failures before a request was sent. A success shows only that these earlier ones were no outage.
+/// The upstream's total failure count at the time a request was sent. If that request succeeds, it shows that these
+/// earlier failures were not an outage, but proves nothing about later ones.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) struct Epoch(u64);
 
@@ -65,7 +66,7 @@ struct State {
 struct Record {
     breaker: Breaker,
     tally: Tally,
-    /// The numbers of the first and the last of its failures since its last success.
+    /// Sequence numbers of the caller's first and last failure since its last success.
     streak: Option<(u64, u64)>,
     paused_until: Option<Instant>,
     expires: Instant,
@@ -73,7 +74,7 @@ struct Record {
 
 #[derive(Debug, Default)]
 struct Breaker {
-    /// `None` while it is closed.
+    /// When the next probe is allowed. `None` while the breaker is closed.
     next_probe: Option<Instant>,
     probes: u32,
 }
@@ -92,19 +93,20 @@ impl Health {
         left(self.existing()?.callers.get(&caller)?.paused_until, Instant::now())
     }
 
-    /// Returns what the breakers say about a request of this caller.
+    /// Returns whether the breakers would allow a request from this caller, without changing their state.
     pub(in crate::server) fn availability(&self, caller: u64) -> Availability {
         self.existing().map_or(Availability::Available, |state| state.availability(caller, Instant::now()))
     }
 
-    /// The same for a request that will be sent if it is available. It becomes the probe of open breakers.
+    /// Like [`Health::availability`], for a request that will be sent if allowed. It becomes the probe of any open
+    /// breakers.
     pub(in crate::server) fn enter(&self, caller: u64) -> Availability {
         let Some(mut state) = self.existing() else { return Availability::Available };
         let (state, now) = (&mut *state, Instant::now());
         let availability = state.availability(caller, now);
         if availability == Availability::Available {
             state.connections.probe(now);
-            // A caller that keeps failing must not use up the probe that would end everybody's cooldown.
+            // A caller whose own breaker is open must not use up the probe of the shared breaker.
             let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
             own.filter(|own| own.is_open()).unwrap_or(&mut state.shared).probe(now);
         }
@@ -116,7 +118,8 @@ impl Health {
         Epoch(self.failures.load(Ordering::Relaxed))
     }
 
-    /// Records a connection failure. Concurrent ones count once, and a probe was counted when it entered.
+    /// Records a connection failure. Concurrent failures count once, and a probe was already counted in
+    /// [`Health::enter`].
     pub(in crate::server) fn unreachable(&self) {
         let mut state = self.create();
         if !state.connections.is_open() {
@@ -125,8 +128,8 @@ impl Health {
         }
     }
 
-    /// Records that a request has got a connection. That ends the wait for a probe, but only a response resets the
-    /// backoff, because an upstream may close every connection at once.
+    /// Records a successful connection, which closes the connection breaker. Only a response resets its backoff,
+    /// because an upstream may accept connections and close them immediately.
     pub(in crate::server) fn connected(&self) {
         if let Some(mut state) = self.existing() {
             state.connections.next_probe = None;
@@ -140,7 +143,7 @@ impl Health {
         }
     }
 
-    /// Records a response that is no failure of the upstream.
+    /// Records a response that does not count as an upstream failure.
     pub(in crate::server) fn succeeded(&self, caller: u64, Epoch(sent_after): Epoch) {
         let Some(mut state) = self.existing() else { return };
         let now = Instant::now();
@@ -166,10 +169,10 @@ impl Health {
         }
     }
 
-    /// Records a failure that the request may have caused. It counts towards cooldown if there is a `rule`, and with
-    /// `pause` the caller's requests are not sent for that long.
+    /// Records a failure that the request itself may have caused. It counts towards cooldown if there is a `rule`, and
+    /// `pause` suspends this caller's requests for that long.
     ///
-    /// Returns how long everybody should pause, which is as long as a second caller is paused too.
+    /// Returns a pause for all callers if a second caller is also paused. It lasts as long as the two pauses overlap.
     pub(in crate::server) fn failed(
         &self,
         caller: u64,
@@ -227,8 +230,8 @@ impl State {
         self.callers.entry(caller).or_insert(Record { breaker, tally, streak: None, paused_until: None, expires: now })
     }
 
-    /// Returns whether a caller's failures say something about the upstream. They do not if it keeps failing, or is
-    /// kept away, while the upstream has served others.
+    /// Returns whether a caller's failures are evidence of an upstream problem. They are not if it keeps failing, or is
+    /// blocked, while the upstream has served other callers.
     fn is_evidence(&self, caller: u64, now: Instant) -> bool {
         self.callers.get(&caller).is_some_and(|record| {
             let is_kept_away = record.breaker.is_open() || left(record.paused_until, now).is_some();
@@ -246,7 +249,7 @@ impl State {
         if total <= rule.allowed || total == worst {
             self.tally = tally;
         } else if worst > 1 && total - worst == 1 {
-            // The second caller may just have been unlucky, so a probe decides soon.
+            // The second caller's single failure may be a coincidence, so open only briefly and let a probe decide.
             if !self.shared.is_open() {
                 self.shared.open(now, cooldown.min(FIRST));
             }
@@ -262,14 +265,14 @@ impl Breaker {
         self.next_probe.is_some()
     }
 
-    /// Keeps requests away for at least this long.
+    /// Opens the breaker for at least `length`.
     fn open(&mut self, now: Instant, length: Duration) {
         if !length.is_zero() {
             self.next_probe = self.next_probe.max(Some(now + length));
         }
     }
 
-    /// Lets one request through if it is open, and doubles the time until the next one.
+    /// If the breaker is open, records that a probe was admitted and doubles the delay until the next one.
     fn probe(&mut self, now: Instant) {
         if self.is_open() {
             self.probes = (self.probes + 1).min(16);
@@ -298,7 +301,7 @@ impl Tally {
     }
 }
 
-/// Returns the time until an instant that is still ahead.
+/// Returns the time remaining until `until`, or `None` if it has passed.
 fn left(until: Option<Instant>, now: Instant) -> Option<Duration> {
     until?.checked_duration_since(now).filter(|left| !left.is_zero())
 }

@@ -1,7 +1,7 @@
-//! Which deployments serve a model that a caller names.
+//! Lookup of a model's deployments by exact name or wildcard pattern.
 //!
-//! Knows names and patterns of names. Must not know in which order the deployments of a model are asked. The invariant
-//! it keeps: a model's own name comes before every pattern, and a more specific pattern before others, as in LiteLLM.
+//! Invariant: as in LiteLLM, an exact name takes precedence over any pattern, and a more specific pattern over a less
+//! specific one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,12 +10,11 @@ use super::backend::Served;
 use super::weighted::{Place, Routes};
 use crate::config::pattern::{self, Wildcard};
 
-/// All models and their deployments. A changed configuration makes a new value, and a request keeps the one that it
-/// began with.
+/// The routing table. A reload builds a new one, and requests in flight keep the one they started with.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Models {
     named: BTreeMap<String, Routes<Served>>,
-    /// The most specific first.
+    /// Wildcard patterns, most specific first.
     patterns: Vec<(Wildcard, Routes<Served>)>,
 }
 

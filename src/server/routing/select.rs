@@ -9,11 +9,11 @@ use crate::pod::deployment::Deployment;
 use crate::pod::selector::{self, Availability, Candidate, Rejection, Request, Selector};
 use crate::telemetry::Telemetry;
 
-/// The selection among the deployments of one model.
+/// The selector over the deployments of one model.
 pub(in crate::server) type Search<'a> =
     Selector<'a, Route<Served>, std::slice::Iter<'a, Level<Served>>, InTurn<'a, Served>>;
 
-/// A reservation, and the route of the request that holds it.
+/// A reservation, and the route on which it was made.
 pub(in crate::server) type Granted<'a> = selector::Granted<'a, Route<Served>>;
 
 impl Candidate for Route<Served> {
@@ -40,7 +40,7 @@ impl Candidate for Route<Served> {
 /// Returns the longer of the fleet's pause and the sender's own.
 fn pause(route: &Route<Served>, request: &Request<'_>) -> Option<Availability> {
     let left = route.to.pause().max(route.health.pause_of(request.sender));
-    // Providers limit token counting separately.
+    // Providers rate-limit token counting separately, so pauses do not apply to it.
     left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
 }
 

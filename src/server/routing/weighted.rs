@@ -1,39 +1,39 @@
-//! Which deployment is asked first for a model, and which next.
+//! Order in which a model's deployments are tried: by `order`, then by weighted round robin.
 //!
-//! Knows orders, weights and turns. Must not know limits or how requests are sent. The invariant it keeps: a request
-//! asks every deployment once. Those of a lower order come first, and those without a weight last among their order.
+//! Invariant: the sequence has each deployment exactly once. A lower `order` comes first, and deployments with weight 0
+//! come last within their order.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::health::Health;
 
-/// The most turns before they repeat: weights finer than this are rounded.
+/// Maximum length of the round-robin schedule. Weights that would need a longer one are rounded.
 const MAX_TURNS: i64 = 1_000;
 
 /// The order and the weight of a deployment among those of its model.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::server) struct Place {
-    /// A lower one is asked first.
+    /// Deployments with a lower value are tried first.
     pub(in crate::server) order: i32,
-    /// How often it is asked first among those of its order. With 0 it gets only the requests that no other one has
-    /// room for.
+    /// Relative frequency of being tried first within the same order. With 0, the deployment only gets requests that
+    /// the others have no capacity for.
     pub(in crate::server) weight: u32,
 }
 
-/// The deployments behind one model name, by their order.
+/// The deployments of one model, grouped by `order`.
 #[derive(Debug)]
 pub(in crate::server) struct Routes<T> {
     levels: Vec<Level<T>>,
 }
 
-/// The deployments of one order.
+/// The deployments that have the same `order`.
 #[derive(Debug)]
 pub(in crate::server) struct Level<T> {
-    /// The deployments with a weight, and behind them those without.
+    /// The deployments with a positive weight, followed by those with weight 0.
     all: Vec<Route<T>>,
     weighted: usize,
-    /// Which deployment is first, request after request. After the last entry it begins anew.
+    /// Cyclic schedule: the index of the deployment that each successive request tries first.
     turns: Vec<usize>,
     next: AtomicUsize,
 }
@@ -41,7 +41,7 @@ pub(in crate::server) struct Level<T> {
 /// One deployment among those of its model.
 #[derive(Debug)]
 pub(in crate::server) struct Route<T> {
-    /// Large, and mostly the only one of its model: a list of them would keep room for three more.
+    /// Boxed because it is large, and most models have one deployment while a `Vec` allocates space for four.
     pub(in crate::server) to: Box<T>,
     pub(in crate::server) health: Health,
 }
@@ -72,7 +72,7 @@ impl<T> Level<T> {
         deployments.sort_by_key(|(_, weight)| *weight == 0);
         let weights: Vec<u32> = deployments.iter().map(|(_, weight)| *weight).filter(|weight| *weight > 0).collect();
         let all: Vec<_> = deployments.into_iter().map(|(to, _)| Route { to, health: Health::default() }).collect();
-        // If none has a weight, all are equal.
+        // If all weights are 0, treat them as equal.
         let weights = if weights.is_empty() { vec![1; all.len()] } else { weights };
         Self { all, weighted: weights.len(), turns: turns(&weights), next: AtomicUsize::new(0) }
     }
@@ -82,14 +82,14 @@ impl<'a, T> IntoIterator for &'a Level<T> {
     type Item = &'a Route<T>;
     type IntoIter = InTurn<'a, T>;
 
-    /// Returns the order in which the next request asks the deployments: each time another one is first.
+    /// Returns the deployments in the order for the next request, and advances the round robin.
     fn into_iter(self) -> InTurn<'a, T> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.turns.len().max(1);
         InTurn { level: self, first: self.turns.get(turn).copied().unwrap_or(0), seen: 0 }
     }
 }
 
-/// The order in which one request asks the deployments of a level.
+/// Iterator over a level's deployments in the order that one request tries them.
 #[derive(Debug)]
 pub(in crate::server) struct InTurn<'a, T> {
     level: &'a Level<T>,
@@ -116,15 +116,15 @@ impl<'a, T> Iterator for InTurn<'a, T> {
 
 impl<T> ExactSizeIterator for InTurn<'_, T> {}
 
-/// Returns which deployment is first in each turn: as often as its weight says, and spread as evenly as possible
-/// (nginx's smooth weighted round robin).
+/// Builds the schedule with nginx's smooth weighted round robin: each index appears in proportion to its weight, spread
+/// as evenly as possible.
 fn turns(weights: &[u32]) -> Vec<usize> {
     let mut weights: Vec<i64> = weights.iter().map(|weight| i64::from(*weight)).collect();
     let total: i64 = weights.iter().sum();
     if total > MAX_TURNS {
         weights.iter_mut().for_each(|weight| *weight = (*weight * MAX_TURNS / total).max(1));
     }
-    // Weights with a common divisor need fewer turns: 200 and 100 repeat after three.
+    // Dividing by the GCD shortens the schedule: weights 200 and 100 need only three entries.
     let common = weights.iter().copied().fold(0, greatest_divisor).max(1);
     let weights: Vec<i64> = weights.iter().map(|weight| weight / common).collect();
     if weights.iter().all(|weight| *weight == 1) {
@@ -137,7 +137,7 @@ fn turns(weights: &[u32]) -> Vec<usize> {
         for (credit, weight) in credits.iter_mut().zip(&weights) {
             *credit += weight;
         }
-        // The first of equals: `max_by_key` would take the last.
+        // Reversed so that ties go to the first index, because `max_by_key` returns the last maximum.
         let richest = (0..credits.len()).rev().max_by_key(|place| credits[*place]).unwrap_or(0);
         credits[richest] -= total;
         turns.push(richest);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_say_who_is_first() {
+    fn weights_decide_the_first_deployment() {
         let heavy = routes([('a', 3), ('b', 1)]);
         let firsts: String = (0..8).map(|_| order(&heavy).remove(0)).collect();
         assert_eq!(firsts, "aabaaaba");
@@ -171,21 +171,21 @@ mod tests {
     }
 
     #[test]
-    fn without_a_weight_a_deployment_comes_last() {
+    fn zero_weight_comes_last() {
         let routes = routes([('s', 0), ('a', 1), ('b', 1), ('t', 0)]);
         assert_eq!([order(&routes), order(&routes)], ["abst", "bast"]);
         assert_eq!(order(&self::routes([('a', 0), ('b', 0)])), "ab");
     }
 
     #[test]
-    fn a_lower_order_comes_first_whatever_the_weights() {
+    fn order_takes_precedence_over_weight() {
         let route = |to, order, weight| (Box::new(to), Place { order, weight });
         let routes = Routes::new([route('c', 7, 9), route('a', 1, 0), route('b', 2, 5), route('d', 7, 9)]);
         assert_eq!([order(&routes), order(&routes)], ["abcd", "abdc"]);
     }
 
     #[test]
-    fn great_weights_are_rounded_and_nobody_is_forgotten() {
+    fn large_weights_are_rounded_without_dropping_small_ones() {
         let turns = turns(&[u32::MAX, u32::MAX, 1]);
         assert_eq!(turns.len(), 999);
         assert_eq!(turns.iter().filter(|place| **place == 2).count(), 1);

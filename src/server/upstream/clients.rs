@@ -21,7 +21,7 @@ pub(in crate::server) fn factory(
     })
 }
 
-/// The clients in use. They outlive a reload, so that connections stay open if something else changes.
+/// Cache of HTTP clients. It survives reloads, so that unrelated configuration changes do not close connections.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Clients(Vec<Entry>);
 
@@ -55,7 +55,8 @@ impl Clients {
     }
 }
 
-/// Logs how the upstreams of `deployments` are reached, unless one of `known` has the same host.
+/// Logs whether each upstream is reached directly or through a forward proxy. Hosts that are already in `known` are
+/// skipped.
 pub(in crate::server) fn log_egress(
     config: &config::Proxy,
     known: &[Arc<Deployment>],

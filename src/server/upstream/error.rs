@@ -1,7 +1,6 @@
-//! Why an upstream could not be asked, in an operator's words.
+//! Upstream connection errors, described for operators.
 //!
-//! Knows how the layers below report it: DNS, TCP, TLS, HTTP. Must not know what is done about it. The invariant it
-//! keeps: a reason names its layer first, and tells nothing about a request.
+//! Invariant: a description starts with the layer that failed (DNS, TCP, TLS or HTTP) and contains no request data.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -13,7 +12,7 @@ use crate::config::secret_files::is_webpki;
 pub(in crate::server) const NO_CLIENT_CERTIFICATE: &str = "client certificate: the server requires one, and none is configured. \
     Set tls.certificate in the deployment, or ssl_certificate in a LiteLLM file.";
 
-/// The command that makes a self-signed certificate which rustls accepts.
+/// Advice on creating a self-signed certificate that rustls accepts.
 const REISSUE: &str = "Issue one that has it, for example with `openssl req -x509 -addext subjectAltName=DNS:HOST`.";
 
 /// An error whose text is already a complete reason.
@@ -21,27 +20,28 @@ const REISSUE: &str = "Issue one that has it, for example with `openssl req -x50
 #[error("{0}")]
 pub(in crate::server) struct Explained(pub(in crate::server) String);
 
-/// Why there is no answer. The texts are for operators.
+/// The reason why an upstream returned no response. The strings are meant for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// No connection could be made.
     Unreachable(String),
-    /// The request was certainly not processed: the upstream said so, or the connection closed before it was written.
+    /// The request was certainly not processed: the upstream reported that, or the connection closed before it was
+    /// written.
     Unprocessed,
-    /// The answer did not begin in time.
+    /// The response did not start in time.
     Slow,
-    /// The connection broke before the answer began.
+    /// The connection failed before the response started.
     Broken(String),
 }
 
-/// Returns the deepest cause of an error that is understood here.
+/// Describes an error by its deepest recognised cause.
 pub(in crate::server) fn of(error: &(dyn Error + 'static)) -> String {
     let mut reason = None;
     for cause in causes(error) {
         if let Some(tls) = cause.downcast_ref::<Tls>() {
             return of_tls(tls);
         }
-        // The cause itself does not say that it was DNS.
+        // The underlying cause does not mention DNS, so add that.
         if cause.to_string() == "dns error" {
             return format!("DNS: {}", causes(cause).last().unwrap_or(cause));
         }
@@ -50,15 +50,14 @@ pub(in crate::server) fn of(error: &(dyn Error + 'static)) -> String {
     reason.unwrap_or_else(|| causes(error).last().map_or_else(String::new, ToString::to_string))
 }
 
-/// Returns whether HTTP/2 says that a request was not looked at (RFC 9113, 8.7): its stream was refused, or the
-/// connection was closed before it.
+/// Returns whether HTTP/2 guarantees that a request was not processed (RFC 9113, 8.7): its stream was refused or came
+/// after a GOAWAY.
 pub(in crate::server) fn is_unprocessed(error: &(dyn Error + 'static)) -> bool {
     let mut causes = causes(error).filter_map(|cause| cause.downcast_ref::<h2::Error>());
     causes.any(|error| error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM)))
 }
 
-/// Returns an error and its causes. An I/O error does not name the error that it wraps as its source, so that is looked
-/// up.
+/// Iterates over an error and its causes, including errors wrapped in an `io::Error`, which `source` skips.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |error: &&'a (dyn Error + 'static)| {
         let error: &'a (dyn Error + 'static) = *error;
@@ -70,8 +69,8 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 fn of_io(error: &io::Error) -> Option<String> {
     let reason = match error.kind() {
         ErrorKind::ConnectionRefused => "connection refused",
-        ErrorKind::TimedOut => "timeout: no connection in time",
-        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => "no route to it",
+        ErrorKind::TimedOut => "timeout: could not connect in time",
+        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => "no route to host",
         ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => "the connection was closed",
         ErrorKind::UnexpectedEof => "the connection was closed early",
         _ => return None,
@@ -94,7 +93,7 @@ fn of_tls(error: &Tls) -> String {
         }
         Tls::AlertReceived(AlertDescription::CertificateRequired) => NO_CLIENT_CERTIFICATE.to_owned(),
         Tls::InvalidCertificate(error) => format!("certificate: {error}"),
-        // The answer is not TLS. Mostly it is plain HTTP.
+        // The server's reply is not TLS. Usually it is plain HTTP.
         Tls::InvalidMessage(_) => "TLS: not a TLS server".to_owned(),
         error => format!("TLS: {error}"),
     }
@@ -105,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_deepest_reason_is_told_however_it_is_wrapped() {
+    fn deepest_cause_is_reported_through_any_wrapping() {
         let wrapped = |error: Tls| of(&io::Error::other(io::Error::new(ErrorKind::InvalidData, error)));
         assert_eq!(wrapped(Tls::InvalidMessage(rustls::InvalidMessage::InvalidContentType)), "TLS: not a TLS server");
         assert!(wrapped(CertificateError::UnknownIssuer.into()).starts_with("certificate: "));

@@ -1,8 +1,7 @@
-//! The way to an upstream.
+//! Construction and sending of requests to an upstream: URL, API key, header filtering and timeouts.
 //!
-//! Knows the upstream's base, our key for it, its timeouts, and which headers and parameters may pass. Must not know
-//! limits. The invariants it keeps: a caller's credential never reaches an upstream, a caller cannot choose whom our
-//! key bills, and of a failed request it is known whether any byte was written.
+//! Invariants: a caller's API key never reaches an upstream, a caller cannot choose which account or project is billed,
+//! and after a failure it is known whether any bytes were written.
 
 pub(super) mod client;
 pub(super) mod clients;
@@ -36,21 +35,21 @@ use crate::config::{CLAUDE_ON_VERTEX, Deployment};
 use crate::layer::Family;
 use crate::layer::parts::{Bulk, field, with_model};
 
-/// The most bytes of a path and its query: the type of an address holds no more.
+/// Maximum length of a path and query that `Uri` can hold.
 const MAX_TARGET: usize = u16::MAX as usize - 1;
 
-/// What is asked of an upstream.
+/// The upstream endpoint and the request properties needed to call it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target<'a> {
     pub(crate) method: &'a Method,
-    /// Below the base.
+    /// The path relative to the upstream's base URL.
     pub(crate) path: &'a str,
     pub(crate) query: Option<&'a str>,
-    /// Whose API it is, which decides in which header the key goes.
+    /// The API family, which decides the header that carries the API key.
     pub(crate) family: Family,
-    /// The version of HTTP that the caller speaks.
+    /// The caller's HTTP version.
     pub(crate) version: Version,
-    /// The long values of the body, which is an outline.
+    /// The long values that were split out of the body. They are reinserted when it is sent.
     pub(crate) bulk: &'a Bulk,
 }
 
@@ -59,15 +58,15 @@ pub(crate) struct Target<'a> {
 pub(crate) struct Upstream {
     client: Client,
     configured: Arc<Deployment>,
-    /// The key as a bearer, and as it is.
+    /// The API key in two forms: with the `Bearer` prefix, and bare.
     api_key: Option<[HeaderValue; 2]>,
     /// An expiring credential that is used instead of a key.
     token: Option<Token>,
-    /// The path that each thread last asked for without a query, and its address: most requests have the same.
+    /// Per-thread cache of the last path without a query and its full URL. Most requests use the same path.
     latest: ThreadLocal<RefCell<Option<(String, Uri)>>>,
 }
 
-/// A request with its credentials and a connection that has room for it.
+/// An authenticated request together with the connection slot to send it on.
 pub(super) struct Prepared {
     slot: Slot,
     request: Request<Payload>,
@@ -94,23 +93,23 @@ impl Upstream {
         self.token.as_ref()
     }
 
-    /// Returns whether this is the same account at the same address.
+    /// Returns whether both upstreams use the same provider account at the same URL.
     pub(crate) fn is_as(&self, other: &Self) -> bool {
-        // One account may have a base for each of its models, and one beside them.
+        // Compare the account-level URLs, because one account may also have a separate base URL for each model.
         let own = self.base(OF_ACCOUNTS[0]);
         let others = other.base(OF_ACCOUNTS[0]);
         (own, &self.api_key) == (others, &other.api_key)
             && self.configured.access.has_same_identity(&other.configured.access)
     }
 
-    /// Returns whose API it is, as far as its configuration says.
+    /// Returns the upstream's API family, inferred from its configured provider or host.
     pub(crate) fn family(&self) -> Family {
         let is_said = self.configured.access.provider.as_deref() == Some("anthropic");
         let is_there = self.configured.upstream.host().is_some_and(|host| host.ends_with("anthropic.com"));
         if is_said || is_there { Family::Anthropic } else { Family::OpenAi }
     }
 
-    /// Returns how long the answer's body may pause.
+    /// Returns the idle timeout for response bodies.
     pub(crate) fn idle(&self) -> Duration {
         self.configured.timeouts.idle
     }
@@ -129,7 +128,7 @@ impl Upstream {
         let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
         *request.uri_mut() =
-            self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the address is too long".into()))?;
+            self.uri(&path, query).ok_or_else(|| Failure::Unreachable("the URL is too long".into()))?;
         *request.headers_mut() = self.headers(headers, to);
         let mut lease = None;
         if let Some(token) = &self.token {
@@ -141,17 +140,18 @@ impl Upstream {
         if let Some(keys) = &self.configured.access.aws {
             let digest = Box::pin(sigv4::digest_of(body.clone())).await;
             let signed = sigv4::sign(&mut request, &digest, keys, Timestamp::now());
-            signed.ok_or_else(|| Failure::Unreachable("AWS's keys hold what no header can carry".into()))?;
+            signed.ok_or_else(|| Failure::Unreachable("the AWS keys are not valid header values".into()))?;
         }
         let deadline = Instant::now() + self.configured.timeouts.first_byte;
         let slot = timeout_at(deadline, self.client.connect(request.uri())).await.unwrap_or(Err(Failure::Slow))?;
         Ok(Prepared { slot, request: request.map(|()| body), lease, deadline })
     }
 
-    /// Sends a request at once and returns the response's headers. Sets `written` if bytes may have left.
+    /// Sends a request immediately and returns once the response headers arrive. Sets `written` if any bytes may have
+    /// been sent.
     ///
     /// # Errors
-    /// Why there is no response.
+    /// If no response arrives.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request, but the upstream may have executed it.
@@ -168,33 +168,35 @@ impl Upstream {
         Ok(response)
     }
 
-    /// Returns whether the base with this path and query is short enough.
+    /// Returns whether the base URL joined with this path and query fits in a `Uri`.
     pub(crate) fn fits(&self, path: &str, query: Option<&str>) -> bool {
         let base = self.base(path).path_and_query().map_or(0, |base| base.as_str().len());
         base + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
     }
 
-    /// Returns the path and the body of a request if this is Claude on Vertex, which has them in a form of its own.
+    /// Rewrites the path and body for Claude on Vertex AI, which has its own format. Returns `None` for other
+    /// upstreams.
     fn on_vertex(&self, path: &str, body: &Bytes) -> Option<(String, Bytes)> {
         let is_there = self.configured.upstream.path().ends_with(CLAUDE_ON_VERTEX);
         is_there.then(|| vertex::adapted(path, body)).flatten()
     }
 
-    /// Returns the body of a request that goes beside Azure's deployment, with the name that only its address has.
+    /// Sets the body's `model` to the Azure deployment name for account-level endpoints, whose URL does not contain
+    /// that name.
     fn beside_deployment(&self, path: &str, body: Bytes) -> Bytes {
         let name = self.configured.access.deployment.as_ref().filter(|_| is_of_account(path));
         let name = name.filter(|_| field(&body, "model").is_some());
         name.and_then(|name| with_model(&body, name)).unwrap_or(body)
     }
 
-    /// Returns whether this is Azure's older API or its catalogue, which read a key in a header of their own.
+    /// Returns whether this is Azure's older API or its model catalogue, which expect the API key in `api-key`.
     fn is_azure(&self) -> bool {
         let is_catalogue = self.configured.upstream.host().is_some_and(|host| host.ends_with(".services.ai.azure.com"));
         self.configured.upstream.path().contains("/openai/deployments/")
             || (is_catalogue && self.configured.upstream.path() == "/models")
     }
 
-    /// Returns the base of a path. Azure has another one for `/responses`.
+    /// Returns the base URL for a path. Azure has a separate one for account-level endpoints such as `/responses`.
     fn base(&self, path: &str) -> &Uri {
         self.configured.access.responses.as_ref().filter(|_| is_of_account(path)).unwrap_or(&self.configured.upstream)
     }
@@ -224,7 +226,7 @@ impl Upstream {
     }
 
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
-        // With room for what is added here. The answer's headers are read into the same map.
+        // Leave capacity for the headers added below. The map is reused for the response headers.
         let mut headers = HeaderMap::with_capacity(from.len() + 4);
         let named = named_by_connection(from);
         for (name, value) in from {
@@ -244,7 +246,7 @@ impl Upstream {
         for (name, value) in &self.configured.access.headers {
             headers.insert(name.clone(), value.clone());
         }
-        // Answers must not be compressed, because their usage is read. Without this header they might be.
+        // Disable compression, because the proxy has to read the usage from the response.
         headers.insert(header::ACCEPT_ENCODING, const { HeaderValue::from_static("identity") });
         headers.append(
             header::VIA,
@@ -257,7 +259,7 @@ impl Upstream {
     }
 }
 
-/// Returns a query without `api-version`, which Azure's clients write: the deployment's own is in its base.
+/// Removes the `api-version` that Azure's clients add to a query. The deployment's base URL has the version to use.
 fn without_version(query: &str) -> Cow<'_, str> {
     if !query.contains("api-version=") {
         return query.into();
@@ -266,7 +268,7 @@ fn without_version(query: &str) -> Cow<'_, str> {
     others.join("&").into()
 }
 
-/// What Azure has beside its deployments.
+/// Azure endpoints that belong to the account rather than to one deployment.
 const OF_ACCOUNTS: [&str; 8] =
     ["/responses", "/batches", "/containers", "/conversations", "/files", "/uploads", "/vector_stores", "/videos"];
 
@@ -275,31 +277,31 @@ fn is_of_account(path: &str) -> bool {
     rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Where Anthropic's API reads the key.
+/// The API key header of Anthropic's API.
 const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
-/// Where Azure's API reads it, and where callers of Azure's SDKs write it.
+/// The API key header of Azure's API and SDKs.
 const API_KEY: HeaderName = HeaderName::from_static("api-key");
 
-/// Returns whether upstreams do not get this header of a caller: credentials, what chooses whom our key bills, and what
-/// would make the answer unreadable here.
+/// Returns whether a caller's header must not be forwarded: credentials, headers that select the billed account, and
+/// headers that would make the response unreadable to the proxy.
 fn is_withheld(name: &str) -> bool {
     match name {
         "authorization" | "cookie" | "x-api-key" | "api-key" => true,
-        // Azure's API Management and Google's APIs read a key here, too. So does LiteLLM.
+        // API key headers of Azure API Management, Google's APIs and LiteLLM.
         "ocp-apim-subscription-key" | "x-goog-api-key" | "x-litellm-api-key" => true,
         // A key may belong to several organizations or projects, each with limits and bills of its own.
         "openai-organization" | "openai-project" | "x-goog-user-project" | "anthropic-workspace-id" => true,
         // Azure would serve the request from another deployment, with its own limits and price.
         "x-ms-spillover-deployment" => true,
-        // Anthropic and Ollama refuse what comes from a web page, and here it comes from the proxy.
+        // Anthropic and Ollama reject requests that appear to come from a browser.
         "origin" => true,
         "accept-encoding" | "host" | "content-length" => true,
         _ => false,
     }
 }
 
-/// Returns whether a header is about one connection only (RFC 9110, 7.6.1).
+/// Returns whether a header is hop-by-hop (RFC 9110, 7.6.1).
 pub(super) fn is_hop_by_hop(name: &str) -> bool {
     matches!(
         name,
@@ -316,7 +318,7 @@ pub(super) fn is_hop_by_hop(name: &str) -> bool {
     )
 }
 
-/// Returns the names that the header `connection` lists: they are about this connection only, too.
+/// Returns the header names listed in `connection`, which are also hop-by-hop.
 pub(super) fn named_by_connection(headers: &HeaderMap) -> Vec<&[u8]> {
     let values = headers.get_all(header::CONNECTION).iter().map(HeaderValue::as_bytes);
     values.flat_map(|value| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii).collect()
@@ -343,13 +345,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_says_whose_api_it_is() {
+    fn api_family_is_inferred_from_host() {
         assert_eq!(upstream("https://api.anthropic.com/v1").family(), Family::Anthropic);
         assert_eq!(upstream("https://h.invalid/v1").family(), Family::OpenAi);
     }
 
     #[test]
-    fn a_key_goes_where_the_upstream_reads_it() {
+    fn api_key_is_sent_in_the_providers_header() {
         let sent = |base: &str, family: Family| {
             let upstream = upstream(base);
             let from = [(header::AUTHORIZATION, "Bearer theirs"), (API_KEY, "theirs"), (X_API_KEY, "theirs")];
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_of_azures_api_is_the_deployments_to_name() {
+    fn callers_api_version_is_removed() {
         for (query, passed) in [("api-version=1", ""), ("a=1&api-version=2&b", "a=1&b"), ("a=%zz&&b=+", "a=%zz&&b=+")] {
             assert_eq!(without_version(query), passed);
         }

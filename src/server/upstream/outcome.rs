@@ -1,8 +1,7 @@
-//! Counts what became of the requests that were sent to upstreams.
+//! Metrics and logs for the outcomes of upstream requests.
 //!
-//! Knows the outcomes, and since when all requests to a deployment have failed. Must not know what a caller is told or
-//! charged. The invariants it keeps: every request that an upstream had the chance to answer is counted once, unless
-//! its caller leaves first; and that a deployment fails is logged at most once a minute.
+//! Invariants: every upstream request is counted once, unless its caller disconnects first. A failing deployment is
+//! logged at most once a minute.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -21,37 +20,37 @@ use super::error::Failure;
 use crate::config::Deployment;
 use crate::telemetry::{FailingUpstream, Telemetry};
 
-/// After so many failures in a row a deployment counts as failing. One or two happen to every upstream now and then.
+/// Number of consecutive failures after which a deployment counts as failing. Any upstream has one or two occasionally.
 const IN_A_ROW: u32 = 5;
 
-/// How long it is not logged again that a deployment fails.
+/// Minimum interval between two log messages that a deployment is failing.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// What became of a request.
+/// The outcome of an upstream request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum Outcome {
-    /// Answered to the end, or until the caller hung up.
+    /// A successful response, streamed to its end or until the caller disconnected.
     Ok,
-    /// Refused because of what the caller asked: every 4xx that is not listed below.
+    /// The request was invalid: any 4xx that is not listed below.
     ClientError,
-    /// The deployment's key was refused: 401 or 403.
+    /// The deployment's API key was rejected: 401 or 403.
     Denied,
-    /// Too many requests: 429, the upstream's own overload 529, or a stream that HTTP/2 says was not looked at.
+    /// The upstream is overloaded: 429, 529, or a request that it did not process, such as a refused HTTP/2 stream.
     Throttled,
     /// Every 5xx except 529.
     ServerError,
-    /// A redirect or a change of protocol.
+    /// A redirect or a protocol upgrade.
     Unusable,
-    /// The answer did not begin in time.
+    /// The response did not start in time.
     Timeout,
-    /// The connection broke off, or the answer paused for too long.
+    /// The connection failed, or the response stalled for too long.
     Cut,
     /// No connection could be made.
     Unreachable,
 }
 
 impl Outcome {
-    /// Returns the outcome that a status stands for.
+    /// Classifies a response status.
     fn of(status: StatusCode) -> Self {
         match status.as_u16() {
             401 | 403 => Self::Denied,
@@ -77,7 +76,7 @@ impl Outcome {
         }
     }
 
-    /// Returns whether the upstream is to blame; `None` if this outcome does not tell whether it works.
+    /// Returns whether this outcome is an upstream fault, or `None` if it reveals nothing about the upstream's health.
     const fn is_bad(self) -> Option<bool> {
         match self {
             Self::Ok => Some(false),
@@ -86,10 +85,10 @@ impl Outcome {
         }
     }
 
-    /// Returns after how many of these in a row the deployment counts as failing.
+    /// Returns the number of consecutive failures after which this outcome marks the deployment as failing.
     const fn in_a_row(self) -> u32 {
         match self {
-            // No request can cause these, so one is enough.
+            // A request's content cannot cause these, so one is enough.
             Self::Unreachable | Self::Denied => 1,
             _ => IN_A_ROW,
         }
@@ -100,7 +99,8 @@ impl From<&Failure> for Outcome {
     fn from(failure: &Failure) -> Self {
         match failure {
             Failure::Unreachable(_) => Self::Unreachable,
-            // Upstreams close connections in an orderly way now and then, and refuse streams if there are too many.
+            // Not a fault: upstreams occasionally close connections gracefully, and refuse streams when they have too
+            // many.
             Failure::Unprocessed => Self::Throttled,
             Failure::Slow => Self::Timeout,
             Failure::Broken(_) => Self::Cut,
@@ -108,22 +108,22 @@ impl From<&Failure> for Outcome {
     }
 }
 
-/// The failures of one deployment.
+/// Tracks one deployment's consecutive failures.
 #[derive(Debug, Default)]
 struct Trouble {
     in_a_row: u32,
-    /// Since when it counts as failing.
+    /// When the deployment was marked as failing.
     failing: Option<Instant>,
-    /// When that was logged last.
+    /// When the deployment was last logged as failing.
     said: Option<Instant>,
 }
 
-/// What is to be logged about a deployment.
+/// A change in a deployment's health that should be logged.
 #[derive(Debug, PartialEq, Eq)]
 enum News {
-    /// So many requests in a row have failed.
+    /// It is failing, after this many consecutive failures.
     Fails(u32),
-    /// It works again, after failing for so long.
+    /// It has recovered, after failing for this long.
     Works(Duration),
 }
 
@@ -143,17 +143,17 @@ impl Trouble {
     }
 }
 
-/// What became of the requests of each deployment.
+/// Records the outcomes of upstream requests for each deployment.
 #[derive(Debug)]
 pub(in crate::server) struct Outcomes {
     telemetry: Arc<Telemetry>,
     records: Mutex<BTreeMap<String, Record>>,
 }
 
-/// What is kept of a deployment that was asked.
+/// The outcome state of one deployment.
 #[derive(Debug, Default)]
 struct Record {
-    /// The metric's counter, which takes longer to find by its labels.
+    /// The cached success counter, because looking it up by its labels is slow.
     successes: Option<Counter>,
     trouble: Trouble,
 }
@@ -163,7 +163,7 @@ impl Outcomes {
         Arc::new(Self { telemetry, records: Mutex::default() })
     }
 
-    /// Counts a request that failed. One that succeeds is counted when its [body](Self::watched) has ended.
+    /// Counts a request if it failed. A successful one is counted when its [body](Self::watched) ends.
     pub(in crate::server) fn begun<B>(&self, deployment: &str, sent: &Result<Response<B>, Failure>) {
         let outcome = sent.as_ref().map_or_else(Outcome::from, |answer| Outcome::of(answer.status()));
         if outcome == Outcome::Ok {
@@ -171,13 +171,13 @@ impl Outcomes {
         }
         let why = match sent {
             Err(Failure::Unreachable(why) | Failure::Broken(why)) => Some(why.as_str()),
-            Err(Failure::Slow) => Some("timeout: no answer in time"),
+            Err(Failure::Slow) => Some("timeout: no response in time"),
             _ => None,
         };
         self.note(deployment, outcome, sent.as_ref().ok().map(|answer| answer.status().as_u16()), why);
     }
 
-    /// Returns the answer. If it is a success, it is counted when its body has ended.
+    /// Wraps a successful response so that its outcome is counted when its body ends. Others are returned unchanged.
     pub(in crate::server) fn watched<B>(
         self: &Arc<Self>,
         deployment: &Arc<Deployment>,
@@ -236,7 +236,8 @@ impl Outcomes {
                     status,
                     why,
                     in_a_row,
-                    "the upstream of {deployment} fails: {in_a_row} in a row, the last one with {outcome}{reason}"
+                    "the upstream of {deployment} is failing (consecutive failures: {in_a_row}); last outcome: \
+                     {outcome}{reason}"
                 );
             }
             Some(News::Works(after)) => {
@@ -245,7 +246,7 @@ impl Outcomes {
                     event = "upstream_works",
                     deployment,
                     seconds,
-                    "the upstream of {deployment} works again, {seconds} s after it was said to fail"
+                    "the upstream of {deployment} has recovered after {seconds} s"
                 );
             }
             None => {}
@@ -258,7 +259,7 @@ fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The body of a success, which counts it when it is dropped.
+/// The body of a successful response. It records the request's outcome when dropped.
 struct Watched<B> {
     body: B,
     deployment: Arc<Deployment>,
@@ -322,10 +323,10 @@ mod tests {
     }
 
     #[test]
-    fn failing_is_said_after_five_in_a_row_and_once_a_minute() {
+    fn failing_is_logged_after_five_failures_at_most_once_a_minute() {
         let (mut trouble, start) = (Trouble::default(), Instant::now());
         let mut said = Vec::new();
-        // Four fail, one does not; then for two minutes five fail and one does not, every second.
+        // Four failures and a success, then five failures and a success every second for two minutes.
         let outcomes =
             [true, true, true, true, false].into_iter().chain([true, true, true, true, true, false].repeat(120));
         for (i, is_bad) in outcomes.enumerate() {

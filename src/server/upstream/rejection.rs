@@ -1,7 +1,6 @@
-//! Why an upstream has refused a request, where its status does not say so.
+//! Classification of upstream error responses by their body, where the status alone is ambiguous.
 //!
-//! Knows the words of providers' refusals. Must not know what is done about them. The invariant it keeps: a refusal that was
-//! read can still be passed on, byte for byte.
+//! Invariant: an error response that was inspected can still be forwarded byte for byte.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -18,7 +17,7 @@ use super::client::ResponseBody;
 use super::error::Failure;
 use crate::layer::Call;
 
-/// What OpenAI and Azure say of a response, an item, a file or encrypted reasoning of another account.
+/// Text in OpenAI and Azure errors about a response, item, file or encrypted reasoning that belongs to another account.
 const OF_ANOTHER_ACCOUNT: [&str; 5] = [
     "previous_response_not_found",
     "invalid_encrypted_content",
@@ -27,28 +26,28 @@ const OF_ANOTHER_ACCOUNT: [&str; 5] = [
     "] were not found",
 ];
 
-/// The cause of a refusal.
+/// A recognised cause of an upstream error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum Why {
-    /// The upstream may not know `stream_options`.
+    /// The upstream may not support `stream_options`.
     StreamOptions,
-    /// The request names what another account keeps.
+    /// The request refers to a resource that is stored in another account.
     KeptElsewhere,
-    /// The request is larger than the upstream's rate limit, which Groq says with 413.
+    /// The request is larger than the upstream's whole rate limit. Groq reports this with 413.
     OverItsLimit,
 }
 
 impl Why {
-    /// Returns whether a refusal with this status is worth reading.
+    /// Returns whether an error body with this status may contain a recognised cause.
     pub(in crate::server) fn may_be_told(status: StatusCode) -> bool {
         matches!(status.as_u16(), 400 | 404 | 413 | 422)
     }
 
-    /// Returns what the text of a refusal says. `path`: the request's, below the base.
+    /// Finds the cause in an error body. `path` is the request's path without its prefix.
     pub(in crate::server) fn of(status: StatusCode, text: &str, path: &str, call: &Call) -> Option<Self> {
         let says = |words: &[&str]| words.iter().any(|word| text.contains(word));
         let continues = || call.has("previous_response_id") || call.has("conversation");
-        // Elsewhere the field is the caller's mistake, which tells nothing about the upstream.
+        // In other requests the caller added the field itself, so an error about it reveals nothing about the upstream.
         let needs_options = || path.ends_with("/completions") && call.streams() && call.asks_only_for_usage();
         match status.as_u16() {
             400 | 404 if path.starts_with("/responses") && says(&OF_ANOTHER_ACCOUNT) => Some(Self::KeptElsewhere),
@@ -60,7 +59,7 @@ impl Why {
     }
 }
 
-/// The body of an upstream's answer. Its beginning was read if the proxy had to look into it.
+/// An upstream response body whose first bytes may have been buffered for inspection.
 pub(in crate::server) struct Seen {
     begun: Option<Bytes>,
     rest: ResponseBody,
@@ -88,15 +87,15 @@ impl HttpBody for Seen {
     }
 }
 
-/// About how many bytes of a refusal are looked at.
+/// Approximate maximum number of bytes of an error body that are inspected.
 const MAX_REFUSAL: usize = 256 << 10;
 
-/// Returns an answer of which nothing was read.
+/// Wraps a response without buffering any of its body.
 pub(in crate::server) fn unread(answer: Response<ResponseBody>) -> Response<Seen> {
     answer.map(|rest| Seen { begun: None, rest })
 }
 
-/// Reads a refusal, or the beginning of a long one. Returns it with its text.
+/// Buffers an error body, or the start of a long one. Returns the intact response and the buffered text.
 pub(in crate::server) async fn read(
     answer: Response<ResponseBody>,
     within: Duration,
@@ -117,6 +116,6 @@ pub(in crate::server) async fn read(
             let begun = Some(begun.freeze()).filter(|begun| !begun.is_empty());
             (Ok(Response::from_parts(head, Seen { begun, rest })), text)
         }
-        _ => (Err(Failure::Broken("its refusal broke off".into())), String::new()),
+        _ => (Err(Failure::Broken("the error response was cut short".into())), String::new()),
     }
 }

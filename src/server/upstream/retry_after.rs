@@ -1,7 +1,6 @@
-//! `retry-after` and its relatives: for how long an upstream wants no requests.
+//! Parsing of `retry-after` and the providers' rate limit reset headers into a backoff time.
 //!
-//! Knows the headers of the providers and every way they write a time. Must not know what is done with the result. The
-//! invariant it keeps: a time that cannot be read, or is not in the future, is no pause.
+//! Invariant: a time that cannot be parsed, or is not in the future, causes no pause.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,21 +8,21 @@ use axum::http::{HeaderMap, Response, StatusCode, header};
 
 use crate::layer::parts::parse_go_duration;
 
-/// The longest pause that is taken from the time at which a limit is full again. Providers refill their limits all the
-/// time, so there is room long before a minute has passed.
+/// Cap on a pause derived from a limit's reset time. Providers refill limits continuously, so capacity is available
+/// long before the limit is full again.
 const LONGEST_RESET: Duration = Duration::from_secs(60);
 
-/// Numbers from here on are Unix time in seconds (2001 and later), and numbers a thousand times larger are
-/// milliseconds. No pause is that long.
+/// Numbers from this value up are Unix timestamps in seconds (2001 and later), or in milliseconds if 1,000 times
+/// larger. No pause is that long.
 const EPOCH_SECONDS: f64 = 1e9;
 
-/// The beginnings of the headers that say how much is left of a provider's limits.
+/// Prefixes of the providers' rate limit headers.
 const PREFIXES: [&str; 2] = ["x-ratelimit-", "anthropic-ratelimit-"];
 
-/// Returns for how long an upstream wants no requests, by its answer.
+/// Returns how long to back off after a 429, 503 or 529 response.
 ///
-/// A refusal says so in `retry-after-ms` or `retry-after`. Without them it may say which of its limits is used up, and
-/// when that is full again. If it says nothing there is no pause, because it may have refused one request for its size.
+/// Uses `retry-after-ms` or `retry-after`, or else the reset time of the exhausted limits. Without any of these there
+/// is no pause, because the upstream may have rejected just one request for its size.
 pub(in crate::server) fn of<B>(answer: &Response<B>) -> Option<Duration> {
     // 529 is Anthropic's "overloaded".
     let refuses = matches!(answer.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
@@ -37,13 +36,13 @@ pub(in crate::server) fn of<B>(answer: &Response<B>) -> Option<Duration> {
     pause.filter(|pause| !pause.is_zero())
 }
 
-/// Returns whether a response's figures show that one of the provider's limits is used up. A `retry-after` alone does
+/// Returns whether a response's headers show that one of the provider's limits is exhausted. A `retry-after` alone does
 /// not, because providers also send it for a single request that is too large.
 pub(in crate::server) fn shows_exhaustion<B>(response: &Response<B>) -> bool {
     exhausted(response.headers()).next().is_some()
 }
 
-/// Returns the names of the headers that report a remainder of 0.
+/// Returns the names of the rate limit headers that report 0 remaining.
 fn exhausted(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let zero = headers.iter().filter(|(_, left)| left.to_str().is_ok_and(|left| left.trim() == "0"));
     // OpenAI has `remaining-tokens`, Anthropic `tokens-remaining`.
@@ -56,7 +55,7 @@ fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
     ms.or_else(|| time(text(headers, header::RETRY_AFTER.as_str())?, now))
 }
 
-/// Returns when all limits that are used up are full again.
+/// Returns the time until all exhausted limits have reset.
 fn reset(headers: &HeaderMap, now: Duration) -> Option<Duration> {
     let resets = exhausted(headers).filter_map(|name| time(text(headers, &name.replace("remaining", "reset"))?, now));
     resets.max().map(|reset| reset.min(LONGEST_RESET))
@@ -66,19 +65,20 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok().map(str::trim)
 }
 
-/// Returns the upstream's time, since the Unix epoch, or ours if the answer has no `date`. The two clocks may differ.
+/// Returns the current Unix time by the upstream's `date` header, since its clock may differ from ours. Falls back to
+/// the local clock.
 fn now(headers: &HeaderMap) -> Duration {
     let theirs = text(headers, header::DATE.as_str()).and_then(http_date);
     theirs.unwrap_or_else(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Reads a date as HTTP writes it, since the Unix epoch.
+/// Parses an HTTP date into the time since the Unix epoch.
 fn http_date(text: &str) -> Option<Duration> {
     httpdate::parse_http_date(text).ok()?.duration_since(UNIX_EPOCH).ok()
 }
 
-/// Returns how far in the future a time is. It may be written as `7`, `1.5`, `84ms`, `6m0s`, Unix time in seconds or
-/// milliseconds, or a date of HTTP or RFC 3339.
+/// Parses a delay or a point in time into the time remaining. Accepts `7`, `1.5`, `84ms`, `6m0s`, Unix time in seconds
+/// or milliseconds, an HTTP date, or RFC 3339.
 fn time(text: &str, now: Duration) -> Option<Duration> {
     if let Some(left) = number(text, 1.0, now).or_else(|| parse_go_duration(text)) {
         return Some(left);
@@ -90,7 +90,7 @@ fn time(text: &str, now: Duration) -> Option<Duration> {
     until?.checked_sub(now)
 }
 
-/// Reads a number: Unix time if it is large enough, else a length in units of so many seconds.
+/// Parses a number as a Unix timestamp if it is large enough, and otherwise as a delay in units of `seconds` seconds.
 fn number(text: &str, seconds: f64, now: Duration) -> Option<Duration> {
     let number: f64 = text.parse().ok().filter(|number: &f64| number.is_finite() && *number > 0.0)?;
     if number < EPOCH_SECONDS {
@@ -115,13 +115,13 @@ mod tests {
         answer.body(()).unwrap()
     }
 
-    /// Milliseconds that a refusal with these headers asks for.
+    /// Returns the pause, in milliseconds, for a 429 with these headers.
     fn ms(headers: &[(&str, &str)]) -> Option<u128> {
         of(&answer(429, &[&[DATE], headers].concat())).map(|pause| pause.as_millis())
     }
 
     #[test]
-    fn every_way_to_write_a_pause_is_read() {
+    fn all_time_formats_are_parsed() {
         for (text, expected) in [
             ("7", 7_000),
             (" 7 ", 7_000),
@@ -144,13 +144,13 @@ mod tests {
     }
 
     #[test]
-    fn milliseconds_are_more_exact() {
+    fn retry_after_ms_takes_precedence() {
         assert_eq!(ms(&[("retry-after", "7"), ("retry-after-ms", "6400")]), Some(6_400));
         assert_eq!(ms(&[("retry-after", "7"), ("retry-after-ms", "soon")]), Some(7_000));
     }
 
     #[test]
-    fn a_limit_that_is_spent_says_when_it_is_full_again() {
+    fn exhausted_limit_pauses_until_its_reset() {
         let openai = [
             ("x-ratelimit-remaining-requests", "0"),
             ("x-ratelimit-reset-requests", "1.2s"),
@@ -164,14 +164,14 @@ mod tests {
         ];
         assert_eq!(ms(&anthropic), Some(10_000));
         let full = [("x-ratelimit-remaining-tokens", "0"), ("x-ratelimit-reset-tokens", "6m0s")];
-        assert_eq!(ms(&full), Some(60_000), "it refills all the time");
+        assert_eq!(ms(&full), Some(60_000), "capped, because limits refill continuously");
         assert_eq!(ms(&[&full[..], &[("retry-after", "7")]].concat()), Some(7_000));
-        // Refused for its size: nothing is spent.
+        // A request rejected for its size: no limit is exhausted.
         assert_eq!(ms(&openai[2..]), None);
     }
 
     #[test]
-    fn nonsense_is_no_pause() {
+    fn invalid_times_cause_no_pause() {
         for nonsense in
             ["", "soon", "-1", "0", "0s", "NaN", "inf", "1e400", "s", "5parsecs", "1m-", DATE.1, "1994-11-06"]
         {
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_refusal_asks_for_a_pause() {
+    fn only_overload_statuses_cause_a_pause() {
         let asks = |status: u16| of(&answer(status, &[("retry-after", "7")])).is_some();
         assert!([429, 503, 529].into_iter().all(asks));
         assert!(![200, 400, 500, 502].into_iter().any(asks));

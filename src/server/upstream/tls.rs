@@ -1,6 +1,6 @@
 //! TLS to upstreams and forward proxies: trusted certificates, client certificates and the handshake.
 //!
-//! Certificates are always verified. Every source of authorities adds to the others.
+//! Certificates are always verified. CAs from all configured sources are trusted together.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -62,8 +62,8 @@ impl Trust {
         Ok(Self { builder, verifier: Arc::new(built_in.with(&added)) })
     }
 
-    /// Returns the TLS clients of a deployment: one for its upstream, and one for a forward proxy, which is not shown
-    /// the client certificate.
+    /// Returns a deployment's two TLS clients: one for its upstream, and one without the client certificate for a
+    /// forward proxy.
     pub(in crate::server) fn clients(&self, tls: Option<&UpstreamTls>) -> [TlsClient; 2] {
         let verifier = match tls.and_then(|tls| tls.authorities.as_ref()) {
             Some(authorities) => Arc::new(Verifier::clone(&self.verifier).with(authorities)),
@@ -187,8 +187,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(certificate)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all) {
-            // `openssl req -x509` marks its certificates as CAs. webpki checks the validity period before that mark,
-            // which a test asserts.
+            // Accept a trusted self-signed certificate even though `openssl req -x509` marks it as a CA. webpki checks
+            // the validity period before that flag, and a test asserts this.
             Err(error) if config::secret_files::is_webpki(&error, &webpki::Error::CaUsedAsEndEntity) => {
                 if !self.certificates.iter().any(|trusted| trusted.as_ref() == certificate.as_ref()) {
                     return Err(CertificateError::UnknownIssuer.into());

@@ -1,18 +1,18 @@
-//! Anthropic's API as Vertex AI has it.
+//! Translation of Anthropic API requests to Vertex AI's format, where the path carries the model and the streaming
+//! mode.
 //!
-//! Knows that the model, and whether its answer streams, stand there in the path. Must not know where a deployment's
-//! settings come from. The invariant it keeps: what a caller calls a model cannot lead to another path.
+//! Invariant: the model name is escaped, so a caller cannot use it to reach another path.
 
 use axum::body::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::layer::parts::{field, with_unset, without};
 
-/// What stands for itself in a model's name, as in `claude-haiku-4-5@20251001`.
+/// The bytes that are percent-encoded in a model name. A name such as `claude-haiku-4-5@20251001` stays unchanged.
 const NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'@');
 
-/// Returns the path below the base, which ends with [`CLAUDE_ON_VERTEX`](crate::config::CLAUDE_ON_VERTEX), and the body
-/// of a request to Anthropic's API; `None` if Vertex has no such endpoint.
+/// Converts an Anthropic API request into a Vertex path and body, or returns `None` if Vertex has no such endpoint. The
+/// path is relative to a base URL that ends with [`CLAUDE_ON_VERTEX`](crate::config::CLAUDE_ON_VERTEX).
 pub(in crate::server) fn adapted(path: &str, body: &Bytes) -> Option<(String, Bytes)> {
     let body = with_unset(body, [("anthropic_version", r#""vertex-2023-10-16""#)].into_iter());
     match path {
@@ -36,9 +36,9 @@ mod tests {
         Some((path, String::from_utf8(body.to_vec()).unwrap()))
     }
 
-    /// As Anthropic's own client for Vertex does it.
+    /// Matches the behaviour of Anthropic's own Vertex client.
     #[test]
-    fn the_model_goes_into_the_path_and_the_version_into_the_body() {
+    fn model_moves_to_path_and_version_is_added_to_body() {
         let to = |path: &str, body: &str| Some((path.to_owned(), body.to_owned()));
         assert_eq!(
             sent("/messages", r#"{"model":"claude-x@2","max_tokens":1,"stream":true}"#),

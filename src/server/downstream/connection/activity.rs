@@ -1,7 +1,6 @@
-//! What state a connection is in, and whether it should be closed.
+//! Activity tracking for one connection, used to enforce the header, idle and write timeouts.
 //!
-//! Knows whether requests are in flight, a head has begun or an answer is not read, and since when. Must not know
-//! sockets or HTTP. The invariant it keeps: reporting to it and asking it take no lock.
+//! Invariant: recording and querying activity are lock-free.
 
 use std::io;
 use std::sync::Arc;
@@ -16,46 +15,46 @@ use crate::config::Bounds;
 /// The first bytes of every HTTP/2 connection, and of no other (RFC 9113, 3.4).
 pub(super) const HTTP2: &[u8] = b"PRI";
 
-/// How long the beginning of an HTTP/2 connection is: the preface, and the head of the settings that must follow it.
+/// Length of the HTTP/2 connection start: the preface plus the header of the SETTINGS frame that must follow it.
 const HTTP2_BEGUN: usize = 24 + 9;
 
-/// The state of a connection. It is written while bytes pass and read by the task that closes connections.
+/// A connection's activity. Updated on every read and write, and checked by the task that enforces timeouts.
 #[derive(Debug)]
 pub(super) struct Pulse {
     accepted: Instant,
     in_flight: AtomicU32,
-    /// [`FRESH`], [`READING`] or [`QUIET`]. It means something only while no request is in flight.
+    /// [`FRESH`], [`READING`] or [`QUIET`]. Only meaningful while no request is in flight.
     state: AtomicU8,
     /// When `state` began. This and the next two are milliseconds since `accepted`.
     since_ms: AtomicU64,
-    /// When something was last written in [`QUIET`]: mostly the rest of an answer.
+    /// Time of the last write in the [`QUIET`] state, usually the tail of a response.
     wrote_ms: AtomicU64,
-    /// Since when the caller reads nothing, plus one; 0 if it reads.
+    /// Time at which writes started to block because the caller is not reading, plus one. 0 if they are not blocked.
     stalled_ms: AtomicU64,
     pub(super) http2: AtomicBool,
-    /// How many bytes of the beginning of HTTP/2 have come.
+    /// Number of bytes of the HTTP/2 connection start received so far.
     begun: AtomicUsize,
-    /// Whether the caller is to be told that its head came too late.
+    /// Set when the request headers timed out, so that the caller is sent a 408.
     pub(super) late: AtomicBool,
 }
 
-/// Nothing has come yet.
+/// No bytes have been received yet.
 const FRESH: u8 = 0;
-/// Part of a head has come.
+/// Part of a request's headers has been received.
 const READING: u8 = 1;
-/// Every request was answered.
+/// Idle: all requests have completed.
 const QUIET: u8 = 2;
 
-/// What the task that watches a connection should do.
+/// The result of checking a connection's timeouts.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Keep it, and look again after this time.
+    /// Keep the connection open, and check again after this time.
     Wait(Duration),
-    /// Close it with an answer: a head has not ended in time.
+    /// Send a 408 and close: the request headers did not arrive in time.
     Late,
-    /// Close it: nothing was asked for too long.
+    /// Close: the connection has been idle for too long.
     Quiet,
-    /// Close it: the caller does not read its answers.
+    /// Close: the caller is not reading its responses.
     Unread,
 }
 
@@ -82,7 +81,7 @@ impl Pulse {
         self.in_flight.load(Ordering::Acquire) == 0
     }
 
-    /// Returns whether nothing was asked, answered or written for some time.
+    /// Returns whether the connection has had no request and no write for at least `time`.
     pub(super) fn is_quiet_for(&self, time: Duration) -> bool {
         let last = self.since_ms.load(Ordering::Relaxed).max(self.wrote_ms.load(Ordering::Relaxed));
         let quiet = Duration::from_millis(self.now_ms().saturating_sub(last));
@@ -100,7 +99,7 @@ impl Pulse {
                 left => Verdict::Wait(left.min(bounds.header)),
             };
         }
-        // A head that begins or a write that stalls wakes no task, so it is noticed at the next look.
+        // Nothing wakes this task when headers start to arrive or a write stalls, so check often enough to notice.
         let soon = bounds.header.min(bounds.unread);
         if !self.is_idle() {
             return Verdict::Wait(soon);
@@ -108,11 +107,10 @@ impl Pulse {
         let since = self.since_ms.load(Ordering::Relaxed);
         let wrote = since.max(self.wrote_ms.load(Ordering::Relaxed));
         let (since, within, verdict) = match (self.state.load(Ordering::Relaxed), self.http2.load(Ordering::Relaxed)) {
-            // HTTP/2 has no answer before its beginning is complete.
+            // HTTP/2 cannot send a 408 before the connection preface is complete, so just close.
             (FRESH, _) | (READING, true) => (since, bounds.header, Verdict::Quiet),
             (READING, false) => (since, bounds.header, Verdict::Late),
-            // On HTTP/2 a write between requests may only ask whether the caller is still there, so writes do not
-            // count.
+            // On HTTP/2 a write between requests may be a keep-alive ping, so writes do not reset the idle timer.
             (_, true) => (since, bounds.idle, Verdict::Quiet),
             (_, false) => (wrote, bounds.idle, Verdict::Quiet),
         };
@@ -122,7 +120,7 @@ impl Pulse {
         }
     }
 
-    /// Notes bytes that came while no request was in flight.
+    /// Records bytes received while no request was in flight.
     pub(super) fn heard(&self, bytes: &[u8]) {
         match self.state.load(Ordering::Relaxed) {
             FRESH => {
@@ -131,7 +129,7 @@ impl Pulse {
                 self.state.store(READING, Ordering::Relaxed);
             }
             READING => self.heard_http2(bytes),
-            // Not on HTTP/2, where these bytes may only say that the caller is still there.
+            // HTTP/1 only. On HTTP/2 these bytes may be a keep-alive ping rather than a new request.
             QUIET if !self.http2.load(Ordering::Relaxed) => {
                 self.since_ms.store(self.now_ms(), Ordering::Relaxed);
                 self.state.store(READING, Ordering::Relaxed);
@@ -140,8 +138,8 @@ impl Pulse {
         }
     }
 
-    /// Counts the bytes of an HTTP/2 beginning. Once it is complete, the connection is idle and may stay so until the
-    /// caller asks.
+    /// Counts the bytes of the HTTP/2 connection start. Once it is complete, the idle timeout applies instead of the
+    /// header timeout.
     fn heard_http2(&self, bytes: &[u8]) {
         let begun = self.begun.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
         if self.http2.load(Ordering::Relaxed) && begun >= HTTP2_BEGUN {
@@ -150,7 +148,7 @@ impl Pulse {
         }
     }
 
-    /// Notes whether bytes could be written.
+    /// Records the result of a write, to detect a caller that has stopped reading.
     pub(super) fn wrote<T>(&self, written: &Poll<io::Result<T>>) {
         if written.is_pending() {
             let now = self.now_ms() + 1;
@@ -166,7 +164,7 @@ impl Pulse {
     }
 }
 
-/// Counts a request as in flight from its head to the end of its answer.
+/// Guard that counts a request as in flight from its headers to the end of its response.
 pub(super) struct InFlight(Arc<Pulse>);
 
 impl InFlight {

@@ -1,8 +1,6 @@
-//! The bodies of a request and of its answer, as a connection carries them.
+//! Body wrappers: timeouts for request bodies, and in-flight tracking for response bodies.
 //!
-//! Knows how long a request's body may take, and that a request is in flight until the last byte
-//! of its answer. Must not know what is in them. The invariant it keeps: a body that does not come
-//! in time ends with an error that says so.
+//! Invariant: a request body that does not arrive in time ends with a [`SlowSender`] error.
 
 use std::fmt;
 use std::pin::Pin;
@@ -18,28 +16,28 @@ use tokio::time::{Instant, Sleep};
 use super::activity::InFlight;
 use super::grace::Grace;
 
-/// A caller did not send its request's body in time.
+/// Error for a request body that did not arrive in time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SlowSender;
 
 impl fmt::Display for SlowSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the caller did not send its request's body in time")
+        f.write_str("timed out waiting for the request body")
     }
 }
 
 impl std::error::Error for SlowSender {}
 
-/// A request's body that must come in time.
+/// A request body with a total timeout and an idle timeout.
 pub(super) struct Arriving {
     body: Incoming,
-    /// How long all of it may take.
+    /// Time limit for the whole body.
     whole: Duration,
-    /// How long may pass between two pieces.
+    /// Time limit between two chunks.
     pause: Duration,
-    /// Whether it was asked for and had not come. hyper reads it only then.
+    /// Whether a poll has returned `Pending` yet. hyper reads the body only after such a poll.
     is_asked_for: bool,
-    /// `None` until the body keeps the proxy waiting for the first time.
+    /// The timers. `None` until the proxy first has to wait for the body.
     waiting: Option<Waiting>,
 }
 
@@ -50,10 +48,10 @@ impl Arriving {
 }
 
 struct Waiting {
-    /// When all of it must have come.
+    /// Deadline for the whole body.
     ends: Instant,
     silence: Pin<Box<Sleep>>,
-    /// Whether a piece came after `silence` was set.
+    /// Whether a chunk has arrived since `idle_timer` was last reset.
     came: bool,
 }
 
@@ -70,7 +68,7 @@ impl http_body::Body for Arriving {
             return Poll::Ready(frame.map(|frame| frame.map_err(BoxError::from)));
         }
         if !std::mem::replace(&mut this.is_asked_for, true) {
-            // Most bodies have come with their head: a timer for each would cost more than to ask twice.
+            // Most bodies arrive together with their headers, so polling once more is cheaper than setting a timer.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -95,10 +93,10 @@ impl http_body::Body for Arriving {
     }
 }
 
-/// An answer's body. As long as it exists, its request counts as in flight.
+/// A response body that keeps its request counted as in flight until it is dropped.
 pub(super) struct Answering {
     body: Body,
-    /// Its error, held back until the chunks before it are written.
+    /// The body's error, delayed until the preceding chunks have been written.
     broken: Option<(Grace, axum::Error)>,
     _in_flight: InFlight,
 }

@@ -1,4 +1,4 @@
-//! Short delay before an event at which hyper ends a connection and discards what it has not written yet.
+//! Short delay before reporting an error or EOF to hyper, which would close the connection and discard unwritten data.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Sleep;
 
-/// Enough to write what is ready, and too short to matter to an upstream whose caller has hung up.
+/// Long enough to flush buffered data, and too short to matter to an upstream whose caller has disconnected.
 const DELAY: Duration = Duration::from_millis(10);
 
 /// A timer for [`DELAY`].

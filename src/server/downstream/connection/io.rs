@@ -1,8 +1,6 @@
-//! The bytes of a connection, as they are read and written. Each read and write is reported to the connection's
-//! [`Pulse`].
+//! Socket wrapper that reports each read and write to the connection's [`Pulse`], and detects the HTTP version.
 //!
-//! Knows the first bytes, which tell HTTP/2 from HTTP/1. Must not know requests. The invariant it keeps: bytes pass
-//! unchanged and in order, the first ones as well.
+//! Invariant: all bytes pass through unchanged and in order, including those read ahead for detection.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,22 +13,22 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use super::activity::{HTTP2, Pulse};
 use super::grace::Grace;
 
-/// The answer to a request whose head did not end in time. It has OpenAI's form, which most callers read, because the
-/// path that would tell the caller's API is not known yet.
-const LATE: &[u8] = b"HTTP/1.1 408 Request Timeout\r\ncontent-type: application/json\r\ncontent-length: 132\r\n\
-connection: close\r\n\r\n{\"error\":{\"message\":\"The request's head did not end in time.\",\
+/// The response sent when request headers time out. The path that would identify the caller's API is not known yet, so
+/// it uses OpenAI's error format, which most callers understand.
+const LATE: &[u8] = b"HTTP/1.1 408 Request Timeout\r\ncontent-type: application/json\r\ncontent-length: 139\r\n\
+connection: close\r\n\r\n{\"error\":{\"message\":\"The request headers were not received in time.\",\
 \"type\":\"invalid_request_error\",\"param\":null,\"code\":\"request_timeout\"}}";
 
-/// A socket that reports what passes to a [`Pulse`].
+/// A socket that reports its reads and writes to a [`Pulse`].
 pub(super) struct Watched<I> {
     io: I,
     pulse: Arc<Pulse>,
     ahead: Ahead,
-    /// Set if the caller closed its side during a request. It may still read the response, as `nc` does.
+    /// Set if the caller half-closed the connection during a request. It may still read the response, as `nc` does.
     closed: Option<Grace>,
 }
 
-/// The first bytes of a connection: they were read to tell HTTP/2 from HTTP/1, and are still to be passed on.
+/// The first bytes of a connection, read ahead to detect the HTTP version and not yet passed to hyper.
 #[derive(Default)]
 struct Ahead {
     bytes: [u8; HTTP2.len()],
@@ -49,9 +47,9 @@ impl<I> Watched<I> {
 }
 
 impl<I: AsyncRead + Unpin> Watched<I> {
-    /// Reads until HTTP/2 can be told from HTTP/1, or nothing more comes.
+    /// Reads just enough bytes to distinguish HTTP/2 from HTTP/1, or until EOF.
     ///
-    /// hyper could do so itself, but it would keep these bytes in a second buffer, which doubles the memory of every
+    /// hyper can do this itself, but it keeps these bytes in a second buffer, which doubles the memory of every
     /// connection.
     pub(super) async fn begins(&mut self) -> io::Result<()> {
         let Ahead { bytes, len } = &mut self.ahead;
@@ -66,7 +64,7 @@ impl<I: AsyncRead + Unpin> Watched<I> {
 }
 
 impl Ahead {
-    /// Passes on as many bytes as fit, and returns whether there were any.
+    /// Moves as many bytes as fit into `buf`, and returns whether any were moved.
     fn pass(&mut self, buf: &mut ReadBuf<'_>) -> bool {
         let passed = self.len.min(buf.remaining());
         if passed == 0 {
@@ -83,7 +81,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if this.pulse.late.load(Ordering::Relaxed) {
-            // No answer is in flight, so this text interrupts none.
+            // No response is in flight, so this write cannot corrupt one.
             let _ = Pin::new(&mut this.io).poll_write(cx, LATE);
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

@@ -1,8 +1,8 @@
-//! One caller's connection, from its handshake to its end.
+//! Lifecycle of one downstream connection, from the handshake to shutdown.
 //!
-//! Knows whether the caller has sent nothing yet, is in the middle of a head, has requests in flight, is between two
-//! requests, or does not read. Must not know what is asked or answered. The invariant it keeps: each of these states
-//! has a time limit, but a request in flight is ended only if its answer is not read.
+//! Invariant: every state in which the proxy waits for the caller has a timeout: before the first byte, within the
+//! headers, between requests, and while the caller is not reading. A request in flight is aborted only in the last
+//! case.
 
 mod activity;
 mod age;
@@ -45,28 +45,27 @@ use crate::config::Bounds;
 use crate::config::envoy::ConnectionAge;
 use crate::telemetry::Telemetry;
 
-/// How often an HTTP/2 caller is asked whether it is still there, and how long it may take
-/// to say so.
+/// Interval and timeout of HTTP/2 keep-alive pings.
 const ALIVE_EVERY: Duration = Duration::from_secs(30);
 const ALIVE_WITHIN: Duration = Duration::from_secs(20);
 
-/// How long a connection may still stay after it was told to end, if no request is in flight.
+/// How long a connection with no request in flight may stay open after its graceful shutdown begins.
 const UNASKED: Duration = Duration::from_secs(2);
 
 /// The smallest buffer that hyper accepts.
 const LEAST_BUFFER: usize = 8 << 10;
 
-/// How many bytes of one HTTP/2 response wait for a caller that does not read.
+/// Bytes buffered per HTTP/2 response when the caller is not reading.
 const SEND_BUFFER: usize = 64 << 10;
 
-/// How many headers hyper reads without an allocation. For more headers it takes 64 bytes each from the heap, with
-/// every request: that takes time, and leaves gaps in the heap that idle streams then fill.
+/// Number of headers that hyper parses without allocating. With a higher limit it allocates 64 bytes per header on
+/// every request, which costs time and fragments the heap around idle streams.
 const LINES_ON_STACK: usize = 100;
 
-/// How connections to a port are treated.
+/// Settings for the connections of one port.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Door {
-    /// `None`: plain HTTP.
+    /// `None` for plain HTTP.
     pub(in crate::server) tls: Option<Arc<Tls>>,
     pub(in crate::server) bounds: Bounds,
     pub(in crate::server) telemetry: Arc<Telemetry>,
@@ -75,13 +74,13 @@ pub(in crate::server) struct Door {
 }
 
 impl Door {
-    /// Returns a door without threads.
+    /// Returns settings without worker threads or a maximum connection age.
     pub(in crate::server) fn new(tls: Option<Arc<Tls>>, bounds: Bounds, telemetry: Arc<Telemetry>) -> Self {
         Self { tls, bounds, telemetry, threads: Threads::default(), max_age: None }
     }
 }
 
-/// Serves one connection to its end, in a task of its own.
+/// Spawns a task that serves one connection until it closes.
 pub(in crate::server) fn serve(
     connections: &mut JoinSet<()>,
     io: impl Stream,
@@ -91,20 +90,21 @@ pub(in crate::server) fn serve(
     stop: watch::Receiver<bool>,
 ) {
     let thread = door.threads.least_busy();
-    // The socket and the task are the thread's from here on.
+    // Enter the worker's runtime, so that the socket is registered and the task is spawned there.
     let _there = thread.as_ref().map(|thread| thread.runtime.enter());
     let io = match if thread.is_some() { io.moved_here() } else { Ok(io) } {
         Ok(io) => io,
-        Err(error) => return tracing::debug!(%from, %error, "no thread could take the connection"),
+        Err(error) => return tracing::debug!(%from, %error, "failed to move the connection to a worker thread"),
     };
-    // Two kinds of tasks instead of one that can be either: it would need the memory of both, in every idle connection.
+    // Separate task types for plain and TLS connections: a combined future would make every idle connection larger.
     match door.tls.clone() {
         None => connections.spawn(holding(thread.clone(), move || converse(io, from, endpoints, door, stop))),
         Some(tls) => connections.spawn(holding(thread.clone(), move || secured(io, from, endpoints, tls, door, stop))),
     };
 }
 
-/// Runs a connection, which counts as the thread's meanwhile. Its future is made here: moved in, it would be stored twice.
+/// Runs a connection while holding `_thread`, which counts it towards that thread's load. The future is created here
+/// because passing it as an argument would store it twice.
 async fn holding<F: Future<Output = ()>>(_thread: Option<Arc<Thread>>, connection: impl FnOnce() -> F) {
     connection().await;
 }
@@ -125,12 +125,12 @@ async fn secured(
     };
     match accepted {
         Ok(Ok(io)) => converse(io, from, endpoints, door, stop).await,
-        Ok(Err(error)) => tracing::debug!(%from, %error, "no TLS"),
-        Err(_) => tracing::debug!(%from, "no TLS in time"),
+        Ok(Err(error)) => tracing::debug!(%from, %error, "TLS handshake failed"),
+        Err(_) => tracing::debug!(%from, "TLS handshake timed out"),
     }
 }
 
-/// Speaks HTTP until the connection ends.
+/// Serves HTTP/1 or HTTP/2 on a connection until it closes.
 pub(in crate::server) async fn converse<I>(
     io: I,
     from: SocketAddr,
@@ -152,7 +152,7 @@ pub(in crate::server) async fn converse<I>(
         counted(answer, in_flight)
     });
     let io = TokioIo::new(io);
-    // Errors are ignored: they only say that the caller hung up or does not speak HTTP.
+    // Errors are ignored: they only mean that the caller disconnected or did not send valid HTTP.
     if pulse.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));
         let _ = attend(connection.as_mut(), &pulse, &door, stop).await;
@@ -164,7 +164,7 @@ pub(in crate::server) async fn converse<I>(
     }
 }
 
-/// Returns an answer whose request is in flight until its last byte.
+/// Wraps a response so that its request counts as in flight until the last byte of the body.
 #[expect(
     clippy::manual_async_fn,
     reason = "the compiler cannot prove an `async fn` to be `Send` inside hyper's connection"
@@ -176,7 +176,7 @@ fn counted(
     async { Ok(answer.await.map(|body| Answering::new(body, in_flight))) }
 }
 
-/// Returns the connection once HTTP/2 can be told from HTTP/1; `None` if the pod ends first.
+/// Reads ahead to detect the HTTP version and returns the connection, or `None` if the pod shuts down first.
 async fn begun<I: AsyncRead + Unpin>(
     io: I,
     pulse: &Arc<Pulse>,
@@ -184,7 +184,7 @@ async fn begun<I: AsyncRead + Unpin>(
     stop: &mut watch::Receiver<bool>,
 ) -> Option<Watched<I>> {
     let mut io = Watched::new(io, pulse.clone());
-    // A timeout here is no error: `Verdict` closes idle connections.
+    // Ignore a timeout here: the timeout checks close idle connections later.
     let begins = tokio::time::timeout(within, io.begins());
     tokio::select! {
         biased;
@@ -197,16 +197,16 @@ async fn begun<I: AsyncRead + Unpin>(
     Some(io)
 }
 
-/// Runs a connection until it ends by itself, breaks one of its time limits, or the pod ends.
+/// Drives a connection until it closes, exceeds a timeout, or the pod shuts down.
 ///
-/// Takes the connection by reference: moved in, it would be stored twice, in this future and in the one that calls it.
+/// The connection is passed by reference, because by value it would be stored in both this future and the calling one.
 async fn attend<C: GracefulConnection>(
     mut connection: Pin<&mut C>,
     pulse: &Pulse,
     door: &Door,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), C::Error> {
-    // When the connection was told to end.
+    // When the graceful shutdown began.
     let mut ending: Option<Instant> = None;
     let deadline = door.max_age.and_then(age::deadline);
     loop {
@@ -218,7 +218,7 @@ async fn attend<C: GracefulConnection>(
                 return Ok(());
             }
             (Verdict::Quiet, None) => {
-                // HTTP/2 tells the caller first, because a request may be on its way.
+                // Shut down gracefully (GOAWAY on HTTP/2), because a request may already be on its way.
                 ending = Some(Instant::now());
                 connection.as_mut().graceful_shutdown();
                 UNASKED
@@ -244,17 +244,17 @@ async fn attend<C: GracefulConnection>(
 
 /// Resolves once `stop` is true.
 pub(in crate::server) async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // An error means that the sender is gone, because the process ends.
+    // An error means that the sender was dropped because the process is exiting.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Returns how many bytes of a head hyper reads: twice as many as are allowed, so that a head that is a little too
-/// large is refused with a message and not by closing the connection.
+/// Returns hyper's limit on header bytes. It is twice the configured limit, so that slightly oversized headers get an
+/// error response instead of a closed connection.
 fn head_bytes(bounds: &Bounds) -> usize {
     bounds.header_bytes.saturating_mul(2)
 }
 
-/// Returns how many headers hyper reads: twice as many as are allowed, as in [`head_bytes`], if that needs no
+/// Returns hyper's limit on the header count: twice the configured limit, as in [`head_bytes`], as far as that needs no
 /// allocation.
 fn head_lines(bounds: &Bounds) -> usize {
     bounds.headers.saturating_mul(2).min(LINES_ON_STACK).max(bounds.headers)
@@ -262,10 +262,10 @@ fn head_lines(bounds: &Bounds) -> usize {
 
 fn http1(bounds: &Bounds) -> http1::Builder {
     let mut server = http1::Builder::new();
-    // `Pulse` does this in the place of hyper's timer, which cannot tell an idle connection from a slow head.
+    // `Activity` enforces this timeout, because hyper's timer cannot distinguish an idle connection from slow headers.
     server.header_read_timeout(None);
     if head_lines(bounds) != LINES_ON_STACK {
-        // Told its own default, hyper copies 6 kB for each request.
+        // Only set when needed: setting even the default value makes hyper copy 6 kB per request.
         server.max_headers(head_lines(bounds));
     }
     server.max_buf_size(head_bytes(bounds).max(LEAST_BUFFER));

@@ -1,4 +1,4 @@
-//! What answers the requests of a port.
+//! The type-erased service that handles a port's requests.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -9,10 +9,10 @@ use axum::extract::{ConnectInfo, Request};
 use axum::response::Response;
 use tower::ServiceExt;
 
-/// Boxed, because hyper keeps the memory of a request's future until the last byte of its answer is written.
+/// A response future. Boxed, because hyper keeps the future's memory until the last byte of the response is written.
 pub(crate) type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
 
-/// Answers a request that came from an address. Cheap to clone.
+/// A function from a request and its remote address to a response. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Endpoints(Arc<dyn Fn(Request, SocketAddr) -> Answer + Send + Sync>);
 

@@ -21,7 +21,7 @@ fn succeed(health: &Health, caller: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_upstream_gets_one_probe_at_growing_intervals() {
+async fn unreachable_upstream_is_probed_with_backoff() {
     let health = Health::default();
     health.unreachable();
     health.unreachable();
@@ -33,7 +33,7 @@ async fn an_unreachable_upstream_gets_one_probe_at_growing_intervals() {
         health.unreachable();
         wait = Duration::from_secs(seconds);
     }
-    // Even a failure shows that it can be reached.
+    // Even an error response shows that the upstream is reachable.
     health.responded();
     assert_eq!([health.enter(1), health.enter(2)], [Available; 2]);
     health.unreachable();
@@ -57,7 +57,7 @@ async fn one_callers_failures_affect_only_that_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_failing_callers_start_a_cooldown_for_everybody() {
+async fn two_failing_callers_open_the_shared_breaker() {
     for (rule, callers, length) in [
         (DEFAULT, &[1, 2, 1][..], FIRST),
         (DEFAULT, &[1, 2, 3], FIRST),
@@ -89,7 +89,7 @@ async fn allowed_failures_add_up_across_successes_but_not_across_windows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_that_fails_while_others_succeed_is_no_second_caller() {
+async fn caller_failing_while_others_succeed_is_not_evidence() {
     for rule in [DEFAULT, allowing(0), allowing(1), allowing(3)] {
         let health = Health::default();
         fail(&health, rule, &[1]);
@@ -100,7 +100,7 @@ async fn a_caller_that_fails_while_others_succeed_is_no_second_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_failure_beside_a_flood_of_another_callers_costs_a_second() {
+async fn single_failure_of_second_caller_opens_breaker_briefly() {
     for probe_fails in [false, true] {
         let (health, rule) = (Health::default(), allowing(3));
         fail(&health, rule, &[1; 50]);
@@ -129,7 +129,7 @@ async fn a_failing_caller_does_not_take_the_shared_probe() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_is_shared_while_two_callers_have_one() {
+async fn pause_is_shared_while_two_callers_are_paused() {
     let seconds = |seconds| Some(Duration::from_secs(seconds));
     for is_sent_later in [false, true] {
         let health = Health::default();

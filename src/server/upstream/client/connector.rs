@@ -29,7 +29,7 @@ pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// An open byte stream, and how to speak HTTP on it.
+/// An open byte stream, and the HTTP version and request form to use on it.
 pub(super) struct Transport {
     pub(super) io: Box<dyn Io>,
     pub(super) is_http2: bool,
@@ -46,7 +46,7 @@ pub(super) struct ForwardProxy {
 }
 
 impl Transport {
-    /// Returns a transport that ends at the upstream.
+    /// Returns a transport that is connected directly to the upstream.
     pub(super) fn direct(io: impl Io, is_http2: bool) -> Self {
         Self { io: Box::new(io), is_http2, forward_proxy: None }
     }

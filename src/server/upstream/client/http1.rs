@@ -1,4 +1,4 @@
-//! HTTP/1 connections, spoken by hyper, and how long they may be reused.
+//! HTTP/1 upstream connections, implemented with hyper, and the rules for reusing them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use super::payload::Payload;
 use crate::config::Timeouts;
 use crate::server::upstream::error::{self, Failure};
 
-/// How long before the server's keep-alive timeout a connection stops being used. It covers a round trip: a request
-/// that crosses the server's close cannot be resent, because it may have been executed.
+/// A connection is retired this long before the server's keep-alive timeout. The margin covers a round trip: a request
+/// that races with the server's close cannot be resent, because it may have been executed.
 const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 
-/// How many bytes of a response are read ahead of its caller. It is also the largest size of a response's headers.
+/// Maximum bytes of a response that are buffered ahead of the caller. It also limits the size of response headers.
 const MAX_BUFFER: usize = 64 << 10;
 
 /// An open connection. Dropping it while it is idle closes the socket.
@@ -43,7 +43,7 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) async fn open(transport: Transport, origin: &Uri, retires_at: Instant) -> Result<Self, BoxError> {
-        // RFC 9112, 5.1 has proxies remove that whitespace instead of rejecting the response.
+        // RFC 9112, 5.1 requires proxies to remove whitespace after a header name instead of rejecting the response.
         let (mut sender, connection) = Builder::new()
             .max_buf_size(MAX_BUFFER)
             .allow_spaces_after_header_name_in_responses(true)
@@ -54,7 +54,8 @@ impl Connection {
             // The connection's own error has the cause.
             return Err(driver.await?.err().unwrap_or(closed).into());
         }
-        // The configured timeout applies after a response. However short it is, a new connection waits for a request.
+        // Use the default timeout until the first response, so that a very short configured one cannot expire an unused
+        // connection.
         let idle_until = Instant::now() + Timeouts::default().keep_alive;
         let (host, forward_proxy) = (host_header(origin)?, transport.forward_proxy);
         Ok(Self { sender, driver, host, forward_proxy, retires_at, idle_until })
@@ -77,7 +78,7 @@ impl Connection {
     }
 }
 
-/// The store for connections between two requests.
+/// The pool that holds idle connections between requests.
 pub(super) trait IdlePool: Send + Sync {
     /// Stores a connection that is ready for its next request.
     fn put(self: Arc<Self>, connection: Connection);
@@ -91,7 +92,7 @@ pub(in crate::server) struct Slot {
     /// `None` only while the slot is dropped.
     connection: Option<Connection>,
     pool: Arc<dyn IdlePool>,
-    /// How long the connection may be idle after the response. `None` until there is one.
+    /// How long the connection may be idle after the response. `None` until a response arrives.
     keep_alive: Option<Duration>,
 }
 
@@ -112,7 +113,7 @@ impl Slot {
         if let Some(proxy) = &connection.forward_proxy
             && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
         {
-            // The status is the proxy's, which has not forwarded the request.
+            // The 407 comes from the forward proxy, so the request never reached the upstream.
             return Err(Failure::Unreachable(proxy.if_unauthorized.clone()));
         }
         self.keep_alive = Some(keep_alive(response.headers()).unwrap_or(self.pool.keep_alive()));
@@ -124,7 +125,8 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let Some(mut connection) = self.connection.take() else { return };
         if !connection.sender.is_ready() {
-            // The exchange is unfinished. hyper would go on uploading, for ever if the upstream does not read.
+            // The exchange is unfinished. Abort it, or hyper would keep uploading, forever if the upstream does not
+            // read.
             return connection.driver.abort();
         }
         let now = Instant::now();
@@ -162,7 +164,7 @@ impl Body for ResponseBody {
 
 /// Returns the host of an origin, with its port unless that is the scheme's default.
 fn host_header(origin: &Uri) -> Result<HeaderValue, BoxError> {
-    let host = origin.host().ok_or("the address names no host")?;
+    let host = origin.host().ok_or("the URL has no host")?;
     let default_port = if origin.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
     Ok(match origin.port_u16().filter(|port| *port != default_port) {
         Some(port) => format!("{host}:{port}").try_into()?,

@@ -1,7 +1,7 @@
-//! HTTP/2 connections, spoken by the h2 crate, and how many streams they have room for.
+//! HTTP/2 upstream connections, implemented with the h2 crate, and their stream limits.
 //!
-//! hyper's own wrapper around h2 queues requests beyond the server's stream limit, and gives no notice when the server
-//! has announced that limit. Here a connection is open only once its limit is known.
+//! hyper's wrapper around h2 queues requests beyond the server's stream limit, and does not report when the server has
+//! announced that limit. Here a connection counts as open only once its limit is known.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,14 +21,14 @@ use super::connector::Io;
 use super::payload::Payload;
 use crate::server::upstream::error::{self, Failure};
 
-/// The most streams on one connection, whatever the server allows.
+/// Maximum streams per connection, even if the server allows more.
 const MAX_STREAMS: u32 = 256;
 
-/// How many bytes of one response the server may send before they are read. The connection's window has room for
-/// [`MAX_STREAMS`] of these, so callers that do not read cannot stall another caller's response.
+/// Flow-control window per stream. The connection window is [`MAX_STREAMS`] times as large, so callers that do not read
+/// cannot stall another caller's response.
 const STREAM_WINDOW: u32 = 128 << 10;
 
-/// The largest size of a response's headers.
+/// Maximum size of a response's headers.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
 
 /// How often the server is pinged, and how long it may take to reply. Without pings, a connection that died silently
@@ -81,19 +81,19 @@ impl Connection {
         self.sender.current_max_send_streams().min(MAX_STREAMS as usize)
     }
 
-    /// Returns whether it takes new streams: it is not too old, closed or going away.
+    /// Returns whether the connection accepts new streams: it is not too old, closed or going away.
     pub(super) fn is_usable(&self, now: Instant) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         now < self.retires_at && matches!(SendRequest::clone(&self.sender).poll_ready(&mut cx), Poll::Ready(Ok(())))
     }
 
-    /// Returns a slot if the connection is usable and has room.
+    /// Returns a slot if the connection is usable and below its stream limit.
     pub(super) fn slot(&self, now: Instant) -> Option<Slot> {
         let streams = Arc::strong_count(&self.sender) - 1;
         (streams < self.capacity() && self.is_usable(now)).then(|| self.slot_unchecked())
     }
 
-    /// Returns a slot without checking for room.
+    /// Returns a slot without checking the stream limit.
     pub(super) fn slot_unchecked(&self) -> Slot {
         Slot(Arc::clone(&self.sender))
     }
@@ -109,7 +109,7 @@ async fn ping_until_silent(mut pings: PingPong) {
     }
 }
 
-/// One stream's place on a connection.
+/// A reservation for one stream on a connection.
 pub(in crate::server) struct Slot(Arc<SendRequest<Bytes>>);
 
 impl Slot {

@@ -1,7 +1,8 @@
 //! HTTP client for upstreams and token endpoints (docs/decisions/0051).
 //!
-//! Sending has two steps. [`Client::connect`] does all the waiting and returns a connection with room for one request.
-//! [`Slot::send`] writes the request at once. Between the two, the proxy checks that its reservation is still valid.
+//! Sending has two steps. [`Client::connect`] does all the waiting and returns a slot for one request on an open
+//! connection. [`Slot::send`] writes the request immediately. Between the two, the proxy checks that its reservation is
+//! still valid.
 
 mod connector;
 mod http1;
@@ -43,8 +44,8 @@ pub struct Client(Arc<Inner>);
 struct Inner {
     dial: Dial,
     timeouts: Timeouts,
-    /// Each thread has its own connections, so that a response wakes no other thread. Only the configuration names
-    /// origins, so the map stays small.
+    /// Connection pools per thread, so that a response never wakes another thread. Origins come only from the
+    /// configuration, so the map stays small.
     pools: ThreadLocal<RefCell<HashMap<Origin, Arc<Pool>>>>,
 }
 
@@ -86,7 +87,7 @@ impl Client {
         Self(Arc::new(Inner { dial, timeouts, pools: ThreadLocal::new() }))
     }
 
-    /// Returns a connection to the origin of `uri` with room for one request. Opens one if all are full.
+    /// Returns a slot on a connection to the origin of `uri`. Opens a new connection if all are busy.
     pub(in crate::server) async fn connect(&self, uri: &Uri) -> Result<Slot, Failure> {
         self.pool(uri).checkout().await
     }

@@ -8,14 +8,14 @@ use std::task::{Context, Poll};
 use axum::body::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
-/// The longest chunk. hyper copies each one if the connection has no vectored writes.
+/// Maximum chunk size. hyper copies each chunk if the connection does not support vectored writes.
 const MAX_CHUNK: usize = 256 << 10;
 
-/// The rest of a body. As an iterator it returns the chunks.
+/// The unsent part of a request body. Iterating over it yields the chunks.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct Payload {
     pieces: VecDeque<Bytes>,
-    /// The length of all pieces.
+    /// Total length of the remaining slices, in bytes.
     pub(super) remaining: usize,
 }
 

@@ -33,7 +33,7 @@ const ASSUMED_STREAMS: usize = 100;
 pub(super) type Dial =
     Arc<dyn Fn(Uri) -> Pin<Box<dyn Future<Output = Result<Transport, BoxError>> + Send>> + Send + Sync>;
 
-/// A request that waits for a new connection. If the sender is dropped, the connection had no room for it.
+/// A request that waits for a new connection. The sender is dropped if the connection has no slot left for it.
 type Waiter = oneshot::Sender<Result<Slot, Failure>>;
 
 pub(super) struct Pool {
@@ -46,11 +46,12 @@ pub(super) struct Pool {
 struct State {
     /// Idle HTTP/1 connections. The last one is used first, so that surplus ones expire.
     idle: Vec<http1::Connection>,
-    /// HTTP/2 connections. The first one with room is used.
+    /// HTTP/2 connections. The first one with a free stream is used.
     multiplexed: Vec<http2::Connection>,
     /// The queue of the newest connection being opened. It is bounded by `expected_slots`.
     opening: Option<mpsc::Sender<Waiter>>,
-    /// How many requests the latest connection could carry. A burst opens all the connections that it needs at once.
+    /// How many concurrent requests the latest connection could carry. This lets a burst open all the connections it
+    /// needs in parallel.
     expected_slots: usize,
     has_sweeper: bool,
 }
@@ -99,7 +100,7 @@ impl Pool {
             }
         }
         let (queue, waiters) = mpsc::channel(state.expected_slots);
-        // A new queue has room.
+        // Cannot fail: the queue is new and empty.
         let _ = queue.try_send(waiter);
         state.opening = Some(queue);
         // In a task of its own, so that a cancelled request does not cancel the connection for the others.

@@ -1,4 +1,4 @@
-//! Room for one request on a connection of either HTTP version.
+//! A slot for one request on an HTTP/1 or HTTP/2 connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,14 +12,15 @@ use crate::server::upstream::error::Failure;
 /// The body of an upstream's response. Dropping it before its end cancels the request.
 pub(crate) type ResponseBody = Either<http1::ResponseBody, http2::ResponseBody>;
 
-/// Room for one request on an open connection. Dropping it unused returns the room to the pool.
+/// Capacity for one request on an open connection. Dropping it unused returns the capacity to the pool.
 pub(in crate::server) enum Slot {
     Http1(http1::Slot),
     Http2(http2::Slot),
 }
 
 impl Slot {
-    /// Sends a request with an absolute URI and returns the response's headers. Sets `written` if bytes may have left.
+    /// Sends a request with an absolute URI and returns once the response headers arrive. Sets `written` if any bytes
+    /// may have been sent.
     ///
     /// The request is never sent twice. Dropping the future cancels it, but the upstream may have executed it.
     pub(in crate::server) async fn send(

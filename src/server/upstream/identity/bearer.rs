@@ -19,7 +19,7 @@ const EXPIRY_FIELDS: [&str; 7] =
 const MILLISECONDS_FROM: f64 = 1e11;
 
 pub(super) async fn from_file(path: &Path) -> Result<Fetched, String> {
-    // Looked at first: if the file is replaced in between, its token expires early rather than late.
+    // Read the modification time first: if the file is replaced in between, its token expires early rather than late.
     let modified = tokio::fs::metadata(path).await.and_then(|about| about.modified());
     let age = modified.ok().and_then(|modified| modified.elapsed().ok()).unwrap_or_default();
     let bytes = tokio::fs::read(path).await.map_err(|error| format!("{}: {error}", path.display()))?;
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_found_in_what_tools_print() {
+    fn token_is_parsed_from_tool_output() {
         for text in
             ["t.1", "\u{feff}t.1\r\n", "\"t.1\"", r#"{"accessToken": "t.1", "expiresOn": "x"}"#, r#"{"token":"t.1"}"#]
         {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lifetime_is_found_in_every_usual_spelling() {
+    fn lifetime_is_parsed_from_all_common_fields() {
         let seconds = |fields: &str| {
             let fetched = parse(format!(r#"{{"token": "t", {fields}}}"#).as_bytes(), Duration::from_secs(10));
             fetched.unwrap().lifetime.map(|lifetime| lifetime.as_secs())

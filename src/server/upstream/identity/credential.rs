@@ -42,7 +42,7 @@ impl Credential {
 #[derive(Debug)]
 pub(super) struct Fetched {
     pub(super) credential: Credential,
-    /// How much longer it is valid, if its source says so.
+    /// The remaining lifetime, if the source reports one.
     pub(super) lifetime: Option<Duration>,
 }
 

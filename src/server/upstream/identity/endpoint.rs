@@ -85,7 +85,7 @@ pub(super) async fn access_token(client: &Client, request: Request<Bytes>) -> Re
     let json = reply.json();
     let has_token = reply.status.is_success() && json["access_token"].is_string();
     has_token.then(|| bearer::parse(&reply.body, Duration::ZERO)).flatten().ok_or_else(|| {
-        // Entra ID adds the number under which it documents the cause.
+        // Entra ID adds an AADSTS error number, which operators can look up in its documentation.
         let number = json["error_codes"][0].as_u64().map(|number| format!(":AADSTS{number}")).unwrap_or_default();
         reply.error(json["error"].as_str().map(|code| format!("{code}{number}")).as_deref())
     })

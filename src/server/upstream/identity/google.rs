@@ -24,7 +24,8 @@ const METADATA_HOST: &str = "metadata.google.internal";
 /// How long a signed assertion is valid, in seconds. Google accepts at most an hour.
 const ASSERTION_LIFETIME: i64 = 3_595;
 
-/// `credentials` is JSON or the path to it. No error repeats it, because a mistyped path may be a key.
+/// Fetches a token. `credentials` is JSON or the path of a JSON file. Errors never include it, because a value that was
+/// taken for a path may be a key.
 pub(super) async fn fetch(credentials: Option<&str>, client: &Client) -> Result<Fetched, String> {
     match credentials {
         Some(json) if json.trim_start().starts_with('{') => exchange(json.as_bytes(), client).await,

@@ -24,13 +24,15 @@ use super::client::Client;
 use crate::config::{Secret, TokenSource};
 use crate::telemetry::Telemetry;
 
-/// The longest time between two reads of a file, which its writer may change at any time.
+/// Maximum interval between reads of a token file, which may be rewritten at any time.
 const FILE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The same for a command. `gcloud` and `az` print the same token until it has less than five minutes left.
+/// Maximum interval between runs of a token command. `gcloud` and `az` print the same token until it has less than five
+/// minutes left.
 const COMMAND_INTERVAL: Duration = Duration::from_secs(240);
 
-/// The same for a token endpoint. Credentials usually last an hour, and those of EKS Pod Identity six.
+/// Maximum interval between requests to a token endpoint. Credentials usually last an hour, or six with EKS Pod
+/// Identity.
 const ENDPOINT_INTERVAL: Duration = Duration::from_secs(1_800);
 
 /// How long one fetch may take.

@@ -19,7 +19,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after a failure doubles up to this.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The shortest time between two fetches that rejections cause.
+/// Minimum interval between early fetches triggered by an upstream rejecting the credential.
 const REJECTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A credential is dropped this long before it expires, or 10% of its lifetime if that is less. A request that has it
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_credential_is_replaced_at_half_time_and_survives_failures_until_it_expires() {
+    async fn refreshes_at_half_lifetime_and_survives_failures_until_expiry() {
         let (token, source) = token(Some(3_600));
         assert_eq!(after(1_799, &token).await.unwrap(), "1");
         assert_eq!(after(2, &token).await.unwrap(), "2");
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn refreshes_end_with_the_last_user() {
+    async fn refresh_stops_when_last_handle_is_dropped() {
         let (token, source) = token(Some(60));
         token.lease().await.unwrap();
         drop(token);
