@@ -11,7 +11,7 @@ async fn get(bench: &Bench, path: &str) -> Answer {
 }
 
 #[tokio::test]
-async fn a_pod_alone_is_alive_and_ready() {
+async fn standalone_pod_is_live_and_ready() {
     let bench = Bench::new().await;
     assert_eq!(get(&bench, "/livez").await.status, StatusCode::OK);
     assert_eq!(get(&bench, "/readyz").await.status, StatusCode::OK);
@@ -19,7 +19,7 @@ async fn a_pod_alone_is_alive_and_ready() {
 }
 
 #[tokio::test]
-async fn status_and_metrics_show_where_a_limit_stands() {
+async fn status_and_metrics_show_quota_usage() {
     let bench = Bench::new().await;
     bench.chat(hello(), &[("x-stub-completion-tokens", "30")]).await;
     let status = get(&bench, "/status").await.json();
@@ -40,12 +40,12 @@ async fn status_and_metrics_show_where_a_limit_stands() {
 }
 
 #[tokio::test]
-async fn metrics_come_in_the_format_that_is_asked_for() {
+async fn metrics_format_follows_accept_header() {
     let bench = Bench::new().await;
     let ask = async |accept: &[(&str, &str)]| {
         Answer::of(bench.admin.clone().oneshot(request("GET", "/metrics", accept, "")).await.unwrap()).await
     };
-    // What Prometheus 2.42 sends.
+    // The `accept` header that Prometheus 2.42 sends.
     let prometheus = "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,\
         text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
     let open = ask(&[("accept", prometheus)]).await;
@@ -69,14 +69,14 @@ async fn metrics_come_in_the_format_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_mode_shows_what_it_promises() {
+async fn each_mode_reports_its_overshoot_bound() {
     let extra = Extra { deployment: "mode: { elastic: { beta: 0.05 } }", ..Extra::default() };
     let bench = Bench::with(extra).await;
     bench.chat(hello(), &[("x-stub-completion-tokens", "30")]).await;
     let status = get(&bench, "/status").await.json();
     let limit = &status["limits"][0];
     assert_eq!(limit["mode"], json!({"elastic": {"beta": 0.05}}));
-    assert_eq!(limit["quotas"][0]["spendable"], 1_010, "alone: the limit and its twentieth, less 40");
+    assert_eq!(limit["quotas"][0]["spendable"], 1_010, "single pod: the limit plus 5%, minus 40");
     assert_eq!(
         (&limit["quotas"][0]["overshoot_bound"], &limit["quotas"][0]["overshoot_expected"]),
         (&json!(50), &json!(0))
@@ -93,19 +93,19 @@ async fn a_mode_shows_what_it_promises() {
     let status = get(&sum, "/status").await.json();
     assert_eq!(status["limits"][0]["mode"], json!({"sum": {"margin": "10%"}}));
     assert_eq!(status["limits"][0]["quotas"][0]["spendable"], 900);
-    assert_eq!(status["limits"][0]["quotas"][0]["overshoot_bound"], 0, "alone");
+    assert_eq!(status["limits"][0]["quotas"][0]["overshoot_bound"], 0, "single pod");
     let observing = Bench::with(Extra { deployment: "mode: observe", ..Extra::default() }).await;
     let status = get(&observing, "/status").await.json();
     assert_eq!(
         (&status["limits"][0]["mode"], &status["limits"][0]["quotas"][0]["overshoot_bound"]),
         (&json!("observe"), &Value::Null)
     );
-    assert!(!get(&observing, "/metrics").await.text.contains("quotum_overshoot_bound{"), "it promises nothing");
+    assert!(!get(&observing, "/metrics").await.text.contains("quotum_overshoot_bound{"), "observe mode has no bound");
 }
 
 #[cfg(feature = "kube")]
 #[tokio::test]
-async fn a_directory_that_fell_back_is_shown_with_since_when_and_why() {
+async fn discovery_fallback_is_shown_with_time_and_reason() {
     use crate::cluster::discovery::kube::{Kube, KubeConfig};
     use crate::cluster::{Cluster, ClusterConfig, Seeds, UdpNet};
 
@@ -133,14 +133,14 @@ async fn a_directory_that_fell_back_is_shown_with_since_when_and_why() {
     assert!(fallback["why"].as_str().unwrap().contains("the API server gives no answer"), "{fallback}");
     assert!(fallback["resolve"].as_str().unwrap().contains(&nobody.to_string()), "{fallback}");
     assert!(get("/metrics").await.text.contains("quotum_discovery_fallback 1"));
-    assert!(get("/readyz").await.text.contains("first exchange"), "falling back holds up nothing of its own");
+    assert!(get("/readyz").await.text.contains("first exchange"), "the fallback itself does not block readiness");
     let alone = Bench::new().await;
     assert_eq!(self::get(&alone, "/status").await.json()["discovery_fallback"], Value::Null);
     assert!(!alone.metrics().await.contains("quotum_discovery_fallback"));
 }
 
 #[tokio::test]
-async fn no_credential_and_no_prompt_is_shown() {
+async fn admin_endpoints_leak_no_keys_or_prompts() {
     let extra = Extra { credentials: &["sk-caller"], deployment: "api_key: sk-upstream", ..Extra::default() };
     let bench = Bench::with(extra).await;
     let mut body = hello();
@@ -157,7 +157,7 @@ async fn no_credential_and_no_prompt_is_shown() {
 }
 
 #[tokio::test]
-async fn only_loopback_and_credentials_may_forget() {
+async fn forget_requires_loopback_or_api_key() {
     let bench = Bench::with(Extra { credentials: &["right"], ..Extra::default() }).await;
     let forget = |from: &str, headers: &[(&str, &str)]| {
         let mut sent = request("POST", "/forget", headers, r#"{"replica":"10.0.0.9:7946"}"#);
@@ -167,7 +167,7 @@ async fn only_loopback_and_credentials_may_forget() {
     let far = "10.0.0.1:5000";
     assert_eq!(forget(far, &[]).await.unwrap().status(), StatusCode::UNAUTHORIZED);
     assert_eq!(forget(far, &[("x-api-key", "wrong")]).await.unwrap().status(), StatusCode::UNAUTHORIZED);
-    // Both may, and both are told that nobody is known there.
+    // Both are authorised, and get a 404 because the replica is unknown.
     for (from, headers) in
         [(far, &[("x-api-key", "right")][..]), ("127.0.0.1:5000", &[]), ("[::ffff:127.0.0.1]:5000", &[])]
     {

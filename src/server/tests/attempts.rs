@@ -1,4 +1,4 @@
-//! Every attempt costs the caller what it costs the deployment.
+//! Charging of retries and failover: every attempt costs the caller the same as it costs the deployment.
 
 use super::isolation::{ALICE, BOB, Rig};
 use super::routing::dead_upstream;
@@ -7,7 +7,7 @@ use super::*;
 const FIVE_REQUESTS: &str = "{ unit: requests, amount: 5, window: 60s }";
 const PLENTY: &str = "{ unit: requests, amount: 999, window: 60s }, { unit: tokens, amount: 999999, window: 60s }";
 
-/// Returns the requests and tokens that Alice and that all deployments were charged.
+/// Returns the requests and tokens charged to Alice, and those charged to all deployments together.
 fn charged(rig: &Rig) -> [[u64; 2]; 2] {
     let quotas = [crate::Quota::requests(999).per_minute(), crate::Quota::tokens(999_999).per_minute()];
     let caller = rig.bench.limiter.callers("key", quotas).unwrap();
@@ -20,7 +20,7 @@ fn charged(rig: &Rig) -> [[u64; 2]; 2] {
 }
 
 #[tokio::test]
-async fn no_status_lets_a_caller_send_more_than_its_limit() {
+async fn failover_never_exceeds_the_callers_limit() {
     for second in ["model: m, order: 2", "model: spare"] {
         let failover = if second.contains("spare") { "fallbacks: [spare]" } else { "retries: 1" };
         for status in ["400", "401", "402", "403", "404", "408", "409", "413", "422", "429", "500", "503", "307"] {
@@ -35,8 +35,8 @@ async fn no_status_lets_a_caller_send_more_than_its_limit() {
 }
 
 #[tokio::test]
-async fn a_caller_without_room_for_the_next_attempt_gets_the_last_response() {
-    // A 401 is about the proxy's key.
+async fn caller_out_of_quota_for_a_retry_gets_the_last_response() {
+    // A 401 concerns the proxy's own API key, so the caller gets a 429 instead.
     for (status, expected) in [("500", 500), ("404", 404), ("401", 429)] {
         let rig = Rig::with("retries: 1", "model: m, order: 2", "{ unit: requests, amount: 1, window: 60s }").await;
         assert_eq!((rig.send(&[ALICE, ("x-a", status)]).await, rig.take()), (expected, "a".into()));
@@ -61,7 +61,7 @@ async fn callers_and_deployments_are_charged_alike() {
 }
 
 #[tokio::test]
-async fn other_routes_cost_both_or_neither() {
+async fn other_routes_charge_both_or_neither() {
     for (method, path, requests) in [
         ("POST", "/v1/chat/completion", 2),
         ("POST", "/v1/moderations", 2),
@@ -77,7 +77,7 @@ async fn other_routes_cost_both_or_neither() {
 }
 
 #[tokio::test]
-async fn the_retry_without_stream_options_is_an_attempt() {
+async fn retry_without_stream_options_counts_as_an_attempt() {
     let rig = Rig::with("", "model: spare", FIVE_REQUESTS).await;
     let mut statuses = Vec::new();
     for _ in 0..4 {
@@ -88,7 +88,7 @@ async fn the_retry_without_stream_options_is_an_attempt() {
 }
 
 #[tokio::test]
-async fn an_attempt_that_no_upstream_saw_is_free() {
+async fn attempt_that_reached_no_upstream_is_free() {
     for (model, status, expected) in [("m", 200, [1, 10]), ("spare", 502, [0, 0])] {
         let first = format!("upstream: '{}'", dead_upstream());
         let rig = Rig::with(&first, &format!("model: {model}, order: 2"), PLENTY).await;

@@ -1,4 +1,4 @@
-//! A caller's token limit bounds what the upstream counts for it.
+//! Per-caller token limits, checked against the usage that the upstream counts.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +30,7 @@ struct Tenants {
 }
 
 impl Tenants {
-    /// `fields` are those of the deployment of `m`. The deployment of `strict` has `reserve: bound`.
+    /// `fields` are added to model `m`'s deployment. Model `strict` has `reserve: bound`.
     async fn new(limit: &str, fields: &str) -> Self {
         let text = format!(
             "deployments:\n  - {{ id: a, model: m, {PLENTY}, {fields} }}\n\
@@ -78,20 +78,20 @@ impl Tenants {
         admitted
     }
 
-    /// Returns what Alice was charged of [`LIMIT`].
+    /// Returns the tokens charged to Alice against [`LIMIT`].
     fn charged(&self) -> u64 {
         let keys = self.bench.limiter.callers("key", [crate::Quota::tokens(20_000).per_minute()]).unwrap();
         keys.caller([ring::digest::digest(&ring::digest::SHA256, b"alice")]).standings()[0].used
     }
 }
 
-/// Returns a request whose prompt has a bound of 15 tokens more than its bytes.
+/// Returns a request whose prompt has an upper bound of `bytes + 15` tokens.
 fn ask(bytes: usize, max_tokens: Option<u64>) -> Value {
     json!({"model": "m", "messages": [{"role": "user", "content": "x".repeat(bytes)}], "max_tokens": max_tokens})
 }
 
 #[tokio::test]
-async fn a_burst_exceeds_the_limit_by_one_request_at_most_and_not_at_all_with_reserve_bound() {
+async fn burst_overshoots_by_at_most_one_request_and_never_with_reserve_bound() {
     for (fields, expected) in [("", 5), ("reserve: learned", 5), ("reserve: bound", 4), ("fallbacks: [strict]", 4)] {
         for unit in ["tokens", "output_tokens"] {
             let amount = if unit == "tokens" { 20_000 } else { 19_999 };
@@ -102,7 +102,7 @@ async fn a_burst_exceeds_the_limit_by_one_request_at_most_and_not_at_all_with_re
 }
 
 #[tokio::test]
-async fn a_caller_pays_the_max_tokens_that_its_provider_counts() {
+async fn caller_is_charged_max_tokens_if_the_provider_counts_it() {
     // Azure adds its estimate of the prompt, whose bound is 25.
     let cases = [("provider: openai", 9_000..=9_000), ("provider: azure", 9_001..=9_025), ("provider: groq", 15..=15)];
     for (fields, charged) in cases {
@@ -137,10 +137,10 @@ async fn one_request_at_a_time_uses_90_percent_and_stops_after_the_limit() {
 }
 
 #[tokio::test]
-async fn a_request_behind_the_slots_holder_is_asked_to_retry_soon() {
+async fn second_oversized_request_is_told_to_retry_soon() {
     let (tenants, body) = (Tenants::new(LIMIT, "").await, ask(10, Some(32_000)));
     let first = tenants.start("alice", &body, (10, 100)).await;
-    // A reload does not free the slot, and other callers have their own.
+    // The first request holds Alice's slot for oversized requests. A reload does not free it, and Bob has his own.
     tenants.load(LIMIT);
     assert_eq!(tenants.start("bob", &body, (10, 100)).await.status(), StatusCode::OK);
     let second = Answer::of(tenants.start("alice", &body, (10, 100)).await).await;
@@ -149,10 +149,10 @@ async fn a_request_behind_the_slots_holder_is_asked_to_retry_soon() {
     assert_eq!(Answer::of(first).await.status, StatusCode::OK);
     let third = tenants.start("alice", &body, (10, 100)).await;
     assert_eq!(third.status(), StatusCode::OK);
-    // A request of the window before does not keep the slot.
+    // A request from the previous window does not keep the slot.
     tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
     assert_eq!(tenants.start("alice", &body, (10, 100)).await.status(), StatusCode::OK);
-    // That one hung up, which has used up the window.
+    // That request disconnected and was charged in full, which exhausted the window.
     let last = Answer::of(tenants.start("alice", &body, (10, 100)).await).await;
     assert_eq!((last.status.as_u16(), last.header("retry-after")), (429, Some("59")));
 }
@@ -191,7 +191,7 @@ async fn concurrent_requests_without_max_tokens_fit_under_a_small_limit() {
 }
 
 #[tokio::test]
-async fn sliding_windows_and_buckets_are_exceeded_by_one_request_and_not_by_one_for_each_part() {
+async fn sliding_windows_and_buckets_overshoot_by_one_request_in_total() {
     for (kind, allowed) in [("kind: sliding", 20_000), ("kind: bucket, burst: 4000", 24_000)] {
         let (tenants, mut used) = (Tenants::new(&format!("{LIMIT}, {kind}"), "").await, Vec::new());
         for _ in 0..100 {
@@ -205,7 +205,7 @@ async fn sliding_windows_and_buckets_are_exceeded_by_one_request_and_not_by_one_
 }
 
 #[tokio::test]
-async fn output_that_is_not_reported_costs_the_caller_its_bound() {
+async fn unreported_output_is_charged_at_its_upper_bound() {
     for (fault, stream, expected) in [
         ("no-usage", false, 4_025),
         ("no-usage", true, 4_025),
@@ -225,7 +225,7 @@ async fn output_that_is_not_reported_costs_the_caller_its_bound() {
 }
 
 #[tokio::test]
-async fn a_hang_up_costs_the_caller_its_bound_in_every_dialect() {
+async fn disconnect_charges_the_caller_the_upper_bound_in_every_dialect() {
     let messages = json!([{"role": "user", "content": "hello"}]);
     for (path, mut body) in [
         ("/v1/chat/completions", json!({"messages": messages, "max_tokens": 4_000})),
@@ -245,7 +245,7 @@ async fn a_hang_up_costs_the_caller_its_bound_in_every_dialect() {
 }
 
 #[tokio::test]
-async fn a_hang_up_costs_the_deployment_the_whole_output() {
+async fn disconnect_charges_the_deployment_the_maximum_output() {
     for (cap, output) in [(2_000_000_000, 128_000), (32_000, 32_000)] {
         let tenants = Tenants::new(LIMIT, "reserve: learned").await;
         drop(tenants.start("alice", &ask(10, Some(cap)), (10, 10)).await);
@@ -254,7 +254,7 @@ async fn a_hang_up_costs_the_deployment_the_whole_output() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_revoked_during_its_upload_is_rejected() {
+async fn key_revoked_during_upload_is_rejected() {
     let tenants = Tenants::new(LIMIT, "").await;
     let callers = Arc::clone(&tenants.bench.proxy.callers);
     // The proxy reads the body after it has accepted the key.
@@ -268,9 +268,9 @@ async fn a_key_that_is_revoked_during_its_upload_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_500_costs_the_caller_the_bound_of_its_prompt_and_a_503_the_estimate() {
+async fn status_500_charges_the_prompt_bound_and_503_the_estimate() {
     for (status, expected) in [("500", 6_015..=6_015), ("503", 1..=2_500)] {
-        // With so large a cap the deployment reserves an estimate.
+        // With such a large `max_tokens`, the deployment reserves an estimate.
         let (tenants, body) = (Tenants::new(LIMIT, "").await, ask(6_000, Some(10_000_000)));
         tenants.bench.chat(body, &[("x-api-key", "alice"), ("x-stub-fault", status)]).await;
         let charged = tenants.charged();

@@ -1,7 +1,6 @@
-//! What becomes of callers that are slow, silent, too many, or do not read.
+//! Connection timeouts and limits for callers that are slow, idle, too numerous, or not reading.
 //!
-//! Connections are pipes in memory and the clock is paused: it jumps to the next timer
-//! whenever nothing else is left to do.
+//! Connections are in-memory pipes. The clock is paused, and jumps to the next timer whenever all tasks are idle.
 
 use super::*;
 
@@ -21,11 +20,11 @@ use crate::server::downstream::connection::Door;
 use crate::server::downstream::connection::converse;
 use crate::server::downstream::listener;
 
-/// How much is on its way in one direction.
+/// Buffer size of a pipe in each direction.
 const PIPE: usize = 64 << 10;
 
 impl Bench {
-    /// Opens a connection; the sender ends it when it turns true.
+    /// Opens a connection. Sending `true` on the returned channel shuts it down.
     pub(super) fn connect(&self, pipe: usize) -> (DuplexStream, watch::Sender<bool>) {
         let (ours, theirs) = tokio::io::duplex(pipe);
         let (stop, stopped) = watch::channel(false);
@@ -34,15 +33,15 @@ impl Bench {
         (ours, stop)
     }
 
-    /// Returns what callers meet.
+    /// Returns the listener settings of this proxy.
     fn door(&self) -> Door {
         Door::new(None, self.bounds, self.telemetry.clone())
     }
 
-    /// Sends this over a connection of its own and returns what comes until it is closed.
+    /// Sends raw bytes on a new connection and returns everything received until it closes.
     pub(super) async fn raw(&self, sent: impl AsRef<[u8]>) -> String {
         let (mut io, _stop) = self.connect(PIPE);
-        // A caller that is refused early may not be able to send all of it.
+        // The write may fail if the request is rejected early.
         let _ = io.write_all(sent.as_ref()).await;
         rest(&mut io).await
     }
@@ -54,7 +53,7 @@ pub(super) async fn rest(io: &mut DuplexStream) -> String {
     String::from_utf8(came).unwrap()
 }
 
-/// Reads up to and with the end of the answer's head, and its body by its length.
+/// Reads one response: its headers, then as many bytes as its `content-length`.
 async fn answer(io: &mut DuplexStream) -> String {
     let mut came = Vec::new();
     loop {
@@ -77,7 +76,7 @@ fn seconds(from: Instant) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_that_closes_its_side_gets_an_answer_that_is_ready() {
+async fn half_closed_connection_still_gets_a_ready_response() {
     let bench = Bench::new().await;
     let (mut io, _stop) = bench.connect(PIPE);
     io.write_all(MODELS.as_bytes()).await.unwrap();
@@ -87,7 +86,7 @@ async fn a_caller_that_closes_its_side_gets_an_answer_that_is_ready() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_breaks_off_behind_the_pieces_that_came_before() {
+async fn chunks_are_flushed_before_a_body_error() {
     let bench = Bench::new().await;
     let broken = async || Body::from_stream(tokio_stream::iter([Ok("piece"), Err("broken")]));
     let ((mut io, theirs), (_stop, stopped)) = (tokio::io::duplex(PIPE), watch::channel(false));
@@ -99,7 +98,7 @@ async fn an_answer_breaks_off_behind_the_pieces_that_came_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_never_says_a_word_is_let_go() {
+async fn connection_that_sends_nothing_times_out() {
     let bench = Bench::new().await;
     let (mut io, _stop) = bench.connect(PIPE);
     let begun = Instant::now();
@@ -108,7 +107,7 @@ async fn who_never_says_a_word_is_let_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_never_ends_the_beginning_of_http2_is_let_go_as_soon_as_with_a_head() {
+async fn incomplete_http2_preface_hits_the_header_timeout() {
     let whole = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let bench = Bench::new().await;
     for sent in [&whole[..3], &whole[..24], &whole[..32]] {
@@ -121,19 +120,19 @@ async fn who_never_ends_the_beginning_of_http2_is_let_go_as_soon_as_with_a_head(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_that_does_not_end_is_told_so() {
+async fn slow_headers_get_a_408() {
     let bench = Bench::with(Extra { proxy: "timeouts: { header: 3s }", ..Extra::default() }).await;
     for first in ["", MODELS] {
         let (mut io, _stop) = bench.connect(PIPE);
         io.write_all(first.as_bytes()).await.unwrap();
         if !first.is_empty() {
             answer(&mut io).await;
-            // Between two requests it may take its time.
+            // The header timeout does not apply between requests.
             tokio::time::sleep(Duration::from_secs(60)).await;
         }
         let begun = Instant::now();
         for byte in MODELS.as_bytes() {
-            // A byte a second is progress, and not enough.
+            // Sending one byte per second does not extend the timeout.
             if io.write_u8(*byte).await.is_err() {
                 break;
             }
@@ -149,7 +148,7 @@ async fn a_head_that_does_not_end_is_told_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_connection_is_kept_for_its_time() {
+async fn idle_connection_stays_open_until_the_idle_timeout() {
     let bench = Bench::new().await;
     let (mut io, _stop) = bench.connect(PIPE);
     for _ in 0..3 {
@@ -163,7 +162,7 @@ async fn an_idle_connection_is_kept_for_its_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_stops_or_dribbles_is_told_so_in_the_callers_shape() {
+async fn slow_body_gets_a_408_in_the_apis_format() {
     for (path, pause, within) in [
         ("/v1/chat/completions", 100_000, 30..=31),
         ("/v1/messages", 100_000, 30..=31),
@@ -200,9 +199,9 @@ async fn a_body_that_stops_or_dribbles_is_told_so_in_the_callers_shape() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_read_an_answer_is_let_go() {
+async fn caller_that_stops_reading_is_disconnected() {
     let bench = Bench::new().await;
-    // Smaller than the answer.
+    // The pipe is smaller than the response.
     let (mut io, _stop) = bench.connect(64);
     let begun = Instant::now();
     io.write_all(MODELS.as_bytes()).await.unwrap();
@@ -214,7 +213,7 @@ async fn who_does_not_read_an_answer_is_let_go() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_reads_slowly_is_not() {
+async fn caller_that_reads_slowly_stays_connected() {
     let bench = Bench::new().await;
     let (mut io, _stop) = bench.connect(64);
     io.write_all(MODELS.as_bytes()).await.unwrap();
@@ -229,7 +228,7 @@ async fn who_reads_slowly_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_http2_connection_is_told_that_it_ends() {
+async fn idle_http2_connection_is_closed_gracefully() {
     let bench = Bench::new().await;
     let (io, _stop) = bench.connect(PIPE);
     let (mut send, connection) =
@@ -241,13 +240,13 @@ async fn an_idle_http2_connection_is_told_that_it_ends() {
         assert_eq!(send.send_request(asked).await.unwrap().status(), StatusCode::OK);
     }
     let begun = Instant::now();
-    // In order: an end without a word would be an error.
+    // The connection must end with a GOAWAY. An abrupt close would be an error here.
     connection.await.unwrap().unwrap();
     assert!((75..=85).contains(&seconds(begun)), "{}", seconds(begun));
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_refused_until_another_ends() {
+async fn connection_over_the_limit_is_rejected_until_another_closes() {
     let bench = Bench::with(Extra { proxy: "max_connections: 1", ..Extra::default() }).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -266,7 +265,7 @@ async fn one_connection_too_many_is_refused_until_another_ends() {
     assert!(bench.metrics().await.contains(refused));
     first.shutdown().await.unwrap();
     first.read_to_end(&mut Vec::new()).await.unwrap();
-    // Its place is free once the task that served it has ended.
+    // The connection counts until its task has finished, so retry until then.
     loop {
         let mut next = TcpStream::connect(at).await.unwrap();
         let _ = next.write_all(MODELS.as_bytes()).await;
@@ -280,7 +279,7 @@ async fn one_connection_too_many_is_refused_until_another_ends() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_not_read_is_not_fetched_either() {
+async fn unread_response_applies_backpressure_to_the_upstream() {
     const PIECE: usize = 64 << 10;
     const PIECES: usize = 1_024;
     static MADE: AtomicUsize = AtomicUsize::new(0);
@@ -306,14 +305,14 @@ async fn an_answer_that_is_not_read_is_not_fetched_either() {
     io.write_all(sent.as_bytes()).await.unwrap();
     let mut came = 1;
     io.read_u8().await.unwrap();
-    // From here on the clock moves only when nothing else does.
+    // From here on the clock advances only when all tasks are idle.
     tokio::time::pause();
     for _ in 0..1_000 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let made = MADE.load(Ordering::Relaxed) * PIECE;
-    // Two sockets' buffers and our own, not the 64 MiB there are.
-    assert!(made < 20 << 20, "{made} bytes were fetched for one that were read");
+    // Only enough to fill two sockets' buffers and the proxy's own is fetched, not all 64 MiB.
+    assert!(made < 20 << 20, "{made} bytes were fetched although the caller read only one");
     let mut some = vec![0; 1 << 20];
     loop {
         match io.read(&mut some).await.unwrap() {
@@ -325,16 +324,16 @@ async fn an_answer_that_is_not_read_is_not_fetched_either() {
 }
 
 #[tokio::test]
-async fn more_bodies_than_a_pod_holds_are_refused_until_others_are_gone() {
+async fn bodies_over_the_memory_budget_are_rejected_until_it_frees_up() {
     let bench = Bench::with(Extra { proxy: "max_body: 1KiB, max_bodies: 1500B", ..Extra::default() }).await;
-    // Held while the rest of it is awaited.
+    // This incomplete body occupies the budget while the proxy waits for the rest.
     let (mut first, _stop) = bench.connect(PIPE);
     let begun = "x".repeat(900);
     let head = format!("POST /v1/messages HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\n{begun}");
     first.write_all(head.as_bytes()).await.unwrap();
     let mut body = hello();
     body["user"] = json!("y".repeat(700));
-    // A pipe in memory on one thread: whatever can be read has been.
+    // The pipe is in memory and the runtime has one thread, so yielding lets the proxy read everything sent.
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }

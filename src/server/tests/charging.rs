@@ -1,4 +1,4 @@
-//! What is charged for odd requests and answers: those that only count tokens, and long ones.
+//! Charging of unusual requests and responses, such as token counting and very large bodies.
 
 use super::forwarding::{fine, saying};
 use super::routing::TEN_TOKENS;
@@ -27,7 +27,7 @@ async fn counting_tokens_costs_nothing() {
 }
 
 #[tokio::test]
-async fn usage_is_read_from_answers_of_any_size() {
+async fn usage_is_read_from_responses_of_any_size() {
     let picture = format!(r#"{{"b64_json":"{}"}}"#, "A".repeat(3 * MB));
     let usage = r#""usage":{"input_tokens":50,"output_tokens":248,"total_tokens":298}"#;
     let whole = format!(r#"{{"created":1,"data":[{}],{usage}}}"#, [&*picture; 4].join(","));
@@ -50,7 +50,7 @@ async fn usage_is_read_from_answers_of_any_size() {
 }
 
 #[tokio::test]
-async fn a_coding_agent_works_within_the_readmes_limit_and_a_small_one_of_outputs() {
+async fn coding_agent_request_fits_the_readme_limit_and_a_small_output_limit() {
     for limit in ["tokens, amount: 100000", "output_tokens, amount: 8000"] {
         let limits = format!("limits: [{{ unit: {limit}, window: 60s }}]");
         let bench = Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: STUB/v1, {limits} }}]")).await;
@@ -65,8 +65,8 @@ async fn a_coding_agent_works_within_the_readmes_limit_and_a_small_one_of_output
 }
 
 #[tokio::test]
-async fn a_small_limit_serves_many_callers_at_once() {
-    // They are all in flight: nothing of what they do not use has come back.
+async fn small_limit_admits_many_concurrent_requests() {
+    // All requests stay in flight, so none of their unused tokens have been refunded yet.
     let bench = Bench::with(Extra { deployment: "reserve: auto", ..Extra::default() }).await;
     let mut body = hello();
     body.as_object_mut().unwrap().remove("max_tokens");
@@ -84,7 +84,7 @@ async fn a_small_limit_serves_many_callers_at_once() {
 }
 
 #[tokio::test]
-async fn a_response_in_the_background_is_charged_all_that_it_may_use() {
+async fn background_response_is_charged_its_maximum_output() {
     let begun = r#"{"id":"resp_1","background":true,"status":"queued","output":[],"usage":null}"#;
     let event = format!("data: {{\"type\":\"response.created\",\"response\":{begun}}}\n\n");
     for (kind, answer) in [("application/json", begun), ("text/event-stream", &event)] {
@@ -101,7 +101,7 @@ async fn a_response_in_the_background_is_charged_all_that_it_may_use() {
 }
 
 #[tokio::test]
-async fn tokens_are_counted_while_the_limit_is_overdrawn_and_apart_from_an_upstreams_pause() {
+async fn token_counting_ignores_exhausted_limits_and_pauses() {
     let answer = async |uri: axum::http::Uri| {
         let status = if uri.query().is_some() { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
         (status, [("retry-after", "20")], r#"{"usage":{"total_tokens":2000}}"#)
@@ -119,7 +119,7 @@ async fn tokens_are_counted_while_the_limit_is_overdrawn_and_apart_from_an_upstr
 }
 
 #[tokio::test]
-async fn an_answer_that_has_no_tokens_is_charged_its_prompt_alone() {
+async fn response_without_tokens_is_charged_only_its_prompt() {
     let bench = before(fine("content-type: audio/mpeg\r\n", &"x".repeat(20_000)), "").await;
     for path in ["/v1/audio/speech", "/v1/moderations", "/v1/rerank"] {
         let answer = Answer::of(bench.send(request("POST", path, &[], r#"{"model":"m","input":"hello"}"#)).await).await;
@@ -129,7 +129,7 @@ async fn an_answer_that_has_no_tokens_is_charged_its_prompt_alone() {
 }
 
 #[tokio::test]
-async fn a_stream_is_read_also_if_it_has_no_type() {
+async fn stream_is_metered_without_an_event_stream_content_type() {
     let events = "data: {\"choices\":[],\"usage\":{\"total_tokens\":20}}\n\ndata: [DONE]\n\n";
     for kind in ["", "content-type: text/plain\r\n"] {
         let bench = before(fine(kind, events), "").await;

@@ -1,4 +1,4 @@
-//! Classes of callers: who is in which, and what is seen of them.
+//! Assignment of callers to classes, and per-class status and metrics.
 
 use super::*;
 
@@ -39,7 +39,7 @@ fn counted(default: u64, prod: u64, batch: u64) -> BTreeMap<String, u64> {
 }
 
 #[tokio::test]
-async fn a_credential_tells_the_class_and_a_gateways_says_whose_it_is() {
+async fn class_comes_from_the_key_or_a_gateways_header() {
     let bench = bench("key").await;
     for headers in [
         &[("authorization", "Bearer alice"), ("x-class", "batch")][..],
@@ -56,7 +56,7 @@ async fn a_credential_tells_the_class_and_a_gateways_says_whose_it_is() {
 }
 
 #[tokio::test]
-async fn a_refusal_counts_for_the_class_that_asked() {
+async fn rejection_is_counted_for_the_callers_class() {
     let bench = bench("key").await;
     let mut large = hello();
     large["max_tokens"] = 2_000_000_000.into();
@@ -73,7 +73,7 @@ async fn a_refusal_counts_for_the_class_that_asked() {
 }
 
 #[tokio::test]
-async fn a_header_of_its_own_tells_the_class_only_with_a_gateways_credential() {
+async fn class_header_is_trusted_only_from_a_gateway() {
     let bench = bench("header X-Priority").await;
     for key in ["alice", "bob", "gateway"] {
         let headers = [("x-api-key", key), ("x-priority", "prod")];

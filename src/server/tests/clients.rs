@@ -1,4 +1,4 @@
-//! What clients expect beside answers: their own addresses, credentials and forms, browsers.
+//! Compatibility with clients and upstreams: path prefixes, API key headers, forms, CORS and `stream_options`.
 
 use super::routing::TEN_TOKENS;
 use super::*;
@@ -7,7 +7,7 @@ use axum::extract::Request as Sent;
 use axum::routing::post;
 
 #[tokio::test]
-async fn every_clients_address_leads_to_the_same_endpoint() {
+async fn every_path_prefix_reaches_the_same_endpoint() {
     let bench = Bench::with(Extra { credentials: &["right"], ..Extra::default() }).await;
     for base in ["/v1", "", "/anthropic/v1", "/openai/v1", "/openai"] {
         let path = format!("{base}/chat/completions?api-version=2024-10-21");
@@ -19,7 +19,7 @@ async fn every_clients_address_leads_to_the_same_endpoint() {
     let slashed =
         request("POST", "/v1/chat/completions/", &[("api-key", "right"), TEN_TOKENS], streaming().to_string());
     Answer::of(bench.send(slashed).await).await;
-    assert_eq!((bench.requests(), bench.tokens()), (6, 5 * (PROMPT + 100) + 20), "only this answer was read");
+    assert_eq!((bench.requests(), bench.tokens()), (6, 5 * (PROMPT + 100) + 20), "only the last response was read");
 }
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn azures_clients_name_the_model_in_the_path() {
     assert_eq!(Answer::of(bench.send(none).await).await.error()["code"], "model_not_found");
 }
 
-/// An upstream that says which path, query and headers it was sent.
+/// Starts an upstream that echoes the path, query and headers of each request.
 pub(super) async fn echo() -> String {
     async fn answer(sent: Sent) -> String {
         json!({"seen": format!("{} {:?}", sent.uri(), sent.headers()), "usage": {"total_tokens": 1}}).to_string()
@@ -48,7 +48,7 @@ pub(super) async fn echo() -> String {
 }
 
 #[tokio::test]
-async fn an_upstream_is_told_who_passes_requests_on_and_no_version_of_azures() {
+async fn upstream_gets_via_header_and_no_api_version() {
     let base = format!("{}/v1", echo().await);
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     let sent = request("POST", "/v1/chat/completions?api-version=1&a=b", &[("via", "1.1 edge")], hello().to_string());
@@ -58,7 +58,7 @@ async fn an_upstream_is_told_who_passes_requests_on_and_no_version_of_azures() {
 }
 
 #[tokio::test]
-async fn claude_on_vertex_is_asked_where_it_is() {
+async fn claude_on_vertex_uses_vertex_paths() {
     let base = format!("{}/v1/projects/p/locations/l/publishers/anthropic/models", echo().await);
     let deployment = "upstream_model: claude-x@1";
     let bench = Bench::with(Extra { upstream: Some(&base), deployment, ..Extra::default() }).await;
@@ -73,7 +73,7 @@ async fn claude_on_vertex_is_asked_where_it_is() {
 }
 
 #[tokio::test]
-async fn a_form_passes_as_dotnet_writes_it() {
+async fn dotnet_multipart_form_is_accepted() {
     let base = format!("{}/v1", echo().await);
     let deployment = "default_max_tokens: 50";
     let bench = Bench::with(Extra { upstream: Some(&base), deployment, ..Extra::default() }).await;
@@ -85,7 +85,7 @@ async fn a_form_passes_as_dotnet_writes_it() {
 }
 
 #[tokio::test]
-async fn a_model_that_is_left_out_is_the_usual_one_or_is_missed_by_name() {
+async fn missing_model_uses_the_default_or_names_it_in_the_error() {
     let upstream_model = "upstream_model: real";
     let base = format!("{}/v1", echo().await);
     let limits = "limits: [{ unit: requests, amount: 9, window: 60s }]";
@@ -103,7 +103,7 @@ async fn a_model_that_is_left_out_is_the_usual_one_or_is_missed_by_name() {
 }
 
 #[tokio::test]
-async fn scripts_of_configured_pages_may_ask_and_others_are_told_how() {
+async fn cors_allows_configured_origins_and_explains_rejections() {
     let origin = ("origin", "http://localhost:3000");
     let preflight =
         || request("OPTIONS", "/v1/chat/completions", &[origin, ("access-control-request-method", "POST")], "");
@@ -117,7 +117,7 @@ async fn scripts_of_configured_pages_may_ask_and_others_are_told_how() {
         let allowed = open.send(preflight()).await;
         assert_eq!(allowed.status(), StatusCode::OK, "{origins}");
         assert_eq!(allowed.headers()["access-control-allow-methods"], "POST");
-        // Errors are for the script to read, too.
+        // Error responses need CORS headers too, so that scripts can read them.
         for key in [("x-api-key", "right"), ("x-api-key", "wrong")] {
             let answer = open.chat(hello(), &[origin, key, TEN_TOKENS]).await;
             assert!(answer.header("access-control-allow-origin").is_some(), "{origins}");
@@ -133,7 +133,7 @@ async fn scripts_of_configured_pages_may_ask_and_others_are_told_how() {
 }
 
 #[tokio::test]
-async fn an_upstream_hears_of_no_web_page_and_allows_none() {
+async fn cors_headers_are_not_forwarded_in_either_direction() {
     let answer = async |headers: HeaderMap| ([("access-control-allow-origin", "*")], format!("{headers:?}"));
     let base = upstream(Router::new().fallback(answer)).await;
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
@@ -143,7 +143,7 @@ async fn an_upstream_hears_of_no_web_page_and_allows_none() {
 }
 
 #[tokio::test]
-async fn azure_is_asked_for_responses_beside_its_deployment() {
+async fn azure_responses_api_uses_the_account_level_url() {
     let echo =
         upstream(Router::new().fallback(async |uri: axum::http::Uri, body: String| format!("{uri} {body}"))).await;
     for (version, base) in
@@ -168,7 +168,7 @@ async fn json_with_a_byte_order_mark_or_half_of_an_emoji_is_served() {
 }
 
 #[tokio::test]
-async fn an_upstreams_413_for_its_rate_limit_is_no_413() {
+async fn upstream_413_for_a_rate_limit_becomes_429_or_fails_over() {
     let refusal = r#"{"error":{"type":"tokens","code":"rate_limit_exceeded"}}"#;
     let base = upstream(Router::new().fallback(async move || (StatusCode::PAYLOAD_TOO_LARGE, refusal))).await;
     let alone = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
@@ -180,7 +180,8 @@ async fn an_upstreams_413_for_its_rate_limit_is_no_413() {
     assert_eq!(with_another.chat(hello(), &[]).await.status, StatusCode::OK);
 }
 
-/// An upstream that refuses `stream_options`, or only beside `data_sources`.
+/// Starts an upstream that rejects `stream_options`: always, or only in requests that also have the field
+/// `only_beside`.
 async fn strict(only_beside: Option<&'static str>) -> String {
     let chat = async move |body: String| {
         let refuses = body.contains("stream_options") && only_beside.is_none_or(|field| body.contains(field));
@@ -198,12 +199,12 @@ async fn strict(only_beside: Option<&'static str>) -> String {
 }
 
 #[tokio::test]
-async fn stream_options_are_left_out_where_an_upstream_does_not_know_them() {
+async fn stream_options_are_omitted_once_the_upstream_rejects_them() {
     let base = format!("{}/v1", strict(None).await);
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     for requests in [2, 3, 4] {
         assert_eq!(bench.chat(streaming(), &[]).await.status, StatusCode::OK);
-        assert_eq!(bench.requests(), requests, "it is asked twice once");
+        assert_eq!(bench.requests(), requests, "only the first request is sent twice");
     }
     let never = "stream_options: never";
     let told = Bench::with(Extra { upstream: Some(&base), deployment: never, ..Extra::default() }).await;
@@ -211,14 +212,14 @@ async fn stream_options_are_left_out_where_an_upstream_does_not_know_them() {
 }
 
 #[tokio::test]
-async fn one_callers_request_does_not_take_usage_from_all() {
+async fn one_callers_request_does_not_disable_stream_options_for_all() {
     let base = format!("{}/v1", strict(Some("data_sources")).await);
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     let mut body = streaming();
     body["data_sources"] = json!([{}]);
     assert_eq!(bench.chat(body, &[]).await.status, StatusCode::OK);
     assert_eq!((bench.chat(streaming(), &[]).await.status, bench.requests()), (StatusCode::OK, 3));
-    // What the caller made of the field is its own mistake.
+    // If the caller sent invalid `stream_options` itself, the error is returned without a retry.
     let strict = format!("{}/v1", strict(None).await);
     let bench = Bench::with(Extra { upstream: Some(&strict), ..Extra::default() }).await;
     let mut body = streaming();
@@ -228,8 +229,8 @@ async fn one_callers_request_does_not_take_usage_from_all() {
 }
 
 #[tokio::test]
-async fn a_mistake_whose_refusal_names_stream_options_takes_usage_from_nobody() {
-    // As vLLM does, it repeats the request in every refusal.
+async fn unrelated_error_that_echoes_stream_options_does_not_disable_them() {
+    // Like vLLM, this upstream echoes the request in every error.
     let answer = async |body: String| match body.contains("mistake") || body.contains(r#""stream":false"#) {
         true => (StatusCode::BAD_REQUEST, body),
         false => (StatusCode::OK, format!("data: {body}\n\n")),
@@ -250,7 +251,7 @@ async fn a_mistake_whose_refusal_names_stream_options_takes_usage_from_nobody() 
 }
 
 #[tokio::test]
-async fn a_caller_is_not_told_of_a_field_that_it_did_not_send() {
+async fn caller_never_sees_an_error_about_a_field_the_proxy_added() {
     let base = format!("{}/v1", strict(None).await);
     let limits = "limits: [{ unit: requests, amount: 1, window: 60s }]";
     let bench = Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}', {limits} }}]")).await;

@@ -1,4 +1,4 @@
-//! Upstreams that refuse, fail, or cannot be asked: who is tried in their place, and what that costs.
+//! Failover, cooldown and charging when upstreams reject requests, fail or are unreachable.
 
 use super::routing::{TEN_TOKENS, dead_upstream, more};
 use super::*;
@@ -6,7 +6,7 @@ use super::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// Sends as many requests and returns how many were answered with each status.
+/// Sends `count` requests and returns their statuses.
 async fn statuses(bench: &Bench, count: usize, headers: &[(&str, &str)]) -> Vec<u16> {
     let mut statuses = Vec::new();
     for _ in 0..count {
@@ -16,7 +16,7 @@ async fn statuses(bench: &Bench, count: usize, headers: &[(&str, &str)]) -> Vec<
 }
 
 #[tokio::test]
-async fn a_deployment_that_refuses_our_key_or_does_not_know_the_model_keeps_no_callers() {
+async fn unexecuted_requests_fail_over_without_a_token_charge() {
     for fault in ["401", "403", "404", "429"] {
         let bench = Bench::with(Extra { more: &more(&[fault, ""]), ..Extra::default() }).await;
         assert_eq!(statuses(&bench, 9, &[]).await, [200; 9], "{fault}");
@@ -26,17 +26,17 @@ async fn a_deployment_that_refuses_our_key_or_does_not_know_the_model_keeps_no_c
 }
 
 #[tokio::test]
-async fn a_dead_key_is_tried_now_and_then_and_is_said_with_its_status() {
+async fn rejected_api_key_starts_a_cooldown_and_is_reported() {
     let bench = Bench::with(Extra { more: &more(&["401", ""]), ..Extra::default() }).await;
     statuses(&bench, 9, &[]).await;
-    // Once, within the second after which it is tried again.
+    // The failing deployment is tried only once, because its next probe is a second away.
     assert_eq!(bench.sent().await, 10);
     let failing = bench.telemetry.failing().list();
     assert_eq!((&*failing[0].deployment, &*failing[0].outcome, failing[0].status), ("b", "denied", Some(401)));
 }
 
 #[tokio::test]
-async fn who_has_nobody_beside_it_is_asked_whatever_it_answers() {
+async fn deployments_are_still_tried_when_there_is_no_alternative() {
     let bench = Bench::new().await;
     assert_eq!(statuses(&bench, 4, &[("x-stub-fault", "401")]).await, [401; 4]);
     assert_eq!(statuses(&bench, 2, &[]).await, [200; 2]);
@@ -46,7 +46,7 @@ async fn who_has_nobody_beside_it_is_asked_whatever_it_answers() {
 }
 
 #[tokio::test]
-async fn one_caller_cannot_make_a_deployment_rest_and_several_can() {
+async fn shared_cooldown_needs_failures_from_several_callers() {
     let callers = ["first", "second"].map(|key| ("x-api-key", key));
     let extra = Extra { more: &more(&["500"]), credentials: &["first", "second"], ..Extra::default() };
     let bench = Bench::with(extra).await;
@@ -58,7 +58,7 @@ async fn one_caller_cannot_make_a_deployment_rest_and_several_can() {
 }
 
 #[tokio::test]
-async fn a_caller_hears_of_room_elsewhere_and_not_of_our_key() {
+async fn rate_limit_error_is_preferred_to_an_upstream_401() {
     let limits = "limits: [{ unit: requests, amount: 1, window: 60s }]";
     let more = format!("  - {{ id: b, model: m, order: 0, upstream: 'STUB/v1', {limits} }}\n");
     let bench = Bench::with(Extra { more: &more, ..Extra::default() }).await;
@@ -67,7 +67,7 @@ async fn a_caller_hears_of_room_elsewhere_and_not_of_our_key() {
     assert_eq!((refused.status.as_u16(), refused.header("x-quotum-refused-by")), (429, Some("quotum")));
 }
 
-/// Says this to everybody who connects, once it has read something, and closes.
+/// Starts a server that reads once from each connection, writes these bytes and closes.
 async fn saying(said: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -81,15 +81,15 @@ async fn saying(said: &'static [u8]) -> String {
 }
 
 #[tokio::test]
-async fn why_an_upstream_cannot_be_asked_is_for_the_operator_alone() {
+async fn cause_of_unreachable_upstream_is_shown_only_to_operators() {
     let plain = format!("https://{}/v1", saying(b"HTTP/1.1 400 Bad Request\r\n\r\n").await);
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mute = format!("https://{}/v1", silent.local_addr().unwrap());
     for (upstream, why) in [
         (dead_upstream(), "connection refused"),
         (plain, "TLS: not a TLS server"),
-        (mute, "timeout: no connection in time"),
-        // No name is that long, so nobody is asked for it.
+        (mute, "timeout: could not connect in time"),
+        // This label is too long for DNS, so the lookup fails without a query being sent.
         (format!("http://{}/v1", "x".repeat(64)), "DNS: "),
     ] {
         let timeouts = "timeouts: { connect: 100ms }";
@@ -105,7 +105,7 @@ async fn why_an_upstream_cannot_be_asked_is_for_the_operator_alone() {
     }
 }
 
-/// LiteLLM's file, with these models and settings of its router.
+/// Returns a LiteLLM configuration with these models and router settings.
 fn litellm(models: &[(&str, &str)], settings: &str) -> String {
     let entry = |(name, fault): &(&str, &str)| {
         format!(
@@ -117,12 +117,12 @@ fn litellm(models: &[(&str, &str)], settings: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn litellms_retries_are_made_and_each_reserves_anew() {
+async fn litellm_retries_each_make_a_new_reservation() {
     let bench = Bench::of(&litellm(&[("m", "500")], "num_retries: 2")).await;
     assert_eq!(statuses(&bench, 1, &[]).await, [500]);
     assert_eq!(bench.sent().await, 3);
     let used = bench.limiter.status().limits[0].quotas[0].0.used;
-    assert_eq!(used, 3, "a request for each");
+    assert_eq!(used, 3, "each attempt is charged one request");
     let other = Bench::of(&litellm(&[("m", "500"), ("m", "")], "num_retries: 1")).await;
     assert_eq!(statuses(&other, 6, &[]).await, [200; 6]);
     let none = Bench::of(&litellm(&[("m", "500")], "")).await;
@@ -130,7 +130,7 @@ async fn litellms_retries_are_made_and_each_reserves_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn litellms_policy_says_how_often_after_which_failure() {
+async fn litellm_retry_policy_sets_retries_per_error_type() {
     let policy = "{ InternalServerErrorRetries: 1, RateLimitErrorRetries: 0, DefaultRetries: 3 }";
     let all = format!("num_retries: 5, retry_policy: {policy}");
     let own = format!("num_retries: 5, model_group_retry_policy: {{ m: {policy} }}");
@@ -141,7 +141,7 @@ async fn litellms_policy_says_how_often_after_which_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn litellms_fallbacks_are_asked_once_a_model_has_failed_or_is_spent() {
+async fn litellm_fallbacks_are_tried_after_a_model_fails() {
     let settings = "fallbacks: [{ m: [absent, second] }, { second: [third] }]";
     let bench = Bench::of(&litellm(&[("m", "500"), ("second", "400"), ("third", "")], settings)).await;
     let answer = bench.chat(hello(), &[TEN_TOKENS]).await;
@@ -150,7 +150,7 @@ async fn litellms_fallbacks_are_asked_once_a_model_has_failed_or_is_spent() {
 }
 
 #[tokio::test]
-async fn litellms_allowed_fails_make_a_deployment_rest_for_its_cooldown() {
+async fn litellm_allowed_fails_starts_the_cooldown() {
     let settings = "num_retries: 1, allowed_fails: 1, cooldown_time: 60";
     let bench = Bench::of(&litellm(&[("m", "500"), ("m", "")], settings)).await;
     assert_eq!(statuses(&bench, 12, &[]).await, [200; 12]);
@@ -158,7 +158,7 @@ async fn litellms_allowed_fails_make_a_deployment_rest_for_its_cooldown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_whole_answer_may_take_ten_minutes() {
+async fn non_streaming_response_may_take_ten_minutes() {
     let bench = Bench::new().await;
     for (ms, status) in [("590000", StatusCode::OK), ("601000", StatusCode::GATEWAY_TIMEOUT)] {
         let answer = bench.chat(hello(), &[TEN_TOKENS, ("x-stub-first-byte-ms", ms)]).await;

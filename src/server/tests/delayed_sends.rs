@@ -1,4 +1,4 @@
-//! Requests that are ready to leave only after the window that they were charged to has ended.
+//! Late requests: those that are ready to be sent only after the window of their reservation has ended.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +36,7 @@ struct SlowNetwork {
 }
 
 impl SlowNetwork {
-    /// Starts one second before the end of a minute. `more` is further deployments.
+    /// Starts the clock one second before the end of a minute. `more` is YAML for additional deployments.
     async fn new(deployment_limit: &str, caller_limit: &str, more: &str) -> Self {
         let (gate, (started, connecting)) = (Arc::new(Semaphore::new(0)), mpsc::unbounded_channel());
         let open = gate.clone();
@@ -113,7 +113,7 @@ async fn late_requests_do_not_add_to_a_full_window() {
 }
 
 #[tokio::test]
-async fn a_late_request_is_charged_to_the_window_that_it_leaves_in() {
+async fn late_request_is_charged_to_the_window_it_is_sent_in() {
     // Just before the boundary, the request may arrive after it by the upstream's clock.
     for leaves_at in [MINUTE - 10, MINUTE + 1_000] {
         let mut network = SlowNetwork::new(TWO_A_MINUTE, PLENTY, "").await;
@@ -122,7 +122,7 @@ async fn a_late_request_is_charged_to_the_window_that_it_leaves_in() {
         assert_eq!(statuses(&network.finish(requests).await), [200]);
         network.set_clock(MINUTE + 2_000);
         assert_eq!((network.arrived().await, network.bench.requests()), (1, 1), "{leaves_at}");
-        assert!(network.connecting.is_empty(), "it used the connection that it had waited for");
+        assert!(network.connecting.is_empty(), "the request reuses the connection that it waited for");
         assert!(network.bench.metrics().await.contains("\nquotum_late_requests_total 1\n"));
     }
 }
@@ -137,7 +137,7 @@ async fn a_delay_within_the_window_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_late_request_without_room_goes_to_the_next_deployment() {
+async fn late_request_without_quota_fails_over() {
     let spare = format!("  - {{ id: b, model: m, upstream: 'STUB/v1', order: 2, limits: [{TWO_A_MINUTE}] }}");
     let mut network = SlowNetwork::new(TWO_A_MINUTE, PLENTY, &spare).await;
     let mut requests = network.start(1).await;

@@ -1,11 +1,11 @@
-//! Every endpoint: what is charged, and in whose words it is refused.
+//! Charging and error formats for each API dialect.
 
 use super::*;
 
 const THIRTY: (&str, &str) = ("x-stub-completion-tokens", "30");
 const TEN: (&str, &str) = ("x-stub-prompt-tokens", "10");
 
-/// One request for each endpoint with a dialect, all with a cap of 100 where there is one.
+/// Returns one request per dialect, with a maximum output of 100 tokens where the API has that field.
 fn endpoints() -> Vec<(&'static str, Value)> {
     let messages = json!([{"role": "user", "content": "0123456789"}]);
     vec![
@@ -49,7 +49,7 @@ async fn every_endpoint_settles_what_it_used() {
 }
 
 #[tokio::test]
-async fn input_and_output_are_counted_apart() {
+async fn input_and_output_are_counted_separately() {
     let more = "  - { id: b, model: split, upstream: 'STUB/v1', limits: [{ unit: input_tokens, amount: 1000, window: 60s }, { unit: output_tokens, amount: 1000, window: 60s }] }\n";
     for (path, mut body) in endpoints().into_iter().chain(streams()) {
         let bench = Bench::with(Extra { more, ..Extra::default() }).await;
@@ -66,7 +66,7 @@ async fn input_and_output_are_counted_apart() {
 async fn a_prompt_of_every_kind_is_within_its_bound() {
     for (path, body) in endpoints() {
         let bench = Bench::new().await;
-        // The stub counts a byte a token: more cannot be.
+        // The stub counts one token per byte, which is the worst case.
         let answer = bench.post(path, &body, &[("x-stub-fault", "no-usage"), THIRTY]).await;
         assert_eq!(answer.status, StatusCode::OK);
         let reserved = bench.tokens() - if output(path) == 0 { 0 } else { 100 };
@@ -75,7 +75,7 @@ async fn a_prompt_of_every_kind_is_within_its_bound() {
 }
 
 #[tokio::test]
-async fn usage_that_lies_is_as_good_as_none_and_is_counted() {
+async fn implausible_usage_is_treated_as_missing_and_counted() {
     for fault in ["negative-usage", "absurd-usage"] {
         for (path, body) in endpoints().into_iter().chain(streams()) {
             let (lied, silent) = (Bench::new().await, Bench::new().await);
@@ -88,7 +88,7 @@ async fn usage_that_lies_is_as_good_as_none_and_is_counted() {
 }
 
 #[tokio::test]
-async fn an_answer_in_another_encoding_keeps_its_reservation() {
+async fn compressed_response_keeps_its_reservation() {
     for (path, body) in endpoints() {
         for extra in ["", "unreported: counted"] {
             let bench = Bench::with(Extra { deployment: extra, ..Extra::default() }).await;
@@ -101,7 +101,7 @@ async fn an_answer_in_another_encoding_keeps_its_reservation() {
 }
 
 #[tokio::test]
-async fn an_answer_of_the_wrong_type_is_read_all_the_same() {
+async fn usage_is_read_despite_a_wrong_content_type() {
     for (path, body) in endpoints() {
         let bench = Bench::new().await;
         let answer = bench.post(path, &body, &[("x-stub-fault", "html"), THIRTY, TEN]).await;
@@ -121,19 +121,19 @@ async fn garbage_in_a_stream_passes_and_keeps_its_reservation() {
 }
 
 #[tokio::test]
-async fn a_stream_that_gives_up_costs_the_prompt_and_what_came() {
+async fn stream_with_an_error_event_is_charged_prompt_and_partial_output() {
     for (path, mut body) in streams() {
         let bench = Bench::new().await;
         body[if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" }] = json!(500);
         let answer = bench.post(path, &body, &[("x-stub-fault", "error-event"), THIRTY]).await;
         assert!(answer.text.contains("error"), "{path}");
-        // Thirty words of five bytes, and a prompt of ten and its template.
+        // Thirty output words of five bytes each, plus a ten-byte prompt and its chat template.
         assert!((160..=200).contains(&bench.tokens()), "{path}: {}", bench.tokens());
     }
 }
 
 #[tokio::test]
-async fn a_cut_stream_is_told_in_the_words_of_its_api() {
+async fn cut_stream_ends_with_an_error_event_in_the_apis_format() {
     for (path, mut body) in streams() {
         let bench = Bench::new().await;
         body[if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" }] = json!(500);
@@ -155,7 +155,7 @@ async fn a_cut_stream_is_told_in_the_words_of_its_api() {
 }
 
 #[tokio::test]
-async fn a_caller_who_hangs_up_pays_in_every_dialect() {
+async fn disconnect_is_charged_in_every_dialect() {
     for (path, body) in streams() {
         let bench = Bench::new().await;
         let slow = [THIRTY, ("x-stub-body-ms", "600000")];
@@ -169,7 +169,7 @@ async fn a_caller_who_hangs_up_pays_in_every_dialect() {
 }
 
 #[tokio::test]
-async fn anthropics_callers_are_refused_in_anthropics_words() {
+async fn anthropic_endpoint_returns_errors_in_anthropic_format() {
     let (_, body) = endpoints().pop().unwrap();
     let extra = Extra { credentials: &["right"], proxy: "max_body: 1KiB", ..Extra::default() };
     let bench = Bench::with(extra).await;
@@ -204,7 +204,7 @@ async fn anthropics_callers_are_refused_in_anthropics_words() {
 }
 
 #[tokio::test]
-async fn anthropics_callers_are_told_when_to_come_back() {
+async fn anthropic_endpoint_returns_rate_limit_headers() {
     let (_, mut body) = endpoints().pop().unwrap();
     body["max_tokens"] = json!(900);
     let bench = Bench::new().await;
@@ -220,7 +220,7 @@ async fn anthropics_callers_are_told_when_to_come_back() {
 }
 
 #[tokio::test]
-async fn the_wrong_content_type_is_refused_before_anything_is_charged() {
+async fn wrong_content_type_is_rejected_without_charge() {
     let bench = Bench::new().await;
     for (path, body) in endpoints() {
         for wrong in ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x"] {
@@ -229,7 +229,7 @@ async fn the_wrong_content_type_is_refused_before_anything_is_charged() {
         }
         for right in ["application/json", "Application/JSON; charset=utf-8", "application/vnd.x+json"] {
             let answer = bench.post(path, &body, &[("content-type", right), ("x-stub-fault", "400")]).await;
-            assert_eq!(answer.status, StatusCode::BAD_REQUEST, "the stub's: {path}");
+            assert_eq!(answer.status, StatusCode::BAD_REQUEST, "the stub's own error: {path}");
             assert!(answer.text.contains("the stub was told"), "{}", answer.text);
             bench.limiter.handle("a").unwrap();
         }

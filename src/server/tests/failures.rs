@@ -1,4 +1,4 @@
-//! What is charged and said when an upstream fails.
+//! Charging and error responses when an upstream fails.
 
 use super::*;
 
@@ -7,12 +7,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 #[tokio::test]
-async fn a_request_the_upstream_refuses_costs_a_request_and_no_tokens() {
+async fn upstream_4xx_costs_a_request_but_no_tokens() {
     for fault in ["400", "401", "404", "429"] {
         let bench = Bench::new().await;
         let answer = bench.chat(hello(), &[("x-stub-fault", fault)]).await;
         assert_eq!(answer.status.as_str(), fault);
-        assert_eq!(answer.json()["error"]["code"], fault, "the upstream's own words pass");
+        assert_eq!(answer.json()["error"]["code"], fault, "the upstream's error is forwarded unchanged");
         assert_eq!((bench.tokens(), bench.requests()), (0, 1));
         let is_429 = fault == "429";
         assert_eq!(answer.header("x-quotum-refused-by"), is_429.then_some("upstream"));
@@ -21,7 +21,7 @@ async fn a_request_the_upstream_refuses_costs_a_request_and_no_tokens() {
 }
 
 #[tokio::test]
-async fn a_request_the_upstream_failed_on_costs_its_prompt() {
+async fn upstream_5xx_costs_the_prompt() {
     for fault in ["500", "503"] {
         let bench = Bench::new().await;
         let answer = bench.chat(streaming(), &[("x-stub-fault", fault)]).await;
@@ -32,8 +32,8 @@ async fn a_request_the_upstream_failed_on_costs_its_prompt() {
 }
 
 #[tokio::test]
-async fn what_was_never_written_costs_nothing() {
-    // A port that was just free refuses connections.
+async fn request_that_was_never_written_costs_nothing() {
+    // Bind a port and release it, so that connections to it are refused.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let upstream = format!("http://{port}/v1");
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
@@ -44,7 +44,7 @@ async fn what_was_never_written_costs_nothing() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_does_not_answer_costs_the_prompt() {
+async fn upstream_timeout_costs_the_prompt() {
     let bench = Bench::with(Extra { deployment: "timeouts: { first_byte: 1s }", ..Extra::default() }).await;
     let answer = bench.chat(hello(), &[("x-stub-fault", "hang")]).await;
     assert_eq!(answer.status, StatusCode::GATEWAY_TIMEOUT);
@@ -53,7 +53,7 @@ async fn an_upstream_that_does_not_answer_costs_the_prompt() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_stops_in_mid_stream_costs_what_came() {
+async fn stalled_stream_is_charged_its_partial_output() {
     let bench = Bench::with(Extra { deployment: "timeouts: { idle: 50ms }", ..Extra::default() }).await;
     let slow = [("x-stub-completion-tokens", "30"), ("x-stub-body-ms", "600000")];
     let answer = bench.chat(streaming(), &slow).await;
@@ -63,7 +63,7 @@ async fn an_upstream_that_stops_in_mid_stream_costs_what_came() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_cut_is_told_and_costs_what_came() {
+async fn cut_stream_gets_an_error_event_and_is_charged_its_partial_output() {
     let bench = Bench::new().await;
     let cut = [("x-stub-completion-tokens", "16"), ("x-stub-fault", "cut"), ("x-stub-body-ms", "100")];
     let answer = bench.chat(streaming(), &cut).await;
@@ -77,7 +77,7 @@ async fn a_stream_that_is_cut_is_told_and_costs_what_came() {
 }
 
 #[tokio::test]
-async fn a_whole_answer_that_is_cut_breaks_off() {
+async fn cut_non_streaming_response_is_aborted() {
     let bench = Bench::new().await;
     let answer = bench.chat(hello(), &[("x-stub-fault", "cut"), ("x-stub-body-ms", "100")]).await;
     assert!(answer.broke_off);
@@ -85,9 +85,9 @@ async fn a_whole_answer_that_is_cut_breaks_off() {
     assert_eq!(bench.requests(), 1);
 }
 
-/// hyper throws away what it has not written when a body fails: the head, too.
+/// When a body fails, hyper discards everything that it has not written yet, including the headers.
 #[tokio::test]
-async fn the_head_of_an_answer_that_breaks_off_before_its_body_arrives() {
+async fn headers_reach_the_caller_even_if_the_body_fails_immediately() {
     for head in ["200 OK\r\ncontent-length: 10", "500 Broken\r\ntransfer-encoding: chunked"] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let upstream = format!("http://{}/v1", listener.local_addr().unwrap());
@@ -110,14 +110,14 @@ async fn the_head_of_an_answer_that_breaks_off_before_its_body_arrives() {
 }
 
 #[tokio::test]
-async fn a_caller_who_leaves_before_the_answer_gives_nothing_back() {
+async fn disconnect_before_the_response_gets_no_refund() {
     let bench = Bench::new().await;
     let mut sending = Box::pin(bench.send(chat(hello(), &[("x-stub-fault", "hang")])));
-    // The record stands in the stub's ledger once the request was written.
+    // Wait until the stub has recorded the request, which shows that it was written.
     loop {
         tokio::select! {
             biased;
-            _ = &mut sending => panic!("a hanging upstream answered"),
+            _ = &mut sending => panic!("the hanging upstream responded"),
             records = ledger(&bench.stub) => if records[0].is_object() { break },
         }
     }
@@ -177,7 +177,7 @@ async fn the_upstream_sees_its_own_key_and_never_the_callers() {
 }
 
 #[tokio::test]
-async fn what_becomes_of_an_upstreams_requests_is_counted_once_each() {
+async fn each_upstream_outcome_is_counted_once() {
     let bench = Bench::with(Extra { deployment: "timeouts: { first_byte: 1s }", ..Extra::default() }).await;
     let count = async |outcome: &str| {
         let line = format!(r#"quotum_upstream_responses_total{{deployment="a",outcome="{outcome}"}} "#);
@@ -195,7 +195,7 @@ async fn what_becomes_of_an_upstreams_requests_is_counted_once_each() {
         bench.chat(streaming(), &[("x-stub-fault", fault)]).await;
         assert_eq!(count(outcome).await, Some(1), "{fault}: {}", bench.metrics().await);
     }
-    assert_eq!(count("ok").await, Some(1), "what was cut, or answered with 502 here, is no success");
+    assert_eq!(count("ok").await, Some(1), "cut responses and redirects do not count as successes");
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let nobody = Bench::with(Extra { upstream: Some(&format!("http://{port}/v1")), ..Extra::default() }).await;
     nobody.chat(hello(), &[]).await;

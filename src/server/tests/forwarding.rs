@@ -1,4 +1,4 @@
-//! What passes in each direction, byte for byte, before an upstream that is anything.
+//! Byte-level checks of what is forwarded in each direction, against upstreams that send arbitrary bytes.
 
 use super::*;
 
@@ -6,8 +6,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-/// An upstream that says this to everybody and closes; returns its base and the head of
-/// every request it is sent.
+/// Starts an upstream that replies to every request with these bytes and closes. Returns its base URL and a channel
+/// with the headers of each request.
 pub(super) async fn saying(
     answer: impl AsRef<[u8]> + Send + Sync + 'static,
 ) -> (String, mpsc::UnboundedReceiver<Vec<u8>>) {
@@ -32,7 +32,7 @@ pub(super) async fn saying(
     (base, rx)
 }
 
-/// Sends these bytes and returns those that come back.
+/// Sends raw bytes to the proxy and returns the raw response.
 async fn raw(bench: &Bench, sent: &[u8]) -> Vec<u8> {
     let (mut io, _stop) = bench.connect(1 << 16);
     io.write_all(sent).await.unwrap();
@@ -89,7 +89,7 @@ async fn the_trace_context_of_a_caller_reaches_the_upstream() {
 }
 
 #[tokio::test]
-async fn what_an_upstream_says_of_itself_to_browsers_reaches_no_caller() {
+async fn upstream_cookies_and_hsts_are_not_forwarded() {
     let answer = fine(
         "Set-Cookie: __cf_bm=secret; path=/; domain=.upstream.invalid\r\nset-cookie: second=1\r\n\
          Strict-Transport-Security: max-age=31536000; includeSubDomains\r\nX-Request-Id: 7\r\n",
@@ -98,15 +98,15 @@ async fn what_an_upstream_says_of_itself_to_browsers_reaches_no_caller() {
     let (upstream, _seen) = saying(answer).await;
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     let told = bench.chat(hello(), &[]).await;
-    // A cookie would be sent to us, which withhold it, or let one caller be taken for another.
+    // A cookie is useless because the proxy never forwards it, and it could let one caller be mistaken for another.
     assert_eq!(told.header("set-cookie"), None);
-    // It would speak for this pod's name, and for all below it.
+    // Clients would apply HSTS to the proxy's host name and all its subdomains.
     assert_eq!(told.header("strict-transport-security"), None);
     assert_eq!(told.header("x-request-id"), Some("7"));
 }
 
 #[tokio::test]
-async fn a_caller_chooses_neither_the_key_nor_what_our_key_is_billed_to() {
+async fn caller_cannot_choose_the_api_key_or_billed_account() {
     let (base, mut seen) = saying(fine("", USED_TWELVE)).await;
     let with_key = Extra { upstream: Some(&base), deployment: "api_key: ours", ..Extra::default() };
     for extra in [Extra { upstream: Some(&base), ..Extra::default() }, with_key] {
@@ -140,7 +140,7 @@ async fn a_caller_chooses_neither_the_key_nor_what_our_key_is_billed_to() {
 }
 
 #[tokio::test]
-async fn headers_of_one_connection_stay_on_it_and_the_rest_pass_as_bytes() {
+async fn hop_by_hop_headers_are_removed_and_others_forwarded_unchanged() {
     let answer = fine(
         "Connection: X-Theirs, Close\r\nX-Theirs: 1\r\nAlt-Svc: h3=\":443\"\r\nTrailer: x-late\r\nKeep-Alive: timeout=5\r\n\
          X-Bytes: BYTES\r\nServer: theirs\r\nX-Twice: 1\r\nX-Twice: 2\r\n",
@@ -177,7 +177,7 @@ async fn headers_of_one_connection_stay_on_it_and_the_rest_pass_as_bytes() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_speaks_no_http_is_told_apart_from_one_that_does() {
+async fn malformed_upstream_responses_get_the_right_status_and_charge() {
     let all = PROMPT + 100;
     let early = format!("HTTP/1.1 103 Early Hints\r\nlink: </x>\r\n\r\n{}", fine("", USED_TWELVE));
     for (answer, status, code, tokens) in [
@@ -193,7 +193,7 @@ async fn an_upstream_that_speaks_no_http_is_told_apart_from_one_that_does() {
         ("HTTP/1.1 304 Not Modified\r\n\r\n".into(), 502, "upstream_redirect", PROMPT),
         ("HTTP/1.1 302 Found\r\nlocation: /x\r\ncontent-length: 0\r\n\r\n".into(), 502, "upstream_redirect", PROMPT),
         (early, 200, "", 12),
-        // No usage, in whatever form: everything that was reserved.
+        // Without valid usage, the whole reservation is charged.
         (fine("", ""), 200, "", all),
         (fine("content-type: application/json\r\n", "[[[["), 200, "", all),
         (fine("content-type: application/json\r\n", r#"{"usage":{"total_tokens":-5}}"#), 200, "", all),
@@ -219,7 +219,7 @@ async fn an_upstream_that_speaks_no_http_is_told_apart_from_one_that_does() {
 }
 
 #[tokio::test]
-async fn a_stream_of_garbage_passes_byte_for_byte_and_costs_what_was_reserved() {
+async fn garbage_stream_is_forwarded_and_charged_its_reservation() {
     let stream = "content-type: text/event-stream\r\n";
     for garbage in [
         "no event at all",
@@ -238,7 +238,7 @@ async fn a_stream_of_garbage_passes_byte_for_byte_and_costs_what_was_reserved() 
         assert!(!answer.broke_off);
         assert_eq!((bench.tokens(), bench.requests()), (PROMPT + 100, 1), "{garbage:?}");
     }
-    // Bytes that are no text at all, and an end before the length that was promised.
+    // Invalid UTF-8, a body shorter than its declared length, and an invalid chunk size.
     for (answer, broke_off) in [
         (&b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-length: 9\r\n\r\ndata: \xff\n\n"[..], false),
         (b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-length: 99\r\n\r\ndata: \xff\n\n", true),
@@ -255,14 +255,14 @@ async fn a_stream_of_garbage_passes_byte_for_byte_and_costs_what_was_reserved() 
     }
 }
 
-/// A request as it comes over a connection of its own.
+/// Returns a raw HTTP/1.1 request that closes its connection afterwards.
 fn over_a_connection(path: &str, body: &str) -> String {
     let length = body.len();
     format!("POST {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
 #[tokio::test]
-async fn an_answer_without_a_body_is_settled_as_one_with_a_body() {
+async fn response_without_a_body_is_settled_normally() {
     let all = PROMPT + 100;
     for (head, unreported, tokens) in [
         ("500 Internal Server Error", "reserved", PROMPT),
@@ -274,7 +274,7 @@ async fn an_answer_without_a_body_is_settled_as_one_with_a_body() {
         ("204 No Content", "counted", PROMPT),
         ("200 OK\r\ncontent-encoding: br", "counted", all),
     ] {
-        // On a connection nobody asks for the body of an answer that says that it has none.
+        // On a real connection, hyper never polls the body of a response whose length is 0.
         for length in ["content-length: 0\r\n\r\n", "transfer-encoding: chunked\r\n\r\n0\r\n\r\n"] {
             let (upstream, _seen) = saying(format!("HTTP/1.1 {head}\r\n{length}")).await;
             let deployment = format!("unreported: {unreported}");
@@ -288,9 +288,9 @@ async fn an_answer_without_a_body_is_settled_as_one_with_a_body() {
     }
 }
 
-/// A refusal is read for what it says of the limit, and a long one no further than that takes.
+/// The proxy inspects the start of a 429 body for limit details, and must still forward all of it.
 #[tokio::test]
-async fn a_long_refusal_reaches_the_caller_whole() {
+async fn long_error_response_is_forwarded_intact() {
     let text = format!(r#"{{"error":{{"message":"Rate limit reached. {}"}}}}"#, "x".repeat(600_000));
     let length = text.len();
     for framed in [
@@ -306,11 +306,11 @@ async fn a_long_refusal_reaches_the_caller_whole() {
 }
 
 #[tokio::test]
-async fn a_caller_is_told_the_length_that_its_answer_has() {
+async fn content_length_matches_the_forwarded_body() {
     let chunked = format!("transfer-encoding: chunked\r\n\r\n{:x}\r\n{USED_TWELVE}\r\n0\r\n\r\n", USED_TWELVE.len());
     let (length, plain) = (USED_TWELVE.len(), format!("\r\n{USED_TWELVE}"));
     for (answer, told) in [
-        // Of both the encoding counts (RFC 9112, 6.3).
+        // If both are present, `transfer-encoding` overrides `content-length` (RFC 9112, 6.3).
         (format!("content-length: 3\r\n{chunked}"), None),
         (format!("content-length: 300\r\n{chunked}"), None),
         (format!("content-length: {length}\r\n{plain}"), Some(length)),
@@ -331,11 +331,11 @@ async fn a_caller_is_told_the_length_that_its_answer_has() {
 }
 
 #[tokio::test]
-async fn a_target_that_fits_behind_no_upstreams_base_is_no_fault_of_the_upstreams() {
+async fn uri_too_long_for_the_upstream_gets_a_414() {
     let (upstream, _seen) = saying(fine("", USED_TWELVE)).await;
     let upstream = format!("{upstream}/{}?api-version=1", "b".repeat(500));
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
-    // All that a request can be: 65,534 bytes of path and query.
+    // Up to the maximum that a request can have: 65,534 bytes of path and query.
     for (path, query) in [(65_100, 0), (65_529, 0), (10, 65_400), (40_000, 25_500)] {
         let path = format!("/v1/{}?{}", "p".repeat(path), "q".repeat(query));
         let came = bench.raw(over_a_connection(&path, r#"{"model":"m","max_tokens":5}"#)).await;

@@ -1,4 +1,4 @@
-//! Requests that ask for guardrails, where LiteLLM's file has some and none runs here.
+//! Requests that ask for guardrails, which the LiteLLM file defines but quotum does not run.
 
 use super::*;
 
@@ -10,7 +10,7 @@ guardrails:
 ";
 
 #[tokio::test]
-async fn only_a_request_that_asks_for_guardrails_is_refused() {
+async fn only_requests_that_ask_for_guardrails_are_rejected() {
     let bench = Bench::of(FILE).await;
     let whole = json!({"model": "m", "messages": [{"role": "user", "content": "guardrails"}], "max_tokens": 5});
     for (name, value, expected) in [

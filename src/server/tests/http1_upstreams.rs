@@ -40,7 +40,7 @@ impl Ends {
         tokio::spawn(async move { client.send(request).await })
     }
 
-    /// Sends a request that must open a connection, and answers it there.
+    /// Sends a request that must open a new connection, and writes this response on it.
     async fn anew(&mut self, answer: &str) -> (DuplexStream, ResponseBody) {
         let sent = self.send("http://a/v1");
         let mut upstream = soon(self.accepted.recv()).await.unwrap();
@@ -49,12 +49,12 @@ impl Ends {
     }
 }
 
-/// Fails where a test would wait for ever. The clock is paused, so that takes no time.
+/// Awaits a future, and panics instead of hanging forever. The clock is paused, so the timeout takes no real time.
 pub(super) async fn soon<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(3_600), future).await.unwrap()
 }
 
-/// Reads a request, answers it, and returns its text.
+/// Reads a request, writes the response, and returns the request's text.
 async fn reply(upstream: &mut DuplexStream, answer: &str) -> String {
     let mut request = String::new();
     while !request.ends_with("{}") {
@@ -69,7 +69,7 @@ async fn text(body: ResponseBody) -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_whose_answer_has_come_whole_takes_the_next_request() {
+async fn connection_is_reused_after_a_complete_response() {
     let many = format!("{BEGUN}{}0\r\n\r\n", "1\r\nx\r\n".repeat(1_000));
     let empty = "HTTP/1.1 204 No Content\r\n\r\n";
     for (answer, read) in [(WHOLE, Some(2)), (WHOLE, None), (&many, Some(1_002)), (empty, None)] {
@@ -86,7 +86,7 @@ async fn a_connection_whose_answer_has_come_whole_takes_the_next_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_that_hangs_up_closes_the_connection_at_once() {
+async fn caller_disconnect_closes_the_connection_immediately() {
     let mut ends = Ends::new();
     let begun = Instant::now();
     let (mut upstream, mut body) = ends.anew(BEGUN).await;
@@ -103,7 +103,7 @@ async fn a_caller_that_hangs_up_closes_the_connection_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_upstream_does_to_an_idle_connection_reaches_no_request() {
+async fn idle_connection_closed_or_written_to_by_the_upstream_is_not_reused() {
     for words in [None, Some("HTTP/1.1 408 Request Timeout\r\ncontent-length: 0\r\n\r\n")] {
         let mut ends = Ends::new();
         let (mut upstream, body) = ends.anew(WHOLE).await;
@@ -113,7 +113,7 @@ async fn what_an_upstream_does_to_an_idle_connection_reaches_no_request() {
             None => upstream.shutdown().await.unwrap(),
         }
         assert_eq!(text(ends.anew(WHOLE).await.1).await, "hi");
-        assert!(soon(upstream.read_u8()).await.is_err(), "nothing was written there");
+        assert!(soon(upstream.read_u8()).await.is_err(), "no request was written to the old connection");
     }
 }
 
@@ -212,7 +212,7 @@ async fn each_host_has_its_own_connections_and_is_named_in_the_request() {
     }
 }
 
-/// What a client makes of an upstream's bytes: the status and the body, and whether that is whole.
+/// A response as the client parsed it: the status, the body, and whether the body was complete.
 type Heard = Option<(u16, String, bool)>;
 
 async fn heard<B: HttpBody<Data = Bytes> + Unpin>(answer: Option<Response<B>>) -> Heard {
@@ -227,7 +227,7 @@ async fn heard<B: HttpBody<Data = Bytes> + Unpin>(answer: Option<Response<B>>) -
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_is_closed_if_its_next_answer_could_be_mistaken() {
+async fn connection_is_closed_if_response_framing_is_ambiguous() {
     for answer in [
         "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\n",
         "HTTP/1.1 200 OK\r\nconnection: x, Close\r\ncontent-length: 2\r\n\r\nhi",
@@ -243,7 +243,7 @@ async fn a_connection_is_closed_if_its_next_answer_could_be_mistaken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upstream_may_answer_before_it_has_read_a_large_request() {
+async fn upstream_may_respond_before_reading_a_large_request() {
     let large = || Request::post("http://a/v1").body(format!("{}{{}}", " ".repeat(200_000)).into()).unwrap();
     for closes in [false, true] {
         let (mut ends, begun) = (Ends::new(), Instant::now());
@@ -256,7 +256,7 @@ async fn an_upstream_may_answer_before_it_has_read_a_large_request() {
             assert!(soon(upstream.read_to_end(&mut Vec::new())).await.unwrap() < 200_000 && begun.elapsed().is_zero());
         }
     }
-    // One whose answer goes on gets the rest.
+    // While the response is unfinished, the upload continues.
     let mut ends = Ends::new();
     let sent = ends.ask(large());
     let mut upstream = soon(ends.accepted.recv()).await.unwrap();
@@ -267,7 +267,7 @@ async fn an_upstream_may_answer_before_it_has_read_a_large_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_or_a_line_without_an_end_is_given_up() {
+async fn endless_headers_or_chunk_lines_are_rejected() {
     let (line, chunked) = ("x".repeat(500_000), "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
     let broken = Some((200, String::new(), false));
     let many = format!("HTTP/1.1 200 OK\r\n{}", "a: b\r\n".repeat(101));
@@ -288,7 +288,7 @@ async fn a_head_or_a_line_without_an_end_is_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_says_the_length_of_its_body_and_no_other() {
+async fn request_has_only_the_correct_content_length() {
     for (method, body, end) in
         [("GET", "", "\r\n"), ("POST", "", "content-length: 0\r\n\r\n"), ("DELETE", "x", "content-length: 1\r\n\r\nx")]
     {

@@ -23,7 +23,7 @@ type Sent = JoinHandle<Result<Response<ResponseBody>, Failure>>;
 
 /// A request that has reached the upstream.
 struct Arrival {
-    /// The number of its connection, from 0.
+    /// The index of the connection that it arrived on.
     connection: usize,
     request: Request<RecvStream>,
     respond: SendResponse<Bytes>,
@@ -102,7 +102,7 @@ fn post(client: &Client, body: impl Into<Bytes>) -> Sent {
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_opens_the_connections_that_it_needs_in_parallel() {
-    // A limit below the assumed one costs a second round of connections.
+    // A stream limit below the assumed 100 needs a second round of connections.
     for (streams, connections, rounds) in [(Some(100), 20, 1), (Some(10), 200, 2), (Some(128), 20, 1), (None, 20, 1)] {
         let (mut upstream, begun) = (Upstream::new(streams), Instant::now());
         let _sent: Vec<Sent> = (0..2_000).map(|_| post(&upstream.client, "{}")).collect();
@@ -126,7 +126,7 @@ async fn a_stream_that_ends_in_any_way_frees_its_slot() {
     drop(body);
     assert_eq!(soon(poll_fn(|cx| response.poll_reset(cx))).await.unwrap(), Reason::CANCEL);
 
-    // The upstream does not read, so most of this body is still unsent when the caller hangs up.
+    // The upstream does not read, so most of this body is still unsent when the caller disconnects.
     let sent = post(&upstream.client, vec![b' '; 1 << 20]);
     let mut arrival = upstream.arrival().await;
     sent.abort();
@@ -217,7 +217,7 @@ async fn an_upstream_that_allows_no_stream_is_unreachable() {
     for script in [NO_STREAMS, b""] {
         let begun = Instant::now();
         let failure = soon(post(&scripted(script), "{}")).await.unwrap().err();
-        assert_eq!(failure, Some(Failure::Unreachable("timeout: no connection in time".into())));
+        assert_eq!(failure, Some(Failure::Unreachable("timeout: could not connect in time".into())));
         assert_eq!(begun.elapsed(), crate::config::Timeouts::default().connect * 2);
     }
 }

@@ -1,15 +1,14 @@
-//! Bad input of every kind, byte for byte as it arrives: what the caller is told, what
-//! the upstream sees of it, and what it costs.
+//! Malformed and unusual requests, sent as raw bytes: the caller's response, what reaches the upstream, and the charge.
 
 use super::*;
 
-/// Returns a chat request, as its bytes.
+/// Returns a raw HTTP/1.1 POST request.
 fn post(path: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!("POST {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n{body}")
 }
 
-/// Returns the status of an answer and its error in the shape of `path`'s API.
+/// Returns a response's status and error, and checks that the error has the format of `path`'s API.
 fn told(path: &str, answer: &str) -> (u16, Value) {
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect(answer);
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
@@ -31,7 +30,7 @@ const MESSAGES: &str = "/v1/messages";
 const PATHS: [&str; 5] = [CHAT, "/v1/completions", "/v1/embeddings", "/v1/responses", MESSAGES];
 
 #[tokio::test]
-async fn what_is_no_request_is_told_so_by_every_api_and_costs_nothing() {
+async fn invalid_body_is_rejected_by_every_api_without_charge() {
     let bench = Bench::new().await;
     for path in PATHS {
         for (headers, body, status) in [
@@ -44,9 +43,9 @@ async fn what_is_no_request_is_told_so_by_every_api_and_costs_nothing() {
             ("", "{\"model\":\"m\"}{\"model\":\"m\"}", 400),
             ("", "{\"model\":\"m\\ud80\"}", 400),
             ("", "{}", 400),
-            // Said twice, in conflict or not.
+            // A duplicate field, even with the same value.
             ("", "{\"model\":\"m\",\"model\":\"m\"}", 400),
-            // Of another type, or in another encoding.
+            // Unsupported content types and encodings.
             ("content-type: text/plain\r\n", "{\"model\":\"m\"}", 415),
             ("content-type: application/x-www-form-urlencoded\r\n", "model=m", 415),
             ("content-type: multipart/form-data; boundary=b\r\n", "--b--", 415),
@@ -72,7 +71,7 @@ async fn what_is_no_request_is_told_so_by_every_api_and_costs_nothing() {
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_costs_nothing() {
+async fn truncated_body_costs_nothing() {
     let bench = Bench::new().await;
     for body in ["content-length: 100\r\n\r\n{\"model\"", "transfer-encoding: chunked\r\n\r\n5\r\n{\"mo"] {
         let (mut io, _stop) = bench.connect(1 << 16);
@@ -80,7 +79,7 @@ async fn a_body_that_breaks_off_costs_nothing() {
         tokio::io::AsyncWriteExt::write_all(&mut io, sent.as_bytes()).await.unwrap();
         tokio::io::AsyncWriteExt::shutdown(&mut io).await.unwrap();
         let answer = callers::rest(&mut io).await;
-        // A caller that has hung up gets no answer.
+        // A caller that has disconnected may get no response.
         assert!(answer.is_empty() || told(CHAT, &answer).0 == 400, "{answer}");
     }
     let answer =
@@ -90,7 +89,7 @@ async fn a_body_that_breaks_off_costs_nothing() {
 }
 
 #[tokio::test]
-async fn caps_that_cannot_be_are_refused_and_of_several_the_largest_counts() {
+async fn invalid_max_tokens_is_rejected_and_the_largest_of_several_applies() {
     let bench = Bench::new().await;
     let with = |cap: &str| format!(r#"{{"model":"m","messages":[{{"role":"user","content":"0123456789"}}],{cap}}}"#);
     for cap in [
@@ -106,7 +105,7 @@ async fn caps_that_cannot_be_are_refused_and_of_several_the_largest_counts() {
         let answer = bench.raw(post(CHAT, "", &with(cap))).await;
         let (status, error) = told(CHAT, &answer);
         assert_eq!(status, 400, "{cap}: {answer}");
-        // Of a field that stands twice nobody can say which was meant.
+        // The error names the field, except for a duplicate one.
         assert!(error["param"].is_string() || cap.matches("max_tokens").count() == 2, "{cap}: {answer}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
@@ -119,7 +118,7 @@ async fn caps_that_cannot_be_are_refused_and_of_several_the_largest_counts() {
 }
 
 #[tokio::test]
-async fn giant_prompts_are_too_large_for_the_limit_or_for_the_pod() {
+async fn huge_prompts_exceed_the_limit_or_max_body() {
     let bench = Bench::with(Extra { proxy: "max_body: 64KiB", ..Extra::default() }).await;
     for (path, limit, pod) in [(CHAT, 429, 413), (MESSAGES, 429, 413)] {
         for (length, status) in [(5_000, limit), (70_000, pod)] {
@@ -134,7 +133,7 @@ async fn giant_prompts_are_too_large_for_the_limit_or_for_the_pod() {
 }
 
 #[tokio::test]
-async fn too_many_headers_are_told_so_and_far_too_many_are_cut_off() {
+async fn too_many_headers_get_a_431() {
     let bench = Bench::with(Extra { proxy: "max_headers: 20, max_header_bytes: 8KiB", ..Extra::default() }).await;
     let many = |count: usize| (0..count).map(|i| format!("x-{i}: 1\r\n")).collect::<String>();
     let large = |bytes: usize| format!("x-large: {}\r\n", "x".repeat(bytes));
@@ -149,7 +148,7 @@ async fn too_many_headers_are_told_so_and_far_too_many_are_cut_off() {
         assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
-    // Two at each of five paths, and those that hyper cut off.
+    // Two for each of the five paths, plus the two that hyper rejected.
     assert!(bench.metrics().await.contains(r#"quotum_callers_turned_away_total{reason="headers"} 12"#));
     for headers in [many(15), large(7_000)] {
         let answer = bench.raw(post(CHAT, &headers, &hello().to_string())).await;
@@ -158,9 +157,9 @@ async fn too_many_headers_are_told_so_and_far_too_many_are_cut_off() {
 }
 
 #[tokio::test]
-async fn a_request_is_read_however_its_first_bytes_come() {
+async fn request_is_parsed_however_its_first_bytes_are_split() {
     let bench = Bench::new().await;
-    // It begins as HTTP/2 does.
+    // `POST` starts with the same byte as the HTTP/2 preface.
     let sent = post(CHAT, "", &hello().to_string());
     for size in 1..6 {
         let (mut io, _stop) = bench.connect(1 << 16);
@@ -174,7 +173,7 @@ async fn a_request_is_read_however_its_first_bytes_come() {
 }
 
 #[tokio::test]
-async fn what_is_not_http_is_refused_before_it_reaches_anything() {
+async fn invalid_http_is_rejected() {
     let bench = Bench::new().await;
     let chat = hello().to_string();
     let length = chat.len();
@@ -183,7 +182,7 @@ async fn what_is_not_http_is_refused_before_it_reaches_anything() {
         "POST /v1/chat/completions HTTP/9.9\r\n\r\n".to_owned(),
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\nbad header: 1\r\n\r\n"),
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\nx: a\u{0}b\r\n\r\n"),
-        // Lengths that differ, or are none.
+        // Conflicting or invalid content lengths.
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\ncontent-length: {length}\r\n\r\n{chat}"),
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: -5\r\n\r\n{chat}"),
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: five\r\n\r\n{chat}"),
@@ -195,7 +194,7 @@ async fn what_is_not_http_is_refused_before_it_reaches_anything() {
 }
 
 #[tokio::test]
-async fn methods_and_targets_that_lead_elsewhere_lead_nowhere() {
+async fn path_traversal_and_odd_methods_reach_no_upstream() {
     let bench = Bench::new().await;
     let body = r#"{"model":"m"}"#;
     let length = body.len();
@@ -231,7 +230,7 @@ async fn methods_and_targets_that_lead_elsewhere_lead_nowhere() {
 }
 
 #[tokio::test]
-async fn unusual_but_right_requests_are_served() {
+async fn unusual_but_valid_requests_are_served() {
     let chat = hello().to_string();
     let length = chat.len();
     let ten = "x-stub-completion-tokens: 10\r\n";
@@ -250,14 +249,14 @@ async fn unusual_but_right_requests_are_served() {
             ),
             "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200",
         ),
-        // Chunks, an extension, and trailers that nobody may take for headers.
+        // Chunked encoding with an extension, and trailers that must not be treated as headers.
         (
             format!(
                 "POST {CHAT} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{ten}trailer: x-stub-fault\r\ntransfer-encoding: chunked\r\n\r\n{length:x};a=b\r\n{chat}\r\n0\r\nx-stub-fault: 500\r\n\r\n"
             ),
             "HTTP/1.1 200",
         ),
-        // An offer to speak something else is not taken up.
+        // A protocol upgrade offer is ignored.
         (
             format!(
                 "POST {CHAT} HTTP/1.1\r\nhost: x\r\nconnection: close, upgrade, HTTP2-Settings\r\nupgrade: h2c\r\nhttp2-settings: AAMAAABkAAQAoAAAAAIAAAAA\r\n{ten}content-length: {length}\r\n\r\n{chat}"

@@ -1,4 +1,4 @@
-//! One caller's failures move or pause only that caller.
+//! Failure isolation: one caller's failures cause failover or a pause only for that caller.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -108,7 +108,7 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn failures_move_their_caller_and_nobody_else() {
+async fn failures_reroute_only_their_own_caller() {
     for (fields, status, expected) in [
         ("", "500", "aaabb"),
         ("", "408", "aaabb"),
@@ -124,7 +124,7 @@ async fn failures_move_their_caller_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_caller_is_its_key_or_its_gateways_user_and_only_without_keys_its_address() {
+async fn callers_are_identified_by_key_gateway_user_or_address() {
     let from = |number| ("x-from", number);
     let user = |name| ("x-user", name);
     let file = Extra { has_callers_file: true, ..Extra::default() };
@@ -162,7 +162,8 @@ async fn one_callers_429s_never_pause_others_or_lower_the_limit() {
             }
             assert!(rig.take().matches('a').count() < 10, "{case}");
             assert_eq!((rig.route(2, &[BOB]).await, rig.fleet()), ("aa".into(), [false; 2]), "{case}");
-            // Nor does one unlucky request of another caller, now that the upstream has served others.
+            // A single 429 for a second caller changes nothing either, because the upstream has served others
+            // meanwhile.
             rig.route(1, &[BOB, ("x-a", "429"), (header, "60")]).await;
             assert_eq!((rig.route(1, &[CAROL]).await, rig.fleet()), ("a".into(), [false; 2]), "{case}");
         }
@@ -179,7 +180,7 @@ async fn a_paused_caller_is_not_sent_to_its_only_deployment() {
 }
 
 #[tokio::test]
-async fn the_429s_of_two_callers_pause_everybody() {
+async fn rate_limits_of_two_callers_pause_all_callers() {
     for (used, header, callers, is_lowered) in [
         (0, "x-send-retry-after", &[ALICE, BOB][..], false),
         (800_000, "x-nothing", &[ALICE, BOB], true),
@@ -196,7 +197,7 @@ async fn the_429s_of_two_callers_pause_everybody() {
 }
 
 #[tokio::test]
-async fn figures_pause_everybody_only_if_they_show_exhaustion() {
+async fn rate_limit_headers_pause_all_callers_only_if_exhausted() {
     for (provider, remaining, expected) in [
         ("none", "0", "b"),
         ("openai", "0", "b"),

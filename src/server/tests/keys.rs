@@ -1,4 +1,4 @@
-//! Callers with limits of their own: who they are, what refuses them and what they are told.
+//! Per-caller limits: how callers are identified, when they are rejected, and what the response contains.
 
 use super::*;
 
@@ -11,7 +11,7 @@ const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186
 const BOB: &str = "81b637d8fcd2c6da6359e6963113a1170de795e4b725b84d1e0b4cfd9ec58ce9";
 const GATEWAY: &str = "4ea5ee68fea05586106890ded5733820bb77d919cda27bc4b8139b7cd33b8889";
 
-/// Returns a proxy whose deployment has room for 10 requests and 1,000 tokens.
+/// Returns a proxy whose deployment allows 10 requests and 1,000 tokens.
 async fn bench(callers: &str) -> Bench {
     let keys = format!(
         "keys:\n  - {{ sha256: {ALICE}, user: alice, team: red }}\n  - {{ sha256: {BOB}, user: bob, team: red }}\n\
@@ -32,14 +32,14 @@ const AS_BOB: (&str, &str) = ("x-api-key", "bob");
 const AS_GATEWAY: (&str, &str) = ("authorization", "Bearer gateway");
 
 #[tokio::test]
-async fn each_key_has_its_limit_and_strangers_have_none() {
+async fn each_key_has_its_own_limit_and_a_missing_key_is_rejected() {
     let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 2, window: 60s }] }]").await;
     let mut said = Vec::new();
     for headers in [&[AS_ALICE][..], &[AS_ALICE], &[AS_ALICE], &[AS_BOB], &[]] {
         said.push(status(&bench, headers).await);
     }
     assert_eq!(said, [200, 200, 429, 200, 401]);
-    // Who was refused has taken nothing of the deployment.
+    // Rejected requests are not charged to the deployment.
     assert_eq!(bench.requests(), 3);
 }
 
@@ -78,7 +78,7 @@ litellm_settings: { model_alias_map: { finest: best } }
 }
 
 #[tokio::test]
-async fn a_key_has_windows_of_every_kind() {
+async fn per_key_limits_support_every_window_kind() {
     for limit in [
         "amount: 10, window: 60s, kind: sliding",
         "amount: 60, window: 60s, kind: bucket, burst: 4",
@@ -94,7 +94,7 @@ async fn a_key_has_windows_of_every_kind() {
 }
 
 #[tokio::test]
-async fn who_asks_most_is_shown_to_this_machine_alone() {
+async fn busiest_callers_are_shown_only_on_loopback() {
     let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
     bench.chat(hello(), &[AS_ALICE]).await;
     for (from, shown) in [("127.0.0.1:9", 1), ("192.0.2.1:9", 0)] {
@@ -108,10 +108,10 @@ async fn who_asks_most_is_shown_to_this_machine_alone() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_callers_limit_and_not_its_key() {
+async fn rejection_names_the_callers_limit_but_not_its_key() {
     let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
     let admitted = bench.chat(hello(), &[AS_ALICE]).await;
-    assert_eq!(admitted.header("x-ratelimit-limit-requests"), Some("1"), "the caller's binds before the deployment's");
+    assert_eq!(admitted.header("x-ratelimit-limit-requests"), Some("1"), "the caller's limit is the tighter one");
     assert_eq!(admitted.header("x-ratelimit-remaining-requests"), Some("0"));
     assert_eq!(admitted.header("x-ratelimit-limit-tokens"), Some("1000"));
     let refused = bench.chat(hello(), &[AS_ALICE]).await;
@@ -120,26 +120,26 @@ async fn a_refusal_names_the_callers_limit_and_not_its_key() {
     let error = refused.error();
     assert!(error["message"].as_str().unwrap().contains("(each key) on requests per 60s: Limit 1, Used 1"), "{error}");
     assert!(!refused.text.contains("alice") && !refused.text.contains(ALICE));
-    let [keys] = &bench.telemetry.callers().list()[..] else { panic!("there is one kind of callers") };
+    let [keys] = &bench.telemetry.callers().list()[..] else { panic!("expected exactly one per-caller limit") };
     assert_eq!((keys.each.as_str(), keys.busiest[0].who.as_str()), ("key", "2bd806c9 (alice)"));
     assert_eq!((keys.total.requests, keys.total.refused), (1, 1));
 }
 
 #[tokio::test]
-async fn what_an_answer_did_not_use_is_the_callers_again() {
+async fn unused_tokens_are_refunded_to_the_caller() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: tokens, amount: 300, window: 60s }] }]").await;
     let answer = bench.chat(hello(), &[AS_ALICE]).await;
     let remaining = |answer: &Answer| answer.header("x-ratelimit-remaining-tokens").unwrap().parse::<u64>().unwrap();
     assert_eq!(answer.status, 200);
     let used = bench.tokens();
     let next = bench.chat(hello(), &[AS_ALICE]).await;
-    assert!(remaining(&next) < 300 - used, "the second is still reserved when its head is written");
+    assert!(remaining(&next) < 300 - used, "the second request is still reserved when its headers are written");
     let users = bench.limiter.callers("user", [Quota::tokens(300).per_minute()]).unwrap();
     assert_eq!(users.caller(["alice"]).standings()[0].used, 2 * used);
 }
 
 #[tokio::test]
-async fn a_header_names_the_user_only_with_the_credential_of_a_gateway() {
+async fn user_header_is_trusted_only_from_a_gateway() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
     let named = |user| ("x-user", user);
     let mut said = Vec::new();
@@ -157,7 +157,7 @@ async fn a_header_names_the_user_only_with_the_credential_of_a_gateway() {
 }
 
 #[tokio::test]
-async fn all_limits_of_a_caller_are_taken_or_none() {
+async fn callers_limits_are_reserved_all_or_nothing() {
     let bench = bench(
         "callers:\n  - { each: user, limits: [{ unit: requests, amount: 9, window: 60s }] }\n\
          \x20 - { each: [team, model], limits: [{ unit: requests, amount: 2, window: 60s }] }",
@@ -167,14 +167,14 @@ async fn all_limits_of_a_caller_are_taken_or_none() {
     for who in [AS_ALICE, AS_BOB, AS_BOB, AS_ALICE] {
         said.push(status(&bench, &[who]).await);
     }
-    assert_eq!(said, [200, 200, 429, 429], "the team has two");
+    assert_eq!(said, [200, 200, 429, 429], "the team's limit is two requests");
     let read = config::callers::Callers::default();
     bench.proxy.callers.replace(&read).unwrap();
-    assert_eq!(status(&bench, &[]).await, 401, "a file without keys accepts nobody");
+    assert_eq!(status(&bench, &[]).await, 401, "a callers file without keys rejects every request");
 }
 
 #[tokio::test]
-async fn a_request_that_the_deployment_refuses_costs_its_caller_nothing() {
+async fn request_rejected_by_the_deployment_costs_the_caller_nothing() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: requests, amount: 50, window: 60s }] }]").await;
     let mut refused = 0;
     for _ in 0..12 {
@@ -186,7 +186,7 @@ async fn a_request_that_the_deployment_refuses_costs_its_caller_nothing() {
 }
 
 #[tokio::test]
-async fn a_caller_pays_a_request_for_a_conversation_that_no_account_has() {
+async fn unknown_conversation_still_costs_the_caller_a_request() {
     let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
     let mut body = hello();
     body["conversation"] = json!("conv_1");

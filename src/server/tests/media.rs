@@ -1,10 +1,11 @@
-//! What is reserved for prompts that are not text alone: files, images, tokens, and what only the upstream can see.
+//! Reservations for prompts with more than text: files, images, token arrays, and server-side context.
 
 use super::*;
 
 const KB: usize = 1_000;
 
-/// A deployment of 100,000 tokens a minute, whose upstream says that each prompt had as many tokens as `x-prompt` asks for.
+/// Returns a proxy with a limit of 100,000 tokens a minute, whose upstream reports the `x-prompt` header as prompt
+/// usage.
 async fn bench(fields: &str) -> Bench {
     let answer = async |headers: HeaderMap, body: Body| {
         body.collect().await.unwrap();
@@ -16,7 +17,7 @@ async fn bench(fields: &str) -> Bench {
     Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}/v1', {limits}, {fields} }}]")).await
 }
 
-/// Returns how many thousand tokens a request reserves. It is then charged `used`.
+/// Sends a request whose actual usage is `used`, and returns its reservation in thousands of tokens.
 async fn reserves(bench: &Bench, (path, mut body): (&str, Value), used: u64) -> u64 {
     (body["model"], body["max_tokens"]) = (json!("m"), json!(1));
     let before = bench.tokens();
@@ -45,7 +46,7 @@ fn remembered() -> (&'static str, Value) {
 }
 
 #[tokio::test]
-async fn files_and_encrypted_reasoning_are_expected_to_be_far_fewer_tokens_than_bytes() {
+async fn files_and_encrypted_reasoning_reserve_far_fewer_tokens_than_bytes() {
     let data = "A".repeat(600 * KB);
     for (path, part) in [
         ("/v1/messages", json!({"type": "document", "source": {"type": "base64", "data": data}})),
@@ -60,7 +61,7 @@ async fn files_and_encrypted_reasoning_are_expected_to_be_far_fewer_tokens_than_
         let (bench, asked) = (bench("").await, parts(path, vec![part]));
         assert_eq!(reserves(&bench, asked.clone(), 2_000).await, 30, "{path}");
         assert_eq!(reserves(&bench, asked, 2_000).await, 2, "{path}");
-        assert_eq!(reserves(&bench, text(100), 0).await, 30, "text is as it was");
+        assert_eq!(reserves(&bench, text(100), 0).await, 30, "the estimate for text is unchanged");
     }
 }
 
@@ -77,7 +78,7 @@ async fn only_text_makes_a_request_too_large() {
 }
 
 #[tokio::test]
-async fn what_an_answer_tells_of_one_kind_changes_nothing_for_text() {
+async fn learning_from_other_content_does_not_change_text_estimates() {
     let (path, mut searches) = text(10);
     searches["tools"] = json!([{"type": "web_search_20250305", "name": "web_search"}]);
     for (asked, used, expected) in
@@ -91,7 +92,7 @@ async fn what_an_answer_tells_of_one_kind_changes_nothing_for_text() {
 }
 
 #[tokio::test]
-async fn tokens_and_images_are_not_taken_for_bytes() {
+async fn token_arrays_and_images_are_not_estimated_by_size() {
     let bench = bench("upstream_model: gpt-5.4").await;
     assert_eq!(reserves(&bench, ("/v1/embeddings", json!({"input": vec![7; 20_000]})), 0).await, 20);
     assert_eq!(reserves(&bench, images(6, "high"), 0).await, 18);
@@ -99,7 +100,7 @@ async fn tokens_and_images_are_not_taken_for_bytes() {
 }
 
 #[tokio::test]
-async fn an_image_is_bounded_by_the_model_that_sees_it() {
+async fn image_upper_bound_depends_on_the_model() {
     for (model, detail, bound) in
         [("gpt-4o-mini", "high", 48), ("gpt-4.1-mini", "low", 7), ("gpt-5.7", "auto", 36), ("gpt-4o-prod", "high", 5)]
     {
@@ -109,7 +110,7 @@ async fn an_image_is_bounded_by_the_model_that_sees_it() {
 }
 
 #[tokio::test]
-async fn a_callers_own_tools_and_what_a_summary_replaces_are_not_expected_to_be_more() {
+async fn client_tools_and_compacted_history_do_not_inflate_the_estimate() {
     let (path, mut body) = text(10);
     body["tools"] = json!(vec![json!({"name": "x".repeat(388)}); 270]);
     assert_eq!(reserves(&bench("").await, (path, body), 0).await, 36);
@@ -120,7 +121,7 @@ async fn a_callers_own_tools_and_what_a_summary_replaces_are_not_expected_to_be_
 }
 
 #[tokio::test]
-async fn a_guess_takes_little_of_a_limit_that_gives_nothing_back_and_a_third_of_another() {
+async fn uncertain_estimates_are_capped_lower_without_refunds() {
     let file = parts("/v1/responses", vec![json!({"type": "input_file", "file_data": "A".repeat(4_000 * KB)})]);
     assert_eq!(reserves(&bench("provider: azure").await, file, 0).await, 5);
     for (fields, expected) in [("provider: azure", 6), ("", 35)] {
@@ -131,7 +132,7 @@ async fn a_guess_takes_little_of_a_limit_that_gives_nothing_back_and_a_third_of_
 }
 
 #[tokio::test]
-async fn what_only_looks_like_a_summary_or_a_search_is_text() {
+async fn lookalikes_of_compaction_and_web_search_count_as_text() {
     let (path, mut body) = text(100);
     let used = json!({"role": "assistant", "content": [{"type": "tool_use", "input": {"type": "compaction"}}]});
     body["messages"].as_array_mut().unwrap().push(used);

@@ -15,14 +15,14 @@ use super::callers::rest;
 const ALICE: &[(&str, &str)] = &[("x-api-key", "alice")];
 const BOB: &[(&str, &str)] = &[("x-api-key", "bob")];
 
-/// Returns a request of about so many bytes with a short prompt.
+/// Returns a request of about `bytes` bytes with a short prompt.
 fn padded(bytes: usize) -> Value {
     let mut body = hello();
     body["user"] = json!("x".repeat(bytes));
     body
 }
 
-/// Starts an upload of so many bytes and sends none of them.
+/// Sends request headers that declare a body of `bytes` bytes, but no body.
 async fn announce(bench: &Bench, headers: &[(&str, &str)], bytes: usize) -> (DuplexStream, watch::Sender<bool>) {
     let (mut io, stop) = bench.connect(1 << 16);
     let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
@@ -34,13 +34,13 @@ async fn announce(bench: &Bench, headers: &[(&str, &str)], bytes: usize) -> (Dup
     (io, stop)
 }
 
-/// Returns the response on a connection if it comes without any more of the body.
+/// Returns the response that arrives without sending more of the body, or an empty string if there is none.
 async fn early(io: &mut DuplexStream) -> String {
     tokio::time::timeout(Duration::from_secs(5), rest(io)).await.unwrap_or_default()
 }
 
 #[tokio::test]
-async fn unfinished_uploads_of_one_caller_make_room_for_another() {
+async fn unfinished_uploads_are_evicted_for_another_caller() {
     let hash = |key: &str| digest(&SHA256, key.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let [carol, gateway]: [String; 2] = ["carol", "gateway"].map(hash);
     let keys = format!("keys: [{{ sha256: {carol} }}, {{ sha256: {gateway}, gateway: {{ user: x-user }} }}]");
@@ -67,7 +67,7 @@ async fn unfinished_uploads_of_one_caller_make_room_for_another() {
 }
 
 #[tokio::test]
-async fn requests_at_a_slow_upstream_make_room_for_another_caller() {
+async fn requests_at_a_slow_upstream_are_evicted_for_another_caller() {
     let (arrived, mut arrivals) = mpsc::unbounded_channel();
     let slow = move |headers: HeaderMap, _: Bytes| async move {
         if headers.contains_key("x-slow") {
@@ -106,7 +106,7 @@ async fn slow_uploads_leave_connections_for_others() {
 }
 
 #[tokio::test]
-async fn a_large_body_is_mended_edited_and_sent_whole() {
+async fn large_body_is_repaired_edited_and_sent_intact() {
     let base = upstream(Router::new().route("/chat/completions", post(|body: Bytes| async { body }))).await;
     let bench = Bench::with(Extra { upstream: Some(&base), deployment: "upstream_model: x", ..Extra::default() }).await;
     for bytes in [20_000, 300_000] {

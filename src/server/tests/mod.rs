@@ -1,5 +1,5 @@
-//! The proxy and the admin endpoints, without sockets on the caller's side: the upstream
-//! is the stub on loopback, and the clock stands still.
+//! Tests of the proxy and the admin endpoints. Most call the router directly, with the stub on loopback as the upstream
+//! and a fixed clock.
 
 mod admin;
 mod attempts;
@@ -56,7 +56,7 @@ use crate::config::{Bounds, Flags, Tokenizer, parse};
 use crate::stub::{Behaviour, Stub};
 use crate::telemetry::Telemetry;
 
-/// A clock that stands still in the middle of a minute: windows never roll in a test.
+/// A clock fixed in the middle of a minute, so that no window ends during a test.
 struct Still;
 
 impl Clock for Still {
@@ -65,25 +65,25 @@ impl Clock for Still {
     }
 }
 
-/// What a test adds to the usual config.
+/// A test's additions to the default configuration.
 #[derive(Clone, Copy, Default)]
 struct Extra<'a> {
     /// Fields of the deployment.
     deployment: &'a str,
     /// Further deployments.
     more: &'a str,
-    /// Fields of the proxy.
+    /// Fields of the `proxy` section.
     proxy: &'a str,
-    /// Instead of the stub.
+    /// An upstream URL to use instead of the stub.
     upstream: Option<&'a str>,
     credentials: &'a [&'a str],
     /// Whether `proxy.callers_file` is set. The test supplies the contents.
     has_callers_file: bool,
-    /// Instead of the client that the configuration describes.
+    /// An HTTP client to use instead of the configured one.
     client: Option<&'a Client>,
 }
 
-/// A proxy before a stub, with a limit of 1,000 tokens and 10 requests.
+/// A proxy in front of a stub upstream, by default with a limit of 1,000 tokens and 10 requests a minute.
 struct Bench {
     router: Router,
     proxy: Arc<Proxy>,
@@ -104,7 +104,7 @@ impl Bench {
         let upstream = extra.upstream.map_or_else(|| format!("{stub}/v1"), str::to_owned);
         let limits =
             "limits: [{ unit: tokens, amount: 1000, window: 60s }, { unit: requests, amount: 10, window: 60s }]";
-        // What is reserved can be told by the request alone, unless a test asks for something else.
+        // Default to `reserve: bound`, so that a reservation depends only on the request.
         let reserve = if extra.deployment.contains("reserve:") { "" } else { "reserve: bound, " };
         let text = format!(
             "proxy: {{ {} }}\ndeployments:\n  - {{ id: a, model: m, upstream: '{upstream}', {limits}, {reserve}{} }}\n{}",
@@ -113,7 +113,7 @@ impl Bench {
         Self::before(stub, &text, extra)
     }
 
-    /// Returns a proxy with this configuration, in which the stub is called so.
+    /// Returns a proxy with this configuration. `STUB` in the text is replaced with the stub's URL.
     async fn of(text: &str) -> Self {
         Self::before(stub().await, text, Extra::default())
     }
@@ -146,12 +146,12 @@ impl Bench {
         self.router.clone().oneshot(request).await.unwrap()
     }
 
-    /// Sends a chat request and returns the whole answer; the body's error is `None`.
+    /// Sends a chat request and reads the whole response.
     async fn chat(&self, body: Value, headers: &[(&str, &str)]) -> Answer {
         Answer::of(self.send(chat(body, headers)).await).await
     }
 
-    /// Returns the known use of one unit in the running window.
+    /// Returns deployment `a`'s usage of one unit in the current window.
     fn used(&self, unit: Unit) -> u64 {
         let standings = self.limiter.handle("a").unwrap().standings();
         standings.iter().find(|standing| standing.quota.unit() == unit).unwrap().used
@@ -170,7 +170,7 @@ impl Bench {
     }
 }
 
-/// Starts a stub and returns where it is.
+/// Starts a stub and returns its URL.
 async fn stub() -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stub = format!("http://{}", listener.local_addr().unwrap());
@@ -179,7 +179,7 @@ async fn stub() -> String {
     stub
 }
 
-/// Returns what a stub was sent, by its own count.
+/// Returns the stub's own record of the requests that it received.
 async fn ledger(stub: &str) -> Value {
     let io = TcpStream::connect(stub.trim_start_matches("http://")).await.unwrap();
     let (mut sender, connection) = http1::handshake(TokioIo::new(io)).await.unwrap();
@@ -188,7 +188,7 @@ async fn ledger(stub: &str) -> Value {
     Answer::of(sender.send_request(asked).await.unwrap().map(Body::new)).await.json()
 }
 
-/// Serves this as an upstream and returns where it is.
+/// Serves a router as an upstream and returns its URL.
 async fn upstream(router: Router) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let base = format!("http://{}", listener.local_addr().unwrap());
@@ -196,11 +196,11 @@ async fn upstream(router: Router) -> String {
     base
 }
 
-/// An answer, read to its end.
+/// A response that has been read to its end.
 struct Answer {
     status: StatusCode,
     headers: HeaderMap,
-    /// What came before the end or the error.
+    /// The body, up to its end or its first error.
     text: String,
     broke_off: bool,
 }
@@ -209,7 +209,7 @@ impl Answer {
     async fn of(response: Response<Body>) -> Self {
         let (head, mut body) = response.into_parts();
         let (mut bytes, mut broke_off) = (Vec::new(), false);
-        // A connection asks for no more after an error.
+        // Stop at the first error, as a real connection does.
         while !broke_off && let Some(frame) = body.frame().await {
             match frame {
                 Ok(frame) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
@@ -252,13 +252,13 @@ fn chat(body: Value, headers: &[(&str, &str)]) -> Request<Body> {
     request("POST", "/v1/chat/completions", headers, body.to_string())
 }
 
-/// A prompt of ten bytes and so, by the stub's count, ten tokens; reserved are 10 for the
-/// text, 4 for the role, 11 for the template and 100 for the output.
+/// Returns a request with a ten-byte prompt, which the stub counts as ten tokens. It reserves 10 tokens for the text, 4
+/// for the role, 11 for the chat template and 100 for the output.
 fn hello() -> Value {
     json!({"model": "m", "messages": [{"role": "user", "content": "0123456789"}], "max_tokens": 100})
 }
 
-/// The part of [`hello`]'s reservation that is the prompt's.
+/// The prompt's part of [`hello`]'s reservation.
 const PROMPT: u64 = 25;
 
 fn streaming() -> Value {

@@ -1,11 +1,11 @@
-//! What has no dialect: passed on byte for byte, or not found.
+//! Endpoints without a dedicated dialect, which are either forwarded byte for byte or rejected with 404.
 
 use super::*;
 
 use axum::extract::Request as Sent;
 
-/// An upstream that answers with what it was sent, in an order and spacing no JSON
-/// library would choose; returns its base.
+/// Starts an upstream that echoes the exact request body and puts the request line and headers in `x-seen`. Returns its
+/// base URL.
 async fn echo() -> String {
     async fn answer(sent: Sent) -> Response<Body> {
         let (head, body) = sent.into_parts();
@@ -30,7 +30,7 @@ async fn bench() -> Bench {
 }
 
 #[tokio::test]
-async fn a_future_endpoint_passes_byte_for_byte() {
+async fn unknown_endpoint_is_forwarded_byte_for_byte() {
     let bench = bench().await;
     let body = "{ \"new\" : [1.50,  {\"x\":\"\\u0061\"}],\n \"model\":\"m\", \"stream\": true }\n";
     for method in ["POST", "PUT", "PATCH"] {
@@ -42,13 +42,13 @@ async fn a_future_endpoint_passes_byte_for_byte() {
         assert_eq!(answer.header("content-type"), Some("application/x-new"));
         assert_eq!(answer.header("x-ratelimit-limit-tokens"), Some("1000"));
     }
-    // The echo holds no usage: the estimate stays. 27 for the text and 50 for the output.
+    // The echo has no usage, so each request is charged its estimate: 27 for the text and 50 for the output.
     assert!(bench.tokens() > 150 && bench.tokens() < 400, "{}", bench.tokens());
     assert_eq!(bench.requests(), 3);
 }
 
 #[tokio::test]
-async fn usage_in_an_unknown_answer_is_charged() {
+async fn usage_in_an_unknown_endpoints_response_is_charged() {
     let bench = bench().await;
     let body = r#"{"model":"m","usage":{"input_tokens":20,"output_tokens":3}}"#;
     bench.send(request("POST", "/v1/images/generations", &[], body)).await.into_body().collect().await.unwrap();
@@ -66,7 +66,7 @@ async fn a_form_goes_to_the_model_it_names() {
 }
 
 #[tokio::test]
-async fn what_names_no_model_is_not_found() {
+async fn request_without_a_model_gets_a_404() {
     let bench = bench().await;
     for (method, path, body) in [
         ("GET", "/v1/files", ""),
@@ -91,7 +91,7 @@ async fn what_names_no_model_is_not_found() {
 }
 
 #[tokio::test]
-async fn the_key_goes_where_the_api_reads_it() {
+async fn api_key_header_depends_on_the_endpoint() {
     let bench = bench().await;
     let version = ("anthropic-version", "2023-06-01");
     for (path, theirs, not) in [
@@ -109,7 +109,7 @@ async fn the_key_goes_where_the_api_reads_it() {
         );
         let answer = Answer::of(bench.send(sent).await).await;
         let seen = answer.header("x-seen").unwrap();
-        // Over the wire nothing is marked as sensitive any more.
+        // Compare only the header name, because the `Sensitive` marker does not survive the wire.
         assert!(seen.contains(theirs.trim_start_matches('"').split('"').next().unwrap()), "{path}: {seen}");
         assert!(
             seen.contains("sk-upstream") && !seen.contains("sk-caller") && !seen.contains(&format!("\"{not}\"")),

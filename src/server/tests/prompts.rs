@@ -1,8 +1,8 @@
-//! What bounds a prompt: bytes, or tokens where the model is known.
+//! The upper bound of a prompt: its size in bytes, or its token count if the model's tokenizer is known.
 
 use super::*;
 
-/// A prompt of so many words of 14 bytes, each of them one token.
+/// Returns a request with `count` words of 14 bytes, each of which is one token.
 fn words(model: &str, count: usize) -> Value {
     json!({"model": model, "messages": [{"role": "user", "content": " international".repeat(count)}], "max_tokens": 10})
 }
@@ -10,7 +10,7 @@ fn words(model: &str, count: usize) -> Value {
 #[cfg(feature = "tokenizer")]
 #[tokio::test]
 async fn a_prompt_of_a_known_model_is_bounded_by_its_tokens() {
-    // Short, and longer than what is counted at once.
+    // A short prompt, and one that is too long to be tokenized inline.
     for count in [100, 600] {
         for (deployment, status) in [
             ("tokenizer: o200k", StatusCode::OK),
@@ -32,8 +32,8 @@ async fn a_prompt_of_a_known_model_is_bounded_by_its_tokens() {
 
 #[cfg(feature = "tokenizer")]
 #[tokio::test]
-async fn every_deployment_of_a_model_bounds_by_its_own() {
-    // The first is too small by bytes, the second is not by tokens.
+async fn each_deployment_uses_its_own_tokenizer() {
+    // The prompt exceeds the first deployment's limit when counted in bytes, but fits the second's in tokens.
     let more = "  - { id: b, model: m, upstream: 'STUB/v1', upstream_model: gpt-4o, order: 2, limits: [{ unit: tokens, \
                 amount: 1000, window: 60s }] }\n";
     let bench = Bench::with(Extra { more, ..Extra::default() }).await;
@@ -42,7 +42,7 @@ async fn every_deployment_of_a_model_bounds_by_its_own() {
 }
 
 #[tokio::test]
-async fn a_model_that_is_named_like_anything_on_azure_is_bounded_by_bytes() {
+async fn azure_deployment_name_does_not_select_a_tokenizer() {
     let text = |upstream: &str| {
         format!(
             "deployments: [{{ model: gpt-4o, upstream: '{upstream}', limits: [{{ unit: tokens, amount: 9, window: 60s }}] }}]"
@@ -59,7 +59,7 @@ async fn a_model_that_is_named_like_anything_on_azure_is_bounded_by_bytes() {
 }
 
 #[test]
-fn a_tokenizer_that_is_none_is_refused_by_its_name() {
+fn unknown_tokenizer_error_lists_the_valid_ones() {
     let text = "deployments: [{ model: m, upstream: 'https://h.example/v1', tokenizer: claude, limits: [{ unit: tokens, \
                 amount: 9, window: 60s }] }]";
     let told = format!("{:?}", parse(text, "test.yaml", &|_| None, &Flags::default()).unwrap_err());

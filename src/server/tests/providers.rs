@@ -1,4 +1,4 @@
-//! Provider profiles, judged by what callers and upstreams see.
+//! Provider profiles, tested through the behaviour that callers and upstreams observe.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,8 +7,7 @@ use super::*;
 
 const MINUTE: &str = "limits: [{ unit: tokens, amount: 1000000, window: 60s }]";
 
-/// Returns a proxy whose upstream responds with the status for each request's number, from 1 on, and with these
-/// headers.
+/// Returns a proxy whose upstream responds to the nth request (starting at 1) with `status(n)` and these headers.
 async fn scripted(fields: &str, status: fn(u64) -> u16, headers: &'static [(&str, &str)]) -> Bench {
     let count = Arc::new(AtomicU64::new(0));
     let respond = move || {
@@ -51,7 +50,7 @@ async fn bedrock_charges_output_by_the_model() {
 }
 
 #[tokio::test]
-async fn an_occasional_429_without_figures_changes_nothing() {
+async fn occasional_429_without_limit_headers_changes_nothing() {
     for provider in ["vertex", "bedrock", "azure", "openai"] {
         let status = |number: u64| if number.is_multiple_of(10) { 429 } else { 200 };
         let bench = scripted(&format!("provider: {provider}, {MINUTE}"), status, &[]).await;
@@ -61,7 +60,7 @@ async fn an_occasional_429_without_figures_changes_nothing() {
 }
 
 #[tokio::test]
-async fn repeated_429s_without_figures_pause_and_lower_the_limit() {
+async fn repeated_429s_without_limit_headers_pause_and_lower_the_limit() {
     // The sixth request would succeed, so it must not be sent.
     let status = |number: u64| if number <= 5 { 429 } else { 200 };
     let bench = scripted(&format!("provider: vertex, {MINUTE}"), status, &[]).await;

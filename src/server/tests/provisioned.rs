@@ -1,13 +1,13 @@
-//! Provisioned throughput comes first, and what is paid for as it is used when that is full.
+//! Provisioned throughput is used first, with overflow to a pay-as-you-go deployment.
 
 use super::*;
 use crate::stub::Limit;
 
 #[tokio::test]
-async fn provisioned_throughput_is_used_until_it_is_full_and_never_refuses() {
+async fn provisioned_throughput_overflows_without_upstream_429s() {
     let behaviour = Behaviour { bytes_per_token: 1, ..Behaviour::default() };
     let bought = Stub::with_clock(behaviour, || Still.now().unix_ms());
-    // Less than what was bought is there.
+    // The upstream provides only 60% of the provisioned throughput.
     bought.limit(Limit { provider: "azure-ptu", tokens: 1_000, stranger: 0.0, lowered: Some((0, 0.6)) });
     let at = upstream(Arc::clone(&bought).router()).await;
     let limits = "limits: [{ unit: tokens, amount: 1000, window: 60s }]";

@@ -1,18 +1,18 @@
-//! What a caller is told who asks for what cannot be had; nothing of it costs anything.
+//! Error responses for invalid and rate-limited requests, none of which are charged.
 
 use super::*;
 
-/// Sends a request that must be refused and returns its error.
+/// Sends a request that must be rejected, and returns its error.
 async fn refused(bench: &Bench, request: Request<Body>, status: StatusCode) -> Value {
     let answer = Answer::of(bench.send(request).await).await;
     assert_eq!(answer.status, status, "{}", answer.text);
     let error = answer.error();
-    assert_eq!((bench.tokens(), bench.requests()), (0, 0), "a refusal was charged");
+    assert_eq!((bench.tokens(), bench.requests()), (0, 0), "a rejected request was charged");
     error
 }
 
 #[tokio::test]
-async fn malformed_json_is_told_so_without_being_repeated() {
+async fn malformed_json_is_rejected_without_echoing_it() {
     let bench = Bench::new().await;
     for wrong in ["", "{", "null", "{\"model\":\"m\",\"messages\":\"my secret prompt\"", "\u{0}"] {
         let sent = request("POST", "/v1/chat/completions", &[], bytes(wrong));
@@ -23,7 +23,7 @@ async fn malformed_json_is_told_so_without_being_repeated() {
 }
 
 #[tokio::test]
-async fn a_wrong_field_is_named() {
+async fn error_names_the_invalid_field() {
     let bench = Bench::new().await;
     for (field, value) in [
         ("max_tokens", json!(-1)),
@@ -54,7 +54,7 @@ async fn an_unknown_model_is_not_found() {
 }
 
 #[tokio::test]
-async fn an_unknown_path_and_a_wrong_method_are_told_so() {
+async fn unknown_path_gets_404_and_wrong_method_405() {
     let bench = Bench::new().await;
     for path in ["/v1/fine_tuning/jobs", "/v1/nothing", "/"] {
         let error = refused(&bench, request("POST", path, &[], "{}"), StatusCode::NOT_FOUND).await;
@@ -65,7 +65,7 @@ async fn an_unknown_path_and_a_wrong_method_are_told_so() {
 }
 
 #[tokio::test]
-async fn a_wrong_credential_is_refused_everywhere() {
+async fn wrong_api_key_is_rejected_on_every_path() {
     let bench = Bench::with(Extra { credentials: &["right"], ..Extra::default() }).await;
     for headers in [&[][..], &[("authorization", "Bearer wrong")], &[("x-api-key", "righ")]] {
         for (method, path) in [
@@ -85,7 +85,7 @@ async fn a_wrong_credential_is_refused_everywhere() {
 }
 
 #[tokio::test]
-async fn an_oversized_body_is_refused_whether_it_says_so_or_not() {
+async fn oversized_body_is_rejected_with_or_without_content_length() {
     let bench = Bench::with(Extra { proxy: "max_body: 1KiB", ..Extra::default() }).await;
     let large = "x".repeat(1_025);
     let announced = request("POST", "/v1/chat/completions", &[("content-length", "1025")], large.clone());
@@ -101,14 +101,14 @@ async fn an_oversized_body_is_refused_whether_it_says_so_or_not() {
 }
 
 #[tokio::test]
-async fn an_encoded_body_is_refused() {
+async fn compressed_body_is_rejected() {
     let bench = Bench::new().await;
     let sent = chat(hello(), &[("content-encoding", "gzip")]);
     refused(&bench, sent, StatusCode::UNSUPPORTED_MEDIA_TYPE).await;
 }
 
 #[tokio::test]
-async fn a_spent_limit_says_when_to_come_back() {
+async fn exhausted_limit_returns_retry_after() {
     let bench = Bench::new().await;
     let mut body = hello();
     body["max_tokens"] = json!(900);
@@ -133,7 +133,7 @@ async fn a_spent_limit_says_when_to_come_back() {
 }
 
 #[tokio::test]
-async fn a_limit_of_requests_speaks_of_requests() {
+async fn request_limit_error_has_type_requests() {
     let bench = Bench::new().await;
     for _ in 0..10 {
         assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
@@ -144,7 +144,7 @@ async fn a_limit_of_requests_speaks_of_requests() {
 }
 
 #[tokio::test]
-async fn what_can_never_fit_invites_no_retry() {
+async fn request_that_can_never_fit_has_no_retry_after() {
     let bench = Bench::new().await;
     let mut body = hello();
     body["max_tokens"] = json!(5_000);
@@ -158,7 +158,7 @@ async fn what_can_never_fit_invites_no_retry() {
 }
 
 #[tokio::test]
-async fn a_request_without_a_cap_is_not_too_large() {
+async fn request_without_max_tokens_is_not_too_large() {
     let bench = Bench::with(Extra { deployment: "reserve: auto", ..Extra::default() }).await;
     let mut body = hello();
     body.as_object_mut().unwrap().remove("max_tokens");

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Further deployments of model `m`: `b` and so on, each with its own fault.
+/// Returns YAML for additional deployments of model `m`, named `b`, `c` and so on, each with the given stub fault.
 pub(super) fn more(faults: &[&str]) -> String {
     let limits = "limits: [{ unit: tokens, amount: 1000, window: 60s }, { unit: requests, amount: 10, window: 60s }]";
     let one = |(i, fault): (usize, &&str)| {
@@ -24,19 +24,19 @@ impl Bench {
     }
 }
 
-/// Returns the whole seconds that a refusal asks to wait.
+/// Returns a response's `retry-after` in seconds.
 fn left(refusal: &Answer) -> u64 {
     refusal.header("retry-after").unwrap().parse().unwrap()
 }
 
 pub(super) fn dead_upstream() -> String {
-    // A port that was just free refuses connections.
+    // Bind a port and release it, so that connections to it are refused.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     format!("http://{port}/v1")
 }
 
 #[tokio::test]
-async fn deployments_take_turns() {
+async fn deployments_are_used_round_robin() {
     let bench = Bench::with(Extra { more: &more(&["", ""]), ..Extra::default() }).await;
     for _ in 0..6 {
         assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
@@ -45,7 +45,7 @@ async fn deployments_take_turns() {
 }
 
 #[tokio::test]
-async fn a_pause_that_an_upstream_asks_for_is_kept() {
+async fn upstream_retry_after_pauses_the_deployment() {
     let bench = Bench::new().await;
     let first = bench.chat(hello(), &[("x-stub-fault", "429")]).await;
     assert_eq!((first.status, first.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, Some("7")));
@@ -61,12 +61,12 @@ async fn a_pause_that_an_upstream_asks_for_is_kept() {
 }
 
 #[tokio::test]
-async fn what_an_upstream_refused_goes_to_the_next() {
+async fn upstream_429_fails_over() {
     let bench = Bench::with(Extra { more: &more(&["429", ""]), ..Extra::default() }).await;
     for _ in 0..6 {
         assert_eq!(bench.chat(hello(), &[TEN_TOKENS]).await.status, StatusCode::OK);
     }
-    // Asked once, it is left alone until its pause is over; the rest take its turns.
+    // After one 429, `b` is skipped until its pause ends, and the others take its requests.
     assert_eq!(bench.requests_of("b"), 1);
     assert_eq!(bench.requests_of("a") + bench.requests_of("c"), 6);
     assert_eq!(bench.sent().await, 7);
@@ -75,12 +75,12 @@ async fn what_an_upstream_refused_goes_to_the_next() {
 pub(super) const TEN_TOKENS: (&str, &str) = ("x-stub-completion-tokens", "10");
 
 #[tokio::test]
-async fn a_refusal_of_all_upstreams_is_passed_on() {
+async fn upstream_429_is_forwarded_if_all_deployments_return_one() {
     let bench = Bench::with(Extra { more: &more(&["", ""]), ..Extra::default() }).await;
     let refused = [("x-stub-fault", "429")];
     let first = bench.chat(hello(), &refused).await;
     assert_eq!((first.status, first.header("x-quotum-refused-by")), (StatusCode::TOO_MANY_REQUESTS, Some("upstream")));
-    assert!(first.text.contains("the stub was told"), "the upstream's own words: {}", first.text);
+    assert!(first.text.contains("the stub was told"), "expected the upstream's own error: {}", first.text);
     assert_eq!(["a", "b", "c"].map(|id| bench.requests_of(id)), [1, 1, 1]);
     let second = bench.chat(hello(), &refused).await;
     assert_eq!(second.status, StatusCode::TOO_MANY_REQUESTS);
@@ -89,7 +89,7 @@ async fn a_refusal_of_all_upstreams_is_passed_on() {
 }
 
 #[tokio::test]
-async fn what_was_never_sent_goes_to_the_next_and_costs_nothing() {
+async fn unsent_request_fails_over_without_charge() {
     let upstream = dead_upstream();
     let bench = Bench::with(Extra { upstream: Some(&upstream), more: &more(&[""]), ..Extra::default() }).await;
     for _ in 0..4 {
@@ -100,13 +100,13 @@ async fn what_was_never_sent_goes_to_the_next_and_costs_nothing() {
 }
 
 #[tokio::test]
-async fn what_may_have_been_executed_is_never_sent_again() {
+async fn possibly_executed_request_is_not_resent() {
     for fault in ["500", "503", "redirect"] {
         let bench = Bench::with(Extra { more: &more(&["", ""]), ..Extra::default() }).await;
         assert!(!bench.chat(hello(), &[("x-stub-fault", fault)]).await.status.is_success());
         assert_eq!(bench.sent().await, 1, "{fault}");
     }
-    // Long enough to be written on a busy machine.
+    // Long enough for the request to be written even on a busy machine.
     let deployment = "timeouts: { first_byte: 1s }";
     let bench = Bench::with(Extra { deployment, more: &more(&[""]), ..Extra::default() }).await;
     let answer = bench.chat(hello(), &[("x-stub-fault", "hang")]).await;
@@ -134,7 +134,7 @@ fn with_requests(id: &str, requests: u64, fields: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_lower_order_is_spent_before_a_higher_one_is_asked() {
+async fn lower_order_is_exhausted_before_a_higher_one_is_used() {
     let more = [with_requests("c", 4, "order: 3"), with_requests("b", 2, "order: 2")].concat();
     let bench = Bench::with(Extra { deployment: "order: 7", more: &more, ..Extra::default() }).await;
     let mut used = Vec::new();
@@ -145,12 +145,12 @@ async fn a_lower_order_is_spent_before_a_higher_one_is_asked() {
     assert_eq!(used[1], [2, 0, 0]);
     assert_eq!(used[5], [2, 4, 0]);
     assert_eq!(used[6], [2, 4, 1]);
-    // They had no room, and no request was refused.
+    // Skipping a full deployment does not count as a rejection.
     assert!(!bench.metrics().await.contains("quotum_refused_total{"), "{}", bench.metrics().await);
 }
 
 #[tokio::test]
-async fn deployments_are_asked_in_proportion_to_their_weights_or_else_to_their_limits() {
+async fn traffic_is_split_by_weight_or_else_by_limit() {
     let firsts = async |fields: [&str; 2]| {
         let more = [with_requests("b", 1_000, fields[0]), with_requests("c", 250, fields[1])].concat();
         let bench = Bench::with(Extra { deployment: "order: 2", more: &more, ..Extra::default() }).await;
@@ -166,9 +166,9 @@ async fn deployments_are_asked_in_proportion_to_their_weights_or_else_to_their_l
 }
 
 #[tokio::test]
-async fn a_request_that_nobody_takes_is_one_refusal_with_the_earliest_end() {
+async fn rejection_by_all_deployments_reports_the_earliest_retry() {
     let bench = Bench::with(Extra { more: &more(&["", ""]), ..Extra::default() }).await;
-    // `b` is paused for 7 s, `a` and `c` are spent until the window ends in 50 s.
+    // `b` is paused for 7 s. `a` and `c` are exhausted until the window ends.
     bench.limiter.get("b").unwrap().pause(bench.limiter.now().plus(std::time::Duration::from_secs(7)));
     let mut body = hello();
     body["max_tokens"] = json!(900);
@@ -185,7 +185,7 @@ async fn a_request_that_nobody_takes_is_one_refusal_with_the_earliest_end() {
 }
 
 #[tokio::test]
-async fn a_refusal_by_all_limits_is_counted_once() {
+async fn rejection_by_all_limits_is_counted_once() {
     let bench = Bench::with(Extra { more: &more(&["", ""]), ..Extra::default() }).await;
     let mut body = hello();
     body["max_tokens"] = json!(900);
@@ -201,7 +201,7 @@ async fn a_refusal_by_all_limits_is_counted_once() {
 }
 
 #[tokio::test]
-async fn an_upstream_that_cannot_be_reached_is_left_alone_for_a_while() {
+async fn unreachable_upstream_opens_the_circuit_breaker() {
     let upstream = dead_upstream();
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     let first = bench.chat(hello(), &[]).await;
@@ -216,16 +216,16 @@ async fn an_upstream_that_cannot_be_reached_is_left_alone_for_a_while() {
 }
 
 #[tokio::test]
-async fn an_overloaded_upstream_that_says_until_when_is_left_alone() {
+async fn overloaded_upstream_with_retry_after_is_paused() {
     let bench = Bench::with(Extra { more: &more(&[""]), ..Extra::default() }).await;
     let first = bench.chat(hello(), &[("x-stub-fault", "529")]).await;
-    assert_eq!((first.status.as_u16(), bench.sent().await), (529, 1), "it may have been executed");
+    assert_eq!((first.status.as_u16(), bench.sent().await), (529, 1), "not resent, because it may have been executed");
     let paused = |id: &str| bench.limiter.get(id).unwrap().paused_until().is_some();
     assert_eq!((paused("a"), paused("b")), (true, false));
 }
 
 #[tokio::test]
-async fn an_upstream_hears_its_own_name_of_the_model() {
+async fn model_is_renamed_to_upstream_model() {
     let bench = Bench::with(Extra { deployment: "upstream_model: real", ..Extra::default() }).await;
     for body in [hello(), streaming()] {
         let answer = bench.chat(body, &[TEN_TOKENS]).await;

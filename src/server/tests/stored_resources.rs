@@ -1,4 +1,4 @@
-//! What upstreams keep for callers: who has it is found, and nobody is shown what others have made.
+//! Stored resources: the proxy finds the account that has one, and never lists other callers' resources.
 
 use super::clients::echo;
 use super::routing::dead_upstream;
@@ -9,7 +9,7 @@ use axum::routing::any;
 
 const LIMITS: &str = "limits: [{ unit: requests, amount: 9, window: 60s }]";
 
-/// An upstream that has what has one id, and no other.
+/// Starts an upstream that has only the resource with this id.
 async fn keeping(id: &'static str) -> String {
     let one = async move |Path(path): Path<String>, sent: Sent| {
         let is_here = path.split('/').any(|part| part == id);
@@ -20,7 +20,7 @@ async fn keeping(id: &'static str) -> String {
 }
 
 #[tokio::test]
-async fn a_response_is_found_where_it_is_kept_and_costs_nothing() {
+async fn stored_response_is_found_and_costs_nothing() {
     let [first, second] = [keeping("resp_1").await, keeping("resp_2").await];
     let more = format!(
         "  - {{ id: b, model: m, upstream: '{second}/v1', {LIMITS} }}\n  - {{ id: c, model: n, upstream: '{}', {LIMITS} }}\n",
@@ -28,7 +28,7 @@ async fn a_response_is_found_where_it_is_kept_and_costs_nothing() {
     );
     let base = format!("{first}/v1");
     for _ in 0..2 {
-        // A pod that has just been started knows nothing of either.
+        // A new proxy has no cached location for either response.
         let bench = Bench::with(Extra { upstream: Some(&base), more: &more, ..Extra::default() }).await;
         for id in ["resp_2", "resp_1", "resp_2"] {
             for (method, path) in [("GET", ""), ("GET", "/input_items?limit=5"), ("POST", "/cancel"), ("DELETE", "")] {
@@ -38,7 +38,7 @@ async fn a_response_is_found_where_it_is_kept_and_costs_nothing() {
             }
         }
         assert_eq!((bench.tokens(), bench.requests()), (0, 0));
-        // It may be where nobody answers.
+        // The resource may be at the unreachable upstream, so the error is not a 404.
         let unknown = Answer::of(bench.send(request("GET", "/v1/responses/resp_3", &[], "")).await).await;
         assert_eq!(unknown.error()["code"], "upstream_unreachable");
         let listed = Answer::of(bench.send(request("GET", "/v1/responses", &[], "")).await).await;
@@ -53,7 +53,7 @@ async fn a_response_is_found_where_it_is_kept_and_costs_nothing() {
 }
 
 #[tokio::test]
-async fn a_fetched_stream_that_stops_breaks_off() {
+async fn stalled_resource_stream_is_aborted() {
     use tokio_stream::StreamExt as _;
     let stops = async || {
         Body::from_stream(tokio_stream::once(Ok::<_, std::io::Error>("data: 1\n\n")).chain(tokio_stream::pending()))
@@ -66,7 +66,7 @@ async fn a_fetched_stream_that_stops_breaks_off() {
 }
 
 #[tokio::test]
-async fn whatever_else_is_kept_is_found_where_it_is() {
+async fn every_kind_of_stored_resource_is_found() {
     let [first, second] = [keeping("x_1").await, keeping("x_2").await];
     let more = format!("  - {{ id: b, model: m, upstream: '{second}/v1', {LIMITS} }}\n");
     let base = format!("{first}/v1");
@@ -88,12 +88,12 @@ async fn whatever_else_is_kept_is_found_where_it_is() {
     }
     let none = Answer::of(bench.send(request("GET", "/v1/files/x_3", &[], "")).await).await;
     assert_eq!(none.status, StatusCode::NOT_FOUND);
-    // What is no id would be the list of all.
+    // Without a valid id, the upstream would list all resources.
     for path in ["/v1/files/", "/v1/files/%20", "/v1/files/;x", "/v1/files//x_2", "/v1/conversations/?limit=5"] {
         let list = Answer::of(bench.send(request("GET", path, &[], "")).await).await;
         assert_eq!(list.error()["code"], "unknown_url", "{path}");
     }
-    // It is a new one, which somebody has to pay for.
+    // A remix generates a new video, so it must name a model to charge.
     let remix = Answer::of(bench.send(request("POST", "/v1/videos/x_2/remix", &[], r#"{"prompt":"x"}"#)).await).await;
     assert_eq!(remix.error()["code"], "unknown_url");
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
@@ -102,7 +102,7 @@ async fn whatever_else_is_kept_is_found_where_it_is() {
 const NEW: [&str; 5] = ["/v1/files", "/v1/conversations", "/v1/uploads", "/v1/vector_stores", "/v1/containers"];
 
 #[tokio::test]
-async fn a_file_is_kept_by_the_only_account_there_is() {
+async fn new_resource_goes_to_the_only_account() {
     let base = format!("{}/v1", echo().await);
     let same = format!("  - {{ id: b, model: n, upstream: '{base}', {LIMITS} }}\n");
     let bench = Bench::with(Extra { upstream: Some(&base), more: &same, ..Extra::default() }).await;
@@ -110,13 +110,13 @@ async fn a_file_is_kept_by_the_only_account_there_is() {
         let made = Answer::of(bench.send(request("POST", path, &[], "{}")).await).await;
         assert!(made.status == StatusCode::OK && made.text.contains(path), "{}", made.text);
         let listed = Answer::of(bench.send(request("GET", path, &[], "")).await).await;
-        assert_eq!(listed.error()["code"], "unknown_url", "it would show what every caller has made");
+        assert_eq!(listed.error()["code"], "unknown_url", "a list would show other callers' resources");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
 
 #[tokio::test]
-async fn with_several_accounts_a_file_goes_to_that_of_the_model_it_is_for() {
+async fn new_resource_needs_a_model_if_there_are_several_accounts() {
     let base = format!("{}/v1", echo().await);
     let other = format!("  - {{ id: b, model: n, upstream: '{base}', api_key: another, {LIMITS} }}\n");
     let bench = Bench::with(Extra { upstream: Some(&base), more: &other, ..Extra::default() }).await;
@@ -135,7 +135,7 @@ async fn with_several_accounts_a_file_goes_to_that_of_the_model_it_is_for() {
 }
 
 #[tokio::test]
-async fn a_file_goes_to_the_api_that_its_caller_speaks() {
+async fn new_file_goes_to_the_account_of_the_callers_api() {
     let base = echo().await;
     let entry = |name: &str, base: &str| {
         format!(
@@ -151,7 +151,7 @@ async fn a_file_goes_to_the_api_that_its_caller_speaks() {
 }
 
 #[tokio::test]
-async fn batches_run_where_the_operator_allows_them() {
+async fn batches_require_proxy_uncharged() {
     let base = format!("{}/v1", echo().await);
     let [closed, open] =
         ["uncharged: false", "uncharged: true"].map(|proxy| Extra { upstream: Some(&base), proxy, ..Extra::default() });
@@ -174,7 +174,7 @@ async fn batches_run_where_the_operator_allows_them() {
 }
 
 #[tokio::test]
-async fn work_that_no_answer_tells_of_is_refused_unless_the_operator_allows_it() {
+async fn unmeterable_endpoints_require_proxy_uncharged() {
     let base = format!("{}/v1", echo().await);
     for (proxy, status) in [("", StatusCode::NOT_FOUND), ("uncharged: true", StatusCode::OK)] {
         let deployment = "default_max_tokens: 50";
@@ -193,7 +193,7 @@ async fn work_that_no_answer_tells_of_is_refused_unless_the_operator_allows_it()
     }
 }
 
-/// Returns LiteLLM's file with one model at these upstreams, each of which rests after one failure.
+/// Returns a proxy with one LiteLLM model at both upstreams, and `allowed_fails: 1`.
 async fn of_accounts(bases: [String; 2]) -> Bench {
     let entries = bases.map(|base| {
         format!("  - {{ model_name: m, litellm_params: {{ model: openai/m, api_base: '{base}/v1', api_key: k, rpm: 99 }} }}\n")
@@ -206,7 +206,7 @@ async fn of_accounts(bases: [String; 2]) -> Bench {
 }
 
 #[tokio::test]
-async fn a_request_that_goes_on_from_a_response_reaches_the_account_that_has_it() {
+async fn follow_up_request_reaches_the_account_with_its_resource() {
     for (status, refusal, goes_on) in [
         (400, "previous_response_not_found", r#""previous_response_id":"resp_1""#),
         (400, "invalid_encrypted_content", r#""include":["resp_1"]"#),
@@ -228,12 +228,12 @@ async fn a_request_that_goes_on_from_a_response_reaches_the_account_that_has_it(
         for _ in 0..6 {
             assert_eq!(ask(goes_on).await, "holder", "{refusal}");
         }
-        assert_ne!(ask(r#""n":1"#).await, ask(r#""n":1"#).await, "neither rests");
+        assert_ne!(ask(r#""n":1"#).await, ask(r#""n":1"#).await, "neither deployment is in cooldown");
     }
 }
 
 #[tokio::test]
-async fn a_conversation_is_begun_at_one_of_the_accounts_of_its_model() {
+async fn conversation_is_created_in_an_account_of_its_model() {
     let bench = of_accounts([echo().await, echo().await]).await;
     assert_eq!(
         bench.send(request("POST", "/v1/deployments/m/conversations", &[], "{}")).await.status(),
@@ -242,7 +242,7 @@ async fn a_conversation_is_begun_at_one_of_the_accounts_of_its_model() {
 }
 
 #[tokio::test]
-async fn what_other_upstreams_say_does_not_hide_the_holders_answer() {
+async fn errors_from_other_accounts_do_not_hide_the_owners_response() {
     let holder = async |uri: axum::http::Uri| match uri.query() {
         Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
         None => (StatusCode::OK, "kept"),

@@ -1,4 +1,4 @@
-//! TLS and HTTP/2, to the proxy and to upstreams, and files that are read again.
+//! TLS and HTTP/2, downstream and upstream, and reloading of certificate and API key files.
 
 use super::*;
 
@@ -29,7 +29,7 @@ use crate::server::downstream::listener;
 use crate::server::downstream::tls::{self, Tls};
 use crate::server::watched_files;
 
-/// A folder of this test's own, gone when it ends.
+/// A temporary directory that is deleted on drop.
 pub(super) struct Folder(PathBuf);
 
 impl Folder {
@@ -41,7 +41,8 @@ impl Folder {
         Self(path)
     }
 
-    /// Writes files into a folder and lets `name` lead there, as Kubernetes swaps secrets.
+    /// Writes files into a new subdirectory and atomically points the `now` symlink at it, as Kubernetes does for
+    /// secrets.
     fn swap(&self, folder: &str, files: &[(&str, &str)]) {
         let folder = self.0.join(folder);
         fs::create_dir(&folder).unwrap();
@@ -64,7 +65,7 @@ impl Drop for Folder {
     }
 }
 
-/// A certificate for `localhost` and its key, in PEM, and the certificate's bytes.
+/// Generates a certificate for `localhost`. Returns it and its key in PEM, and the certificate in DER.
 fn made() -> (String, String, CertificateDer<'static>) {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     (made.cert.pem(), made.signing_key.serialize_pem(), made.cert.der().clone())
@@ -76,7 +77,7 @@ fn config(proxy: &str) -> Result<Config, ConfigError> {
     parse(&format!("proxy: {{ {proxy} }}\n{deployments}"), "test.yaml", &|_| None, &Flags::default())
 }
 
-/// Returns a folder with a new certificate in `chain`, a configuration that shows it to callers, and its bytes.
+/// Returns a directory with a new certificate in `chain`, a configuration that serves it, and the certificate in DER.
 pub(super) fn certified() -> (Folder, Config, CertificateDer<'static>) {
     let folder = Folder::new();
     let (chain, key, certificate) = made();
@@ -111,7 +112,7 @@ impl Port {
         Self { at, certificate, files, stop, serving, folder }
     }
 
-    /// Connects as somebody who believes this certificate alone.
+    /// Connects as a client that trusts only this certificate.
     async fn connect(
         &self,
         certificate: &CertificateDer<'static>,
@@ -148,7 +149,7 @@ async fn whole(response: Response<hyper::body::Incoming>) -> (StatusCode, String
 }
 
 #[tokio::test]
-async fn both_versions_of_http_are_spoken_over_tls() {
+async fn http1_and_http2_work_over_tls() {
     let bench = Bench::new().await;
     let port = Port::new(bench.router.clone()).await;
     let ten = [("x-stub-completion-tokens", "10")];
@@ -160,7 +161,7 @@ async fn both_versions_of_http_are_spoken_over_tls() {
         async move { whole(send.send_request(asked(&body, &ten)).await.unwrap()).await }
     });
     let [first, second] = both;
-    // At once, over one connection.
+    // Concurrently, over one connection.
     let ((status, text), (streamed, events)) = tokio::join!(first, second);
     assert_eq!((status, streamed), (StatusCode::OK, StatusCode::OK));
     assert!(text.contains("\"usage\"") && events.ends_with("data: [DONE]\n\n"), "{text} {events}");
@@ -175,18 +176,18 @@ async fn both_versions_of_http_are_spoken_over_tls() {
 }
 
 #[tokio::test]
-async fn plain_http_at_a_port_with_tls_is_told_so() {
+async fn plain_http_on_a_tls_port_gets_a_400() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let port = Port::new(Router::new()).await;
     let mut io = TcpStream::connect(port.at).await.unwrap();
     io.write_all(b"GET /v1/models HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     let mut told = String::new();
     io.read_to_string(&mut told).await.unwrap();
-    assert!(told.starts_with("HTTP/1.1 400") && told.ends_with("use https, not http\n"), "{told}");
+    assert!(told.starts_with("HTTP/1.1 400") && told.ends_with("Use https, not http.\n"), "{told}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handshake_that_does_not_end_is_let_go() {
+async fn stalled_handshake_times_out() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let port = Port::new(Router::new()).await;
     for said in [&[][..], &[0x16, 3, 1]] {
@@ -197,12 +198,12 @@ async fn a_handshake_that_does_not_end_is_let_go() {
 }
 
 #[tokio::test]
-async fn http2_is_spoken_in_plain_to_clients_that_begin_so() {
+async fn cleartext_http2_works_with_prior_knowledge() {
     let bench = Bench::new().await;
     let (io, _stop) = bench.connect(1 << 16);
     let (mut send, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await.unwrap();
     tokio::spawn(connection);
-    // Trailers are nobody's headers.
+    // Trailers must not be treated as headers.
     let mut trailers = HeaderMap::new();
     trailers.insert("x-stub-fault", "500".parse().unwrap());
     let frames = [Frame::data(Bytes::from(streaming().to_string())), Frame::trailers(trailers)];
@@ -214,7 +215,7 @@ async fn http2_is_spoken_in_plain_to_clients_that_begin_so() {
 }
 
 #[tokio::test]
-async fn a_stream_that_its_caller_resets_is_settled_as_a_hang_up() {
+async fn stream_reset_is_settled_as_a_disconnect() {
     let bench = Bench::new().await;
     let (io, _stop) = bench.connect(1 << 16);
     let mut send = speak_http2(io).await;
@@ -227,12 +228,12 @@ async fn a_stream_that_its_caller_resets_is_settled_as_a_hang_up() {
         tokio::task::yield_now().await;
     }
     assert!((PROMPT..PROMPT + 30).contains(&bench.tokens()), "{}", bench.tokens());
-    // The connection goes on.
+    // The connection is still usable.
     assert_eq!(whole(send.send_request(asked(&hello(), &[])).await.unwrap()).await.0, StatusCode::OK);
 }
 
 #[tokio::test]
-async fn too_many_headers_are_told_so_on_http2() {
+async fn too_many_headers_get_a_431_on_http2() {
     let bench = Bench::with(Extra { proxy: "max_headers: 20", ..Extra::default() }).await;
     let (io, _stop) = bench.connect(1 << 16);
     let mut send = speak_http2(io).await;
@@ -243,7 +244,7 @@ async fn too_many_headers_are_told_so_on_http2() {
 }
 
 #[tokio::test]
-async fn who_is_refused_on_http2_while_it_sends_is_heard_out() {
+async fn rejected_http2_upload_is_drained() {
     let bench = Bench::with(Extra { proxy: "max_body: 1MiB", ..Extra::default() }).await;
     let large = Bytes::from(vec![b' '; 1_500_000]);
     let sent = Arc::new(std::sync::atomic::AtomicU32::new(0));
@@ -260,17 +261,17 @@ async fn who_is_refused_on_http2_while_it_sends_is_heard_out() {
     let request = Request::post("http://x/v1/chat/completions").body(body).unwrap();
     let (status, text) = whole(sender.send_request(request).await.unwrap()).await;
     assert!(status == StatusCode::PAYLOAD_TOO_LARGE && text.contains("request_too_large"), "{text}");
-    assert_eq!(sent.load(Ordering::Relaxed), all, "it was cut off while it sent");
+    assert_eq!(sent.load(Ordering::Relaxed), all, "the upload was cut off");
 }
 
 #[tokio::test]
-async fn a_new_certificate_is_for_new_connections_and_a_broken_one_for_none() {
+async fn reloaded_certificate_applies_to_new_connections_unless_invalid() {
     let bench = Bench::new().await;
     let port = Port::new(bench.router.clone()).await;
     let mut old = speak_http2(port.connect(&port.certificate, "h2").await.unwrap()).await;
     let (chain, key, certificate) = made();
     port.folder.swap("second", &[("chain", &chain), ("key", &key)]);
-    assert!(port.connect(&certificate, "h2").await.is_err(), "nobody has looked yet");
+    assert!(port.connect(&certificate, "h2").await.is_err(), "the files have not been reloaded yet");
     port.files.look();
     assert!(port.connect(&certificate, "h2").await.is_ok());
     assert!(port.connect(&port.certificate, "h2").await.is_err());
@@ -292,12 +293,12 @@ async fn a_new_certificate_is_for_new_connections_and_a_broken_one_for_none() {
 }
 
 #[tokio::test]
-async fn new_credentials_count_at_once_and_an_emptied_file_opens_nothing() {
+async fn api_keys_reload_and_an_empty_file_is_rejected() {
     let folder = Folder::new();
     folder.swap("0", &[("credentials", "one\n# two\n")]);
     let path = folder.path("credentials");
     let mut config = config(&format!("credentials_file: '{path}'")).unwrap();
-    // A master key of LiteLLM's stands in no file that is read again.
+    // A LiteLLM master key is not in the reloaded file, and must survive reloads.
     config.proxy.fixed_credentials = vec![crate::config::Secret::new("fixed")];
     let credentials = Arc::new(Credentials::new(&config.proxy.credentials));
     let files = watched_files::files(&config, None, &credentials, None, [None; 2], None);
@@ -321,12 +322,12 @@ async fn new_credentials_count_at_once_and_an_emptied_file_opens_nothing() {
 }
 
 #[tokio::test]
-async fn a_port_with_tls_drains_what_is_in_flight() {
+async fn tls_port_drains_requests_in_flight() {
     for protocol in ["h2", "http/1.1"] {
         let bench = Bench::new().await;
         let port = Port::new(bench.router.clone()).await;
         let io = port.connect(&port.certificate, protocol).await.unwrap();
-        // A connection in its handshake must not hold the pod up.
+        // A connection that is still in its handshake must not delay shutdown.
         let _silent = TcpStream::connect(port.at).await.unwrap();
         let slow = [("x-stub-completion-tokens", "10"), ("x-stub-body-ms", "300")];
         let request = asked(&streaming(), &slow);
@@ -347,7 +348,7 @@ async fn a_port_with_tls_drains_what_is_in_flight() {
 }
 
 #[tokio::test]
-async fn an_upstream_with_an_authority_of_its_own_is_spoken_to_in_http2() {
+async fn upstream_with_a_private_ca_is_reached_over_http2() {
     async fn versioned(request: Sent, next: Next) -> Response<Body> {
         let version = format!("{:?}", request.version());
         let mut response = next.run(request).await;
@@ -376,7 +377,7 @@ async fn an_upstream_with_an_authority_of_its_own_is_spoken_to_in_http2() {
 }
 
 #[test]
-fn a_wrong_certificate_key_or_authority_is_named() {
+fn invalid_tls_and_limit_settings_are_reported() {
     let folder = Folder::new();
     let (chain, key, _) = made();
     let (_, other, _) = made();
@@ -412,7 +413,7 @@ fn a_wrong_certificate_key_or_authority_is_named() {
 
 /// Envoy Gateway sets these variables, and mounts one certificate for both sides.
 #[tokio::test]
-async fn the_rate_limit_service_and_its_control_plane_show_certificates_to_one_another() {
+async fn rate_limit_service_and_control_plane_use_mutual_tls() {
     let folder = Folder::new();
     let (chain, key, _) = made();
     folder.swap("first", &[("tls.crt", &chain), ("tls.key", &key), ("ca.crt", &chain)]);
@@ -458,5 +459,5 @@ async fn the_rate_limit_service_and_its_control_plane_show_certificates_to_one_a
     assert_eq!(ask(towards(&xds, &state).unwrap()).await.unwrap(), 200);
     assert_eq!(states.summary(), None);
     let nobody = super::super::Xds { pair: None, ..xds };
-    assert!(ask(towards(&nobody, &state).unwrap()).await.is_err(), "who shows no certificate is let in");
+    assert!(ask(towards(&nobody, &state).unwrap()).await.is_err(), "a client without a certificate was accepted");
 }

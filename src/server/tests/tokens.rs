@@ -1,11 +1,11 @@
-//! Upstreams that are asked with tokens which end.
+//! Upstream authentication with expiring tokens and request signatures.
 
 use super::*;
 use crate::config::{AwsKeys, Secret};
 use axum::routing::post;
 use std::collections::BTreeMap;
 
-/// Answers with the credentials that came, and with what a signature is of.
+/// Starts an upstream that echoes the authentication headers and the signed parts of each request.
 async fn mirror() -> String {
     let credentials = |headers: HeaderMap, body: String| async move {
         let names = ["authorization", "api-key", "host", "x-amz-date"];
@@ -24,7 +24,7 @@ fn azure(base: &str, source: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_upstream_is_asked_with_what_the_command_says() {
+async fn token_command_output_is_sent_as_bearer() {
     let base = mirror().await;
     for command in ["{ command: [echo, t-1] }", r#"{ command: "printf '{\"accessToken\": \"t-1\"}'" }"#] {
         let bench = Bench::of(&azure(&base, command)).await;
@@ -34,8 +34,8 @@ async fn an_upstream_is_asked_with_what_the_command_says() {
 }
 
 #[tokio::test]
-async fn google_is_signed_in_to_with_a_service_accounts_key() {
-    // Google's answer to a signed wish for a token (RFC 7523).
+async fn google_service_account_key_is_exchanged_for_a_token() {
+    // A mock of Google's token endpoint for JWT bearer grants (RFC 7523).
     let grant = |form: String| async move {
         let is_signed = form.contains("grant-type%3Ajwt-bearer&assertion=ey");
         let token = if is_signed { "t-g" } else { "none" };
@@ -50,7 +50,7 @@ async fn google_is_signed_in_to_with_a_service_accounts_key() {
         let auth = json!({"google": {"credentials": account.to_string()}});
         json!({"deployments": [{"model": "m", "upstream": base, "auth": auth, "limits": limits}]}).to_string()
     };
-    // Made for this test, and known to nobody's account.
+    // This key was generated for the test and belongs to no account.
     let bench = Bench::of(&config(include_str!("service_account.pem"))).await;
     assert_eq!(bench.chat(hello(), &[]).await.json()["authorization"], "Bearer t-g");
     let bench = Bench::of(&config("no key")).await;
@@ -60,7 +60,7 @@ async fn google_is_signed_in_to_with_a_service_accounts_key() {
 }
 
 #[tokio::test]
-async fn bedrock_is_asked_with_a_signature_of_what_arrives() {
+async fn bedrock_signature_matches_the_received_request() {
     let base = mirror().await;
     let keys = "aws_access_key_id: id, aws_secret_access_key: secret, aws_region_name: eu-west-1";
     let params = format!("model: bedrock/openai.gpt, aws_bedrock_runtime_endpoint: '{base}', {keys}");
@@ -77,7 +77,7 @@ async fn bedrock_is_asked_with_a_signature_of_what_arrives() {
 }
 
 #[tokio::test]
-async fn without_a_token_nobody_is_asked_and_the_operator_is_told() {
+async fn token_failure_returns_502_and_is_reported() {
     let bench = Bench::of(&azure(&mirror().await, "{ command: ['false'] }")).await;
     assert_eq!(bench.chat(hello(), &[]).await.status, StatusCode::BAD_GATEWAY);
     let failing = bench.telemetry.failing().list();

@@ -1,4 +1,4 @@
-//! Requests that an upstream says over HTTP/2 it did not look at (RFC 9113, 8.7).
+//! Requests that an HTTP/2 upstream reports as not processed (RFC 9113, 8.7).
 
 use super::routing::more;
 use super::tls_and_credentials::{Folder, certified};
@@ -12,21 +12,21 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::server::downstream::tls::Tls;
 
-/// What HTTP/2 begins with, and its frames as they lie on the wire: length, type, flags, stream, payload.
+/// HTTP/2 wire constants. A frame consists of length, type, flags, stream id and payload.
 const PREFACE: usize = 24;
 const FRAME_HEAD: usize = 9;
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-/// Closes the connection in order: no stream above 0 was looked at.
+/// A GOAWAY frame with last stream id 0: a graceful close with no stream processed.
 const GOAWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Refuses the stream: REFUSED_STREAM is 7.
+/// Returns an `RST_STREAM` frame with the error code `REFUSED_STREAM` (7).
 fn refused_stream(stream: [u8; 4]) -> Vec<u8> {
     [&[0, 0, 4, 3, 0], &stream[..], &[0, 0, 0, 7]].concat()
 }
 
-/// An upstream that looks at no request.
+/// An HTTP/2 upstream that refuses every request without processing it.
 struct Unwilling {
     base: String,
     asked: Arc<AtomicUsize>,
@@ -43,7 +43,7 @@ impl Unwilling {
         let count = asked.clone();
         tokio::spawn(async move {
             while let Ok((io, _)) = listener.accept().await {
-                // It ends with an error when the proxy hangs up.
+                // The task ends with an error when the proxy disconnects.
                 tokio::spawn(refuse_all(io, tls.clone(), count.clone(), refuse));
             }
         });
@@ -83,7 +83,7 @@ async fn refuse_all(
 }
 
 #[tokio::test]
-async fn what_an_upstream_did_not_look_at_goes_to_the_next_and_costs_nothing() {
+async fn unprocessed_request_fails_over_without_charge() {
     for refuse in [refused_stream, |_| GOAWAY.to_vec()] {
         let unwilling = Unwilling::new(refuse).await;
         let bench = unwilling.bench(&more(&[""])).await;
@@ -91,14 +91,14 @@ async fn what_an_upstream_did_not_look_at_goes_to_the_next_and_costs_nothing() {
             let answer = bench.chat(hello(), &[]).await;
             assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
         }
-        // They take turns.
+        // Round robin sends half of the requests to this upstream first.
         assert_eq!(unwilling.asked(), 2);
         assert_eq!((bench.tokens(), bench.requests(), bench.requests_of("b")), (0, 0, 4));
     }
 }
 
 #[tokio::test]
-async fn who_is_alone_is_asked_once_more_and_then_the_caller_is_told() {
+async fn sole_deployment_is_retried_once_before_failing() {
     for refuse in [refused_stream, |_| GOAWAY.to_vec()] {
         let unwilling = Unwilling::new(refuse).await;
         let bench = unwilling.bench("").await;

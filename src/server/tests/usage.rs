@@ -1,11 +1,11 @@
-//! What is charged when an answer comes, whole and as a stream.
+//! Settlement of usage from streaming and non-streaming responses.
 
 use super::*;
 
 const THIRTY: (&str, &str) = ("x-stub-completion-tokens", "30");
 
 #[tokio::test]
-async fn an_answer_settles_what_it_used() {
+async fn response_is_settled_to_its_reported_usage() {
     let bench = Bench::new().await;
     let answer = bench.chat(hello(), &[THIRTY]).await;
     assert_eq!(answer.status, StatusCode::OK);
@@ -19,7 +19,7 @@ async fn an_answer_settles_what_it_used() {
 }
 
 #[tokio::test]
-async fn a_stream_settles_and_hides_what_its_caller_did_not_ask_for() {
+async fn stream_is_settled_and_unrequested_usage_is_hidden() {
     let bench = Bench::new().await;
     let answer = bench.chat(streaming(), &[THIRTY]).await;
     assert_eq!(answer.header("content-type"), Some("text/event-stream"));
@@ -29,7 +29,7 @@ async fn a_stream_settles_and_hides_what_its_caller_did_not_ask_for() {
 }
 
 #[tokio::test]
-async fn a_stream_shows_usage_to_a_caller_who_asked() {
+async fn stream_includes_usage_if_the_caller_requested_it() {
     let bench = Bench::new().await;
     let mut body = streaming();
     body["stream_options"] = json!({"include_usage": true});
@@ -39,7 +39,7 @@ async fn a_stream_shows_usage_to_a_caller_who_asked() {
 }
 
 #[tokio::test]
-async fn an_answer_without_usage_keeps_its_reservation() {
+async fn response_without_usage_keeps_its_reservation() {
     for body in [hello(), streaming()] {
         let bench = Bench::new().await;
         bench.chat(body, &[THIRTY, ("x-stub-fault", "no-usage")]).await;
@@ -48,18 +48,18 @@ async fn an_answer_without_usage_keeps_its_reservation() {
 }
 
 #[tokio::test]
-async fn an_answer_without_usage_is_counted_where_that_is_asked_for() {
+async fn response_without_usage_is_counted_with_unreported_counted() {
     for (mut body, role) in [(hello(), "assistant".len() as u64), (streaming(), "assistant".len() as u64)] {
         body["max_tokens"] = json!(500);
         let bench = Bench::with(Extra { deployment: "unreported: counted", ..Extra::default() }).await;
         bench.chat(body, &[THIRTY, ("x-stub-fault", "no-usage")]).await;
-        // Thirty words of five bytes: a bound, far below the reservation.
+        // Thirty words of five bytes give an upper bound that is far below the reservation.
         assert_eq!(bench.tokens(), PROMPT + 150 + role);
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_used_nothing_gives_the_tokens_back() {
+async fn zero_usage_refunds_all_tokens() {
     for body in [hello(), streaming()] {
         let bench = Bench::new().await;
         bench.chat(body, &[("x-stub-fault", "zero-usage")]).await;
@@ -78,7 +78,7 @@ async fn garbage_passes_and_keeps_its_reservation() {
 }
 
 #[tokio::test]
-async fn more_than_was_reserved_is_charged_too() {
+async fn usage_above_the_reservation_is_charged() {
     let bench = Bench::new().await;
     let used = [("x-stub-prompt-tokens", "300"), THIRTY];
     bench.chat(hello(), &used).await;
@@ -86,9 +86,9 @@ async fn more_than_was_reserved_is_charged_too() {
 }
 
 #[tokio::test]
-async fn a_caller_who_hangs_up_pays_for_what_was_streamed() {
+async fn disconnect_is_charged_the_output_streamed_so_far() {
     let bench = Bench::new().await;
-    // The end is an hour away: only what came before the hang-up can be charged.
+    // The stream takes ten minutes, so only the output sent before the disconnect can be charged.
     let slow = [THIRTY, ("x-stub-body-ms", "600000")];
     let response = bench.send(chat(streaming(), &slow)).await;
     let mut body = response.into_body();
@@ -101,7 +101,7 @@ async fn a_caller_who_hangs_up_pays_for_what_was_streamed() {
 }
 
 #[tokio::test]
-async fn a_second_deployment_takes_what_the_first_has_no_room_for() {
+async fn full_deployment_overflows_to_the_next() {
     let more = "  - { id: b, model: m, upstream: 'STUB/v1', reserve: bound, limits: [{ unit: tokens, amount: 1000, window: 60s }] }\n";
     let bench = Bench::with(Extra { more, ..Extra::default() }).await;
     let mut body = hello();
@@ -116,7 +116,7 @@ async fn a_second_deployment_takes_what_the_first_has_no_room_for() {
 }
 
 #[tokio::test]
-async fn the_models_are_those_of_the_config() {
+async fn model_list_matches_the_configuration() {
     let bench = Bench::new().await;
     let answer = Answer::of(bench.send(request("GET", "/v1/models", &[], "")).await).await;
     assert_eq!(answer.json()["data"][0]["id"], "m");
@@ -124,7 +124,7 @@ async fn the_models_are_those_of_the_config() {
 }
 
 #[tokio::test]
-async fn the_stub_counts_what_it_was_sent() {
+async fn stub_records_each_request() {
     let bench = Bench::new().await;
     bench.chat(hello(), &[THIRTY, ("x-stub-id", "one")]).await;
     let ledger = ledger(&bench.stub).await;
@@ -137,7 +137,7 @@ async fn the_stub_counts_what_it_was_sent() {
 }
 
 #[tokio::test]
-async fn tokens_count_with_their_weight_and_as_the_provider_counts() {
+async fn token_weights_and_provider_rules_apply() {
     let cached = [THIRTY, ("x-stub-prompt-tokens", "50"), ("x-stub-cached-tokens", "40")];
     for (weights, used) in [
         ("", 80),
@@ -147,7 +147,7 @@ async fn tokens_count_with_their_weight_and_as_the_provider_counts() {
         ("provider: groq", 10 + 30),
         ("provider: bedrock", 10 + 5 * 30),
         ("provider: bedrock, weights: { cached_input: 1, output: 1 }", 80),
-        // Its prompt by its text, and its cap.
+        // Azure charges an estimate from the prompt's text, plus `max_tokens`.
         ("provider: azure", 8 + 100),
     ] {
         for body in [hello(), streaming()] {

@@ -1,4 +1,4 @@
-//! Requests that find a limit full, and wait for answers that end.
+//! Requests that find a limit full and wait for refunds from requests in flight.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,7 +11,7 @@ fn capped(tokens: u64) -> Request<Body> {
     chat(body, &[("x-stub-completion-tokens", "10")])
 }
 
-/// A proxy whose limiter is driven, with 925 of its 1,000 tokens reserved for an answer that was not read yet.
+/// Returns a proxy with waiting enabled, and an unread response that holds 925 of its 1,000 tokens.
 async fn full(more: &str) -> (Bench, Response<Body>) {
     let bench = Bench::with(Extra { more, ..Extra::default() }).await;
     bench.limiter.with_ledger(|ledger, _| ledger.drive());
@@ -21,18 +21,18 @@ async fn full(more: &str) -> (Bench, Response<Body>) {
 }
 
 #[tokio::test]
-async fn a_request_waits_for_an_answer_that_gives_back_enough() {
+async fn request_waits_for_a_sufficient_refund() {
     let (bench, first) = full("").await;
-    // Asked in this order, so the second one waits before the first answer is read.
+    // `biased` polls in order, so the second request starts waiting before the first response is read.
     let (second, first) = tokio::join!(biased; bench.send(capped(100)), Answer::of(first));
     let second = Answer::of(second).await;
     assert_eq!([first.status, second.status], [StatusCode::OK; 2]);
     assert!(second.header("x-quotum-wait-ms").is_some(), "{:?}", second.headers);
-    assert_eq!(bench.tokens(), 2 * 20, "ten of each prompt and answer");
+    assert_eq!(bench.tokens(), 2 * 20, "each request uses 10 prompt and 10 output tokens");
 }
 
 #[tokio::test]
-async fn a_request_that_would_wait_in_vain_is_refused_at_once() {
+async fn request_that_refunds_cannot_satisfy_is_rejected_immediately() {
     let (bench, first) = full("").await;
     let refused = Answer::of(bench.send(capped(970)).await).await;
     assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS, "{}", refused.text);
@@ -40,7 +40,7 @@ async fn a_request_that_would_wait_in_vain_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn a_request_that_waited_is_not_sent_in_a_pause_that_began_meanwhile() {
+async fn waiting_request_is_not_sent_if_a_pause_starts() {
     let (bench, first) = full("").await;
     let pauses = async {
         bench.limiter.handle("a").unwrap().pause(Still.now().plus(std::time::Duration::from_secs(10)));
@@ -52,7 +52,7 @@ async fn a_request_that_waited_is_not_sent_in_a_pause_that_began_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_request_that_only_counts_tokens_passes_those_that_wait() {
+async fn token_counting_bypasses_the_wait_queue() {
     let (bench, first) = full("").await;
     let counts = async {
         assert!(bench.limiter.handle("a").unwrap().try_acquire(Claim::NOTHING).is_ok());
@@ -63,7 +63,7 @@ async fn a_request_that_only_counts_tokens_passes_those_that_wait() {
 }
 
 #[tokio::test]
-async fn a_request_waits_only_where_no_other_deployment_takes_it() {
+async fn request_waits_only_if_no_other_deployment_admits_it() {
     let other =
         "  - { id: b, model: m, order: 2, upstream: 'STUB/v1', limits: [{ unit: tokens, amount: 1000, window: 60s }] }";
     let (bench, _first) = full(other).await;
@@ -73,7 +73,7 @@ async fn a_request_waits_only_where_no_other_deployment_takes_it() {
 }
 
 #[tokio::test]
-async fn a_request_waits_at_whichever_full_deployment_will_have_room() {
+async fn request_waits_at_the_deployment_that_will_have_capacity() {
     let other = "  - { id: b, model: m, upstream: 'STUB/v1', reserve: bound, limits: [{ unit: tokens, amount: 1000, window: 60s }] }";
     for used_up in ["a", "b"] {
         let bench = Bench::with(Extra { more: other, ..Extra::default() }).await;
@@ -94,9 +94,10 @@ impl Clock for Hand {
     }
 }
 
-/// By the default a minute's first moments must fit into the minute before, which is used up here.
+/// By default, a request in the first moments of a minute must also fit in the previous minute, which is exhausted
+/// here.
 #[test]
-fn a_clock_that_is_never_ahead_lets_a_window_begin_at_its_start() {
+fn small_clock_ahead_makes_a_new_window_usable_earlier() {
     let text = "deployments: [{ id: a, model: m, upstream: 'http://127.0.0.1:1', limits: [{ unit: tokens, amount: 100, window: 60s }] }]";
     for (variable, fits) in [(None, false), (Some("0s"), true), (Some("10ms"), true), (Some("20ms"), false)] {
         let env = |name: &str| (name == "QUOTUM_CLOCK_AHEAD").then(|| variable.map(str::to_owned)).flatten();
@@ -111,7 +112,7 @@ fn a_clock_that_is_never_ahead_lets_a_window_begin_at_its_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_without_peers_counts_what_went_over_although_no_request_comes() {
+async fn idle_standalone_pod_still_counts_uncovered_usage() {
     let clock = Hand::default();
     let limits = Limiter::builder().deployment("a", [crate::Quota::tokens(100).per_minute()]);
     let limiter = limits.clock(clock.clone()).build().unwrap();

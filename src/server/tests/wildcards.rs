@@ -1,4 +1,4 @@
-//! LiteLLM's wildcards: models that are served by the pattern of their names.
+//! LiteLLM wildcards: models that are matched by a name pattern.
 
 use super::*;
 
@@ -11,7 +11,7 @@ model_list:
 router_settings: { fallbacks: [{ sick: ['openai/spare'] }], model_group_alias: { mine: 'openai/yours' } }
 ";
 
-/// Asks for a model and returns the one that the upstream was asked for.
+/// Requests a model, and returns the status and the model name that the upstream received.
 async fn asked(bench: &Bench, model: &str) -> (u16, Option<String>) {
     let body = json!({"model": model, "messages": [{"role": "user", "content": "x"}], "max_tokens": 5});
     let answer = bench.chat(body, &[]).await;
@@ -43,7 +43,7 @@ async fn a_name_is_served_by_the_most_specific_pattern() {
 async fn all_models_of_a_pattern_share_its_limit() {
     let bench = Bench::of(FILE).await;
     let mut statuses = Vec::new();
-    // One by its alias, which is another name and no other limit.
+    // `mine` is an alias, so it shares the same limit.
     for model in ["openai/a", "openai/b", "o1", "mine", "openai/c", "openai/d", "openai/a"] {
         statuses.push(asked(&bench, model).await.0);
     }
