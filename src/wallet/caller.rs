@@ -1,41 +1,42 @@
-//! The till: what one caller's kept handles may spend of its limit, and in which window.
+//! The caller wallet: the balance that one caller's handles can spend without a lock, and the window it belongs to.
 //!
-//! The invariant it keeps: an operation for another window than the one that it was filled for changes nothing. A caller that
-//! stops coming has nobody to close its till, and a wallet's generation repeats after 12 days; so the window's start
-//! stands beside it.
+//! Invariant: an operation for a different window than the one it was filled for changes nothing. Nothing closes the
+//! wallet of a caller that goes idle, and a wallet's generation repeats after 12 days, so the window's start is stored
+//! as well.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::word::Wallet;
 use crate::quota::{Timestamp, Window};
 
-/// See the [file's docs](self).
+/// The lock-free balance of one caller in one window.
 #[derive(Debug)]
 pub(crate) struct Till {
     start: AtomicU64,
     end: AtomicU64,
-    /// Other replicas ask for what is given back here: that is for who holds the account's lock.
+    /// Set when other replicas need this caller's refunds. Refunds then go through the account's lock.
     is_asked_for: AtomicBool,
     wallet: Wallet,
 }
 
 impl Till {
-    /// Returns an empty one.
+    /// Creates an empty wallet that belongs to no window.
     pub(crate) fn new() -> Self {
         let start = AtomicU64::new(Timestamp::NEVER.unix_ms());
         Self { start, end: AtomicU64::new(0), is_asked_for: AtomicBool::new(false), wallet: Wallet::open(0, 0) }
     }
 
-    /// Takes an amount of the window that starts then, and says whether it was there.
+    /// Takes an amount from the window that begins at `start`. Returns whether the balance covered it.
     #[inline]
     pub(crate) fn take(&self, start: Timestamp, amount: u64) -> bool {
         self.is_for(start) && self.wallet.take(generation(start), amount).is_ok()
     }
 
-    /// Takes an amount of the window that runs now, if the till was filled for that one, and returns its start.
+    /// Takes an amount if the wallet belongs to the current window and covers it. Returns the window's start on
+    /// success.
     #[inline]
     pub(crate) fn take_now(&self, now: Timestamp, amount: u64) -> Option<Timestamp> {
-        // The end is written last and read first, so that no earlier start is seen with it.
+        // `end` is written last and read first, so a new `end` is never paired with an old `start`.
         let end = self.end.load(Ordering::Acquire);
         let start = self.start.load(Ordering::Relaxed);
         let is_running = (start..end).contains(&now.unix_ms());
@@ -43,8 +44,8 @@ impl Till {
         (is_running && self.wallet.take(generation(start), amount).is_ok()).then_some(start)
     }
 
-    /// Puts back what was taken in that window and not used. Says `false`, and changes nothing, if the till is closed or
-    /// others ask for it.
+    /// Refunds an amount that was taken in the window that begins at `start`. Returns `false`, and changes nothing, if
+    /// the wallet is closed or other replicas need the refunds.
     #[inline]
     pub(crate) fn put(&self, start: Timestamp, amount: u64) -> bool {
         self.is_for(start)
@@ -52,13 +53,13 @@ impl Till {
             && self.wallet.put(generation(start), amount).is_some()
     }
 
-    /// Returns what there is of that window.
+    /// Returns the balance for the window that begins at `start`, or 0 if the wallet belongs to another.
     pub(crate) fn peek(&self, start: Timestamp) -> u64 {
         let balance = if self.is_for(start) { self.wallet.peek(generation(start)) } else { None };
         balance.map_or(0, i64::unsigned_abs)
     }
 
-    /// Fills it for that window. Only for the holder of the account's lock, as is [`Till::empty`].
+    /// Opens the wallet for a window with this balance. The account's lock must be held, as for [`Till::empty`].
     pub(crate) fn fill(&self, window: Window, balance: u64, is_asked_for: bool) {
         let start = window.start();
         self.start.store(start.unix_ms(), Ordering::Relaxed);
@@ -67,7 +68,8 @@ impl Till {
         self.wallet.reopen(generation(start), balance);
     }
 
-    /// Returns what there is of that window, and leaves the till closed.
+    /// Closes the wallet and returns its balance, if it belongs to the window that begins at `start`. Otherwise returns
+    /// 0.
     pub(crate) fn empty(&self, start: Timestamp) -> u64 {
         let left = if self.is_for(start) { self.wallet.close(generation(start)) } else { None };
         left.map_or(0, i64::unsigned_abs)
@@ -79,7 +81,8 @@ impl Till {
     }
 }
 
-/// Returns what tells two windows apart that follow one another: callers' are at least a second long.
+/// Returns the wallet generation for a window. Per-caller windows last at least a second, so consecutive windows get
+/// different values.
 #[inline]
 const fn generation(start: Timestamp) -> u64 {
     start.unix_ms() / 1_000
@@ -94,7 +97,7 @@ mod tests {
     const MINUTE: Window = WindowLength::MINUTE.window_at(WINDOW);
 
     #[test]
-    fn a_till_serves_its_own_window_alone() {
+    fn operations_for_another_window_change_nothing() {
         let till = Till::new();
         assert!(!till.take(Timestamp::ZERO, 0) && !till.take(Timestamp::NEVER, 1));
         till.fill(MINUTE, 10, false);
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_till_serves_while_its_window_runs() {
+    fn take_now_succeeds_only_during_the_window() {
         let till = Till::new();
         let at = |ms: u64| till.take_now(Timestamp::from_unix_ms(ms), 1);
         assert_eq!([0, 60_000, u64::MAX].map(at), [None; 3]);
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_till_that_is_empty_or_asked_for_takes_nothing_back() {
+    fn refund_is_rejected_when_closed_or_wanted_by_peers() {
         let till = Till::new();
         till.fill(MINUTE, 10, true);
         assert!(till.take(WINDOW, 4) && !till.put(WINDOW, 1));
@@ -128,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_between_handles_and_who_empties_it() {
+    fn concurrent_take_and_empty_lose_nothing() {
         let till = Till::new();
         till.fill(MINUTE, 100_000, false);
         let (mut left, mut taken) = (0, 0);

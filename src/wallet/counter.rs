@@ -1,7 +1,7 @@
-//! Which windows a request is charged to, and the wallets of one quota as a handle keeps them.
+//! A handle's view of one quota's wallets, and the choice of windows that a request is charged to.
 //!
-//! A reservation is charged to the window it falls into and, close to a border between two windows, to the one
-//! beyond as well: by the upstream's clock the request may arrive in either.
+//! A reservation is charged to the window that contains it. Near a window boundary it is also charged to the adjacent
+//! window, because by the upstream's clock the request may arrive in either.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -10,38 +10,38 @@ use std::time::Duration;
 use super::ring::WalletRing;
 use crate::quota::{Grid, Key, KeyNo, Slices, Timestamp, Unit, Window};
 
-/// How far from the instant of its reservation a request may arrive, by the upstream's clock. Each is at most a quarter of
-/// a window, so a request is never charged to more than two.
+/// The boundary guard: how much earlier or later than its reservation a request may arrive by the upstream's clock.
+/// Each side is at most a quarter of a window, so a request is never charged to more than two windows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edge {
-    /// How much earlier: this replica's clock is ahead.
+    /// How much earlier it may arrive, because this replica's clock is ahead.
     pub(crate) early_ms: u64,
-    /// How much later: this replica's clock is behind, or the request was on its way.
+    /// How much later it may arrive, because this replica's clock is behind or because of transit time.
     pub(crate) late_ms: u64,
 }
 
 impl Edge {
-    /// Returns the edge that reaches as far as both.
+    /// Returns the smallest guard that covers both `self` and `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self { early_ms: self.early_ms.max(other.early_ms), late_ms: self.late_ms.max(other.late_ms) }
     }
 }
 
-/// What a handle keeps of one quota. A hit reads the first four fields only, and they share a cache line.
+/// A handle's view of one quota. The fast path reads only the first four fields, which share a cache line.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Counter {
     pub(crate) ring: Arc<WalletRing>,
     /// The length of a window; `None` for days, whose length varies.
     length_ms: Option<NonZeroU64>,
-    /// All ones in the lower half for a bucket, which has no border to guard, and 0 otherwise. It is added to what is left
-    /// of a window, and takes away from an edge.
+    /// `u32::MAX` for a token bucket, which needs no boundary guard, and 0 otherwise. It disables the guard without a
+    /// branch: it is added to the time left in a window, and masks out the guard's early side.
     unguarded_ms: u64,
     pub(crate) unit: Unit,
     /// The quota's number in the ledger.
     pub(crate) number: KeyNo,
     pub(crate) key: Key,
-    /// When requests began to be checked against this quota and those listed with it.
+    /// When the limit's current set of quotas, including this one, took effect.
     pub(crate) listed_at: Timestamp,
 }
 
@@ -56,8 +56,8 @@ impl Counter {
         Self { ring, length_ms, unguarded_ms: unguarded_ms(&slices), unit: key.quota.unit(), number, key, listed_at }
     }
 
-    /// Returns the number of the window that a request may arrive in if it does so `early_ms` before `unix_ms`, and how
-    /// many milliseconds of it are left from then on: at least one, and in a bucket more than any edge.
+    /// Returns the number of the window that contains the time `early_ms` before `unix_ms`, and the milliseconds left
+    /// in it from that time. The latter is at least 1, and for a token bucket exceeds any boundary guard.
     #[inline(always)]
     pub(crate) fn place_at(&self, unix_ms: u64, early_ms: u64) -> (u64, u64) {
         let unix_ms = unix_ms.saturating_sub(early_ms & !self.unguarded_ms);
@@ -72,8 +72,8 @@ impl Counter {
         (day.number(), day.end().unix_ms() - unix_ms)
     }
 
-    /// Returns the numbers of the windows that a reservation at `at` is charged to: the one it falls into and, within the
-    /// edge of a border, the one beyond. A window counts only if this quota is in force there.
+    /// Returns the numbers of the windows that a reservation at `at` is charged to: the one that contains it and,
+    /// within the boundary guard, the adjacent one. Windows in which this quota is not in force are skipped.
     #[inline]
     pub(crate) fn windows(&self, at: Timestamp, edge: Edge) -> impl Iterator<Item = u64> + Clone + use<> {
         let edge = if self.unguarded_ms == 0 { edge } else { Edge::default() };
@@ -94,9 +94,9 @@ pub(crate) fn windows(
     both(arrivals(ring, at, edge).map(|(earliest, latest)| [earliest, latest].map(|at| slices.grid.window_at(at))))
 }
 
-/// Returns when a request that reserves at `at` arrives at the earliest and at the latest, as far as the quota of these
-/// wallets is in force; `None` if it never is. What the hot path takes, what the ledger takes and what a permit settles all
-/// follow from here.
+/// Returns the earliest and the latest arrival time of a request that reserves at `at`, restricted to the period in
+/// which the quota is in force. `None` if it is in force at neither. The fast path, the ledger and settlement all
+/// derive their windows from this.
 #[inline]
 fn arrivals(ring: &WalletRing, at: Timestamp, edge: Edge) -> Option<(Timestamp, Timestamp)> {
     let in_force = |at| Some(at).filter(|at| ring.is_in_force(*at));
@@ -106,14 +106,14 @@ fn arrivals(ring: &WalletRing, at: Timestamp, edge: Edge) -> Option<(Timestamp, 
     Some((earliest.or(now).unwrap_or(latest), latest))
 }
 
-/// Returns the first and the last window, once if they are the same. None lies between them.
+/// Yields both windows, or just one if they are equal.
 fn both<W: PartialEq + Clone>(windows: Option<[W; 2]>) -> impl Iterator<Item = W> + Clone {
     let [first, last] = windows.map_or([None, None], |windows| windows.map(Some));
     let last = last.filter(|last| first.as_ref() != Some(last));
     first.into_iter().chain(last)
 }
 
-/// See [`Counter`].
+/// Computes the `unguarded_ms` field of a [`Counter`].
 fn unguarded_ms(slices: &Slices) -> u64 {
     if slices.guarded { 0 } else { u64::from(u32::MAX) }
 }
@@ -144,13 +144,13 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 4_000, ..ProptestConfig::default() })]
 
-        /// What the hot path takes, the ledger takes and a permit settles are the same windows;
-        /// and they are those that an edge reaches, by a look at both of its ends.
+        /// The fast path, the ledger and settlement all choose the same windows: those that contain either end of the
+        /// boundary guard.
         #[test]
-        fn everybody_charges_a_reservation_to_the_same_windows(
+        fn all_paths_charge_the_same_windows(
             quota in quotas(),
             near_ms in 1_700_000_000_000u64..1_800_000_000_000,
-            // Around a border, or anywhere.
+            // Near a window boundary, or anywhere.
             off_ms in prop_oneof![-3_000i64..3_000, Just(0), Just(-1), any::<i32>().prop_map(i64::from)],
             edges in [prop_oneof![Just(0u64), Just(1_000), 0u64..=1_000], prop_oneof![Just(0u64), Just(1_000), 0u64..=1_000]],
             (from, until) in (-2i64..3, -2i64..4),
@@ -160,7 +160,7 @@ mod tests {
             let at = Timestamp::from_unix_ms(window.start().unix_ms().saturating_add_signed(off_ms));
             let [early_ms, late_ms] = edges.map(|part| quota.lead().as_millis() as u64 * part / 1_000);
             let edge = Edge { early_ms, late_ms };
-            // In force from or until a start near by, or always.
+            // The quota starts and ends at nearby window boundaries, or is always in force.
             let start = |ahead: i64| {
                 let ms = slices.length().as_millis() as i64 * ahead;
                 slices.grid.window_at(Timestamp::from_unix_ms(window.start().unix_ms().saturating_add_signed(ms))).start()
@@ -176,7 +176,7 @@ mod tests {
                 true => [at.minus(Duration::from_millis(early_ms)), at, at.plus(Duration::from_millis(late_ms))],
                 false => [at; 3],
             };
-            // A quota that is not in force at `at` is not charged for what was before.
+            // A quota that is not in force at `at` is not charged for an earlier arrival time.
             let first = usize::from(!ring.is_in_force(at));
             let mut expected: Vec<Window> = around[first..]
                 .iter()
@@ -184,7 +184,7 @@ mod tests {
                 .map(|at| slices.grid.window_at(*at))
                 .collect();
             expected.dedup();
-            // A hit charges one window, and only where that is all.
+            // The fast path charges a single window, and applies only if no other window is affected.
             let (number, left_ms) = counter.place_at(at.unix_ms(), early_ms);
             if left_ms > early_ms + late_ms && ring.is_in_force(at) {
                 prop_assert_eq!(&numbers, &[number]);

@@ -1,29 +1,29 @@
-//! A crowd: the callers of one class, and which of them ask for far more than the others.
+//! Detection of heavy hitters: callers that request far more than the others in their class.
 //!
-//! Nobody is remembered by name. What a caller asks for is added to one place in each of two rows, by two hashes of its name,
-//! and who is heavy has two heavy places. Hashes are salted by the hour, so nobody is taken for a heavy caller for long.
+//! Uses a count-min sketch of 2 x 64 counters, so no caller names are stored. A caller is heavy if both its counters
+//! are. The hashes are salted with the hour, so a collision does not misclassify a caller for long.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::quota::{StableHash, Timestamp};
 
-/// The places of a row: one bit of a word for each.
+/// The number of counters per row, so that a `u64` has one bit for each.
 const PLACES: usize = 64;
 
-/// A heavy place has at least this part of all that was asked for, and so many times the mean of the others.
+/// A counter is heavy only if it exceeds 1/16 of the total demand and 8 times the mean of the other nonzero counters.
 const LEAST_PART: u64 = 16;
 const TIMES_OTHERS: u64 = 8;
 
 const SALTED_FOR_MS: u64 = 3_600_000;
 
-/// See the [file's docs](self).
+/// A count-min sketch that detects the heavy hitters among the callers of one class.
 #[derive(Debug)]
 pub(crate) struct Crowd([Row; 2]);
 
 #[derive(Debug)]
 struct Row {
     asked: [AtomicU64; PLACES],
-    /// The places that were heavy in the last window.
+    /// Bit set of the counters that were heavy in the previous window.
     heavy: AtomicU64,
 }
 
@@ -32,7 +32,7 @@ impl Crowd {
         Self([(); 2].map(|()| Row { asked: std::array::from_fn(|_| AtomicU64::new(0)), heavy: AtomicU64::new(0) }))
     }
 
-    /// Notes what a caller asks for. Returns whether it asked for far more than the others in the last window.
+    /// Adds `amount` to a caller's demand. Returns whether the caller was a heavy hitter in the previous window.
     pub(crate) fn ask(&self, caller: &[u8], amount: u64, now: Timestamp) -> bool {
         let mut hash = StableHash::new();
         hash.write_u64(now.unix_ms() / SALTED_FOR_MS);
@@ -45,7 +45,8 @@ impl Crowd {
         })
     }
 
-    /// Finds the heavy places of a window that is over. `used` of `asked` units of the class were served in it.
+    /// Ends a window: marks its heavy counters and resets all counts. The class requested `asked` units in it and was
+    /// served `used`.
     pub(crate) fn judge(&self, used: u64, asked: u64) {
         for row in &self.0 {
             let counts: Vec<u64> = row.asked.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect();
@@ -54,12 +55,12 @@ impl Crowd {
     }
 }
 
-/// Returns the heavy places of a row as a set of bits.
+/// Returns the heavy counters of a row as a bit set.
 fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
     let all: u64 = counts.iter().sum();
     let others = counts.iter().filter(|count| **count > 0).count().saturating_sub(1) as u64;
     if used >= asked || others == 0 {
-        return 0; // All were served, or there is one caller.
+        return 0; // All demand was served, or there is only one caller.
     }
     let served = (u128::from(all) * u128::from(used) / u128::from(asked)) as u64;
     let level = level(counts, served);
@@ -71,7 +72,7 @@ fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
     heavy.fold(0, |bits, (place, _)| bits | 1 << place)
 }
 
-/// Returns the level up to which everybody can be filled with so much.
+/// Returns the max-min fair share: the cap per counter at which `amount` is used up (water-filling).
 fn level(counts: &[u64], amount: u64) -> u64 {
     let mut counts = counts.to_vec();
     counts.sort_unstable();
@@ -93,7 +94,8 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::from_unix_ms(7);
 
-    /// Returns who is heavy of callers that ask for this, after a window in which half of it was served.
+    /// Returns the indices of the heavy hitters among callers with these demands, after a window in which half of the
+    /// demand was served.
     fn heavy(asks: &[u64]) -> Vec<usize> {
         let crowd = Crowd::new();
         for (caller, asks) in asks.iter().enumerate() {
@@ -105,16 +107,16 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_far_more_than_the_others_is_heavy() {
+    fn caller_with_outsized_demand_is_heavy() {
         let mut asks = vec![10; 40];
         asks[7] = 5_000;
         assert_eq!(heavy(&asks), [7]);
         assert_eq!(heavy(&[10; 40]), Vec::<usize>::new(), "equal callers are never heavy");
-        assert_eq!(heavy(&[5_000]), Vec::<usize>::new(), "nor is one alone");
+        assert_eq!(heavy(&[5_000]), Vec::<usize>::new(), "a lone caller is never heavy");
     }
 
     #[test]
-    fn nobody_is_heavy_where_all_were_served() {
+    fn no_caller_is_heavy_if_all_demand_was_served() {
         let crowd = Crowd::new();
         crowd.ask(b"a", 5_000, NOW);
         crowd.ask(b"b", 1, NOW);
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_fills_everybody_as_far_as_it_goes() {
+    fn level_is_the_max_min_fair_share() {
         assert_eq!(level(&[10, 20, 100], 60), 30);
         assert_eq!(level(&[10, 20, 100], 15), 5);
         assert_eq!(level(&[10, 20, 100], 500), 100);

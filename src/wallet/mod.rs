@@ -1,9 +1,8 @@
-//! What a hit touches, and nothing else.
+//! Lock-free counters for the admission fast path.
 //!
-//! A request that this replica's own rights cover is decided here, by one compare-and-swap for each
-//! quota, without a lock and without an allocation. The way of a hit is
-//! [`Handle::take`](crate::Handle) in `src/limiter/handle.rs`, and this room; that of a caller's begins in
-//! `src/limiter/callers/reserve.rs`.
+//! A request that this replica's own rights cover is admitted here, with one compare-and-swap per quota and no lock or
+//! allocation. The fast path starts at [`Handle::take`](crate::Handle) in `src/limiter/handle.rs` for deployment
+//! limits, and in `src/limiter/callers/reserve.rs` for per-caller limits.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

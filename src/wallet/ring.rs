@@ -1,45 +1,45 @@
-//! The wallets of one quota, one for each window that can still be charged.
+//! A ring buffer of wallets for one quota, with one wallet for each window that can still be charged.
 //!
-//! The window with number n uses place n modulo [`RING`]. The ledger opens and closes windows under its lock.
-//! Handles and permits take, refund and charge without one.
+//! Window number n uses slot n modulo [`RING`]. The ledger opens and closes windows under its lock. Handles and permits
+//! take, refund and charge without a lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::word::{After, Miss, Wallet};
 use crate::quota::Timestamp;
 
-/// How many windows of one quota have a wallet at the same time: the running one, the next one, and those that
-/// have ended and settlements may still reach (twelve slices of a sliding window, two windows of most others).
+/// The number of windows of one quota that can have a wallet at the same time: the current one, the next one, and ended
+/// ones that can still be settled (twelve slices of a sliding window, two windows for most other kinds).
 pub(crate) const RING: usize = 16;
 
-/// The wallets of one quota, shared between the hot path and the ledger.
+/// The wallets of one quota, shared between the fast path and the ledger.
 ///
-/// It holds only fields that a hit writes. A field that a hit only reads would be fetched again after every write
-/// of another thread to the same cache line.
+/// Read-only data of the fast path is kept elsewhere to avoid false sharing. Here it would be fetched again after every
+/// write by another thread to the same cache line.
 #[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct WalletRing {
     purses: [Purse; RING],
-    /// The units of requests that were refused since the last tick. They are a part of the demand.
+    /// The total units of the requests rejected since the last tick. They count towards demand.
     pub(crate) refused: AtomicU64,
-    /// Requests in `[from, until)`, in unix ms, are checked against this quota. A hit does not look at it, because
-    /// windows outside are not open, and one that ends early carries the parked bit.
+    /// Requests in `[from, until)`, in unix ms, are checked against this quota. The fast path need not read these:
+    /// windows outside the range are not open, and a window that ends early has the queued bit set.
     from: AtomicU64,
     until: AtomicU64,
 }
 
-/// What is counted of one window.
+/// The counters of one window.
 #[derive(Debug)]
 struct Purse {
     spendable: Wallet,
-    /// All that was ever refunded. What was ever reserved follows from it: rights - spendable + refunded. So a hit
-    /// writes one word only.
+    /// The cumulative amount refunded. The cumulative amount reserved is derived as rights - spendable + refunded, so
+    /// the fast path writes only one word.
     refunded: Wallet,
 }
 
 impl WalletRing {
     pub(crate) fn new(from: Timestamp) -> Self {
-        // No window in this place has that generation, so the wallet is closed.
+        // Start each wallet closed, by giving it a generation that no window in its slot can have.
         Self {
             purses: std::array::from_fn(|place| Purse {
                 spendable: Wallet::open(place as u64 + 1, 0),
@@ -61,20 +61,20 @@ impl WalletRing {
         Timestamp::from_unix_ms(self.until.load(Ordering::Relaxed))
     }
 
-    /// Sets when requests stop being checked against this quota. Neither the old nor the new instant may lie within
-    /// reach of a reservation that was already made, because a permit finds by it what it was charged.
+    /// Sets when requests stop being checked against this quota. Both the old and the new time must be beyond the reach
+    /// of existing reservations, because a permit uses this time to work out which windows it was charged to.
     pub(crate) fn end_at(&self, until: Timestamp) {
         self.until.store(until.unix_ms(), Ordering::Relaxed);
     }
 
-    /// Says whether requests at this instant are checked against this quota.
+    /// Returns whether requests at this instant are checked against this quota.
     #[inline]
     pub(crate) fn is_in_force(&self, at: Timestamp) -> bool {
         self.from() <= at && at < self.until()
     }
 
-    /// Takes an amount and says whether it was there. A claim of nothing fits as long as nothing is owed, because the
-    /// request may use some of the unit all the same and is then charged for it.
+    /// Takes an amount, and returns whether the balance covered it. An amount of zero succeeds only without debt,
+    /// because the request may still use some of this unit and be charged for it later.
     #[inline(always)]
     pub(crate) fn reserve(&self, number: u64, amount: u64) -> bool {
         match amount {
@@ -92,12 +92,12 @@ impl WalletRing {
         self.purse(number).spendable.take_past_parked(number, amount)
     }
 
-    /// Gives back a reservation or a part of it. `None` if its window has closed.
+    /// Refunds all or part of a reservation. Returns `None` if its window has closed.
     #[inline]
     pub(crate) fn refund(&self, number: u64, amount: u64) -> Option<After> {
         let purse = self.purse(number);
-        // In this order a reader in between sees too little reserved, which the next row corrects, and never too
-        // much.
+        // Update the balance first. A concurrent reader then computes too little as reserved, which the next published
+        // row corrects, and never too much.
         let after = purse.spendable.put(number, amount)?;
         purse.refunded.put(number, amount);
         Some(after)

@@ -1,8 +1,9 @@
-//! All wallets of one quota, as the ledger sees them: a ring of them for each class of callers, and mostly one ring.
+//! All wallets of one quota, as the ledger sees them: one ring of wallets per class of callers. Most quotas have a
+//! single ring.
 //!
-//! Callers take from the wallets of their class alone, so a hit costs the same with classes and without. The ledger moves
-//! rights between classes under its lock, and everything else that it does concerns all of them together: so only sums
-//! matter to the proof, and a unit in the wrong wallet is a miss that the ledger mends.
+//! Callers take only from the wallets of their own class, so classes add no cost to the fast path. The ledger moves
+//! rights between classes under its lock, and otherwise treats all classes as one balance. So only the sum matters for
+//! enforcing the limit. Rights in the wrong class's wallet merely send a request to the slow path, which moves them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,29 +12,29 @@ use super::ring::{RING, WalletRing};
 use super::word::Miss;
 use crate::quota::{ClassNo, Timestamp};
 
-/// See the [file's docs](self).
+/// The wallets of one quota, for all classes of callers.
 #[derive(Debug)]
 pub(crate) struct Wallets {
-    /// Those of callers that name no class. New rights come here first.
+    /// The wallets of the default class. New rights are credited here first.
     common: Arc<WalletRing>,
-    /// Those of the other classes, from number 1 on.
+    /// The wallets of the other classes, starting with class number 1.
     classes: Vec<ClassWallets>,
 }
 
 #[derive(Debug)]
 struct ClassWallets {
     ring: Arc<WalletRing>,
-    /// What was moved into each wallet, less what was moved out of it. What is missing there was used.
+    /// The net amount moved into each wallet from other classes. This minus the balance is the class's usage.
     moved: [AtomicI64; RING],
 }
 
 impl Wallets {
-    /// Returns the wallets of a quota that requests are checked against from then on, without classes.
+    /// Creates the wallets of a quota that is in force from `from` on, with only the default class.
     pub(crate) fn new(from: Timestamp) -> Self {
         Self { common: Arc::new(WalletRing::new(from)), classes: Vec::new() }
     }
 
-    /// Sees to it that there are wallets for so many classes. `open`: the windows that are open.
+    /// Ensures that there are wallets for this many classes. `open` lists the numbers of the open windows.
     pub(crate) fn make_classes(&mut self, classes: usize, open: &[u64]) {
         while self.classes.len() + 1 < classes {
             let ring = WalletRing::new(self.from());
@@ -48,7 +49,7 @@ impl Wallets {
         self.own(class).map_or(&self.common, |own| &own.ring)
     }
 
-    /// Says whether a handle or a permit may still take from these wallets or give back.
+    /// Returns whether a handle or a permit still refers to these wallets.
     pub(crate) fn is_shared(&self) -> bool {
         self.rings().any(|ring| Arc::strong_count(ring) > 1)
     }
@@ -91,7 +92,7 @@ impl Wallets {
         self.rings().map(|ring| ring.refunded(number)).sum()
     }
 
-    /// Returns the units of requests that were refused since this was asked last.
+    /// Returns the total units of the requests rejected since the last call.
     pub(crate) fn take_refused(&self) -> u64 {
         self.rings().fold(0, |sum, ring| sum.saturating_add(ring.refused.swap(0, Ordering::Relaxed)))
     }
@@ -100,24 +101,24 @@ impl Wallets {
         self.common.credit(number, amount);
     }
 
-    /// Takes an amount whether or not it is there.
+    /// Deducts an amount, even if that makes the balance negative.
     pub(crate) fn charge(&self, number: u64, amount: u64) {
         self.common.charge(number, amount);
         self.pay_debts(number);
     }
 
-    /// Takes everything and returns it.
+    /// Empties the wallets of all classes for a window, and returns the amount taken.
     pub(crate) fn take_all(&self, number: u64) -> u64 {
         self.pay_debts(number);
         self.classes().skip(1).for_each(|class| self.shift(number, class, ClassNo::DEFAULT, u64::MAX));
         self.common.take_up_to(number, u64::MAX)
     }
 
-    /// Takes an amount for callers of a class if its wallet covers it, even if requests are parked. Nothing is not covered
-    /// while any class owes something.
+    /// Takes an amount from a class's wallet if the balance covers it, even if requests are queued. An amount of zero
+    /// fails while any class is in debt.
     ///
     /// # Errors
-    /// Says why not; nothing changed.
+    /// Returns the reason, and takes nothing.
     pub(crate) fn take(&self, class: ClassNo, number: u64, amount: u64) -> Result<(), Miss> {
         match amount == 0 && self.is_in_debt(number) {
             true => Err(Miss::Short),
@@ -125,10 +126,10 @@ impl Wallets {
         }
     }
 
-    /// Takes an amount if `floor` is left afterwards.
+    /// Takes an amount if at least `floor` remains afterwards, over all classes.
     ///
     /// # Errors
-    /// Says why not; nothing is missing.
+    /// Returns the reason. The total balance is unchanged.
     pub(crate) fn take_above(&self, number: u64, amount: u64, floor: u64) -> Result<(), Miss> {
         if self.classes.is_empty() {
             return self.common.take_above(number, amount, floor);
@@ -136,17 +137,18 @@ impl Wallets {
         if i128::from(self.balance(number)) - i128::from(floor) < i128::from(amount) {
             return Err(Miss::Short);
         }
-        // A hit in between takes what could have been taken right after this.
+        // A fast-path request may race with this. That is harmless, because it could equally have run just afterwards.
         self.gather(number, ClassNo::DEFAULT, amount, |_| 0);
         self.common.take_above(number, amount, 0)
     }
 
-    /// Returns what callers of a class, and not of `default`, have taken of a window and not given back.
+    /// Returns a class's net usage of a window. Always 0 for the default class, which is not tracked here.
     pub(crate) fn used_by(&self, class: ClassNo, number: u64) -> i64 {
         self.own(class).map_or(0, |own| own.moved(number).load(Ordering::Relaxed) - own.ring.balance(number))
     }
 
-    /// Sees to it that the wallet of a class holds `wanted`, as far as the others have more than is `kept` for them.
+    /// Tops up a class's wallet to `wanted` from the other classes' wallets, leaving each of them the amount that
+    /// `kept` returns.
     pub(crate) fn gather(&self, number: u64, class: ClassNo, wanted: u64, kept: impl Fn(ClassNo) -> u64) {
         let wanted = i64::try_from(wanted).unwrap_or(i64::MAX);
         for from in self.classes().filter(|from| *from != class) {
@@ -159,7 +161,7 @@ impl Wallets {
         }
     }
 
-    /// Moves up to `most` from one class to another.
+    /// Moves up to `max` from one class's wallet to another's.
     fn shift(&self, number: u64, from: ClassNo, to: ClassNo, most: u64) {
         let taken = self.of(from).take_up_to(number, most);
         if taken > 0 {
@@ -175,7 +177,7 @@ impl Wallets {
         }
     }
 
-    /// Covers what some classes owe with what others have.
+    /// Covers negative class balances from the wallets of other classes.
     pub(crate) fn pay_debts(&self, number: u64) {
         if self.has_classes() {
             self.classes().for_each(|class| self.gather(number, class, 0, |_| 0));
@@ -187,12 +189,13 @@ impl Wallets {
         (0..=self.classes.len() as u8).map(ClassNo)
     }
 
-    /// Says whether any class but `default` has wallets here.
+    /// Returns whether any class besides `default` has wallets.
     pub(crate) const fn has_classes(&self) -> bool {
         !self.classes.is_empty()
     }
 
-    /// Says whether some class owes more than the others have. Hits of these would spend what is to cover it.
+    /// Returns whether there are classes and one has a negative balance. The fast path of the others could then spend
+    /// the rights needed to cover it.
     pub(crate) fn is_in_debt(&self, number: u64) -> bool {
         self.has_classes() && self.rings().any(|ring| ring.balance(number) < 0)
     }
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_that_come_later_have_the_windows_that_are_open() {
+    fn class_added_later_gets_the_open_windows() {
         let mut wallets = Wallets::new(Timestamp::ZERO);
         wallets.open(7);
         wallets.credit(7, 100);
@@ -237,13 +240,13 @@ mod tests {
         wallets.gather(7, ClassNo(1), 60, |_| 30);
         assert_eq!((wallets.of(ClassNo(1)).balance(7), wallets.balance(7)), (60, 100));
         wallets.gather(7, ClassNo(1), 80, |_| 30);
-        assert_eq!(wallets.of(ClassNo::DEFAULT).balance(7), 30, "what is kept for others stays");
+        assert_eq!(wallets.of(ClassNo::DEFAULT).balance(7), 30, "the amount reserved for other classes is not moved");
     }
 
     proptest! {
-        /// To the ledger it makes no difference in which wallet something is.
+        /// The ledger sees the same totals however the rights are spread over the classes' wallets.
         #[test]
-        fn all_wallets_together_are_one(
+        fn class_wallets_behave_like_a_single_wallet(
             steps in prop::collection::vec((0u8..7, 0..CLASSES, 0u64..1_000), 0..80),
         ) {
             let (wallets, one) = (wallets(), Wallets::new(Timestamp::ZERO));

@@ -1,21 +1,21 @@
-//! The wallet: the spendable part of a replica's rights in one window, in one word.
+//! The wallet: a replica's spendable rights in one window, packed into one atomic word.
 //!
-//! [`Wallet::take`] never makes the balance negative, and an operation for another window than the one that
-//! the word belongs to changes nothing.
+//! Invariants: [`Wallet::take`] never makes the balance negative, and an operation for a different window than the
+//! wallet's changes nothing.
 //!
-//! # The word
+//! # Layout
 //!
 //! ```text
 //! 63                              21  20       19              0
-//! [ balance: 43 bits, signed        | parked | generation: 20 bits ]
+//! [ balance: 43 bits, signed        | queued | generation: 20 bits ]
 //! ```
 //!
-//! The generation is the window's number modulo 2^20, so a permit that outlives its window cannot touch a later
-//! one that uses the same word. With windows of one second the number repeats after 12 days.
+//! The generation is the window's number modulo 2^20, so a permit that outlives its window cannot touch a later one
+//! that uses the same word. With one-second windows the generation repeats after 12 days.
 //!
-//! The parked bit says that requests wait under the ledger's lock. A new request sees it in the load that would
-//! have admitted it, and a refund sees it in its compare-and-swap. So no new request is served before those that
-//! wait, and no refund forgets to wake them (docs/decisions/0002).
+//! The queued bit is set while requests wait in the ledger's queue. A new request sees it in the same load that would
+//! have admitted it, and a refund sees it in its compare-and-swap. So no new request overtakes queued ones, and no
+//! refund fails to wake them (docs/decisions/0002).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,27 +26,27 @@ const BALANCE_SHIFT: u32 = 21;
 const PARKED: u64 = 1 << 20;
 const GENERATION: u64 = PARKED - 1;
 
-/// One atomic word: a balance, whose window it is, and whether requests are parked.
+/// One atomic word that holds a balance, the window it belongs to, and whether requests are queued.
 #[derive(Debug)]
 pub(crate) struct Wallet(AtomicU64);
 
-/// Why nothing was taken. Nothing changed.
+/// The reason why a take failed. The wallet is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Miss {
     /// The balance is smaller than the amount.
     Short,
-    /// Requests are parked, and new ones come after them.
+    /// Requests are queued, and new ones must wait behind them.
     Parked,
     /// The word belongs to another window.
     Closed,
 }
 
-/// What a wallet looked like right after an amount was put into it or charged to it.
+/// A wallet's state immediately after a credit or a charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct After {
-    /// The balance; negative is debt.
+    /// The balance. A negative value is debt.
     pub(crate) balance: i64,
-    /// Whether requests are parked and want to be served.
+    /// Whether requests are queued and need to be woken.
     pub(crate) parked: bool,
 }
 
@@ -56,15 +56,15 @@ impl Wallet {
         Self(AtomicU64::new(pack(bounded(balance), false, window)))
     }
 
-    /// Makes the wallet belong to this window, with this balance and without parked requests. Called under the
-    /// ledger's lock, long after the previous window has closed.
+    /// Reassigns the wallet to this window, with this balance and the queued bit cleared. Called under the ledger's
+    /// lock, long after the previous window has closed.
     pub(crate) fn reopen(&self, window: u64, balance: u64) {
         self.0.store(pack(bounded(balance), false, window), Ordering::SeqCst);
     }
 
     /// Closes the wallet and returns its balance, or `None` if it belongs to another window.
     pub(crate) fn close(&self, window: u64) -> Option<i64> {
-        // No window that is near this one has that generation.
+        // Use a generation that is far from that of any nearby window.
         let closed = pack(0, false, window + GENERATION / 2);
         let before = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |word| {
             ((word ^ window) & GENERATION == 0).then_some(closed)
@@ -72,10 +72,10 @@ impl Wallet {
         before.ok().map(balance)
     }
 
-    /// Takes `amount` if the balance covers it and no request is parked.
+    /// Takes `amount` if the balance covers it and no request is queued.
     ///
     /// # Errors
-    /// Says why not; nothing changed.
+    /// Returns the reason, and takes nothing.
     #[inline]
     pub(crate) fn take(&self, window: u64, amount: u64) -> Result<(), Miss> {
         let mut word = self.0.load(Ordering::Relaxed);
@@ -94,26 +94,26 @@ impl Wallet {
         }
     }
 
-    /// Takes `amount` if the balance covers it, even if requests are parked. For the holder of the ledger's lock,
-    /// who serves those requests or has looked at them before giving rights away.
+    /// Takes `amount` if the balance covers it, even if requests are queued. The caller must hold the ledger's lock,
+    /// and either be serving those requests or have considered them before transferring rights.
     ///
     /// # Errors
-    /// Says why not; nothing changed.
+    /// Returns the reason, and takes nothing.
     pub(crate) fn take_past_parked(&self, window: u64, amount: u64) -> Result<(), Miss> {
         self.take_above(window, amount, 0)
     }
 
-    /// Takes `amount` if `floor` is left afterwards, even if requests are parked.
+    /// Takes `amount` if at least `floor` remains afterwards, even if requests are queued.
     ///
     /// # Errors
-    /// Says why not; nothing changed.
+    /// Returns the reason, and takes nothing.
     pub(crate) fn take_above(&self, window: u64, amount: u64, floor: u64) -> Result<(), Miss> {
         let mut word = self.0.load(Ordering::SeqCst);
         loop {
             if (word ^ window) & GENERATION != 0 {
                 return Err(Miss::Closed);
             }
-            // Both are within 43 bits.
+            // The subtraction cannot overflow, because both operands fit in 43 bits.
             if balance(word) - bounded(floor) < bounded(amount) {
                 return Err(Miss::Short);
             }
@@ -125,8 +125,8 @@ impl Wallet {
         }
     }
 
-    /// Takes what there is, but at most `most`, and returns it, even if requests are parked. It is 0 if the balance is
-    /// not positive or the window has closed. For the holder of the ledger's lock.
+    /// Takes up to `max`, even if requests are queued, and returns the amount taken. That is 0 if the balance is not
+    /// positive or the window has closed. The caller must hold the ledger's lock.
     pub(crate) fn take_up_to(&self, window: u64, most: u64) -> u64 {
         let most = bounded(most);
         let taken = self.0.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |word| {
@@ -136,7 +136,7 @@ impl Wallet {
         taken.map_or(0, |word| most.min(balance(word)) as u64)
     }
 
-    /// Puts `amount` back. Returns `None`, and changes nothing, if the window has closed.
+    /// Adds `amount` to the balance. Returns `None`, and changes nothing, if the window has closed.
     #[inline]
     pub(crate) fn put(&self, window: u64, amount: u64) -> Option<After> {
         self.add(window, bounded(amount))
@@ -154,7 +154,7 @@ impl Wallet {
         ((word ^ window) & GENERATION == 0).then(|| balance(word))
     }
 
-    /// Says whether requests are parked. Called under the ledger's lock.
+    /// Sets or clears the bit that marks requests as queued. Called under the ledger's lock.
     pub(crate) fn set_parked(&self, window: u64, parked: bool) {
         let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |word| {
             let belongs = (word ^ window) & GENERATION == 0;
@@ -162,11 +162,11 @@ impl Wallet {
         });
     }
 
-    /// Attempts to take once. `Err(Some(word))` if another thread was faster, `Err(None)` if the balance is too
-    /// small.
+    /// Makes one compare-and-swap attempt to take `amount`. Returns `Err(Some(current word))` if it should be retried,
+    /// and `Err(None)` if the balance is too small.
     #[inline]
     fn try_take(&self, word: u64, amount: u64) -> Result<(), Option<u64>> {
-        // An amount beyond every balance must not wrap in the shift below.
+        // Reject amounts above the maximum balance, which would wrap in the shift below.
         if amount > BALANCE_MAX as u64 || balance(word) < amount as i64 {
             return Err(None);
         }
@@ -181,7 +181,7 @@ impl Wallet {
             if (word ^ window) & GENERATION != 0 {
                 return None;
             }
-            // Neither can overflow 64 bits: both are within 43.
+            // The sum cannot overflow, because both operands fit in 43 bits.
             let balance = (balance(word) + amount).clamp(BALANCE_MIN, BALANCE_MAX);
             let parked = word & PARKED != 0;
             let added = pack(balance, parked, word);
@@ -203,8 +203,7 @@ const fn pack(balance: i64, parked: bool, window: u64) -> u64 {
     ((balance << BALANCE_SHIFT) as u64) | if parked { PARKED } else { 0 } | (window & GENERATION)
 }
 
-/// Cuts an amount off at what a word can hold. Quotas are at most half of that, so only absurd settlements are
-/// cut.
+/// Clamps an amount to the maximum balance. Quotas are at most half of that, so only absurd settlements are affected.
 #[inline]
 const fn bounded(amount: u64) -> i64 {
     if amount > BALANCE_MAX as u64 { BALANCE_MAX } else { amount as i64 }
@@ -216,7 +215,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_wallet_of_another_window_refuses_and_changes_nothing() {
+    fn operations_for_another_window_change_nothing() {
         let wallet = Wallet::open(7, 100);
         assert_eq!(wallet.take(8, 1), Err(Miss::Closed));
         assert_eq!(wallet.put(8, 1), None);
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn take_never_makes_debt_and_charge_may() {
+    fn only_charge_can_create_debt() {
         let wallet = Wallet::open(1, 10);
         assert_eq!(wallet.take(1, 11), Err(Miss::Short));
         assert_eq!(wallet.take(1, u64::MAX), Err(Miss::Short));
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parked_bit_stops_newcomers_and_is_told_to_those_who_put() {
+    fn queued_bit_blocks_take_and_is_reported_by_put() {
         let wallet = Wallet::open(3, 10);
         wallet.set_parked(3, true);
         assert_eq!(wallet.take(3, 1), Err(Miss::Parked));
@@ -248,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_above_a_floor_leaves_the_floor() {
+    fn take_above_leaves_the_floor() {
         let wallet = Wallet::open(1, 10);
         assert_eq!(wallet.take_above(1, 4, 7), Err(Miss::Short));
         assert_eq!(wallet.take_above(1, 3, 7), Ok(()));
@@ -257,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_taken_of_what_is_there_and_debt_stays() {
+    fn take_up_to_drains_the_balance_but_leaves_debt() {
         let wallet = Wallet::open(1, 10);
         wallet.set_parked(1, true);
         assert_eq!(wallet.take_up_to(2, u64::MAX), 0);
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn two_threads_never_take_more_than_there_is() {
+    fn concurrent_takes_never_exceed_the_balance() {
         let wallet = Wallet::open(1, 10_000);
         let taken: u64 = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..2)
@@ -282,7 +281,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_word_holds_what_was_packed(balance in BALANCE_MIN..=BALANCE_MAX, parked: bool, window: u64) {
+        fn pack_round_trips(balance in BALANCE_MIN..=BALANCE_MAX, parked: bool, window: u64) {
             let word = pack(balance, parked, window);
             prop_assert_eq!(super::balance(word), balance);
             prop_assert_eq!(word & PARKED != 0, parked);
@@ -290,7 +289,7 @@ mod tests {
         }
 
         #[test]
-        fn a_wallet_is_a_counter(start in 0u64..1_000_000, steps in prop::collection::vec((0u8..3, 0u64..100_000), 0..64)) {
+        fn wallet_behaves_like_an_integer_counter(start in 0u64..1_000_000, steps in prop::collection::vec((0u8..3, 0u64..100_000), 0..64)) {
             let wallet = Wallet::open(9, start);
             let mut model = start as i64;
             for (kind, amount) in steps {

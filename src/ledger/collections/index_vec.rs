@@ -1,18 +1,18 @@
-//! Tables: entries by number, where a number keeps its type.
+//! A vector with typed indices and slot reuse.
 //!
-//! A limit's number cannot be used for a quota, because each table takes numbers of its own type only.
+//! Each vector accepts only its own index type, so a limit's number cannot be used to look up a quota.
 
 use std::marker::PhantomData;
 use std::ops::{Index, IndexMut};
 
 use crate::quota::{KeyNo, LimitNo};
 
-/// A number that names an entry of a [`Table`].
+/// A typed index into a [`Table`].
 pub(crate) trait Number: Copy {
-    /// Returns the number of this place.
+    /// Wraps a raw index.
     fn of(place: usize) -> Self;
 
-    /// Returns the place of this number.
+    /// Returns the raw index.
     fn place(self) -> usize;
 }
 
@@ -36,11 +36,11 @@ impl Number for KeyNo {
     }
 }
 
-/// Entries by number.
+/// A vector of `T`, indexed by `N`. Freed slots are reused.
 #[derive(Debug)]
 pub(crate) struct Table<N, T> {
     entries: Vec<T>,
-    /// Places whose entry is no longer needed. The one freed last is used first.
+    /// Indices of freed slots. The most recently freed one is reused first.
     free: Vec<usize>,
     numbers: PhantomData<N>,
 }
@@ -60,7 +60,7 @@ impl<N: Number, T> Table<N, T> {
         N::of(self.entries.len() - 1)
     }
 
-    /// Lets another entry have this number. Until then the old one stays where it is.
+    /// Marks a slot as reusable. The old entry stays in it until it is overwritten.
     pub(crate) fn free(&mut self, number: N) {
         self.free.push(number.place());
     }
@@ -70,7 +70,7 @@ impl<N: Number, T> Table<N, T> {
         self.entries.get(number.place())
     }
 
-    /// Returns all entries with their numbers, in order, those of free numbers among them.
+    /// Returns all entries with their numbers, in order, including those in freed slots.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (N, &T)> {
         self.entries.iter().enumerate().map(|(place, entry)| (N::of(place), entry))
     }
@@ -80,7 +80,7 @@ impl<N: Number, T> Table<N, T> {
         (0..self.entries.len()).map(N::of)
     }
 
-    /// Gives back memory that is kept for further entries.
+    /// Releases spare capacity.
     pub(crate) fn shrink_to_fit(&mut self) {
         self.entries.shrink_to_fit();
     }

@@ -1,20 +1,20 @@
-//! A map for few entries: a sorted vector with next to no slack.
+//! A compact map for a few entries, stored as a sorted vector.
 //!
-//! A ledger has tens of thousands of maps with one to five entries each, and a leaf of a `BTreeMap` has room
-//! for eleven (docs/decisions/0009). Here at most an eighth of the room is empty.
+//! A ledger has tens of thousands of maps with one to five entries each, and a `BTreeMap` leaf allocates space for
+//! eleven (docs/decisions/0009). Here at most 1/8 of the capacity is unused.
 
 use std::ops::{Index, RangeInclusive, RangeTo};
 
-/// An entry that names its own place.
+/// A map entry that contains its own key.
 pub(crate) trait Keyed {
-    /// What it is found by.
+    /// The type by which entries are sorted and looked up.
     type Key: Ord + Copy;
 
-    /// Returns it. It never changes.
+    /// Returns the entry's key, which must never change.
     fn key(&self) -> Self::Key;
 }
 
-/// Entries by key, in order.
+/// A map stored as a vector of entries, sorted by key.
 #[derive(Clone, Debug)]
 pub(crate) struct Few<T>(Vec<T>);
 
@@ -37,7 +37,8 @@ impl<T: Keyed> Few<T> {
         self.find(key).is_ok()
     }
 
-    /// Returns the entry of this key; `make` makes it, with this key, if there is none.
+    /// Returns the entry for `key`, inserting the result of `make` if there is none. `make` must return an entry with
+    /// that key.
     pub(crate) fn get_or_insert_with(&mut self, key: &T::Key, make: impl FnOnce() -> T) -> &mut T {
         let place = self.find(key).unwrap_or_else(|place| {
             if self.0.len() == self.0.capacity() {
@@ -54,7 +55,7 @@ impl<T: Keyed> Few<T> {
         self.0.first()
     }
 
-    /// Takes the entry with the smallest key out.
+    /// Removes and returns the entry with the smallest key.
     pub(crate) fn pop_first(&mut self) -> Option<T> {
         let first = (!self.0.is_empty()).then(|| self.0.remove(0));
         self.0.shrink_to_fit();
@@ -97,9 +98,9 @@ impl<T: Keyed> Index<&T::Key> for Few<T> {
     type Output = T;
 
     /// # Panics
-    /// Without such an entry, as a `BTreeMap` does.
+    /// Panics if the key is not present, like `BTreeMap`.
     fn index(&self, key: &T::Key) -> &T {
-        self.get(key).expect("the entry is there")
+        self.get(key).expect("no entry for this key")
     }
 }
 
@@ -124,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map_in_order_without_slack(
+        fn behaves_like_btree_map_with_little_spare_capacity(
             steps in prop::collection::vec((0u16..40, prop::option::weighted(0.9, 1u64..9)), 0..200),
         ) {
             let (mut few, mut model) = (Few::default(), BTreeMap::new());

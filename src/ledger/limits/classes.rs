@@ -1,7 +1,7 @@
-//! The classes of callers that share one limit, as the configuration names them.
+//! The configured classes of callers that share one limit, and their per-window state.
 //!
-//! A class keeps its number as long as a handle or a permit may speak of it. A class that is configured no more has no part of
-//! the limit, and its number is given to another when nobody uses it.
+//! A class keeps its number as long as a handle or a permit may refer to it. A class that was removed from the
+//! configuration gets no part of the limit, and its number is reused once nothing refers to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use crate::ledger::windows::class_shares::{Stakes, Term};
 use crate::quota::{Class, ClassId, ClassNo, DEFAULT_CLASS, Guarantee, Window};
 use crate::wallet::Crowd;
 
-/// The most numbers that one limit gives to classes, those of classes that are configured no more among them.
+/// Maximum number of classes that one limit tracks, including those removed from the configuration.
 const MOST: usize = 32;
 
-/// For how long it is remembered at least how much a class asked for, in milliseconds.
+/// Minimum time for which a class's peak demand is remembered, in milliseconds.
 const BLOCK_MS: u64 = 300_000;
 
 /// The classes of a limit, by number. A limit without classes has an empty list.
@@ -24,7 +24,7 @@ pub(crate) struct Classes(Vec<Known>);
 struct Known {
     name: Arc<str>,
     id: ClassId,
-    /// `None`: it is configured no more.
+    /// `None` if the class was removed from the configuration.
     weight: Option<u32>,
     /// Its guaranteed fraction of the limit, in millionths.
     guaranteed: u32,
@@ -33,14 +33,14 @@ struct Known {
 }
 
 impl Classes {
-    /// Makes these the classes. `is_used` says whether somebody still speaks of a number.
+    /// Replaces the configured classes. `is_used` returns whether a handle or permit still refers to a class number.
     pub(crate) fn configure(&mut self, classes: &[Class], is_used: impl Fn(ClassNo) -> bool) {
         self.0.iter_mut().for_each(|known| known.weight = None);
         if self.0.is_empty() && !classes.is_empty() {
             self.0.push(Known::new(&Class { name: DEFAULT_CLASS.into(), weight: 1 }));
         }
         if let Some(default) = self.0.first_mut().filter(|_| !classes.is_empty()) {
-            default.weight = Some(1); // Unless it is named below.
+            default.weight = Some(1); // Overwritten below if the default class is configured explicitly.
         }
         for class in classes {
             let place = self.0.iter().position(|known| known.name == class.name);
@@ -59,12 +59,13 @@ impl Classes {
         }
     }
 
-    /// Returns how many numbers are given to classes, and to their heavy callers.
+    /// Returns the count of class numbers in use. Each class has two: one for its heavy hitters and one for its other
+    /// callers.
     pub(crate) const fn len(&self) -> usize {
         self.0.len() * 2
     }
 
-    /// Returns the callers of a class.
+    /// Returns the heavy-hitter detector of a class.
     pub(crate) fn crowd(&self, class: ClassNo) -> Option<&Arc<Crowd>> {
         self.0.get(class.place()).map(|known| &known.crowd)
     }
@@ -75,7 +76,7 @@ impl Classes {
         all.filter_map(|(place, known)| Some((ClassNo::at(place), &known.name, known.weight?)))
     }
 
-    /// Returns the number of the class that a peer names.
+    /// Returns the local number of the class with this wire id.
     pub(crate) fn number_of(&self, id: ClassId) -> Option<ClassNo> {
         self.named(id).or_else(|| self.named(id.heavy()).map(ClassNo::heavy))
     }
@@ -84,13 +85,13 @@ impl Classes {
         self.0.iter().position(|known| known.id == id).map(ClassNo::at)
     }
 
-    /// Returns how peers name a class.
+    /// Returns the id that identifies a class in messages to peers.
     pub(crate) fn id_of(&self, class: ClassNo) -> Option<ClassId> {
         let id = self.0.get(class.place())?.id;
         Some(if class.is_heavy() { id.heavy() } else { id })
     }
 
-    /// Returns the weight of each number's class.
+    /// Returns the weights, indexed by class number.
     pub(crate) fn weights(&self) -> impl Iterator<Item = u32> {
         self.0.iter().flat_map(|known| [known.weight.unwrap_or(0); 2])
     }
@@ -107,7 +108,7 @@ impl Classes {
         self.0.iter().any(|known| known.guaranteed > 0)
     }
 
-    /// Returns the guarantee of each number's class, in millionths.
+    /// Returns the guaranteed fractions in millionths, indexed by class number.
     pub(crate) fn guarantees(&self) -> Vec<u64> {
         self.0.iter().flat_map(|known| [u64::from(known.guaranteed); 2]).collect()
     }
@@ -117,14 +118,14 @@ impl Classes {
         self.0.iter().find(|known| *known.name == *class).map_or(0, |known| known.guaranteed)
     }
 
-    /// Counts a request that was refused.
+    /// Counts a rejected request.
     pub(crate) fn count_refusal(&mut self, class: ClassNo) {
         if let Some(known) = self.0.get_mut(class.place()) {
             known.refused += 1;
         }
     }
 
-    /// Returns how many requests of a class were refused.
+    /// Returns how many requests of a class were rejected.
     pub(crate) fn refused(&self, class: ClassNo) -> u64 {
         self.0.get(class.place()).map_or(0, |known| known.refused)
     }
@@ -144,7 +145,7 @@ impl Known {
     }
 }
 
-/// What is kept for classes of callers in the windows of one quota.
+/// The class shares in each open window of one quota, and the classes' recent demand.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     pub(crate) asked: Asked,
@@ -153,17 +154,18 @@ pub(crate) struct Shared {
 
 #[derive(Debug, Default)]
 struct SharedWindow {
-    /// This replica's part of the last instalment.
+    /// This replica's share of the latest release. A long window releases its quota in several steps.
     share: Option<u64>,
     stakes: Option<Stakes>,
-    /// The stakes of an earlier instalment, until the next ones take over their floors.
+    /// The class shares of an earlier release, kept until the next ones take over their unused guarantees.
     previous: Option<Stakes>,
-    /// The sum of the shares that no stakes have covered yet.
+    /// The sum of the shares that have not yet been included in any class guarantee.
     uncovered: Option<u64>,
 }
 
 impl Shared {
-    /// Notes what this replica was dealt of the window with this number. Its stakes are parts of that, and begin anew.
+    /// Records a newly allocated share of the window with this number. The class shares are fractions of it, so they
+    /// start over.
     pub(crate) fn deal(&mut self, number: u64, share: u64) {
         self.restore(number, share);
         let window = self.open.entry(number).or_default();
@@ -171,12 +173,12 @@ impl Shared {
         window.previous = window.stakes.take().or(window.previous.take());
     }
 
-    /// Adds a share to those of which the next stakes of a window guarantee a fraction.
+    /// Adds `share` to the amount from which the window's next class guarantees are computed.
     pub(crate) fn restore(&mut self, number: u64, share: u64) {
         *self.open.entry(number).or_default().uncovered.get_or_insert(0) += share;
     }
 
-    /// Returns what was dealt last of a window, if that was noted.
+    /// Returns the share most recently allocated in a window, if one was recorded.
     pub(crate) fn share(&self, number: u64) -> Option<u64> {
         self.open.get(&number)?.share
     }
@@ -193,7 +195,7 @@ impl Shared {
         self.open.values_mut().flat_map(|window| window.stakes.iter_mut().chain(&mut window.previous))
     }
 
-    /// Sets the stakes of a window's latest instalment. `used`: what each class has used here by now.
+    /// Sets the class shares for a window's latest release. `used` is each class's local usage so far.
     pub(crate) fn set_stakes(&mut self, number: u64, mut stakes: Stakes, used: &[i64]) {
         let window = self.open.entry(number).or_default();
         let previous = window.stakes.take().or(window.previous.take());
@@ -207,7 +209,7 @@ impl Shared {
     }
 }
 
-/// The most that each class asked for in one window of this block of minutes, and in one of the block before.
+/// Each class's peak demand per window, in the current and the previous period of at least `BLOCK_MS`.
 #[derive(Debug, Default)]
 pub(crate) struct Asked {
     block: u64,
@@ -215,7 +217,7 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// Notes what each class has asked for in a window, or its instalment, by now.
+    /// Records each class's demand so far in a window, or in one release step of it.
     pub(crate) fn note(&mut self, asked: &[u64], window: Window) {
         let length_ms = window.length().as_millis() as u64;
         let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);
@@ -230,7 +232,7 @@ impl Asked {
         self.most.iter_mut().zip(asked).for_each(|(most, asked)| most[0] = most[0].max(*asked));
     }
 
-    /// Returns what is known of each class before a window begins.
+    /// Returns each class's weight and recent peak demand, from which its share of the next window is computed.
     pub(crate) fn terms(&self, weights: impl Iterator<Item = u32>) -> Vec<Term> {
         let asked = self.most.iter().map(|most| most[0].max(most[1])).chain(std::iter::repeat(0));
         weights.zip(asked).map(|(weight, asked)| Term { weight, asked }).collect()

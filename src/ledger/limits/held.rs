@@ -1,19 +1,18 @@
-//! Holding quotas for peers that this replica's configuration does not name.
+//! Quotas that only peers have configured.
 //!
-//! A replica has a share of every window of every limit, whether it is configured with the limit or not.
-//! While a new deployment reaches one pod after another, the others hold their shares of it and give
-//! them away when they are asked.
+//! A replica has a share of every window of every limit, whether or not its own configuration names the limit. While a
+//! new deployment rolls out pod by pod, the pods that lack it hold their shares and transfer them on request.
 
 use super::Limits;
 use crate::quota::{EPSILON, Key, KeyNo, MAX_LEAD, Shape, Timestamp, Window, WindowId};
 
-/// The most quotas held for peers. A fleet in which more new deployments are under way at once loses
-/// the shares of those pods that do not know them yet.
+/// Maximum number of quotas tracked only for peers. If more are being rolled out at once, the shares of pods that do
+/// not have them yet go unused.
 const MAX_HELD: usize = 1_024;
 
 impl Limits {
-    /// Returns the quota and the window that a message speaks of. An unknown quota is held from now on.
-    /// `None` if this replica counts that time in other windows.
+    /// Returns the quota and the window that a peer's message refers to, and starts tracking the quota if it is
+    /// unknown. `None` if this replica divides that period into different windows.
     pub(crate) fn find_or_hold(&mut self, key: &Key, window: WindowId, now: Timestamp) -> Option<(KeyNo, Window)> {
         self.find(key, window).or_else(|| self.hold(key, window, now))
     }
@@ -21,7 +20,7 @@ impl Limits {
     fn hold(&mut self, key: &Key, window: WindowId, now: Timestamp) -> Option<(KeyNo, Window)> {
         let window = key.quota.grid().window_of(window)?;
         if window.end() <= now || window.start() > now.plus(MAX_LEAD + EPSILON * 2) {
-            return None; // Nobody can use a share of it.
+            return None; // The window is over, or too far ahead to be used.
         }
         let limit = self.number_of(key.limit);
         let slots = limit.map_or(&[][..], |limit| &self.all[limit].slots);
@@ -30,7 +29,7 @@ impl Limits {
             if slot.key.quota.unit() == key.quota.unit()
                 && (slot.own || slot.open.values().any(|account| account.window.overlaps(window)))
             {
-                return None; // This replica's share of that time is taken in other windows.
+                return None; // Our share of that period belongs to a quota with different windows.
             }
         }
         if let Some(held) = self.key_of(&shape) {
@@ -58,7 +57,7 @@ impl Limits {
         Some((held, window))
     }
 
-    /// Returns how many quotas are held for peers.
+    /// Returns the number of quotas that are tracked only because peers have them configured.
     pub(crate) fn held(&self) -> usize {
         self.running_out.iter().filter(|key| !self.keys[**key].own).count()
     }

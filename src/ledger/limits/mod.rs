@@ -1,8 +1,7 @@
 //! All limits of one replica, and the quotas of each.
 //!
-//! Knows which quotas a limit's requests are checked against at an instant, and which quota a message
-//! speaks of. Sees neither the roster nor peers, so what is in force depends on the configuration and
-//! the time alone.
+//! Determines which quotas a request is checked against, and which quota a peer's message refers to. Invariant: the
+//! quotas in force depend only on the configuration and the time, not on the roster or peers.
 
 pub(super) mod classes;
 mod held;
@@ -28,57 +27,57 @@ use super::windows::allocated::Dealt;
 use crate::quota::{ClassNo, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
 use crate::wallet::Counter;
 
-/// The most quotas that a configuration can name, over all its limits, together with those it
-/// named before and whose windows are still open: 0.1 GB before anything is used.
+/// Maximum number of quotas over all limits, including removed ones whose windows are still open. That many take 0.1 GB
+/// of memory when idle.
 pub const MAX_QUOTAS: usize = 65_536;
 
-/// One limit: the quotas that the requests of its deployments are checked against together.
+/// One limit: a set of quotas, all of which must admit a request to its deployments.
 #[derive(Debug)]
 pub(crate) struct Limit {
     pub(crate) name: Arc<str>,
     pub(crate) mode: Mode,
-    /// Whether the configuration names it. Otherwise it is kept for callers that still hold a handle,
-    /// and for peers.
+    /// Whether the current configuration names it. Otherwise it is kept only for existing handles and for peers.
     pub(crate) configured: bool,
-    /// The quotas that requests are checked against, now or from a later window on. They are in the
-    /// order of their keys, in which several amounts are taken.
+    /// The quotas that requests are checked against, now or from a later window on. They are sorted by key, which is
+    /// also the order in which a request reserves from them.
     pub(crate) keys: Vec<KeyNo>,
-    /// The same quotas for the hot path.
+    /// The fast path's view of the same quotas, for the default class.
     pub(crate) counters: Arc<[Counter]>,
-    /// The same for each class of callers, from number 1 on.
+    /// The fast path's counters for each further class of callers, starting with class number 1.
     pub(crate) counters_of_classes: Vec<Arc<[Counter]>>,
     /// The classes of callers that share it by weight.
     pub(crate) classes: Classes,
-    /// Every quota with an account here: those of `keys`, those that run out, and those held for peers.
+    /// Every quota tracked for this limit: those in `keys`, those being phased out, and those that only peers have
+    /// configured.
     pub(crate) slots: Vec<KeyNo>,
-    /// Every share that was taken here, in whatever windows, so that no time is dealt twice.
+    /// The periods for which this replica has taken a share, under any window length, so that none is allocated twice.
     pub(crate) dealt: Dealt,
-    /// Refused requests by reason.
+    /// The number of rejected requests, by reason.
     pub(crate) refused: BTreeMap<&'static str, u64>,
-    /// For each class, since when it rejects requests that no other limit takes.
+    /// For each class, since when it has been saturated: it rejects requests that no other limit can take.
     pub(crate) crowded: BTreeMap<ClassNo, Crowded>,
-    /// When a peer last fetched, reserved or refunded something of it.
+    /// When a peer last fetched, reserved or refunded any of this limit.
     pub(crate) peers_busy: Timestamp,
-    /// Requests that [`Mode::Observe`] let through.
+    /// The number of over-limit requests that [`Mode::Observe`] admitted.
     pub(crate) observed: u64,
-    /// What its upstream says that it lets through.
+    /// The provider's actual limits, as estimated from its responses.
     pub(crate) upstream: Upstream,
-    /// What peers enforce instead of this limit's quota of a unit.
+    /// For each peer and unit, the quota that the peer enforces if it differs from ours.
     pub(crate) mismatches: BTreeMap<(ReplicaId, Unit), Other>,
 }
 
 impl Limit {
-    /// Says whether no handle can take from its wallets any more.
+    /// Returns whether all handles to this limit have been dropped.
     fn is_without_handles(&self) -> bool {
         let mut all = std::iter::once(&self.counters).chain(&self.counters_of_classes);
         all.all(|counters| Arc::strong_count(counters) == 1)
     }
 }
 
-/// What a peer enforced when it last spoke of a unit.
+/// The quota that a peer enforced according to its latest message about a unit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Other {
-    /// The start of the window it spoke of. News of earlier windows may arrive late and changes nothing.
+    /// The start of the window in that message. Late messages about earlier windows are ignored.
     pub(crate) since: Timestamp,
     /// `None` if it enforced the same as this replica.
     pub(crate) quota: Option<Quota>,
@@ -91,26 +90,27 @@ pub(crate) struct Limits {
     by_id: BTreeMap<LimitId, LimitNo>,
     /// The quotas of all limits.
     pub(crate) keys: Table<KeyNo, KeyState>,
-    /// Quotas with an open window. A tick looks at no others.
+    /// Quotas with an open window. A tick processes only these.
     pub(crate) active: BTreeSet<KeyNo>,
-    /// Open windows in which more was spent than this replica's rights, as far as it was noticed.
+    /// Open windows in which this replica is known to have spent more than its rights.
     pub(crate) indebted: BTreeSet<(KeyNo, u64)>,
-    /// The longest window of any quota there ever was.
+    /// The longest window of any quota seen so far.
     longest: Duration,
     /// Limits that the configuration no longer names.
     unconfigured: BTreeSet<LimitNo>,
-    /// Limits of which something changes at a later instant.
+    /// Limits with a change scheduled for a later time.
     switching: BTreeSet<LimitNo>,
-    /// Quotas that no request is checked against any more, and those held for peers.
+    /// Quotas that local requests are not checked against: those being phased out, and those that only peers have
+    /// configured.
     running_out: BTreeSet<KeyNo>,
-    /// Whether counters have changed since [`Limits::take_switched`].
+    /// Whether any limit's counters have changed since the last call of [`Limits::take_switched`].
     switched: bool,
-    /// How many messages spoke of a quota that was not held because too many others are.
+    /// The number of messages about a quota that was not tracked because too many peer-only quotas already are.
     not_held: u64,
 }
 
 impl Limits {
-    /// Returns no limits.
+    /// Creates an empty set of limits.
     pub(crate) const fn none() -> Self {
         Self {
             all: Table::new(),
@@ -132,15 +132,14 @@ impl Limits {
         self.all.iter()
     }
 
-    /// Returns the quotas that the configuration names of these limits, in the order of their keys, whether or
-    /// not they are in force yet.
+    /// Returns the configured quotas of the limits in this id range, sorted by key, including those not yet in force.
     pub(crate) fn configured_keys(&self, limits: impl RangeBounds<LimitId>) -> impl Iterator<Item = Key> {
         let configured = self.by_id.range(limits).filter(|(_, limit)| self.all[**limit].configured);
         configured.flat_map(|(id, limit)| self.lasting(*limit).into_iter().map(move |quota| Key { limit: *id, quota }))
     }
 
-    /// Returns those of a peer's quotas whose limit is configured here with others, and the number of that
-    /// limit.
+    /// Returns the peer's quotas that differ from the local configuration of the same limit, each with the limit's
+    /// number.
     pub(crate) fn differing(&self, theirs: &[Key]) -> Vec<(LimitNo, Quota)> {
         let known = theirs.iter().filter_map(|key| Some((self.number_of(key.limit)?, key.quota)));
         known.filter(|(limit, quota)| self.all[*limit].configured && !self.lasting(*limit).contains(quota)).collect()
@@ -156,17 +155,17 @@ impl Limits {
         self.by_id.get(&id).copied()
     }
 
-    /// Returns the longest window of any quota there ever was.
+    /// Returns the longest window of any quota seen so far.
     pub(crate) const fn longest(&self) -> Duration {
         self.longest
     }
 
-    /// Returns how many messages spoke of a quota that was not held because too many others are.
+    /// Returns the number of messages about a quota that was not tracked because too many peer-only quotas already are.
     pub(crate) const fn not_held(&self) -> u64 {
         self.not_held
     }
 
-    /// Returns the start of the earliest window that is running at `now`.
+    /// Returns the earliest start of any window that contains `now`.
     pub(crate) fn first_start(&self, now: Timestamp) -> Option<Timestamp> {
         let keys = self.all.iter().flat_map(|(_, limit)| &limit.keys);
         keys.map(|key| self.keys[*key].window_at(now).start()).min()
@@ -181,18 +180,18 @@ impl Limits {
         })
     }
 
-    /// Returns the quota with these windows.
+    /// Returns the quota with this limit, unit and window layout, regardless of its amount.
     pub(crate) fn key_of(&self, shape: &Shape) -> Option<KeyNo> {
         let limit = &self.all[self.number_of(shape.limit())?];
         limit.slots.iter().find(|key| self.keys[**key].is_found && Shape::of(&self.keys[**key].key) == *shape).copied()
     }
 
-    /// Returns the quota and the window that a message speaks of, or `None` if this replica counts that
-    /// time in other windows.
+    /// Returns the quota and the window that a peer's message refers to, or `None` if this replica divides that period
+    /// into different windows.
     ///
-    /// The amount may differ. A replica's part of a window does not depend on it, so the shares of all
-    /// replicas sum up to at most the largest amount, and rights may pass to the replicas that need them.
-    /// A quota that is held for peers has the amount that they say, window by window.
+    /// The peer's amount may differ from ours. A replica's rank in a window does not depend on the amount, so all
+    /// shares sum to at most the largest amount, and rights can still be transferred. A quota that only peers have
+    /// configured uses the amount that they report for each window.
     pub(crate) fn find(&self, key: &Key, window: WindowId) -> Option<(KeyNo, Window)> {
         let number = self.key_of(&Shape::of(key))?;
         let window = key.quota.grid().window_of(window)?;
@@ -208,8 +207,8 @@ impl Limits {
         known.then_some((number, window))
     }
 
-    /// Returns the other quota with the same windows that has this one open. A second account of a window would receive
-    /// once more what peers gave in it.
+    /// Returns another quota with the same window layout that already has this window open. Opening a second account
+    /// for the window would credit peers' transfers twice.
     pub(crate) fn open_in_another(&self, key: KeyNo, window: Window) -> Option<KeyNo> {
         let shape = Shape::of(&self.keys[key].key);
         let others = self.all[self.keys[key].limit].slots.iter().copied().filter(|other| *other != key);
@@ -217,34 +216,34 @@ impl Limits {
         open.find(|other| Shape::of(&self.keys[*other].key) == shape)
     }
 
-    /// Returns a quota, and every share that was taken of its limit.
+    /// Returns a quota's state together with its limit's record of allocated periods.
     pub(crate) fn with_dealt(&mut self, key: KeyNo) -> (&mut KeyState, &mut Dealt) {
         let state = &mut self.keys[key];
         let dealt = &mut self.all[state.limit].dealt;
         (state, dealt)
     }
 
-    /// Notes the open windows of a quota in which more was spent than this replica's rights.
+    /// Records the open windows of a quota in which this replica has spent more than its rights.
     pub(crate) fn notice_debts_of(&mut self, key: KeyNo) {
         let state = &self.keys[key];
         let indebted = state.open.values().filter(|account| account.owned(&state.ring) < 0);
         self.indebted.extend(indebted.map(|account| (key, account.window.number())));
     }
 
-    /// Does the same for a quota in the mode `elastic`, where requests may dip into the allowance without
-    /// a settlement that would tell of it.
+    /// Records debts of a quota in `elastic` mode. Requests there can spend the allowance on the fast path, with no
+    /// settlement that would reveal the debt.
     pub(crate) fn notice_allowances(&mut self, key: KeyNo) {
         if self.keys[key].open.values().any(|account| matches!(account.mode, Mode::Elastic { .. })) {
             self.notice_debts_of(key);
         }
     }
 
-    /// Says whether more was noticed to be spent of a quota than this replica's rights.
+    /// Returns whether this replica is known to have spent more than its rights in any window of a quota.
     pub(crate) fn is_indebted(&self, key: KeyNo) -> bool {
         self.indebted.range((key, 0)..=(key, u64::MAX)).next().is_some()
     }
 
-    /// Returns how many quotas have a place here: configured, running out, or held for peers.
+    /// Returns the number of tracked quotas: configured, being phased out, or configured only on peers.
     pub(crate) fn keys_held(&self) -> usize {
         self.all.iter().map(|(_, limit)| limit.slots.len()).sum()
     }
@@ -270,7 +269,7 @@ impl Limits {
         })
     }
 
-    /// Adds a quota to a limit. Requests here are checked against it from `from` on if it is their `own`.
+    /// Adds a quota to a limit. If `enforced` is set, local requests are checked against it from `from` on.
     fn push_key(&mut self, key: Key, limit: LimitNo, own: bool, from: Timestamp) -> KeyNo {
         if let Some(before) = self.key_of(&Shape::of(&key)) {
             self.keys[before].is_found = false;

@@ -1,12 +1,13 @@
-//! Rights while an old and a new quota of one unit hold together, because their windows do not meet.
+//! Transfer rules for the period in which an old and a new quota of the same unit overlap, because their window
+//! boundaries do not align.
 //!
-//! A request here is checked against both then. A peer that rights are given to may count in one of them alone, so
-//! a gift that was taken from one only would come on top of what the other still lets through here.
+//! Local requests are checked against both quotas during that period, but a peer may enforce only one. Rights
+//! transferred from just one quota would therefore be spent in addition to what the other still admits here.
 
 use super::Limits;
 use crate::quota::{KeyNo, Timestamp, Window};
 
-/// An old quota and a new one that hold together, and a window of one that reaches into the other.
+/// An old quota and its replacement, which are both enforced for a time.
 #[derive(Clone, Copy)]
 struct Overlap {
     old: KeyNo,
@@ -16,21 +17,21 @@ struct Overlap {
 }
 
 impl Limits {
-    /// Says whether rights to a window may be given away. Once the first window of a new quota is open, nothing is
-    /// given of it, nor of the old one that it overlaps, until the old one ends.
+    /// Returns whether rights in a window may be transferred to peers. Once the first window of a new quota is open,
+    /// neither it nor the overlapping old window allows transfers until the old quota ends.
     pub(crate) fn may_give(&self, key: KeyNo, window: Window, now: Timestamp) -> bool {
         let together = self.overlap(key, window).filter(|both| now < both.until);
         let is_held_back = together.is_some_and(|both| !self.keys[both.new].open.is_empty());
         !is_held_back && !self.keys[key].is_cut_off(window, now)
     }
 
-    /// Returns what was given away of the old quota's windows that reach into the new one. It is missing in the first
-    /// window of the new.
+    /// Returns the amount transferred out of the old quota's windows that overlap this new quota. It is deducted from
+    /// the new quota's first window.
     pub(crate) fn given_before(&self, key: KeyNo) -> u64 {
         let state = &self.keys[key];
         let first = state.window_at(state.ring.from());
         if state.open.get(&first.number()).is_none_or(|account| account.dealt > 0) {
-            return 0; // It has nothing to take any more.
+            return 0; // The first window is not open, or is already allocated.
         }
         let Some(both) = self.overlap(key, first).filter(|both| both.new == key) else { return 0 };
         let last = self.keys[both.old].open.values().filter(|account| account.window.end() > first.start());
@@ -40,7 +41,7 @@ impl Limits {
     fn overlap(&self, key: KeyNo, window: Window) -> Option<Overlap> {
         let limit = &self.all[self.keys[key].limit];
         let (unit, from) = (self.keys[key].key.quota.unit(), self.keys[key].ring.from());
-        // An old quota that has ended is among the slots until its windows have closed.
+        // An old quota that has ended stays in `slots` until its windows have closed.
         let others = limit.slots.iter().copied().filter(|other| *other != key && self.keys[*other].own);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
         let mut overlaps = of_unit.map(|other| match self.keys[other].ring.from() < from {

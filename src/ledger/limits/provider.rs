@@ -1,65 +1,67 @@
-//! What an upstream lets through now, as its answers say.
+//! Adaptation to the provider's actual rate limit, as reported in its response headers.
 //!
-//! Knows how much of a provider's limit others use, and how long that is believed. Must not know shares: it only says what is left
-//! of an amount, and never more than that.
+//! Estimates how much of the provider's limit is used by clients outside this fleet, and lowers the configured amount
+//! accordingly. Invariant: the result never exceeds the configured amount.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::quota::{Quota, Timestamp, Unit};
 
-/// Providers count by the minute.
+/// Providers enforce their limits per minute.
 pub(in crate::ledger) const MINUTE: Duration = Duration::from_secs(60);
 
-/// What no answer repeats is forgotten after this time.
+/// An estimate expires after this time unless a response refreshes it.
 pub(in crate::ledger) const BELIEVED: Duration = Duration::from_secs(600);
 
-/// Over so much of the end of that time it is taken back evenly. An upstream that tells no figures then refuses a request or two, and at
-/// 250 requests a minute these are to be less than one in a thousand.
+/// An estimate fades out linearly over this last part of its lifetime. An upstream without rate-limit headers then
+/// rejects only one or two requests, which should be under 0.1% at 250 requests a minute.
 const TAKEN_BACK: Duration = Duration::from_secs(120);
 
-/// What others use is taken to be a twentieth more, because it is never quite even.
+/// Divisor for a 5% safety margin on top of outside usage, which is never quite steady.
 const SPARE: u64 = 20;
 
-/// Near a minute's edges the upstream may count another one than this replica. These milliseconds of it are surely the same.
+/// The part of a minute, in ms, in which the upstream and this replica certainly agree on the current minute, despite
+/// clock skew.
 const SURE: std::ops::Range<u64> = 3_000..57_000;
 
-/// Of what is left of a minute so much is dealt at its start, in hundredths, and more with time. The rest follows when answers say
-/// that it is there.
+/// Percentage of the expected available quota that is allocated at the start of a minute. It grows with time, and the
+/// rest follows when responses confirm that it is available.
 const AT_START: u128 = 80;
 
-/// In a minute without an answer that says what is left, a twelfth of the limit is let through to find out.
+/// Without a response that reports the remaining quota, 1/12 of the limit per minute is admitted as probes.
 const PROBES: u128 = 12;
 
-/// A refusal without figures lowers what is left by a fiftieth of the limit at least. The first one lowers it by a tenth at most: it may
-/// have other reasons than the use of this minute.
+/// Bounds, as divisors of the limit, on how much a 429 without rate-limit headers lowers the estimate: at least 2%, and
+/// at most 10% for the first one, which may have a cause other than this minute's usage.
 const STEPS: [u64; 2] = [50, 10];
 
-/// A twentieth of a quota is always used, so that somebody finds out when the upstream lets more through again.
+/// Divisor for the 5% of a quota that always stays usable, so that the fleet notices when the upstream's limit rises
+/// again.
 const LEAST: u128 = 20;
 
-/// The level of a limit that refills, in thousandths, below which this fleet uses less than all. It then stays where as much comes
-/// back as all use.
+/// Fill level of the provider's token bucket, in thousandths, below which this fleet slows down. The level then settles
+/// where total usage equals the refill rate.
 const CALM: u64 = 300;
 
-/// What an upstream says in an answer of one of its limits. Amounts are for a minute.
+/// One of an upstream's limits, as reported in a response. Amounts are per minute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// What is counted.
+    /// The unit that is limited.
     pub unit: Unit,
-    /// What it lets through.
+    /// The upstream's limit.
     pub limit: u64,
-    /// What of that is left.
+    /// The amount that remains.
     pub left: u64,
-    /// Whether it refills all the time. Otherwise it is whole again at each minute.
+    /// Whether the limit refills continuously (a token bucket). Otherwise it resets every minute.
     pub refills: bool,
 }
 
-/// What all replicas had used of the running minute when a request was sent.
+/// The fleet's usage in the current minute at the moment that a request was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     pub(in crate::ledger) at: Timestamp,
-    /// By unit; `None` where no quota counts by the minute.
+    /// Usage by unit. `None` for a unit without a per-minute quota.
     pub(in crate::ledger) used: [Option<u64>; 4],
 }
 
@@ -69,34 +71,36 @@ impl Mark {
         self.at
     }
 
-    /// Returns what was used of a unit, if a quota counts it by the minute.
+    /// Returns the usage of a unit, if it has a per-minute quota.
     pub const fn used_of(&self, unit: Unit) -> Option<u64> {
         self.used[unit as usize]
     }
 }
 
-/// What is known of an upstream's limit of one unit. Amounts are for a minute.
+/// The current estimate of an upstream's limit for one unit. Amounts are per minute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Learned {
-    /// What it lets through.
+    /// The upstream's limit.
     pub limit: u64,
-    /// What of that others use, who are not of this fleet.
+    /// Estimated usage by clients outside this fleet.
     pub others: u64,
-    /// What this fleet had used of the minute by then, and what was left; `None` if that is not known.
+    /// This fleet's usage in the minute and the upstream's remaining amount, both as of `at`. `None` if unknown.
     pub seen: Option<(u64, u64)>,
-    /// When an answer said so.
+    /// When the request that produced this estimate was sent.
     pub at: Timestamp,
 }
 
 impl Learned {
-    /// Returns what this fleet can use of an amount of a quota in a window of `start`, which is never more than that.
+    /// Scales `amount` down to the fraction of `quota` that this fleet can use in the window that begins at `start`.
+    /// The result never exceeds `amount`.
     pub(in crate::ledger) fn left_of(&self, quota: Quota, amount: u64, start: Timestamp, now: Timestamp) -> u64 {
         let configured = u128::from(quota.by_the_minute()).max(1);
         let others = self.others.saturating_add(self.others / SPARE);
         let mut ours = u128::from(self.limit.saturating_sub(others));
         if let Some((used, left)) = self.seen {
             let is_of_it = minute_of(self.at) == minute_of(start);
-            // More with time, so that there are requests whose answers say what is left.
+            // Release more as the minute passes, so that requests keep flowing and their responses report the remaining
+            // quota.
             let passed = u128::from(start.unix_ms()) % MINUTE.as_millis();
             let dealt = AT_START * MINUTE.as_millis() + (100 - AT_START) * passed;
             ours = if is_of_it {
@@ -111,40 +115,42 @@ impl Learned {
         (left as u64).max(amount.min(1))
     }
 
-    /// Returns what this fleet can use more of a minute of which so much was left.
+    /// Returns how much more this fleet can use in the current minute, given that the upstream reported `left`
+    /// remaining.
     fn room(&self, left: u64, now: Timestamp) -> u128 {
         let [left, others, minute] = [u128::from(left), u128::from(self.others), MINUTE.as_millis()];
         let rest = others * (minute - u128::from(self.at.unix_ms()) % minute) / minute;
-        // With time a little of what others are expected to use, so that requests find out whether they do: who has no rights
-        // hears nothing.
+        // Gradually release a little of what outside clients are expected to use, to probe whether they really do.
+        // Without quota we would send no requests and get no new headers.
         let passed = now.since(self.at).as_millis();
         let still = left.saturating_sub(others * passed / minute + u128::from(self.limit) / 50);
         let probes = u128::from(self.limit) * passed / (PROBES * minute);
         left.saturating_sub(rest).max(probes.min(still / 3))
     }
 
-    /// Returns how much of it is still believed, in thousandths.
+    /// Returns the weight of this estimate in thousandths. It falls to 0 as the estimate expires.
     fn weight(&self, now: Timestamp) -> u64 {
         let left = BELIEVED.saturating_sub(now.since(self.at)).min(TAKEN_BACK);
         (left.as_millis() * 1_000 / TAKEN_BACK.as_millis()) as u64
     }
 }
 
-/// What is known of the upstream of one limit.
+/// Estimates of the upstream's limits behind one configured limit, by unit.
 #[derive(Debug, Default)]
 pub(crate) struct Upstream(BTreeMap<Unit, Known>);
 
 #[derive(Clone, Copy, Debug)]
 struct Known {
     now: Learned,
-    /// What others used of the minute before, as it was known at its end, and the number of the minute after it.
+    /// The final estimate of outside usage in the previous minute, and the number of the minute that follows it.
     before: (u64, u64),
-    /// Whether this replica was told so itself.
+    /// Whether the estimate comes from this replica's own request, rather than from a peer.
     own: bool,
 }
 
 impl Upstream {
-    /// Takes what an answer says to a request that was sent at `mark`.
+    /// Updates the estimate from the rate-limit headers of a response. `snapshot` is the fleet's usage when the request
+    /// was sent.
     pub(in crate::ledger) fn learn(&mut self, mark: Mark, told: Told) {
         let [limit, left] = [told.limit, told.left].map(|amount| amount.min(Quota::MAX_AMOUNT));
         let told = Told { limit, left, ..told };
@@ -162,7 +168,7 @@ impl Upstream {
         self.note(told.unit, Learned { limit: told.limit, others, seen, at: mark.at }, true);
     }
 
-    /// Returns what others use of a limit that is whole again at each minute.
+    /// Estimates outside usage per minute for a limit that resets every minute.
     fn used_by_others(&self, mark: Mark, told: Told, used: u64) -> u64 {
         let passed = mark.at.unix_ms() % MINUTE.as_millis() as u64;
         let seen = told.limit.saturating_sub(told.left).saturating_sub(used);
@@ -172,13 +178,13 @@ impl Upstream {
             (before, of) if of == minute => u128::from(before),
             _ => u128::from(known.now.others),
         });
-        // The more of the minute has passed, the better is known what others use of it.
+        // Blend with the previous minute, trusting this minute's extrapolation more as time passes.
         let weight = u128::from((2 * passed).min(60_000));
         ((whole * weight + before * (60_000 - weight)) / 60_000) as u64
     }
 
-    /// Notes a refusal without figures: what was used of the minute by then can be used again. All refusals of a minute count as one,
-    /// because a limit that is used up refuses until its minute ends.
+    /// Handles a 429 without rate-limit headers, by assuming that the fleet's usage so far this minute is all that is
+    /// available. All 429s in a minute count as one, because an exhausted limit rejects requests until the minute ends.
     pub(in crate::ledger) fn refused(&mut self, quota: Quota, mark: Mark) {
         let known = self.0.get(&quota.unit()).map(|known| known.now);
         let passed = mark.at.unix_ms() % MINUTE.as_millis() as u64;
@@ -191,14 +197,15 @@ impl Upstream {
             known.map_or(0, |known| u128::from(known.others) * u128::from(known.weight(mark.at)) / 1_000) as u64;
         let [least, most] = STEPS.map(|part| before.saturating_add(limit / part).min(limit));
         let used = mark.used[quota.unit() as usize].unwrap_or(limit);
-        // A second one in the next minute has the same reason.
+        // Another 429 in the next minute probably has the same cause, so take a larger step.
         let is_second = known.is_some_and(|known| minute_of(known.at) + 1 == minute_of(mark.at));
         let [least, most] = if is_second { [most, before.saturating_add(limit / 3).min(limit)] } else { [least, most] };
         let others = limit.saturating_sub(used).clamp(least, most);
         self.note(quota.unit(), Learned { limit, others, seen: None, at: mark.at }, true);
     }
 
-    /// Takes what is newer than what is known. `own`: this replica was told so itself.
+    /// Stores an estimate if it is newer than the current one. `own` is set if it comes from this replica's own
+    /// request.
     pub(in crate::ledger) fn note(&mut self, unit: Unit, learned: Learned, own: bool) {
         let minute = minute_of(learned.at);
         let known = self.0.get(&unit).copied();
@@ -213,20 +220,21 @@ impl Upstream {
         self.0.insert(unit, Known { now: learned, before, own });
     }
 
-    /// Returns what is believed of each unit, and whether this replica was told so itself.
+    /// Returns the unexpired estimate for each unit, and whether it comes from this replica's own request.
     pub(in crate::ledger) fn known(&self, now: Timestamp) -> impl Iterator<Item = (Unit, Learned, bool)> {
         let all = self.0.iter().map(|(unit, known)| (*unit, known.now, known.own));
         all.filter(move |(_, learned, _)| now.since(learned.at) < BELIEVED)
     }
 
-    /// Returns what is known of the limit behind a quota that counts by the minute or less.
+    /// Returns the estimate that applies to a quota. Only quotas with a window of a minute or less have one.
     pub(in crate::ledger) fn behind(&self, quota: Quota) -> Option<Learned> {
         let known = self.0.get(&quota.unit())?;
         (quota.window().duration() <= MINUTE).then_some(known.now)
     }
 }
 
-/// Returns by how much this fleet uses less of a limit that refills: by as much as its level is below [`CALM`].
+/// Returns how much this fleet holds back from a token bucket limit. It grows linearly from nothing at [`CALM`] to the
+/// whole limit when the bucket is empty.
 fn used_below_calm(told: Told) -> u64 {
     let level = u128::from(told.left) * 1_000 / u128::from(told.limit.max(1));
     let missing = u128::from(CALM).saturating_sub(level);
@@ -249,7 +257,7 @@ mod tests {
         Quota::tokens(LIMIT).per_minute()
     }
 
-    /// So many seconds after a minute has begun.
+    /// Returns the time `second` seconds after the start of a minute.
     fn at(second: u64) -> Timestamp {
         Timestamp::from_unix_ms(1_000 * 60_000 + second * 1_000)
     }
@@ -267,24 +275,24 @@ mod tests {
     }
 
     #[test]
-    fn what_others_use_is_not_dealt_in_the_next_minute() {
+    fn outside_usage_is_withheld_in_the_next_minute() {
         let mut upstream = Upstream::default();
-        // Half of the minute has passed: others have used 15,000, and use 30,000 in a whole one.
+        // After half a minute, outside clients have used 15,000, which extrapolates to 30,000.
         upstream.learn(mark(30, 20_000), told(65_000));
-        assert_eq!(left(&upstream, at(30)), 20_000 + 65_000 - 15_000, "what the fleet can use of this one");
+        assert_eq!(left(&upstream, at(30)), 20_000 + 65_000 - 15_000, "available to the fleet in the current minute");
         assert_eq!(left(&upstream, at(60)), (LIMIT - 31_500) * 80 / 100);
         upstream.learn(mark(59, 70_000), told(0));
         assert_eq!(
             left(&upstream, at(60)),
             (LIMIT - 31_500) * 80 / 100,
-            "the upstream may count another minute by now"
+            "a report near the minute boundary is ignored"
         );
         upstream.learn(mark(90, 20_000), Told { limit: 80_000, ..told(45_000) });
-        assert_eq!(left(&upstream, at(120)), (80_000 - 31_500) * 80 / 100, "it lets less through");
+        assert_eq!(left(&upstream, at(120)), (80_000 - 31_500) * 80 / 100, "the upstream lowered its limit");
     }
 
     #[test]
-    fn of_a_limit_that_refills_less_is_used_as_its_level_falls() {
+    fn usage_slows_as_the_providers_bucket_drains() {
         let mut upstream = Upstream::default();
         let refills = |left| Told { refills: true, ..told(left) };
         upstream.learn(mark(1, 0), refills(30_000));
@@ -292,26 +300,26 @@ mod tests {
         upstream.learn(mark(2, 0), refills(15_000));
         assert_eq!(left(&upstream, at(3)), LIMIT - 52_500);
         upstream.learn(mark(1, 0), refills(30_000));
-        assert_eq!(left(&upstream, at(3)), LIMIT - 52_500, "an answer to an earlier request comes late");
+        assert_eq!(left(&upstream, at(3)), LIMIT - 52_500, "a late response to an earlier request is ignored");
     }
 
     #[test]
-    fn refusals_without_figures_lower_it_once_a_minute_by_a_bounded_step() {
+    fn bare_429_lowers_the_estimate_by_one_bounded_step_per_minute() {
         let mut upstream = Upstream::default();
         upstream.refused(quota(), mark(10, 95_000));
         upstream.refused(quota(), mark(20, 95_000));
         assert_eq!(left(&upstream, at(60)), LIMIT - 5_250);
         upstream.refused(quota(), mark(70, 94_000));
-        assert_eq!(left(&upstream, at(120)), LIMIT - 15_750, "again in the next minute, so at least a tenth more");
+        assert_eq!(left(&upstream, at(120)), LIMIT - 15_750, "a repeat in the next minute withholds at least 10% more");
         let mut at_once = Upstream::default();
         at_once.refused(quota(), mark(1, 10));
-        assert_eq!(left(&at_once, at(60)), LIMIT, "the upstream may count the minute before");
+        assert_eq!(left(&at_once, at(60)), LIMIT, "the upstream may still be in the previous minute");
         at_once.refused(quota(), mark(5, 10));
-        assert_eq!(left(&at_once, at(60)), LIMIT - 10_500, "at most a tenth");
+        assert_eq!(left(&at_once, at(60)), LIMIT - 10_500, "the first step is at most 10%");
     }
 
     #[test]
-    fn what_nobody_repeats_is_taken_back_and_forgotten() {
+    fn estimate_fades_out_and_expires() {
         let mut upstream = Upstream::default();
         upstream.learn(mark(30, 20_000), Told { refills: true, ..told(0) });
         let left = |seconds: u64| left(&upstream, at(30 + seconds));
@@ -321,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_word_counts_until_somebody_has_a_later_one() {
+    fn newest_estimate_wins() {
         let mut upstream = Upstream::default();
         let learned = |others, second| Learned { limit: LIMIT, others, seen: None, at: at(second) };
         upstream.note(Unit::Tokens, learned(40_000, 5), false);
@@ -332,13 +340,13 @@ mod tests {
         assert_eq!(
             upstream.behind(Quota::tokens(9).per(Duration::from_secs(3_600))),
             None,
-            "nothing is known of an hour"
+            "an hourly quota has no estimate"
         );
     }
 
     proptest! {
         #[test]
-        fn whatever_is_said_no_more_is_dealt_and_always_a_little(
+        fn adapted_amount_is_between_one_and_the_configured_amount(
             words in proptest::collection::vec((0_u64..700, any::<u64>(), any::<u64>(), any::<u64>(), any::<bool>()), 1..9),
             amount in 1..=Quota::MAX_AMOUNT,
         ) {

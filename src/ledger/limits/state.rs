@@ -1,4 +1,4 @@
-//! What the ledger keeps of one quota of a limit.
+//! The ledger's state for one quota of a limit.
 
 use crate::ledger::collections::vec_map::Few;
 use crate::ledger::limits::classes::Shared;
@@ -7,72 +7,73 @@ use crate::ledger::windows::carry::Carry;
 use crate::quota::{Claim, ClassNo, Key, KeyNo, LimitNo, Mode, Slices, Timestamp, Window};
 use crate::wallet::{self, Edge, Wallets};
 
-/// Amounts of one key since this replica started, in units.
+/// Cumulative totals for one quota since this replica started, in the quota's unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Reserved here.
+    /// The amount reserved on this replica.
     pub admitted: u64,
-    /// Refunded here.
+    /// The amount refunded on this replica.
     pub refunded: u64,
-    /// Spent here out of the mode's allowance and not covered by rights when the window
-    /// closed: over all replicas, at least what a window was over its limit.
+    /// The amount spent on this replica beyond its rights but within what the mode allows, counted when a window
+    /// closes. The sum over all replicas is at least the amount by which the window exceeded its limit.
     pub overshoot: u64,
-    /// Used beyond all rights left in its window, and beyond what the mode allows.
+    /// The amount used beyond both the rights left in the window and what the mode allows.
     pub uncovered: u64,
 }
 
-/// A part of this replica's share that was not dealt.
+/// The part of this replica's share that is withheld because the provider's limit is lower than the configured one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldBack {
     /// The number of the window.
     pub(crate) window: u64,
-    /// The whole share.
+    /// The full share, before withholding.
     pub(crate) share: u64,
-    /// What of it was not dealt by now.
+    /// The amount that is still withheld.
     pub(crate) amount: u64,
 }
 
-/// One quota of a limit, in all its versions. Another amount is another version with the same
-/// windows, so handles, wallets and permits stay valid when the amount changes.
+/// One quota of a limit, in all its versions. Changing the amount creates a new version with the same windows, so
+/// handles, wallets and permits stay valid.
 #[derive(Debug)]
 pub(crate) struct KeyState {
     /// The latest version. The others have the same unit and windows.
     pub(crate) key: Key,
-    /// The slices of the latest version. Only their amount can differ in another one.
+    /// The slices of the latest version. Other versions differ only in the amount.
     pub(crate) slices: Slices,
-    /// The amount of each version that an open or a later window is counted in, with the start of the
-    /// first such window. The last entry is that of `key`.
+    /// `(start of its first window, amount)` for each version that applies to an open or future window. The last entry
+    /// belongs to `key`.
     pub(crate) versions: Vec<(Timestamp, u64)>,
-    /// Whether [`Limits::key_of`](super::Limits::key_of) finds it. A later quota with the same windows
-    /// takes its place there.
+    /// Whether [`Limits::key_of`](super::Limits::key_of) returns this quota. Cleared when a later quota with the same
+    /// windows replaces it.
     pub(crate) is_found: bool,
     pub(crate) limit: LimitNo,
-    /// The quota that it replaces when it starts.
+    /// The older quota that this one replaces when it starts.
     pub(crate) follows: Option<KeyNo>,
     /// The mode of windows that open from now on.
     pub(crate) mode: Mode,
-    /// Whether requests here are checked against it. Otherwise it is held for peers.
+    /// Whether local requests are checked against this quota. Otherwise it is tracked only for peers.
     pub(crate) own: bool,
-    /// When requests here stop being checked against it because quotas in other units replace it. Its
-    /// windows go on: they keep what was charged to them, and peers may still enforce it.
+    /// When local requests stop being checked against this quota because quotas in other units replace it. Its windows
+    /// continue, because they keep their charges and peers may still enforce it.
     pub(crate) lifted: Timestamp,
     pub(crate) ring: Wallets,
     pub(crate) open: Few<Account>,
-    /// What a bucket carries from slice to slice; `None` for other kinds, whose rights end with the window.
+    /// Unused rights that a token bucket carries from slice to slice. `None` for other window kinds, whose rights
+    /// expire with the window.
     pub(crate) carry: Option<Box<Carry>>,
-    /// Units offered per second, admitted or not, smoothed over one second.
+    /// Units requested per second, admitted or not, smoothed over one second.
     pub(crate) demand: u64,
-    /// What rounding `demand` down left over, in thousandths of a unit per second.
+    /// The remainder from rounding `demand` down, in thousandths of a unit per second.
     pub(crate) demand_rest: u16,
-    /// The mean request in units, smoothed over 16 requests that took the slow path.
+    /// The mean request size in units, smoothed over 16 requests that took the slow path.
     pub(crate) typical: u64,
-    /// When the first request came, here or elsewhere, in the latest window that had one.
+    /// When the first request arrived at any replica, in the latest window that had requests.
     pub(crate) used_from: Timestamp,
-    /// What was not dealt of a window, because the upstream lets less through.
+    /// The part of a window's share that is withheld because the provider's limit is lower.
     pub(crate) held_back: Option<Box<HeldBack>>,
-    /// What is kept for classes of callers, if there are any.
+    /// How the quota is divided among classes of callers, if there are any.
     pub(crate) shared: Option<Box<Shared>>,
-    /// The sums of all windows that have closed.
+    /// Totals over all windows that have closed.
     pub(crate) closed: Counters,
 }
 
@@ -104,18 +105,18 @@ impl KeyState {
         }
     }
 
-    /// Makes this the latest version. It may differ in the amount only.
+    /// Makes `key` the latest version. It may differ from the previous one only in the amount.
     pub(crate) fn set_latest(&mut self, key: Key) {
         self.key = key;
         self.slices = key.quota.slices();
     }
 
-    /// Returns the version that windows starting at `start` are counted in.
+    /// Returns the version that applies to a window that begins at `start`.
     pub(crate) fn version_at(&self, start: Timestamp) -> Key {
         self.version(self.versions.iter().rposition(|(from, _)| *from <= start).unwrap_or(0))
     }
 
-    /// Returns the version at this place of `versions`.
+    /// Returns the version at this index of `versions`.
     pub(crate) fn version(&self, place: usize) -> Key {
         Key { quota: self.key.quota.with_amount(self.versions[place].1), ..self.key }
     }
@@ -130,25 +131,25 @@ impl KeyState {
         self.open.get(&window.number()).map_or(self.mode, |account| account.mode)
     }
 
-    /// Returns the version that a window is counted in, or `None` if this quota is not in force then.
+    /// Returns the version that applies to a window, or `None` if this quota is not in force then.
     pub(crate) fn version_in(&self, window: Window) -> Option<Key> {
         self.ring.is_in_force(window.start()).then(|| self.version_at(window.start()))
     }
 
-    /// Returns what can be spent here in the window with this number, with the allowance of `elastic`.
-    /// Negative is debt.
+    /// Returns what this replica can spend in the window with this number, including the allowance of `elastic` mode. A
+    /// negative value is debt.
     pub(crate) fn balance(&self, number: u64) -> i64 {
         self.ring.balance(number) + self.open.get(&number).map_or(0, |account| account.kept as i64)
     }
 
-    /// Says whether no request may take from a window's wallet without the ledger: the window is over,
-    /// or a change of limits ends it early, which a hit does not see.
+    /// Returns whether the fast path must be disabled for a window. That is the case if the window is over, or if a
+    /// limit change ends it early, which the fast path cannot see.
     pub(crate) fn is_shut_to_hits(&self, window: Window, now: Timestamp) -> bool {
         window.end() <= now || window.end() > self.ring.until()
     }
 
-    /// Says whether a change of limits has ended a window early. Nobody may spend what is left in it,
-    /// because the next version deals the same time again.
+    /// Returns whether a limit change has ended a window early. Its remaining rights must not be spent, because the
+    /// next version allocates the same period again.
     pub(crate) fn is_cut_off(&self, window: Window, now: Timestamp) -> bool {
         let until = self.ring.until();
         window.end() > until && until <= now
@@ -159,8 +160,8 @@ impl KeyState {
         wallet::windows(self.ring.of(ClassNo::DEFAULT), &self.slices, at, edge)
     }
 
-    /// Returns when time alone changes something next: the quota comes into force, its window ends or
-    /// it stops being in force.
+    /// Returns the time of the next scheduled change: the quota comes into force, its window ends, or it stops being in
+    /// force.
     pub(crate) fn next_change(&self, now: Timestamp) -> Timestamp {
         if now < self.ring.from() { self.ring.from() } else { self.window_at(now).end().min(self.ring.until()) }
     }
@@ -175,19 +176,19 @@ impl KeyState {
         self.slices.grid.next(self.window_at(now))
     }
 
-    /// Returns the rights still spendable in the window with this number, which is what can be given
-    /// away. Negative is debt.
+    /// Returns the unspent rights in the window with this number, which can be transferred to peers. A negative value
+    /// is debt.
     pub(crate) fn owned(&self, number: u64) -> i64 {
         self.open.get(&number).map_or(0, |account| account.owned(&self.ring))
     }
 
-    /// Returns how much a claim adds to the demand: what it asks for, but at most what can ever fit.
+    /// Returns how much a claim adds to the demand: its amount, capped at the largest claim that can ever fit.
     pub(crate) fn claimed(&self, claim: &Claim) -> u64 {
         claim.amount(self.key.quota.unit()).min(self.slices.most())
     }
 
-    /// Returns what is used of a window, over all replicas. Of a bucket that includes the earlier slices
-    /// whose rights can still be spent.
+    /// Returns the usage of a window over all replicas. For a token bucket this includes the earlier slices whose
+    /// rights can still be spent.
     pub(crate) fn used_in(&self, window: Window) -> u64 {
         let first = (window.number() + 1).saturating_sub(self.slices.lifetime);
         let used = self.open.range(first..=window.number()).iter().map(|account| account.used(&self.ring));
@@ -195,7 +196,8 @@ impl KeyState {
         if self.carry.is_some() { used.min(self.slices.most()) } else { used }
     }
 
-    /// Measures the demand: what was offered since the last tick, smoothed over a second. Notes when it began.
+    /// Updates the demand estimate with the amount requested since the last tick, smoothed over a second. Also records
+    /// when a window was first used.
     pub(crate) fn measure(&mut self, elapsed_ms: u64, now: Timestamp) {
         let mut offered = self.ring.take_refused();
         for account in self.open.values_mut() {
@@ -207,8 +209,8 @@ impl KeyState {
                 self.used_from = now;
             }
         }
-        // In thousandths of a unit. What is no whole unit stays for the next tick, because rounding down ten
-        // times a second would turn ten units a second into one.
+        // Compute in thousandths of a unit and carry the remainder to the next tick. Rounding down ten times a second
+        // would turn ten units a second into one.
         let kept = u128::from(self.demand) * u128::from(1_000 - elapsed_ms) + u128::from(self.demand_rest);
         let thousandths = kept + u128::from(offered) * 1_000;
         self.demand = (thousandths / 1_000).min(u128::from(u64::MAX / 4)) as u64;

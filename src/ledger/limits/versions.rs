@@ -1,10 +1,11 @@
-//! Changing limits while requests run: which version of a quota is in force when.
+//! Live reconfiguration of limits: which version of a quota is in force when.
 //!
-//! This replica takes its share of a window in one version only, and an open window keeps the version
-//! it was opened in. A replica's part of a window does not depend on the version, so while old and new
-//! are side by side the shares sum up to at most the larger limit (docs/decisions/0007). A configured
-//! limit is never without a quota in force: an old quota that no new one replaces holds until all new
-//! ones have started.
+//! This replica takes its share of a window in one version only, and an open window keeps the version it was opened in.
+//! A replica's rank in a window does not depend on the version, so while old and new versions coexist, the shares sum
+//! to at most the larger limit (docs/decisions/0007).
+//!
+//! Invariant: a configured limit always has a quota in force. An old quota without a replacement is enforced until all
+//! new ones have started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,26 +14,25 @@ use super::Limits;
 use crate::quota::{Class, ClassNo, Key, KeyNo, LimitId, LimitNo, MAX_LEAD, Mode, Quota, Shape, Timestamp};
 use crate::wallet::Counter;
 
-/// A quota that starts, and what it follows.
+/// A scheduled change from one quota to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Switch {
-    /// The quota it replaces, which is in force until then. It counts another unit if the new
-    /// configuration no longer limits the old one. `None` if nothing ends then.
+    /// The quota that is in force until `at`. It has a different unit than `to` if the new configuration no longer
+    /// limits its unit. `None` if no quota ends at that time.
     pub from: Option<Quota>,
-    /// The quota that is in force from then on.
+    /// The quota that is in force from `at` on.
     pub to: Quota,
-    /// The window start at which it changes.
+    /// The window start at which the change takes effect.
     pub at: Timestamp,
 }
 
 impl Limits {
-    /// Makes these the quotas of a limit. Returns its number and its counters for the hot path, in the
-    /// order of their keys.
+    /// Sets the quotas of a limit. Returns its number and its fast-path counters, sorted by key.
     ///
-    /// A new limit is in force at once. For an existing limit, an old quota stays in force until its
-    /// replacement starts, which is at the first new window that cannot have been used yet. A quota of a
-    /// unit that was not limited before starts with its next window. An old quota without a replacement
-    /// ends when the last new quota starts, or at once if none is still to start.
+    /// A new limit is in force immediately. For an existing limit, an old quota stays in force until its replacement
+    /// starts, which is at the first new window that cannot have been used yet. A quota for a previously unlimited unit
+    /// starts with its next window. An old quota without a replacement ends when the last new quota starts, or
+    /// immediately if none is pending.
     pub(crate) fn configure(
         &mut self,
         name: &Arc<str>,
@@ -64,9 +64,8 @@ impl Limits {
         (limit, Arc::clone(&self.all[limit].counters))
     }
 
-    /// Returns how many quotas would have a place here if these were configured, each with the name of
-    /// its limit. Earlier quotas keep their place until their windows end. Those held for peers do not
-    /// count, because they have a bound of their own.
+    /// Returns how many quotas would be tracked after configuring these `(name, quotas)` limits. Old quotas count until
+    /// their windows end. Quotas that only peers have configured do not count, because they have their own bound.
     pub(crate) fn places_with<'a>(&self, limits: impl IntoIterator<Item = (&'a str, &'a [Quota])>) -> usize {
         let mut needed = self.keys_held() - self.held();
         for (name, quotas) in limits {
@@ -78,8 +77,7 @@ impl Limits {
         needed
     }
 
-    /// Drops all other limits from the configuration. Callers that still hold a handle are limited as
-    /// before.
+    /// Removes all limits except these from the configuration. Existing handles of a removed limit keep enforcing it.
     pub(crate) fn configure_only(&mut self, limits: &[LimitNo]) {
         let limits: BTreeSet<LimitNo> = limits.iter().copied().collect();
         for limit in self.all.numbers() {
@@ -88,12 +86,12 @@ impl Limits {
                 self.unconfigured.insert(limit);
             }
         }
-        // A configuration is kept for days, and tables that have grown are up to half empty.
+        // Release spare capacity: a configuration lasts for days, and a grown table may be half empty.
         self.all.shrink_to_fit();
         self.keys.shrink_to_fit();
     }
 
-    /// Makes these the classes of callers that share a limit. What is kept for them changes with the next window.
+    /// Sets the classes of callers that share a limit. Their shares change with the next window.
     pub(crate) fn configure_classes(&mut self, limit: LimitNo, classes: &[Class], now: Timestamp) {
         let state = &mut self.all[limit];
         if state.classes.len() == 0 && classes.is_empty() {
@@ -123,7 +121,7 @@ impl Limits {
         }
     }
 
-    /// Returns a limit's counters for the hot path, for callers of a class.
+    /// Returns a limit's fast-path counters for callers of a class.
     pub(crate) fn counters_of(&self, limit: LimitNo, class: ClassNo) -> Arc<[Counter]> {
         let limit = &self.all[limit];
         let own = usize::from(class.0).checked_sub(1).and_then(|place| limit.counters_of_classes.get(place));
@@ -135,12 +133,12 @@ impl Limits {
         states.map(|(key, state)| Counter::new(key, state.key, Arc::clone(state.ring.of(class)), now)).collect()
     }
 
-    /// Says whether the passing of time has changed counters since this was asked last.
+    /// Returns whether a scheduled change has replaced any counters since the last call.
     pub(crate) fn take_switched(&mut self) -> bool {
         std::mem::take(&mut self.switched)
     }
 
-    /// Returns which quotas start later.
+    /// Returns the scheduled quota changes of a limit, earliest first.
     pub(crate) fn switches(&self, limit: LimitNo, now: Timestamp) -> Vec<Switch> {
         let mut switches = Vec::new();
         for key in &self.all[limit].keys {
@@ -166,7 +164,7 @@ impl Limits {
         switches
     }
 
-    /// Stops checking a limit's requests against quotas whose time is over.
+    /// Applies a limit's changes that are due, so that requests are no longer checked against quotas that have ended.
     pub(crate) fn switch(&mut self, limit: LimitNo, now: Timestamp) {
         if !self.all[limit].keys.iter().any(|key| self.keys[*key].ends() <= now) {
             return;
@@ -190,7 +188,7 @@ impl Limits {
         self.switched = true;
     }
 
-    /// Does the same for all limits of which something changes later.
+    /// Applies the changes that are due for all limits.
     pub(crate) fn switch_all(&mut self, now: Timestamp) {
         for limit in self.switching.clone() {
             self.switch(limit, now);
@@ -200,7 +198,7 @@ impl Limits {
         }
     }
 
-    /// Returns a limit's quotas once every change has come into force, sorted.
+    /// Returns the quotas that a limit will have after all scheduled changes, sorted.
     pub(super) fn lasting(&self, limit: LimitNo) -> Vec<Quota> {
         let states = self.all[limit].keys.iter().map(|key| &self.keys[*key]);
         let lasting = states.filter(|state| state.ring.until().min(state.lifted) == Timestamp::NEVER);
@@ -209,9 +207,8 @@ impl Limits {
         quotas
     }
 
-    /// Returns the latest instant at which a window may start that must keep its version. Shares are
-    /// frozen up to [`MAX_LEAD`] before a window starts, and a peer whose clock is ahead may have made
-    /// this replica open one even earlier.
+    /// Returns the latest window start that a reconfiguration can no longer affect. Shares are fixed up to [`MAX_LEAD`]
+    /// before a window starts, and a peer whose clock is ahead may have made this replica open a window even earlier.
     fn horizon(&self, key: KeyNo, now: Timestamp) -> Timestamp {
         now.plus(MAX_LEAD).max(self.last_open(key)).max(self.keys[key].ring.from())
     }
@@ -222,13 +219,14 @@ impl Limits {
         last.unwrap_or(Timestamp::ZERO)
     }
 
-    /// Returns the start of the latest window that is open for peers in these windows.
+    /// Returns the start of the latest open window of any quota with the same window layout as `key`, such as one
+    /// tracked for peers.
     fn last_held(&self, limit: LimitNo, key: &Key) -> Timestamp {
         let same = self.all[limit].slots.iter().filter(|slot| Shape::of(&self.keys[**slot].key) == Shape::of(key));
         same.map(|slot| self.last_open(*slot)).max().unwrap_or(Timestamp::ZERO)
     }
 
-    /// Takes back every change that no window was opened under yet.
+    /// Cancels every scheduled change under which no window has been opened yet.
     fn take_back(&mut self, limit: LimitNo, now: Timestamp) {
         for key in self.all[limit].keys.clone() {
             let horizon = self.horizon(key, now);
@@ -252,13 +250,13 @@ impl Limits {
                 }
                 self.keys[before].ring.end_at(Timestamp::NEVER);
             }
-            // No window of it is open, and none will open.
+            // None of its windows is open, and none will open.
             self.keys[key].ring.end_at(Timestamp::ZERO);
             self.run_out(key);
         }
     }
 
-    /// Returns the quota that is replaced by one that has not started yet.
+    /// Returns the quota that the pending quota `by` will replace.
     fn followed(&self, by: KeyNo) -> Option<KeyNo> {
         let state = &self.keys[by];
         let old = state.follows.filter(|old| self.all[state.limit].keys.contains(old))?;
@@ -266,14 +264,14 @@ impl Limits {
         (until != Timestamp::NEVER && until != Timestamp::ZERO).then_some(old)
     }
 
-    /// Returns when a quota with other windows starts to replace an old one, and when the old one ends.
+    /// Returns `(start of the new quota, end of the old quota)` for a change of window layout.
     ///
-    /// The new one starts with one of its windows and the old one ends with one of its own, so no window
-    /// is cut short. Where these instants differ, requests in between are checked against both quotas. They do for
-    /// as long as either of them looks back, so every interval that it speaks of lies within the time of one.
+    /// Each falls on a window boundary of its own quota, so no window is cut short. Requests in between are checked
+    /// against both quotas. The overlap lasts as long as either quota looks back (a sliding window or token bucket), so
+    /// every interval that a quota limits lies wholly within the lifetime of one of them.
     fn border(&self, old: KeyNo, new: Quota, now: Timestamp) -> (Timestamp, Timestamp) {
         let state = &self.keys[old];
-        // A quota that is held for peers opens no window by itself, so it needs no lead.
+        // A quota that is tracked only for peers opens no windows in advance, so it needs no lead time.
         let horizon = if state.own { self.horizon(old, now) } else { self.last_open(old).max(now) };
         let end_after = |at| {
             let window = state.slices.grid.window_at(at);
@@ -284,13 +282,14 @@ impl Limits {
         (from, until.max(end_after(from.plus(state.key.quota.looks_back().max(new.looks_back())))))
     }
 
-    /// Replaces a limit's quotas by those that are wanted.
+    /// Schedules the changes that replace a limit's quotas with `wanted`.
     fn rearrange(&mut self, limit: LimitNo, id: LimitId, wanted: &[Quota], now: Timestamp) {
         let is_new = self.all[limit].keys.is_empty();
         let mut wanted = wanted.to_vec();
         for key in self.all[limit].slots.clone() {
-            // It was held for peers. With open windows it goes on as this limit's first quota; beside others it begins
-            // with a window, because they hold until then.
+            // This quota was tracked only for peers. It can continue only if it has open windows and the limit is new
+            // here. Otherwise it is phased out and starts afresh at a window boundary, and the existing quotas apply
+            // until then.
             if !self.keys[key].own && (self.keys[key].open.is_empty() || !is_new) {
                 self.run_out(key);
             }
@@ -300,7 +299,7 @@ impl Limits {
             let state = &self.keys[*key];
             state.is_found && state.ring.until() == Timestamp::NEVER
         });
-        // Quotas that keep their windows. The amount may change.
+        // Handle quotas that keep their window layout. The amount may change.
         lasting.retain(|key| {
             let shape = Shape::of(&self.keys[*key].key);
             let Some(place) = wanted.iter().position(|quota| Shape::of(&Key { limit: id, quota: *quota }) == shape)
@@ -310,7 +309,7 @@ impl Limits {
             let quota = wanted.remove(place);
             let horizon = match self.keys[*key].own {
                 true => self.horizon(*key, now),
-                // It was held for peers, so no reservation here was checked against it.
+                // It was tracked only for peers, so no local reservation was checked against it.
                 false => self.last_open(*key),
             };
             self.set_own(*key, true);
@@ -324,7 +323,7 @@ impl Limits {
             }
             false
         });
-        // Quotas whose unit gets other windows. The shortest new one replaces the shortest old one.
+        // Handle quotas whose unit gets a different window layout. The shortest new one replaces the shortest old one.
         lasting.sort_unstable_by_key(|key| self.keys[*key].key.quota.by_length());
         wanted.sort_unstable_by_key(|quota| quota.by_length());
         let mut left = Vec::new();
@@ -333,8 +332,8 @@ impl Limits {
             let unit = state.key.quota.unit();
             if let Some(place) = wanted.iter().position(|quota| quota.unit() == unit) {
                 if !state.own && state.open.values().all(|account| account.window.end() <= now) {
-                    // Its windows are only open for settlements. Continuing it would enforce a limit that no replica
-                    // may be configured with any more.
+                    // Its windows are open only for late settlements. Continuing it would enforce a limit that perhaps
+                    // no replica has configured any more.
                     self.run_out(old);
                     continue;
                 }
@@ -361,15 +360,15 @@ impl Limits {
         self.lift(limit, &left, now);
     }
 
-    /// Ends old quotas that no new one replaces: when the last new quota starts, because nothing would be
-    /// limited until then, or at once if none is still to start.
+    /// Ends old quotas that have no replacement. They end when the last new quota starts, so that requests are never
+    /// unlimited, or immediately if no quota is pending.
     fn lift(&mut self, limit: LimitNo, left: &[KeyNo], now: Timestamp) {
         let stay = self.all[limit].slots.iter().filter(|key| !left.contains(key)).map(|key| &self.keys[*key]);
         let stay = stay.filter(|state| state.own && state.ring.until() == Timestamp::NEVER);
         let last = stay.map(|state| state.ring.from()).max().filter(|last| *last > now);
         for old in left.iter().copied() {
             let from = self.keys[old].ring.from();
-            // An old quota that has not started itself, and replaces none, never was in force.
+            // An old quota that has not started and replaces no other was never in force.
             let never = from > now && self.followed(old).is_none();
             match last.filter(|_| !never) {
                 Some(last) => {
@@ -388,7 +387,8 @@ impl Limits {
         self.all[state.limit].dealt.set_own(Shape::of(&state.key), own);
     }
 
-    /// Ends a quota at a later instant. Only a slice of a bucket may reach beyond it.
+    /// Schedules the end of a quota. Only a token bucket's slice can extend past that time, and its fast path is
+    /// disabled.
     fn end(&mut self, key: KeyNo, at: Timestamp) {
         let state = &self.keys[key];
         state.ring.end_at(at);
@@ -397,7 +397,7 @@ impl Limits {
         }
     }
 
-    /// Lists the quotas that a limit's requests are checked against, now or later.
+    /// Rebuilds a limit's list of current and pending quotas, and their fast-path counters.
     fn list_counters(&mut self, limit: LimitNo, now: Timestamp) {
         let own = self.all[limit].slots.iter().copied().filter(|key| self.keys[*key].own);
         let mut keys: Vec<KeyNo> = own.filter(|key| self.keys[*key].ring.until() > now).collect();
@@ -416,15 +416,14 @@ impl Limits {
         self.all[limit].keys = keys;
     }
 
-    /// Lets a quota run out: no window of it opens any more, and it is forgotten when those that are
-    /// open have closed.
+    /// Phases out a quota. It opens no more windows, and is removed when its open windows have closed.
     fn run_out(&mut self, key: KeyNo) {
         self.keys[key].is_found = false;
         self.running_out.insert(key);
     }
 
-    /// Stops checking requests against a quota, and holds it for peers until its windows have closed. A
-    /// version that no window was opened in is dropped, because perhaps nobody ever enforced it.
+    /// Stops enforcing a quota locally, but keeps it for peers until its windows have closed. Versions in which no
+    /// window was opened are dropped, because perhaps no replica ever enforced them.
     fn hold_for_others(&mut self, key: KeyNo) {
         let last = self.last_open(key);
         self.set_own(key, false);
@@ -437,8 +436,8 @@ impl Limits {
         self.running_out.insert(key);
     }
 
-    /// Forgets versions, quotas and limits that no window and no handle needs any more. `is_idle` says
-    /// whether no request waits for a limit.
+    /// Frees the versions, quotas and limits that no window or handle needs any more. `is_idle` returns whether a limit
+    /// has no queued requests.
     pub(crate) fn forget_versions(&mut self, is_idle: impl Fn(LimitNo) -> bool, now: Timestamp) {
         for key in self.active.iter().copied() {
             let state = &mut self.keys[key];
@@ -454,11 +453,11 @@ impl Limits {
             if state.configured {
                 self.unconfigured.remove(&limit);
             } else if !self.switched && state.is_without_handles() && is_idle(limit) {
-                // The last handle is gone. Right after a change it would look so, too, because handles
-                // get the new counters a moment later: `switched` says that they have not yet.
+                // The last handle was dropped. `switched` rules out a false positive right after a change, when handles
+                // have not yet picked up the new counters.
                 self.take_back(limit, now);
                 if !self.switches(limit, now).is_empty() {
-                    continue; // Configured again before the change, it would have no limit until then.
+                    continue; // If it were configured again before the pending change, it would be unlimited until then.
                 }
                 self.all[limit].counters = Arc::new([]);
                 self.all[limit].counters_of_classes.clear();
@@ -498,7 +497,7 @@ impl Limits {
     }
 }
 
-/// Returns the first start of a quota's window after an instant.
+/// Returns the start of a quota's first window after `at`.
 fn first_after(quota: Quota, at: Timestamp) -> Timestamp {
     quota.grid().window_at(at).end()
 }

@@ -1,6 +1,7 @@
-//! What is said of callers' limits, on its way between the limiter and the peers.
+//! Mailbox for messages about per-caller limits, between the limiter and the peers.
 //!
-//! The ledger passes it on unread. It is here because it travels in the datagrams of the ledger's own messages.
+//! The ledger forwards these messages without interpreting them. They pass through it because they share datagrams with
+//! its own messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,87 +12,88 @@ use crate::ledger::message::{ReplicaId, Seat};
 use crate::ledger::roster::{Leaving, Seats};
 use crate::quota::{EPSILON, Grid, Timestamp, WindowLength};
 
-/// The first wire version that has a place for [`Totals`].
+/// The first wire version that supports [`Totals`].
 const TOLD_FROM: u8 = 3;
 
-/// The most messages that wait to be read. The limiter reads them as soon as the frame is handled.
+/// Maximum number of queued incoming messages. The limiter reads them as soon as the frame is handled.
 const MAX_HEARD: usize = 1 << 16;
 
-/// The most replicas whose seats are kept: a fleet of 300 that is replaced 13 times in a day.
+/// Maximum number of departed replicas whose share assignments are stored: enough for a fleet of 300 that is replaced
+/// 13 times a day.
 const MAX_LEAVERS: usize = 4_096;
 
 /// The most distinct window lengths and time zones. Peers can add to them.
 const MAX_GRIDS: usize = 4_096;
 
-/// A local day on which clocks are set back, by at most two hours.
+/// The length of a local day on which clocks are set back, by at most two hours.
 const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
 
-/// See the [file's docs](self).
+/// Incoming and delayed outgoing messages about per-caller limits, and the state of handoffs.
 #[derive(Debug, Default)]
 pub(in crate::ledger) struct Post {
-    /// Which replicas read [`Totals`]. Nothing is known yet of one that is missing.
+    /// Whether each peer supports [`Totals`]. A peer is missing until that is known.
     reads: BTreeMap<ReplicaId, bool>,
-    /// Whether this replica was told to speak as an earlier release.
+    /// Whether this replica is set to use an older wire version, without per-caller limits.
     is_mute: bool,
     heard: Vec<(ReplicaId, Totals)>,
-    /// What goes with the next message to each replica, or with the next tick.
+    /// Non-urgent updates, sent with the next message to each replica or at the next tick.
     unhurried: BTreeMap<ReplicaId, Vec<Totals>>,
-    /// When requests of callers are due.
+    /// When the limiter next has to process waiting per-caller requests.
     due: Option<Timestamp>,
-    /// Whether a tick has passed that the limiter was not told of.
+    /// Whether a tick has passed that the limiter has not yet processed.
     has_ticked: bool,
-    /// The windows of all templates.
+    /// The window layouts of all per-caller limits.
     windows: Vec<Grid>,
-    /// What was handed over to this replica.
+    /// The share assignments that were handed off to this replica.
     seats: Arc<Seats>,
-    /// Who answers for replicas that have left, as the heirs say.
+    /// The handoff target of each departed replica, as reported by the targets.
     heirs: BTreeMap<ReplicaId, ReplicaId>,
-    /// Who has said whose heir it is.
+    /// The peers that have reported which departed replicas they took over.
     have_told: BTreeSet<ReplicaId>,
-    /// What this replica hands over and to whom, once it leaves.
+    /// This replica's own handoff, once it is leaving.
     leaving: Option<Arc<Leaving>>,
-    /// Whether all of it was received.
+    /// Whether the handoff target has received the whole handoff.
     has_handed_over: bool,
 }
 
 impl Post {
-    /// Takes the newest wire version that this replica and each other one reads.
+    /// Records the newest wire version that this replica and each peer support.
     pub(in crate::ledger) fn set_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
         self.is_mute = own < TOLD_FROM;
         let announced = others.iter().map(|(id, version)| (*id, *version >= TOLD_FROM));
-        // Who has said something of callers reads it, too, whether or not that was announced yet.
+        // A peer that has sent a per-caller message supports them, even if it has not announced its version yet.
         let known = std::mem::take(&mut self.reads).into_iter().filter(|(_, reads)| *reads);
         self.reads = known.chain(announced).collect();
     }
 
-    /// Says whether this replica takes part in the limits of callers.
+    /// Returns whether this replica takes part in per-caller limits.
     pub(in crate::ledger) const fn takes_part(&self) -> bool {
         !self.is_mute
     }
 
-    /// Says whether a peer reads [`Totals`]; `None` if that is not known yet.
+    /// Returns whether a peer supports [`Totals`], or `None` if that is not known yet.
     pub(in crate::ledger) fn is_read_by(&self, id: ReplicaId) -> Option<bool> {
         self.reads.get(&id).copied()
     }
 
-    /// Counts the windows of a template from now on.
+    /// Registers the window layout of a per-caller limit.
     pub(in crate::ledger) fn count_window(&mut self, window: Grid) {
         if !self.windows.contains(&window) && self.windows.len() < MAX_GRIDS {
             self.windows.push(window);
         }
     }
 
-    /// Says whether callers have limits here.
+    /// Returns whether any per-caller limit is registered.
     pub(in crate::ledger) const fn has_templates(&self) -> bool {
         !self.windows.is_empty()
     }
 
-    /// Returns when the running windows of templates began.
+    /// Returns the start of the current window for each registered window layout.
     pub(in crate::ledger) fn running(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
         self.windows.iter().map(move |window| window.window_at(now).start())
     }
 
-    /// Returns the longest window of any template.
+    /// Returns the longest window of any per-caller limit.
     pub(in crate::ledger) fn longest(&self) -> Duration {
         let lengths = self.windows.iter().map(|grid| match grid {
             Grid::Even(length) => length.duration(),
@@ -100,7 +102,7 @@ impl Post {
         lengths.max().unwrap_or_default()
     }
 
-    /// Takes a seat that a leaving replica hands over. Returns whether it is new.
+    /// Stores a share assignment that a leaving replica hands off. Returns whether it is new.
     pub(in crate::ledger) fn hear_seat(&mut self, from: ReplicaId, seat: Arc<Seat>) -> bool {
         let is_new = seat.number < Seat::MOST
             && self.seats.get(&from).is_none_or(|seats| !seats.contains_key(&seat.number))
@@ -111,7 +113,7 @@ impl Post {
         is_new
     }
 
-    /// Drops the seats whose last windows are over.
+    /// Drops the share assignments whose last windows have ended.
     pub(in crate::ledger) fn drop_seats(&mut self, now: Timestamp) {
         let windows = &self.windows;
         let lasts = |seat: &Arc<Seat>| {
@@ -126,104 +128,104 @@ impl Post {
         }
     }
 
-    /// Returns the seats that were handed over to this replica.
+    /// Returns the share assignments that were handed off to this replica.
     pub(in crate::ledger) const fn seats(&self) -> &Arc<Seats> {
         &self.seats
     }
 
-    /// Notes who answers for a replica that has left.
+    /// Records the handoff target of a departed replica.
     pub(in crate::ledger) fn note_heir(&mut self, of: ReplicaId, heir: ReplicaId) {
         self.heirs.insert(of, heir);
     }
 
-    /// Returns who answers for replicas that have left.
+    /// Returns the handoff target of each departed replica.
     pub(in crate::ledger) const fn heirs(&self) -> &BTreeMap<ReplicaId, ReplicaId> {
         &self.heirs
     }
 
-    /// Forgets replicas that are forgotten.
+    /// Drops the state of replicas that are no longer on the roster.
     pub(in crate::ledger) fn keep(&mut self, is_known: impl Fn(ReplicaId) -> bool) {
         self.heirs.retain(|of, _| is_known(*of));
         self.reads.retain(|id, _| is_known(*id));
         self.have_told.retain(|id| is_known(*id));
     }
 
-    /// Notes that a replica has said whose heir it is.
+    /// Records that a peer has reported which departed replicas it took over.
     pub(in crate::ledger) fn note_told(&mut self, from: ReplicaId) {
         self.reads.insert(from, true);
         self.have_told.insert(from);
     }
 
-    /// Says whether a replica has said whose heir it is.
+    /// Returns whether a peer has reported which departed replicas it took over.
     pub(in crate::ledger) fn has_told(&self, id: ReplicaId) -> bool {
         self.have_told.contains(&id)
     }
 
-    /// Returns what this replica hands over, if that is fixed.
+    /// Returns this replica's handoff, once it has been decided.
     pub(in crate::ledger) const fn leaving(&self) -> Option<&Arc<Leaving>> {
         self.leaving.as_ref()
     }
 
-    /// Fixes what is handed over and to whom, for good.
+    /// Sets this replica's handoff. Only the first call has an effect.
     pub(in crate::ledger) fn leave(&mut self, leaving: Leaving) {
         self.leaving.get_or_insert_with(|| Arc::new(leaving));
     }
 
-    /// Says whether there is nothing to hand over, or all of it was received.
+    /// Returns whether the handoff is complete, or there is nothing to hand off.
     pub(in crate::ledger) const fn has_handed_over(&self) -> bool {
         self.has_handed_over || !self.has_templates()
     }
 
-    /// Notes whether all of it was received.
+    /// Records whether the handoff target has received the whole handoff.
     pub(in crate::ledger) const fn note_handed_over(&mut self, all: bool) {
         self.has_handed_over = all;
     }
 
-    /// Keeps what a peer says until it is read.
+    /// Queues a peer's update for the limiter. It is dropped if the queue is full.
     pub(in crate::ledger) fn hear(&mut self, from: ReplicaId, totals: Totals) {
         if self.heard.len() < MAX_HEARD {
             self.heard.push((from, totals));
         }
     }
 
-    /// Returns what peers have said since this was called last.
+    /// Returns the updates received since the last call.
     pub(in crate::ledger) fn take_heard(&mut self) -> Vec<(ReplicaId, Totals)> {
         std::mem::take(&mut self.heard)
     }
 
-    /// Returns when requests of callers are due.
+    /// Returns when the limiter next has to process waiting per-caller requests.
     pub(in crate::ledger) const fn due(&self) -> Option<Timestamp> {
         self.due
     }
 
-    /// Says whether they are due now, once.
+    /// Returns whether the wake-up time has been reached, and clears it if so.
     pub(in crate::ledger) fn take_due(&mut self, now: Timestamp) -> bool {
         self.due.take_if(|due| now >= *due).is_some()
     }
 
-    /// Keeps a message for the next one to the same replica.
+    /// Delays an update until the next message to the same replica, or the next tick.
     pub(in crate::ledger) fn delay(&mut self, to: ReplicaId, totals: Totals) {
         self.unhurried.entry(to).or_default().push(totals);
     }
 
-    /// Returns the messages that were kept for a replica.
+    /// Removes and returns the delayed updates for a replica.
     pub(in crate::ledger) fn take_delayed(&mut self, to: ReplicaId) -> Vec<Totals> {
         self.unhurried.remove(&to).unwrap_or_default()
     }
 
-    /// Notes that a tick has passed, and returns all messages that were kept.
+    /// Records that a tick has passed, and removes and returns all delayed updates.
     pub(in crate::ledger) fn tick(&mut self) -> Vec<(ReplicaId, Totals)> {
         self.has_ticked = self.has_templates();
         let delayed = std::mem::take(&mut self.unhurried).into_iter();
         delayed.flat_map(|(to, all)| all.into_iter().map(move |totals| (to, totals))).collect()
     }
 
-    /// Says whether a tick has passed, once.
+    /// Returns whether a tick has passed since the last call.
     pub(in crate::ledger) fn take_tick(&mut self) -> bool {
         std::mem::take(&mut self.has_ticked)
     }
 
-    /// Comes back by `due`. Returns whether that is sooner than before.
+    /// Schedules a wake-up no later than `due`. Returns whether that moved the wake-up earlier.
     pub(in crate::ledger) fn come_back(&mut self, due: Option<Timestamp>) -> bool {
         let known = self.due;
         self.due = known.into_iter().chain(due).min();

@@ -1,16 +1,16 @@
-//! Which rows changed lately, so that they can be passed on.
+//! Log of recently changed rows, used to relay them to peers.
 
 use std::collections::VecDeque;
 
 use super::index::Actor;
 use crate::quota::KeyNo;
 
-/// How many changes are remembered: 0.1 MB. A fleet of ten that changes 30 rows at every tick needs
-/// 1,000 until each peer had its turn. What a peer was not sent before it is forgotten here reaches it
-/// when all rows are resent in turn, and by chitchat.
+/// Capacity of the log: 0.1 MB. A fleet of ten that changes 30 rows per tick needs 1,000 entries until each peer has
+/// had its turn. A change that is evicted before it is relayed reaches the peer through the periodic resend of all
+/// rows, or through anti-entropy gossip (chitchat).
 const REMEMBERED: usize = 4_096;
 
-/// Where a row stands: the account of a replica in a window of a quota.
+/// Identifies a row: one replica's account in one window of one quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::ledger) struct RowAt {
     pub(in crate::ledger) key: KeyNo,
@@ -18,10 +18,10 @@ pub(in crate::ledger) struct RowAt {
     pub(in crate::ledger) actor: Actor,
 }
 
-/// The latest changes of rows, in order.
+/// A bounded log of the latest row changes, oldest first.
 #[derive(Debug)]
 pub(in crate::ledger) struct Changes {
-    /// The number of the latest change.
+    /// The sequence number of the latest change.
     latest: u64,
     rows: VecDeque<RowAt>,
 }
@@ -31,12 +31,12 @@ impl Changes {
         Self { latest: 0, rows: VecDeque::new() }
     }
 
-    /// Returns the number of the latest change. It rises with each.
+    /// Returns the sequence number of the latest change.
     pub(in crate::ledger) const fn latest(&self) -> u64 {
         self.latest
     }
 
-    /// Counts a change, and returns its number for the row.
+    /// Appends a change and returns its sequence number.
     pub(in crate::ledger) fn note(&mut self, row: RowAt) -> u64 {
         if self.rows.len() == REMEMBERED {
             self.rows.pop_front();
@@ -46,7 +46,7 @@ impl Changes {
         self.latest
     }
 
-    /// Returns the remembered changes after this one, with their numbers.
+    /// Returns the logged changes with a sequence number above `change`, each with its number.
     pub(in crate::ledger) fn after(&self, change: u64) -> impl Iterator<Item = (u64, RowAt)> + '_ {
         let first = self.latest + 1 - self.rows.len() as u64;
         let skipped = (change + 1).saturating_sub(first) as usize;

@@ -1,4 +1,4 @@
-//! What replicas say that they are configured with.
+//! The quota configuration that each replica advertises, used to detect mismatches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -7,23 +7,24 @@ use crate::ledger::message::ReplicaId;
 use crate::ledger::roster::MAX_MEMBERS;
 use crate::quota::{Key, LimitId, StableHash};
 
-/// The most quotas that a replica names. They are 4 kB, which every newcomer reads of everybody.
+/// Maximum number of quotas that a replica advertises in full. They take 4 kB, which every new replica reads from every
+/// peer.
 pub const MAX_TOLD: usize = 128;
 
-/// What a replica says that it is configured with.
+/// A summary of a replica's configured quotas, as advertised to its peers.
 ///
-/// Its limits fall into 256 parts by the highest byte of their ids. It tells a hash of each part, and names
-/// the quotas only of those parts in which a peer has others.
+/// Limits are partitioned into 256 parts by the highest byte of their ids. A replica advertises a hash of each part,
+/// and lists the quotas only for parts in which a peer's hash differs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     /// The hash of each part that has any quotas.
     pub parts: BTreeMap<u8, u32>,
-    /// The quotas of the parts in which a peer has others, in the order of their keys: the first [`MAX_TOLD`].
+    /// The quotas in the parts that differ from a peer's, sorted by key and truncated to [`MAX_TOLD`].
     pub quotas: Vec<Key>,
 }
 
 impl Configuration {
-    /// Says whether this tells all about a limit's quotas, even if it is that there are none.
+    /// Returns whether this summary determines all of a limit's quotas, including the case that it has none.
     fn covers(&self, limit: LimitId) -> bool {
         let part = part_of(limit);
         let is_named = self.quotas.iter().any(|key| part_of(key.limit) == part);
@@ -32,16 +33,16 @@ impl Configuration {
     }
 }
 
-/// What this replica and each of its peers are configured with, as far as they told.
+/// The advertised configurations of this replica and its peers.
 #[derive(Debug, Default)]
 pub(in crate::ledger) struct Configured {
     own: BTreeMap<u8, u32>,
-    /// Each distinct answer, and the peers that gave it. Mostly there is one, which all gave.
+    /// Each distinct configuration, and the peers that advertise it. Usually all peers have the same one.
     answers: Vec<(Configuration, BTreeSet<ReplicaId>)>,
 }
 
 impl Configured {
-    /// Notes the quotas of this replica, in the order of their keys.
+    /// Sets this replica's quotas. `keys` must be sorted.
     pub(in crate::ledger) fn set_own(&mut self, keys: impl Iterator<Item = Key>) {
         let mut parts = BTreeMap::<u8, StableHash>::new();
         for key in keys {
@@ -57,7 +58,7 @@ impl Configured {
         &self.own
     }
 
-    /// Returns the parts in which this replica and one of these peers both have quotas, and not the same.
+    /// Returns the parts in which this replica and a peer selected by `counts` both have quotas, but different ones.
     pub(in crate::ledger) fn differing(&self, counts: impl Fn(&ReplicaId) -> bool) -> BTreeSet<u8> {
         let answers = self.answers.iter().filter(|(_, peers)| peers.iter().any(&counts));
         answers
@@ -67,28 +68,28 @@ impl Configured {
             .collect()
     }
 
-    /// Returns what a peer told, if it did.
+    /// Returns the configuration that a peer advertised, if any.
     pub(in crate::ledger) fn by(&self, peer: ReplicaId) -> Option<&Configuration> {
         self.answers.iter().find(|(_, peers)| peers.contains(&peer)).map(|(theirs, _)| theirs)
     }
 
-    /// Says whether a peer told all about its quotas of this limit.
+    /// Returns whether a peer's advertised configuration determines all its quotas for this limit.
     pub(in crate::ledger) fn covers(&self, peer: ReplicaId, limit: LimitId) -> bool {
         let part = part_of(limit);
         self.by(peer).is_some_and(|theirs| theirs.parts.get(&part) == self.own.get(&part) || theirs.covers(limit))
     }
 
-    /// Returns each distinct answer, and the peers that gave it.
+    /// Returns each distinct configuration, and the peers that advertise it.
     pub(in crate::ledger) fn answers(&self) -> impl Iterator<Item = (&Configuration, &BTreeSet<ReplicaId>)> {
         self.answers.iter().map(|(theirs, peers)| (theirs, peers))
     }
 
-    /// Says whether as many peers have told as there may be in a fleet.
+    /// Returns whether configurations are stored for the maximum number of peers.
     pub(in crate::ledger) fn is_crowded(&self) -> bool {
         self.answers.iter().map(|(_, peers)| peers.len()).sum::<usize>() >= MAX_MEMBERS
     }
 
-    /// Replaces what a peer told before. Of the others only those stay that `stays` says.
+    /// Replaces a peer's configuration, and drops those of other peers for which `stays` returns false.
     pub(in crate::ledger) fn note(
         &mut self,
         from: ReplicaId,
@@ -107,12 +108,12 @@ impl Configured {
     }
 }
 
-/// Returns the part that a limit falls into.
+/// Returns which of the 256 parts of the id space a limit belongs to.
 const fn part_of(limit: LimitId) -> u8 {
     limit.bits().to_be_bytes()[0]
 }
 
-/// Returns the ids of all limits that fall into a part.
+/// Returns the range of limit ids that belong to a part.
 pub(in crate::ledger) const fn ids_of(part: u8) -> RangeInclusive<LimitId> {
     let first = (part as u64) << 56;
     LimitId::from_bits(first)..=LimitId::from_bits(first | (u64::MAX >> 8))

@@ -1,17 +1,16 @@
-//! Short numbers for replicas.
+//! Compact 16-bit indices for replica ids.
 //!
-//! A row names several replicas, and with an id of 16 bytes in each cell these would be most of an
-//! account's memory.
+//! A row refers to several replicas, and their 16-byte ids would take up most of an account's memory.
 
 use std::collections::BTreeMap;
 
 use crate::ledger::message::ReplicaId;
 
-/// The most distinct replicas in one ledger's life: 65,535 replaced pods take years. Rows of later ones
-/// are ignored.
+/// Maximum number of distinct replicas over a ledger's lifetime. Replacing 65,535 pods takes years. Rows from further
+/// replicas are ignored.
 const MAX_ACTORS: usize = u16::MAX as usize;
 
-/// A replica's number within one ledger.
+/// A replica's index within one ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Actor(pub(crate) u16);
 
@@ -20,7 +19,7 @@ impl Actor {
     pub(crate) const ME: Self = Self(0);
 }
 
-/// Every replica that was ever spoken of, with its number.
+/// Two-way mapping between replica ids and indices, for every replica seen so far.
 #[derive(Debug)]
 pub(in crate::ledger) struct Actors {
     ids: Vec<ReplicaId>,
@@ -28,19 +27,19 @@ pub(in crate::ledger) struct Actors {
 }
 
 impl Actors {
-    /// Returns the numbers of a replica that knows no other yet.
+    /// Creates a mapping that contains only this replica.
     pub(in crate::ledger) fn alone(me: ReplicaId) -> Self {
         Self { ids: vec![me], numbers: BTreeMap::from([(me, Actor::ME)]) }
     }
 
-    /// Gives this replica another id.
+    /// Changes this replica's id.
     pub(in crate::ledger) fn rename_me(&mut self, me: ReplicaId) {
         self.ids[0] = me;
         self.numbers.retain(|_, actor| *actor != Actor::ME);
         self.numbers.insert(me, Actor::ME);
     }
 
-    /// Returns a replica's number, a new one if it has none yet. `None` if there are none left.
+    /// Returns a replica's index, assigning one if needed. `None` if the indices are exhausted.
     pub(in crate::ledger) fn number(&mut self, id: ReplicaId) -> Option<Actor> {
         if let Some(actor) = self.numbers.get(&id) {
             return Some(*actor);
@@ -54,12 +53,12 @@ impl Actors {
         Some(actor)
     }
 
-    /// Returns a replica's number, if it has one.
+    /// Returns a replica's index, if it has one.
     pub(in crate::ledger) fn known(&self, id: ReplicaId) -> Option<Actor> {
         self.numbers.get(&id).copied()
     }
 
-    /// Returns the replica with this number.
+    /// Returns the id of the replica with this index.
     pub(in crate::ledger) fn id_of(&self, actor: Actor) -> ReplicaId {
         self.ids[usize::from(actor.0)]
     }

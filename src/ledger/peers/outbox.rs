@@ -1,4 +1,4 @@
-//! What this replica sends, and whose turn it is when a tick has no room for everything.
+//! Queue of outgoing messages, and round-robin cursors for when a tick cannot send everything.
 
 use std::collections::VecDeque;
 
@@ -7,22 +7,22 @@ use super::index::Actor;
 use crate::ledger::message::{Message, Target, Transmit};
 use crate::quota::KeyNo;
 
-/// How many members of large rosters a replica tells its peers of in a tick, 70 bytes each. A peer that
-/// waits for an answer gets one at once, and the rest of the news as it fits.
+/// Maximum number of roster entries sent per tick when the roster is large, at 70 bytes each. A peer that waits for an
+/// acknowledgement gets it immediately, and the other changes as the budget allows.
 const ROSTER_ROOM: usize = 4_096;
 
-/// Messages on their way out.
+/// Outgoing messages and the state that paces them.
 #[derive(Debug)]
 pub(in crate::ledger) struct Sending {
     outbox: VecDeque<Transmit>,
     pub(in crate::ledger) changes: Changes,
-    /// How many members peers may still be told of in this tick.
+    /// The number of roster entries that may still be sent in this tick.
     pub(in crate::ledger) roster_room: usize,
     /// The quota whose rows are published first at the next tick.
     pub(in crate::ledger) next_published: KeyNo,
-    /// In how many ticks every quota has its turn to be published, as of the last tick.
+    /// The number of ticks needed to publish every quota once, as computed at the last tick.
     pub(in crate::ledger) rounds: u32,
-    /// The row that is resent next, whether it has changed or not.
+    /// The next row in the periodic resend of all rows, changed or not.
     pub(in crate::ledger) next_resent: RowAt,
     last_seq: u64,
 }
@@ -40,28 +40,28 @@ impl Sending {
         }
     }
 
-    /// Sends a message.
+    /// Queues a message for sending.
     pub(in crate::ledger) fn send(&mut self, to: Target, message: Message) {
         self.outbox.push_back(Transmit { to, message });
     }
 
-    /// Returns the next message that was sent.
+    /// Removes and returns the oldest queued message.
     pub(in crate::ledger) fn next(&mut self) -> Option<Transmit> {
         self.outbox.pop_front()
     }
 
-    /// Says whether nothing is to be sent.
+    /// Returns whether the queue is empty.
     pub(in crate::ledger) fn is_empty(&self) -> bool {
         self.outbox.is_empty()
     }
 
-    /// Returns a number for a rights request, higher than all before.
+    /// Returns the next sequence number for a rights request.
     pub(in crate::ledger) const fn next_seq(&mut self) -> u64 {
         self.last_seq += 1;
         self.last_seq
     }
 
-    /// Lets peers be told of as many members as in any tick.
+    /// Resets the budget of roster entries for a new tick.
     pub(in crate::ledger) const fn renew_roster_room(&mut self) {
         self.roster_room = ROSTER_ROOM;
     }

@@ -1,8 +1,8 @@
-//! Proof of death by absence from the directory (docs/algorithm.md section 3 e).
+//! Failure detection by absence from discovery (docs/algorithm.md section 3 e).
 //!
 //! A replica is absent while its address is not listed, or while another replica has taken the address over. It is
-//! declared gone after `absent_for` of uninterrupted absence and silence. Replicas share these timers, so that replacing
-//! the observers does not restart them.
+//! declared gone once it has been absent, with no message from it, for `absent_for` without interruption. Replicas
+//! share these timers, so that replacing the observers does not restart them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,8 @@ use super::{Entry, Roster, safe_floor};
 use crate::ledger::message::ReplicaId;
 use crate::quota::{EPSILON, Timestamp};
 
-/// One replica's observation that another was absent and silent for a whole interval, by the observer's clock.
+/// One replica's observation that another was absent from discovery and sent nothing during an interval. The times are
+/// by the observer's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Absence {
@@ -26,7 +27,7 @@ pub struct Absence {
 }
 
 impl Entry {
-    /// Since when it has been both absent and silent.
+    /// Returns since when this replica has been both absent from discovery and unheard from.
     fn missing_since(&self) -> Option<Timestamp> {
         self.absent_since.filter(|_| self.gone.is_none()).map(|since| since.max(self.heard))
     }
@@ -39,8 +40,9 @@ impl Roster {
         missing.map(|(replica, since)| Absence { replica, since, until: now }).collect()
     }
 
-    /// Extends a timer backwards by a peer's observation. The two intervals must overlap, and this replica must never
-    /// have been in contact with the absent one: its own observation is better than any other.
+    /// Moves the start of an absence timer back, using a peer's observation. The two intervals must overlap. This
+    /// replica must also never have been in contact with the absent one, because its own observation then takes
+    /// precedence.
     pub fn handle_absence(&mut self, absence: &Absence) {
         let Some(entry) = self.members.get_mut(&absence.replica) else { return };
         let overlaps = entry.missing_since().is_some_and(|own| absence.since < own && own <= absence.until);
@@ -50,9 +52,10 @@ impl Roster {
         }
     }
 
-    /// Starts or stops the timer of every replica by a response of the directory.
+    /// Starts or stops each replica's absence timer according to a discovery response.
     pub(super) fn track_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
-        // When a process was last known to hold each address. Only one at a time can, if the port is bound exclusively.
+        // For each address, the last process known to hold it, and when. An exclusively bound port has only one holder
+        // at a time.
         let mut held = BTreeMap::<SocketAddr, (Timestamp, ReplicaId)>::new();
         for (id, entry) in self.members.iter().filter(|(_, entry)| entry.slot.exclusive) {
             let latest = held.entry(entry.slot.addr).or_insert((entry.echo, *id));
@@ -68,13 +71,14 @@ impl Roster {
         }
     }
 
-    /// Declares gone every replica whose timer has run out, and dismisses unanswered addresses that are no longer listed.
+    /// Declares gone every replica whose absence timer has expired, and stops waiting for addresses that never replied
+    /// and are no longer listed.
     pub(super) fn prove_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         self.track_absence(addresses, now);
         let absent_for = self.settings.absent_for;
         let fresh = now.minus(absent_for);
         let live = || self.members.values().filter(|entry| entry.gone.is_none());
-        // A response that lacks a peer which is talking, and confirms no other, is not trusted.
+        // Distrust a response that omits an active peer and lists no other active peer.
         let may_prove = live().any(|entry| entry.absent_since.is_none() && entry.heard > fresh)
             || live().all(|entry| entry.absent_since.is_some() && entry.heard <= fresh);
         let is_overdue = |entry: &Entry| entry.missing_since().is_some_and(|since| now.since(since) >= absent_for);
@@ -82,8 +86,8 @@ impl Roster {
         for id in gone.collect::<Vec<_>>() {
             self.declare_gone(id, safe_floor(now), Proof::Absent);
         }
-        // A replica that starts now would not see such an address at all. The wait covers responses that arrive out of
-        // order from different caches.
+        // Dropping an unlisted address is safe, because a replica that started now would not see it either. The wait
+        // covers responses that arrive out of order from different caches.
         let wait = match self.settings.on_silence {
             OnSilence::FairShare => absent_for.min(self.settings.patience),
             OnSilence::Closed => absent_for,

@@ -1,9 +1,7 @@
-//! What of a roster still decides anything.
+//! Canonical form of a roster, which reduces the state space for model checking.
 //!
-//! Knows which parts of a roster matter to no share and no instant in a message any more.
-//! Must not know who searches. The invariant it keeps: as long as `absent_for` and the
-//! memory of the gone do not run out, a roster and its essence take the same shares and send
-//! the same messages, but for their revisions, whatever comes.
+//! Invariant: for any input, a roster and its canonical form take the same shares and send the same messages, apart
+//! from revision numbers. This holds as long as `absent_for` does not expire and no departed replica is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +10,10 @@ use super::{Entry, Placeholder, Roster};
 use crate::quota::Timestamp;
 
 impl Roster {
-    /// Returns the same roster without what no longer decides anything: revisions, what was
-    /// read of whom and when it was heard, notes, counters, and, once it has joined, how it did.
+    /// Returns a copy with all state reset that cannot affect future decisions: revisions, acknowledged revisions,
+    /// contact times, events, counters and, after joining, the state of the join protocol.
     ///
-    /// Of the many rosters that differ in nothing else, a search through all reachable
-    /// states visits this one.
+    /// A model checker can then treat rosters that differ only in that state as one.
     #[must_use]
     pub fn essence(&self) -> Self {
         let joined = self.first.is_some()
@@ -25,7 +22,7 @@ impl Roster {
             && self.has_looked()
             && !self.members.values().any(|entry| entry.grants_lease);
         let entry = |entry: &Entry| Entry {
-            // An answer is read once, to join or to be counted again.
+            // An acknowledgement is used only once, to join or to regain a rank.
             ack: if joined { None } else { entry.ack },
             alive_after_look: joined || entry.alive_after_look,
             floor: if joined { Timestamp::ZERO } else { entry.floor },
@@ -40,7 +37,7 @@ impl Roster {
             heard: self.started,
             absent_since: None,
             asked: self.started,
-            // A lease can begin only before the directory lists this replica.
+            // A sponsor lease, which needs `echo`, can begin only before discovery lists this replica.
             echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
             sponsor: entry.sponsor.filter(|_| !joined),
             reported_gone: entry.reported_gone && !joined && entry.ack.is_none(),

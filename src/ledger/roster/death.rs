@@ -1,8 +1,7 @@
-//! Proofs that a replica is gone, and what follows from them.
+//! Confirming that a replica is dead, and self-fencing (docs/algorithm.md section 3).
 //!
-//! Knows what proves a death (docs/algorithm.md section 3) and from which window on the dead takes no
-//! share. Must not know shares or amounts. The invariant it keeps: `gone` only falls, and
-//! lies after every window that the dead can have frozen. Silence alone proves nothing.
+//! Invariant: `gone`, the first window start at which a dead replica has no share, only decreases and is later than
+//! every window in which it can have taken one. A replica is never declared dead merely because it is unreachable.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,15 +12,15 @@ use super::{Entry, Roster, safe_floor};
 use crate::ledger::message::{Member, ReplicaId};
 use crate::quota::{EPSILON, Timestamp};
 
-/// How long a gone replica is remembered beyond the longest window.
+/// How long a departed replica stays on the roster, in addition to the length of the longest window.
 const REMEMBER_GONE: Duration = Duration::from_secs(3_600);
 
 impl Roster {
-    /// Declares dead the replica with this id, or the one that is listed at this address and
-    /// never answered. Returns what was forgotten.
+    /// Implements `quotum forget`: declares a replica dead. `target` is a replica id, or a listed address that never
+    /// replied. Returns the id or address that was forgotten.
     ///
     /// # Errors
-    /// Says why nothing was changed.
+    /// Fails, and changes nothing, if the target is malformed, unknown or this replica itself.
     pub fn forget(&mut self, target: &str, now: Timestamp) -> Result<String, ForgetError> {
         if let Some(id) = ReplicaId::parse(target) {
             if id == self.me {
@@ -40,20 +39,21 @@ impl Roster {
         Ok(address.to_string())
     }
 
-    /// Takes a proof of the platform. Of itself no replica believes one that does not come
-    /// from a peer: it runs.
+    /// Handles the platform's report that a process has ended. A report about this replica is ignored, since it is
+    /// evidently running. Only a peer can declare it gone.
     pub fn handle_gone(&mut self, gone: &Gone, now: Timestamp) {
         let at = safe_floor(now);
         match gone {
             Gone::Replica(id) => self.declare_gone(*id, at, Proof::Platform),
             Gone::Address { addr, started_by } => {
-                // Ids bear their own clock, which may be off by epsilon, as may the platform's.
+                // The start time in an id comes from that replica's clock. It and the platform's clock may each be off
+                // by epsilon.
                 let there = self.members.iter().filter(|(_, entry)| entry.slot.addr == *addr).map(|(id, _)| *id);
                 let ended: Vec<ReplicaId> = there.filter(|id| id.started().plus(EPSILON * 2) <= *started_by).collect();
                 for id in ended {
                     self.declare_gone(id, at, Proof::Platform);
                 }
-                // While it is listed, a later process may be the one that is waited for.
+                // Keep waiting while the address is listed, because a later process may be running there.
                 if !self.listed.contains(addr) {
                     self.dismiss(*addr, now);
                 }
@@ -61,7 +61,7 @@ impl Roster {
         }
     }
 
-    /// `gone[d] := min(gone[d], at)`.
+    /// Records that a replica has no share of windows that start at or after `at`, unless an earlier end is known.
     pub(super) fn declare_gone(&mut self, id: ReplicaId, at: Timestamp, proof: Proof) {
         let Some(entry) = self.members.get_mut(&id) else { return };
         if entry.gone.is_none_or(|known| at < known) {
@@ -75,14 +75,15 @@ impl Roster {
         }
     }
 
-    /// Every other process of this replica's exclusive slot has died there: this one runs there
-    /// now. Only the process itself concludes so, and tells the others. Ids say nothing about
-    /// who came later: the clock of a slot may step back between two processes, and still be
-    /// within epsilon of the truth all the time.
+    /// Declares dead every other process with this replica's node name and exclusively bound address, since this
+    /// process holds that address.
+    ///
+    /// Only the process that holds the address draws this conclusion, and it informs its peers. They cannot order two
+    /// processes by id, because the clock may step back between them and still be within epsilon.
     pub(super) fn prove_by_slot(&mut self, now: Timestamp) {
         let at = safe_floor(now);
-        // By ids 2 epsilon apart the order is certain: never a successor, should this process
-        // have lost its socket and not noticed yet.
+        // A replica that started more than 2 epsilon after us is certainly a successor. Never declare it dead: we may
+        // have lost our socket without noticing yet.
         let latest = self.me.started().plus(EPSILON * 2);
         let died: Vec<ReplicaId> = (self.members.iter())
             .filter(|(id, entry)| entry.gone.is_none() && self.slot.excludes(&entry.slot) && id.started() <= latest)
@@ -93,8 +94,8 @@ impl Roster {
         }
     }
 
-    /// Nobody will answer at this address any more. A replica that ran there may have frozen
-    /// windows up to now, as with a proven death. Returns whether somebody was expected.
+    /// Stops waiting for a reply from an address, and returns whether one was awaited. As with a confirmed death, a
+    /// replica that ran there may have taken shares until now, so the address still counts in those windows.
     pub(super) fn dismiss(&mut self, address: SocketAddr, now: Timestamp) -> bool {
         let Some(placeholder) = self.placeholders.get_mut(&address).filter(|placeholder| placeholder.gone.is_none())
         else {
@@ -105,10 +106,10 @@ impl Roster {
         true
     }
 
-    /// Notes that the name or a peer knows of this replica as it was at `at`.
+    /// Records that discovery or a peer knew this replica to be alive at `at`, which postpones self-fencing.
     ///
-    /// When nobody has for most of `absent_for`, that is not enough any more: a peer that was
-    /// waiting may have proven it gone meanwhile, and hears it all the same.
+    /// This has no effect after most of `absent_for` has passed without confirmation. A peer may have declared this
+    /// replica dead by then, and would still echo its frames.
     pub(super) fn confirm(&mut self, at: Timestamp, now: Timestamp) {
         if !self.may_be_gone(now) {
             self.confirmed = self.confirmed.max(at.min(now));
@@ -116,12 +117,13 @@ impl Roster {
     }
 
     fn may_be_gone(&self, now: Timestamp) -> bool {
-        // A tenth earlier than others can prove it, as their clocks run differently.
+        // Use 90% of the time after which peers can declare us dead, to allow for clock drift.
         self.settings.directory == Directory::Name
             && now.since(self.confirmed) >= self.settings.absent_for - self.settings.absent_for / 10
     }
 
-    /// Raises the revision, so that everybody owes an answer that is newer than the question.
+    /// Asks all peers whether they still count this replica, if it may have been declared dead. Raising the revision
+    /// makes each peer send a fresh reply.
     pub(super) fn ask_whether_i_count(&mut self, now: Timestamp) {
         if self.asked.is_none() && self.may_be_gone(now) {
             self.changed();
@@ -129,27 +131,27 @@ impl Roster {
         }
     }
 
-    /// Takes what a replica that has joined says of this one, if it was asked.
+    /// Handles a joined peer's entry for this replica, if it replies to a pending membership probe.
     pub(super) fn hear_whether_i_count(&mut self, mine: &Member, now: Timestamp) {
         if self.asked.is_none_or(|asked| mine.seen < asked) || mine.gone.is_some() {
             return;
         }
         if self.first.is_some_and(|first| mine.counts > first) {
-            // It had forgotten this replica, and shares windows that this one takes part in
-            // without it. That is as good as a proof of death, and ends like one.
+            // The peer had forgotten us, and has divided windows without us in which we take a share. Treat that as
+            // being declared dead.
             self.believe_gone(self.unfrozen());
             return;
         }
         self.go_on(now);
     }
 
-    /// Notes that this replica still counts.
+    /// Records that this replica is still a member, which ends self-fencing.
     pub(super) fn go_on(&mut self, now: Timestamp) {
         (self.asked, self.confirmed) = (None, now);
     }
 
-    /// Takes for true that others count without this replica from `gone` on. To go on taking
-    /// shares would put the sum over the limit.
+    /// Accepts that peers exclude this replica from windows that start at or after `gone`. Taking further shares would
+    /// exceed the limit.
     pub(super) fn believe_gone(&mut self, gone: Timestamp) {
         if self.gone_me.is_none_or(|known| gone < known) {
             if self.gone_me.is_none() {
@@ -160,29 +162,31 @@ impl Roster {
         }
     }
 
-    /// Behind a headless name, a replica that neither the name nor any peer has confirmed
-    /// for half of `absent_for` must expect to be declared gone (docs/algorithm.md section 1).
+    /// Returns whether this replica must stop taking shares because peers may soon declare it dead. That is the case
+    /// behind a headless Service, when neither discovery nor a peer has confirmed it for half of `absent_for`
+    /// (docs/algorithm.md section 1).
     pub(in crate::ledger) fn is_fenced(&self, now: Timestamp) -> bool {
         self.settings.directory == Directory::Name && now.since(self.confirmed) >= self.settings.absent_for / 2
     }
 
-    /// Says whether this replica is gone here and has never said so itself: it may live, and
-    /// go on spending.
+    /// Returns whether a replica is marked gone here but has not announced that itself. It may still be running and
+    /// spending quota.
     pub(in crate::ledger) fn is_unaware(&self, id: ReplicaId) -> bool {
         self.members.get(&id).is_some_and(|entry| entry.gone.is_some() && !entry.aware)
     }
 
-    /// Says that this replica is fenced, if it is.
+    /// Returns the problem to show to the operator if this replica has fenced itself.
     pub(in crate::ledger) fn fenced(&self, now: Timestamp) -> Option<Blocked> {
         self.is_fenced(now).then(|| Blocked {
             who: self.me.to_string(),
             why: format!(
-                "no answer of the headless name and no peer has confirmed it for {:?}: it takes no further share, \
-                 because others may take it for gone",
+                "no answer of the headless name and no peer has confirmed this pod for {:?}. The other pods may \
+                 declare it dead, so it has stopped taking shares",
                 self.settings.absent_for / 2
             ),
             resolve: format!(
-                "let the name list {} again, or let UDP through between the pods; it goes on by itself",
+                "make the headless Service in gossip.seeds list {} again, or allow UDP between the pods. This \
+                 pod then resumes automatically",
                 self.slot.addr
             ),
         })
@@ -191,8 +195,8 @@ impl Roster {
     pub(in crate::ledger) fn forget_gone(&mut self, longest: Duration, now: Timestamp) {
         self.placeholders.retain(|_, placeholder| placeholder.gone.is_none_or(|gone| gone.plus(longest) > now));
         let keep = longest + REMEMBER_GONE;
-        // A replica that leaves before it ever froze a window is gone from the epoch on. It is remembered all the
-        // same, or its next mention would bring it back.
+        // A replica that leaves before taking any share has `gone` at the epoch. Keep it for the full time anyway, or
+        // the next message that mentions it would add it back as alive.
         let expired = |entry: &Entry| entry.gone.is_some_and(|gone| gone.max(entry.heard).plus(keep) <= now);
         if !self.members.values().any(expired) {
             return;

@@ -1,8 +1,7 @@
-//! Who counts in a window for the limits of callers, and who answers.
+//! Snapshot of the roster for per-caller limits: each window's members, and which of them are reachable.
 //!
-//! Knows the replicas as they are at one instant. Must not know callers' accounts. The invariant it
-//! keeps: who counts is read in the same step in which the roster is told up to which window shares
-//! are dealt by it, so a replica that is learnt later has no share of these windows.
+//! Invariant: taking the snapshot also fixes the members of the windows it covers, in the same step. A replica that is
+//! discovered later therefore has no share of those windows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use super::{Roster, hash_of};
 use crate::ledger::message::{Counted, ReplicaId, Seat};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
-/// One window of a per-caller limit, whatever its amount.
+/// Identifies one window of a per-caller limit, regardless of the limit's amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::ledger) struct WindowKey(LimitId, Unit, Grid, Timestamp);
 
@@ -22,41 +21,42 @@ impl WindowKey {
     }
 }
 
-/// The instant whose members share a long window, and whether that is still being decided.
+/// The instant at which membership is read to divide a long window into shares, and whether the replicas are still
+/// agreeing on it.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ledger) struct Basis {
     pub(in crate::ledger) at: Timestamp,
     pub(in crate::ledger) is_pending: bool,
 }
 
-/// Who counts and who answers, at one instant.
+/// A snapshot of the fleet's members and their reachability, used to divide per-caller limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Fleet {
     me: ReplicaId,
     hash: u64,
-    /// From which window start on this replica takes shares, and from which on no more.
+    /// This replica takes shares of windows that start in `first..end`.
     first: Timestamp,
     end: Timestamp,
-    /// Up to which start it may deal by this list.
+    /// The latest window start for which this snapshot may be used to allocate shares.
     frozen: Timestamp,
-    /// Up to when each listed address counts where nobody has answered.
+    /// For each listed address that has not replied, the time until which it counts as a member.
     silent: Vec<Timestamp>,
-    /// How many replicas it gave up waiting for: they may not count this one.
+    /// The number of replicas that this one gave up waiting for. They might not count it as a member.
     given_up: u64,
-    /// Before this start somebody may not.
+    /// In windows that start before this, some peer might not count this replica as a member.
     ranked_from: Timestamp,
     peers: Vec<Peer>,
-    /// Whether it deals its shares now, and those of its seats.
+    /// Whether this replica currently allocates shares, its own and those handed off to it.
     deals: bool,
-    /// The seats that were handed over to it, by who did that.
+    /// The share assignments that departed replicas handed off to this one.
     seats: Arc<Seats>,
-    /// What it hands over, as it leaves.
+    /// This replica's own handoff, if it is leaving.
     leaving: Option<Arc<Leaving>>,
-    /// The long windows that are pending or were recounted.
+    /// The long windows whose shares are being reallocated among the running replicas (a recount), or have been.
     bases: BTreeMap<WindowKey, Basis>,
 }
 
-/// Seats that replicas have handed over, by who did that and their number.
+/// Share assignments received in handoffs, by sender and assignment number.
 pub(crate) type Seats = BTreeMap<ReplicaId, BTreeMap<u8, Arc<Seat>>>;
 
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ struct Peer {
     hash: u64,
     counts: Timestamp,
     gone: Timestamp,
-    /// Who answers for it: itself, or its heir.
+    /// The replica to contact for this peer: the peer itself, or its handoff target. `None` if neither is reachable.
     contact: Option<ReplicaId>,
 }
 
@@ -83,19 +83,19 @@ impl Fleet {
         self.bases = bases;
     }
 
-    /// Returns the instant whose members share a window: its start, unless it was recounted. The other methods take
-    /// this instant for the window's start.
+    /// Returns the instant at which membership is read for a window: its start, or a later one after a recount. The
+    /// other methods take this instant as the window's start.
     pub(crate) fn basis(&self, key: &Key, start: Timestamp) -> Timestamp {
         self.bases.get(&WindowKey::of(key, start)).map_or(start, |basis| basis.at)
     }
 
-    /// Returns whether it is still open which replicas hold a window.
+    /// Returns whether it is still undecided which replicas have shares of a window.
     pub(crate) fn is_pending(&self, key: &Key, start: Timestamp) -> bool {
         self.bases.get(&WindowKey::of(key, start)).is_some_and(|basis| basis.is_pending)
     }
 
-    /// Takes which replicas answer, and the heirs of those that have left. One of which `answers` says nothing takes no share
-    /// anywhere, and is left out.
+    /// Sets each peer's contact from its reachability and from the handoff targets of departed replicas. A peer for
+    /// which `reachable` returns `None` takes no share of any caller's limit, and is removed.
     pub(crate) fn keep(&mut self, answers: impl Fn(ReplicaId) -> Option<bool>, heirs: &BTreeMap<ReplicaId, ReplicaId>) {
         let (me, stays) = (self.me, self.end == Timestamp::NEVER);
         self.peers.retain_mut(|peer| {
@@ -107,22 +107,23 @@ impl Fleet {
         });
     }
 
-    /// Takes what was handed over to this replica, and what it hands over itself.
+    /// Sets the share assignments handed off to this replica, and its own handoff.
     pub(crate) fn inherit(&mut self, seats: Arc<Seats>, leaving: Option<Arc<Leaving>>) {
         (self.seats, self.leaving) = (seats, leaving);
     }
 
-    /// Returns what this replica hands over and to whom, if it leaves and there is anybody.
+    /// Returns this replica's handoff, if it is leaving and has a handoff target.
     pub(crate) const fn leaving(&self) -> Option<&Arc<Leaving>> {
         self.leaving.as_ref()
     }
 
-    /// Returns the seats that another replica has handed over, by their numbers.
+    /// Returns the share assignments that `from` handed off, with their numbers.
     pub(crate) fn seats_of(&self, from: ReplicaId) -> impl Iterator<Item = (u8, &Seat)> {
         self.seats.get(&from).into_iter().flatten().map(|(number, seat)| (*number, &**seat))
     }
 
-    /// Returns the shares of a caller's limit that belong to seats which another replica has handed over, of those in the set.
+    /// Returns the total share of a caller's limit in the assignments that `from` handed off. `set` is a bit mask of
+    /// the assignment numbers to include.
     pub(crate) fn share_of(&self, (from, set): (ReplicaId, u64), limit: Shared) -> u64 {
         let seats = self.seats_of(from).filter(|(number, _)| self.deals && set & (1 << number) != 0);
         seats.map(|(_, seat)| seat.share(limit)).sum()
@@ -141,25 +142,25 @@ impl Fleet {
         share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
     }
 
-    /// Returns whom to ask for a caller's rights: the first in its order that answers. That is this replica only if it
-    /// stays, or if nobody else answers.
+    /// Returns the caller's primary, which is asked for the caller's quota: the first reachable replica in the caller's
+    /// rendezvous order. A leaving replica picks itself only if no other is reachable.
     pub(crate) fn home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
         self.first_that_answers(caller, start, true)
     }
 
-    /// Returns the replica that collects a caller's usage reports: its home, as the window's members see it. A replica
-    /// that joined later may take itself for the home, but gets no reports.
+    /// Returns the replica that collects a caller's usage reports: its primary, as the window's members see it. A
+    /// replica that joined later may consider itself the primary, but gets no reports.
     pub(crate) fn usage_home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
         self.first_that_answers(caller, start, self.first <= start)
     }
 
-    /// Returns the number of replicas that answer, including this one.
+    /// Returns the number of reachable replicas, including this one.
     pub(crate) fn size(&self) -> u64 {
         1 + self.peers.iter().filter(|peer| peer.contact == Some(peer.id)).count() as u64
     }
 
-    /// Returns the other holders that answer, each with its contact and its share. Returns none while the first in the
-    /// caller's order is silent, because the holders' reports went there.
+    /// Returns the other reachable replicas with a share of a caller's limit, as `(replica, contact, share)`. Returns
+    /// nothing while the first replica in the caller's order is unreachable, because their usage reports went to it.
     pub(crate) fn other_shares(&self, limit: Shared) -> impl Iterator<Item = (ReplicaId, ReplicaId, u64)> {
         let Shared { caller, start, .. } = limit;
         let mut order: Vec<_> = self.counted(start).map(|it| (place(it.hash, caller), it.id, it.contact)).collect();
@@ -177,14 +178,15 @@ impl Fleet {
     }
 
     fn first_that_answers(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
-        // A replica that has announced its end still returns what it holds, but only its heir is asked for more.
+        // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
+        // more go to their handoff targets.
         let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
         let answering = staying.filter_map(|peer| Some((place(peer.hash, caller), peer.id, peer.contact?)));
         let me = (with_me && self.end == Timestamp::NEVER).then_some((place(self.hash, caller), self.me, self.me));
         answering.chain(me).min().map_or(self.me, |(.., contact)| contact)
     }
 
-    /// Returns who else may have a share, if this replica is the home.
+    /// Returns the other replicas that may have a share of a caller's limit, assuming that this one is the primary.
     pub(crate) fn holders(&self, Shared { caller, start, holders, .. }: Shared) -> Vec<ReplicaId> {
         let others =
             self.counted(start).map(|peer| (place(peer.hash, caller), peer.id, peer.contact.unwrap_or(peer.id)));
@@ -196,12 +198,12 @@ impl Fleet {
         holders.filter(|id| *id != self.me).collect()
     }
 
-    /// Says whether a replica answers now.
+    /// Returns whether a peer is reachable.
     pub(crate) fn answers(&self, id: ReplicaId) -> bool {
         self.peers.iter().any(|peer| peer.id == id && peer.contact == Some(id))
     }
 
-    /// Returns who answers for a replica that does not answer itself: its heir.
+    /// Returns the handoff target that stands in for an unreachable or departed replica.
     pub(crate) fn heir_of(&self, id: ReplicaId) -> Option<ReplicaId> {
         self.peers.iter().find(|peer| peer.id == id)?.contact.filter(|contact| *contact != id)
     }
@@ -212,11 +214,11 @@ impl Fleet {
 }
 
 impl Roster {
-    /// Returns who counts in windows that start up to `start`. This replica takes no share of them if it does not
-    /// take part.
+    /// Takes a snapshot of the members of all windows that start at or before `start`, and fixes them. This replica
+    /// gets no share unless `takes_part` is set.
     pub(in crate::ledger) fn fleet(&mut self, start: Timestamp, takes_part: bool, now: Timestamp) -> Fleet {
         let takes = takes_part && self.clock_off.is_none() && !self.is_fenced(now);
-        // Who counted in a window is known only if nobody of then is forgotten.
+        // Take no share of windows that had a member we have since forgotten, because their membership is unknown.
         let first = self.first.filter(|_| takes).map_or(Timestamp::NEVER, |first| first.max(self.forgotten));
         let end = self.gone_me.unwrap_or(Timestamp::NEVER);
         let start = start.min(self.lease());
@@ -247,19 +249,19 @@ impl Roster {
         }
     }
 
-    /// Returns whether this replica has a share of its own in caller windows that start then.
+    /// Returns whether this replica has a share of its own in per-caller windows that begin at `start`.
     pub(in crate::ledger) fn has_seat_at(&self, start: Timestamp) -> bool {
         self.first.is_some_and(|first| first.max(self.forgotten) <= start) && self.gone_me.is_none_or(|end| start < end)
     }
 
-    /// Returns the running peers that have joined and count in windows that start then.
+    /// Returns the running peers that have joined and are members of windows that begin at `start`.
     pub(in crate::ledger) fn peers_seated_at(&self, start: Timestamp) -> impl Iterator<Item = ReplicaId> {
         let seated = self.members.iter().filter(move |(_, it)| it.joined && it.gone.is_none() && it.counts <= start);
         seated.map(|(id, _)| *id)
     }
 
-    /// Returns the instant from which exactly the running replicas count. `None` if this replica takes no shares, or
-    /// may not know all others.
+    /// Returns the instant from which the members are exactly the running replicas. `None` if this replica takes no
+    /// shares, or might not know all the others.
     pub(in crate::ledger) fn unchanged_from(&self, now: Timestamp) -> Option<Timestamp> {
         let takes = self.gone_me.is_none() && self.clock_off.is_none() && !self.is_fenced(now);
         let knows_all = self.silent_ids.is_empty() && self.unresolved().next().is_none();
@@ -271,7 +273,7 @@ impl Roster {
 }
 
 impl Fleet {
-    /// Returns what this replica hands over to its heir: its own seat, and those that it was left.
+    /// Builds this replica's handoff: its own share assignment, and those that were handed off to it.
     pub(crate) fn leave_to(&self, heir: ReplicaId, oldest: Timestamp) -> Leaving {
         let own = self.seat(oldest).map(|seat| (seat, None));
         let left = self.seats.iter().flat_map(|(from, seats)| seats.iter().map(move |seat| (from, seat)));
@@ -281,8 +283,8 @@ impl Fleet {
         Leaving { heir, seats: seats.collect() }
     }
 
-    /// Returns this replica's own seat, for its heir; only of windows that start from `oldest` on. `None` if it has no place of
-    /// its own among the others, because it waits for somebody who may count or takes no shares now.
+    /// Returns this replica's own share assignment for a handoff, covering windows that start at or after `oldest`.
+    /// `None` if it currently takes no shares, or if its rank is uncertain because a possible member has not replied.
     fn seat(&self, oldest: Timestamp) -> Option<Seat> {
         let first = self.first.max(self.ranked_from);
         if !self.deals || first >= self.end || self.silent.iter().any(|gone| *gone > oldest) || self.given_up > 0 {
@@ -296,8 +298,8 @@ impl Fleet {
 
 #[cfg(test)]
 impl Fleet {
-    /// Returns what a replica sees that takes shares from `first` until `end`, beside others that count from an instant
-    /// until another and answer or not.
+    /// Builds the snapshot of a replica that takes shares from `first` until `end`. Each of `others` is
+    /// `(id, member from, member until, reachable)`.
     pub(crate) fn seen(
         (me, first, end): (ReplicaId, Timestamp, Timestamp),
         others: impl IntoIterator<Item = (ReplicaId, Timestamp, Timestamp, bool)>,
@@ -342,9 +344,9 @@ mod tests {
         Shared { caller, start, amount, holders: Holders::Two }
     }
 
-    /// Every set of holders, each of which counts some others, too.
+    /// Checks every set of share holders, with each holder also counting any set of additional replicas.
     #[test]
-    fn shares_sum_up_whichever_others_each_holder_counts() {
+    fn shares_sum_to_limit_even_if_rosters_differ() {
         let replicas = 5;
         let sets = || 0..1usize << replicas;
         let has = |set: usize, member: usize| set & (1 << member) != 0;
@@ -371,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_address_leaves_half_of_a_limit_and_refuses_nobody() {
+    fn unanswered_address_halves_the_share() {
         let (caller, amount) = (CallerId::from_bits(9), 10);
         let mut fleet = Fleet::seen((id(0), Timestamp::ZERO, NEVER), []);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 10);
@@ -382,12 +384,12 @@ mod tests {
         assert_eq!(
             fleet.share(limit(caller, Timestamp::ZERO, amount)),
             0,
-            "the one it gave up on is counted among its peers"
+            "a replica that was given up on ranks ahead of this one"
         );
     }
 
     #[test]
-    fn a_window_that_nobody_was_told_of_has_no_share() {
+    fn window_outside_the_snapshot_has_no_share() {
         let (caller, at) = (CallerId::from_bits(9), Timestamp::from_unix_ms);
         let mut fleet = Fleet::seen((id(0), at(60_000), at(180_000)), []);
         fleet.frozen = at(120_000);

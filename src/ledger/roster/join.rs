@@ -1,8 +1,8 @@
-//! Looking at the directory, waiting for answers, joining, giving up.
+//! The join protocol: read discovery, wait for acknowledgements, then join or give up waiting.
 //!
-//! Knows who is listed and who has answered. Must not know how a death is proven. The
-//! invariant it keeps: `first` is set when everybody in the roster has said from which window on
-//! it counts this replica, or is gone, or was given up visibly; and it never falls.
+//! Invariant: `first` (the first window in which this replica takes a share) is set only when every replica in the
+//! roster has acknowledged this one, is gone, or was given up on, which is reported to the operator. `first` never
+//! decreases.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,27 +14,32 @@ use crate::ledger::message::ReplicaId;
 use crate::quota::{EPSILON, Timestamp};
 
 impl Roster {
-    /// Returns who keeps this replica from its share, or costs it a part.
+    /// Returns the problems that keep this replica from taking its full share, each with its fix.
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut blocked = Vec::new();
         if !self.has_looked() {
             blocked.push(Blocked {
                 who: self.slot.addr.to_string(),
-                why: "the directory has not yet given an answer that lists this replica".into(),
-                resolve: "check that the headless name or the seeds contain this replica's advertise address".into(),
+                why: "discovery has not yet given an answer that lists this pod, so it cannot join the fleet".into(),
+                resolve: "check that gossip.seeds (a headless Service or a list of addresses) includes this pod's \
+                     gossip.advertise address"
+                    .into(),
             });
         }
         for address in self.unresolved() {
             blocked.push(Blocked {
                 who: address.to_string(),
-                why: "listed, but no replica has ever answered there".into(),
+                why: "discovery lists this address, but no replica has ever answered there".into(),
                 resolve: match self.settings.directory {
                     Directory::Name => format!(
-                        "the pod may still be starting, or a DNS cache may still list it. If it runs, allow UDP between \
-                         the pods and give them the same gossip key. If it cannot start, delete it, or run: quotum \
+                        "the pod may still be starting, or a DNS cache may still list it. If it is running, \
+                         allow UDP between the pods and give them the same gossip key. If it cannot start, \
+                         delete it, or run: quotum forget {address}"
+                    ),
+                    _ => format!(
+                        "start a pod at that address, remove the address from gossip.seeds, or run: quotum \
                          forget {address}"
                     ),
-                    _ => format!("start it, remove it from the list, or: quotum forget {address}"),
                 },
             });
         }
@@ -44,14 +49,20 @@ impl Roster {
                 blocked.push(Blocked {
                     who: id.to_string(),
                     why: if entry.ahead {
-                        format!("{} at {} has a clock too far ahead to be believed", entry.slot.node, entry.slot.addr)
+                        format!(
+                            "the replies of {} at {} are ignored because its clock is too far ahead",
+                            entry.slot.node, entry.slot.addr
+                        )
                     } else {
-                        format!("{} at {} has not answered this replica", entry.slot.node, entry.slot.addr)
+                        format!(
+                            "{} at {} has not answered this pod's request to join",
+                            entry.slot.node, entry.slot.addr
+                        )
                     },
                     resolve: if entry.ahead {
-                        format!("set the clock of {} and restart it", entry.slot.node)
+                        format!("correct the clock of {} and restart that pod", entry.slot.node)
                     } else {
-                        format!("if it is dead: quotum forget {id}")
+                        format!("if you are sure that it is dead, run: quotum forget {id}")
                     },
                 });
             }
@@ -59,52 +70,54 @@ impl Roster {
         for address in self.unlisted() {
             blocked.push(Blocked {
                 who: address.to_string(),
-                why: "a live replica that the static list of seeds does not name".into(),
-                resolve: format!("add {address} to gossip.seeds of every replica"),
+                why: "a pod is running at this address, but the static list in gossip.seeds does not name it".into(),
+                resolve: format!("add {address} to gossip.seeds on every pod"),
             });
         }
         if let Some(off_ms) = self.clock_off {
             blocked.push(Blocked {
                 who: self.me.to_string(),
-                why: format!("this replica's clock is {off_ms} ms off the median of its peers: it takes no share"),
-                resolve: "set this machine's clock (NTP)".into(),
+                why: format!(
+                    "this pod's clock is {off_ms} ms off the median of its peers' clocks, so it takes no share \
+                     of any limit"
+                ),
+                resolve: "synchronize this machine's clock with NTP".into(),
             });
         }
         if self.is_declared_gone() {
             blocked.push(Blocked {
                 who: self.me.to_string(),
-                why: "the fleet has been told that this replica is dead; it takes no further share".into(),
-                resolve: "restart this process: it comes back under a new id".into(),
+                why: "the fleet has declared this pod dead, so it takes no further share of any limit".into(),
+                resolve: "restart this process. It will rejoin with a new replica id".into(),
             });
         }
         if self.is_full() {
             blocked.push(Blocked {
                 who: self.me.to_string(),
-                why: format!("the roster holds {MAX_MEMBERS} replicas: no newcomer is learnt, so none can join"),
-                resolve:
-                    "if they are alive: split the fleet (gossip.cluster); if not: restart pods less often, the dead \
-                    are dropped an hour after their last window"
-                        .into(),
+                why: format!("the roster is full: it holds {MAX_MEMBERS} replicas, so no new pod can join"),
+                resolve: "if that many pods are running, split the fleet with gossip.cluster. Otherwise restart pods \
+                     less often, because a dead replica stays on the roster until an hour after its last window"
+                    .into(),
             });
         }
         blocked
     }
 
-    /// Takes an answer of the directory: every listed address, this replica's among them.
+    /// Handles a discovery response: all listed addresses, normally including this replica's own.
     pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
         self.take_listing(addresses, true, now);
     }
 
-    /// As [`Roster::handle_listing`]. A response postpones self-fencing only if it `confirms` this replica, which means
-    /// that it comes from the source by which peers judge absence.
+    /// Like [`Roster::handle_listing`]. The response postpones self-fencing only if `confirms` is set, which means that
+    /// it comes from the same source that peers use to detect absent replicas.
     pub(in crate::ledger) fn take_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         if self.settings.directory == Directory::Alone {
             return;
         }
-        // In order, as a thousand are looked up in it.
+        // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
         if !addresses.contains(&self.slot.addr) {
-            // Not a look *after* the announcement: it may be older than my registration.
+            // This response may predate our registration, so it does not count as the lookup that joining requires.
             self.note_once(RosterNote::NotListed);
             if self.settings.directory == Directory::Name && !self.has_looked() {
                 self.note_stale_listing(addresses, now);
@@ -113,7 +126,7 @@ impl Roster {
             return;
         }
         if addresses.len() == 1 {
-            self.go_on(now); // There is nobody else to ask.
+            self.go_on(now); // There is no peer that could confirm us.
         } else if confirms {
             self.confirm(now, now);
         }
@@ -134,15 +147,15 @@ impl Roster {
         }
     }
 
-    /// Restarts `patience` for an address from which undecodable frames arrive. A process runs there and may hold a
-    /// share, so giving up on it would certainly exceed the limit.
+    /// Restarts the `patience` timer for an address that sends undecodable frames. A process is running there and may
+    /// hold a share, so giving up on it would exceed the limit.
     pub(in crate::ledger) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
         self.placeholders.entry(address).and_modify(|placeholder| placeholder.asked = now);
     }
 
-    /// Returns whether this replica gave up on a headless name's addresses without a reply from any of them. It is
-    /// probably cut off or misconfigured, and a rollout should not continue. That holds for `absent_for` only, because
-    /// the other pods may all be broken and the rollout may be the fix.
+    /// Returns whether this replica gave up on the headless Service's addresses without a reply from any of them. It is
+    /// probably cut off or misconfigured, so a rollout should not continue. This lasts only for `absent_for` after the
+    /// start, because the other pods may all be broken and the rollout may be the fix.
     pub(in crate::ledger) fn is_isolated(&self, now: Timestamp) -> bool {
         self.settings.directory == Directory::Name
             && now.since(self.started) < self.settings.absent_for
@@ -150,10 +163,11 @@ impl Roster {
             && self.members.values().all(|entry| entry.ack.is_none())
     }
 
-    /// Takes back having joined, if this answer lists somebody that the first did not and the
-    /// first window has not begun. My own address in the first answer says that it is no older
-    /// than this process only if no other process had the address before: else it may have been
-    /// too old to list replicas that have started since (docs/decisions/0015).
+    /// Withdraws the join if this response lists a new address and our first window has not begun. Returns whether it
+    /// did.
+    ///
+    /// The first response contained our address, but that proves it fresh only if no earlier process used the same
+    /// address. It may have been cached, and so lack replicas that have started since (docs/decisions/0015).
     fn wait_again(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
         let Some(first) = self.first else { return false };
         let has_begun = now >= first || self.max_start >= Some(first);
@@ -173,7 +187,7 @@ impl Roster {
         true
     }
 
-    /// Before joining, every listed address is expected to answer.
+    /// Adds a placeholder for each listed address that has not replied yet. Joining waits for these addresses.
     pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         let answered = self.members.values().filter(|entry| entry.spoke && entry.alive_after_look);
         let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.slot.addr).collect();
@@ -185,10 +199,11 @@ impl Roster {
         }
     }
 
-    /// A newer answer is a look as good as the first, if the floor is read with it. It is
-    /// trusted only where two sources agree: the name no longer lists the address, and the
-    /// replica known to have run there is gone. So a pod that left while this one started
-    /// does not hold it up.
+    /// Stops waiting for addresses whose pods left while this one was starting.
+    ///
+    /// A newer discovery response may replace the first one, provided that the earliest window we can join is
+    /// recomputed with it. An address is dropped only if two sources agree: discovery no longer lists it, and every
+    /// replica known at it is gone.
     pub(super) fn look_again(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         if self.first.is_some() {
             return;
@@ -205,16 +220,17 @@ impl Roster {
         }
     }
 
-    /// The id that answers at a listed address takes the placeholder's place. Asked of each replica as soon as it has answered.
+    /// Replaces the placeholder for a listed address with the replica that replied from it. Called as soon as a replica
+    /// replies.
     pub(super) fn resolve_placeholder(&mut self, id: ReplicaId) {
         if self.placeholders.is_empty() {
             return;
         }
         let (Some(looked), Some(entry)) = (self.looked, self.members.get(&id)) else { return };
         if entry.spoke && entry.alive_after_look && self.placeholders.remove(&entry.slot.addr).is_some() {
-            // If it started after my look, another process may have run there before
-            // and frozen windows up to the later one's floor (J3). Its clock may be
-            // off by epsilon in either direction.
+            // If it started after our first lookup, an earlier process at that address may have taken shares up to this
+            // replica's `floor`, so we must not start before that (scenario J3 in docs/algorithm.md section 7). Its
+            // clock may be off by epsilon in either direction.
             if id.started().plus(EPSILON * 2) >= looked {
                 self.floor = self.floor.max(entry.floor);
             }
@@ -253,12 +269,13 @@ impl Roster {
             if self.is_cold_start() {
                 self.floor = running;
             }
-            // The floor guards against holders that this replica has never heard of. A sponsor knows them all.
+            // The floor keeps us out of windows shared by replicas we have never heard of. A sponsor knows all such
+            // replicas, so with a sponsor we may start earlier.
             let by_directory = self.has_looked() && self.unresolved().next().is_none();
             sponsored.into_iter().chain(by_directory.then_some(self.floor)).min().unwrap_or(self.floor)
         } else {
-            // The floor is read now, not at the start: a silent replica may have died
-            // at any moment since (J2).
+            // Recompute the floor from the current time, because an unreachable replica may have died at any moment
+            // since we started (scenario J2 in docs/algorithm.md section 7).
             self.floor = self.floor.max(safe_floor(now));
             let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
             self.notes.push(RosterNote::GaveUp { silent: names.collect() });
@@ -275,8 +292,8 @@ impl Roster {
         self.changed();
     }
 
-    /// Returns whether `first_window: admit` applies: every address that was ever listed has replied, and nobody has
-    /// ended. Either the fleet is new, or the replies name later windows anyway.
+    /// Returns whether `first_window: admit` applies: every address that was ever listed has replied, and no replica is
+    /// gone. Either the fleet is new, or the acknowledgements name later windows anyway.
     fn is_cold_start(&self) -> bool {
         self.settings.first_window == FirstWindow::Admit
             && self.has_looked()
@@ -285,15 +302,15 @@ impl Roster {
             && self.members.values().all(|entry| entry.ack.is_some() && entry.gone.is_none())
     }
 
-    /// A replica that I gave up on and that has answered or is gone since no longer costs me my
-    /// place, from the window on in which it counts me.
+    /// Removes replicas from the given-up list once they have replied or are gone. This replica regains its normal rank
+    /// from the first window in which they count it.
     pub(super) fn settle_silence(&mut self) {
         let members = &self.members;
         let mut ranked_from = self.ranked_from;
         self.silent_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
             Some((None, _)) => true,
             Some((Some(counts_me), floor)) => {
-                // Its floor is beyond everything an earlier process at its address froze.
+                // Its floor is later than any window in which an earlier process at its address took a share.
                 ranked_from = ranked_from.max(counts_me).max(floor);
                 false
             }
@@ -302,8 +319,8 @@ impl Roster {
         self.ranked_from = ranked_from;
     }
 
-    /// Live replicas that a static list does not name: the list is not complete, so
-    /// nobody may conclude anything from it.
+    /// Returns the addresses of live replicas that are missing from the static list. If there are any, the list is
+    /// incomplete and cannot be relied on for joining.
     pub(super) fn unlisted(&self) -> Vec<SocketAddr> {
         if self.settings.directory != Directory::Static || self.looked.is_none() {
             return Vec::new();

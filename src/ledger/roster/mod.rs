@@ -1,15 +1,17 @@
-//! Who counts in which window: announce, then look.
+//! Fleet membership: which replicas share each window.
 //!
-//! Knows the replicas, from when each counts and is gone, and whom this one still waits
-//! for. Must not know amounts, wallets or sockets. The invariant it keeps (A2 of
-//! docs/algorithm.md section 1): of two replicas that both have a share in a window, each counts the
-//! other. The argument, in one paragraph: a replica registers first and reads the list
-//! afterwards, so of two that do, at least one sees the other; the one that sees joins
-//! only with the other's answer, and that answer names the first window the other has not
-//! frozen yet.
+//! Invariant (A2 in docs/algorithm.md section 1): any two replicas with a share of the same window count each other as
+//! members of it. Each replica registers with discovery before it reads the list, so of any two, at least one sees the
+//! other. That one joins only after the other acknowledges it, and the acknowledgement names the first window whose
+//! members the other has not fixed yet.
 //!
-//! Every instant here is a *nominal window start* over all keys, except where a proof of
-//! death turns the local clock into one.
+//! Terms used in this module:
+//!
+//! - A replica *freezes* a window, which fixes its members, when it takes a share of it.
+//! - A new replica's *floor* is the earliest window start at which it may take a share. It is later than any window
+//!   that a dead, unknown replica can have frozen.
+//! - Membership times are *nominal window starts*, which apply to all quotas and do not depend on a clock. Only floors
+//!   and confirmed deaths derive one from the local clock.
 
 mod absence;
 mod canonical;
@@ -43,61 +45,64 @@ pub use self::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterS
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     slot: Slot,
-    /// The hash of its id, which goes on in every window's order.
+    /// Hash state after its id. Cached, because ranking it in each window continues from this state.
     hash: StableHash,
-    /// From which nominal start on I count it.
+    /// The first window start from which we count it as a member.
     counts: Timestamp,
-    /// From which nominal start on it takes no share.
+    /// The first window start from which it takes no share, if it has left or died.
     gone: Option<Timestamp>,
-    /// From which nominal start on it counts me.
+    /// Its acknowledgement: the first window start from which it counts us as a member.
     ack: Option<Timestamp>,
-    /// Whether it described its own slot to me, rather than somebody else.
+    /// Whether `slot` came from the replica itself, rather than from another peer.
     spoke: bool,
-    /// Whether it has echoed a frame I sent after my first look at the directory: it is
-    /// the process that runs there now.
+    /// Whether it has echoed a frame that we sent after our first discovery lookup. That proves it is the current
+    /// process at its address.
     alive_after_look: bool,
-    /// Whether its answer named a window too far ahead to be true.
+    /// Whether its acknowledgement was ignored because it named a window implausibly far in the future.
     ahead: bool,
-    /// Whether it was noted that it has this replica's node name.
+    /// Whether we have already reported that it uses our node name.
     namesake: bool,
-    /// Whether it has said itself that it has joined.
+    /// Whether it has itself announced that it has joined.
     joined: bool,
-    /// Whether it has said itself that it is gone.
+    /// Whether it has itself announced that it is gone.
     aware: bool,
-    /// Whether its own floor matters to mine: it may have started after my look.
+    /// The earliest window start at which it may take a share. Raises our own floor if it may have started after our
+    /// first lookup.
     floor: Timestamp,
-    /// The last revision of its message that I have read.
+    /// The latest revision of its roster that we have received.
     seen: u64,
-    /// The last revision of my message that it has read.
+    /// The latest revision of our roster that it has acknowledged.
     seen_of_mine: u64,
-    /// Up to which revision it knows all news of others, as its digest says.
+    /// The latest revision of our roster that matched its digest. It knows all changes to other members up to there.
     knows: u64,
-    /// The revision in which it was news: it was learnt, described itself or was proven gone.
+    /// The revision of our roster in which this entry last changed: it was added, described itself or was declared
+    /// gone.
     news: u64,
-    /// When anything new of it came by any path.
+    /// When we last received anything new from it, directly or relayed.
     heard: Timestamp,
-    /// Since when the headless name has lacked it.
+    /// Since when it has been missing from the headless Service.
     absent_since: Option<Timestamp>,
-    /// Since when it has been waited for: `patience` counts from here.
+    /// When we started waiting for its reply. `patience` counts from here.
     asked: Timestamp,
-    /// When I sent the latest frame that it has echoed. It was alive then.
+    /// When we sent the latest frame that it has echoed. It was alive then.
     echo: Timestamp,
-    /// Its first window start, if it acknowledged me as a running member before I joined.
+    /// Its first window start, if it acknowledged us as a running member before we joined. It can then sponsor our
+    /// join.
     sponsor: Option<Timestamp>,
-    /// Whether a member reported its end before I joined.
+    /// Whether a member reported it gone before we joined.
     reported_gone: bool,
-    /// Whether it is a listed sponsor on which my lease depends.
+    /// Whether it is a listed sponsor whose replies allow us to take shares until discovery lists us.
     grants_lease: bool,
 }
 
-/// Someone listed at an address where nobody has answered yet.
+/// Stands in for the unknown replica at a listed address that has not replied yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Placeholder {
-    /// Since when it has been waited for: `patience` counts from here.
+    /// When we started waiting for its reply. `patience` counts from here.
     asked: Timestamp,
     absent_since: Option<Timestamp>,
-    /// From which nominal start on nobody there takes a share: it was forgotten, or the
-    /// name lacks it and nobody has answered.
+    /// The first window start from which this address no longer counts as a member. Set when an operator forgets it, or
+    /// when discovery drops it before it has replied.
     gone: Option<Timestamp>,
 }
 
@@ -107,10 +112,10 @@ impl Placeholder {
     }
 }
 
-/// The roster of one replica: a state machine of its own, as pure as the ledger around it.
+/// One replica's view of fleet membership. Like the ledger, it is a state machine without I/O.
 ///
-/// A [`Ledger`](super::Ledger) drives one; nobody else has to. It is public so that it can
-/// be checked by itself, as sim/tests/model.rs does with every reachable state.
+/// A [`Ledger`](super::Ledger) drives it, so applications do not need to. It is public so that it can be model-checked
+/// on its own, as sim/tests/model.rs does.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Roster {
     me: ReplicaId,
@@ -119,57 +124,60 @@ pub struct Roster {
     started: Timestamp,
     members: BTreeMap<ReplicaId, Entry>,
     placeholders: BTreeMap<SocketAddr, Placeholder>,
-    /// When the first answer that counts was read.
+    /// When discovery first returned a response that lists this replica.
     looked: Option<Timestamp>,
-    /// Addresses of the last answer that counted.
+    /// The addresses in the latest discovery response that lists this replica.
     listed: BTreeSet<SocketAddr>,
-    /// Until I join: the addresses of responses that did not list me, and when each first appeared.
+    /// The addresses in discovery responses that did not list this replica, and when each first appeared. Cleared on
+    /// joining.
     stale: BTreeMap<SocketAddr, Timestamp>,
     floor: Timestamp,
-    /// From which nominal start on I take shares.
+    /// The first window start from which this replica takes shares. `None` until it has joined.
     first: Option<Timestamp>,
-    /// Before this one I have said that I take none.
+    /// Lower bound for `first` after a withdrawn join. Peers were told that we take no share before this.
     promised: Timestamp,
-    /// Latest nominal start frozen here while entitled.
+    /// The start of the latest window of which this replica has taken a share.
     max_start: Option<Timestamp>,
-    /// Whether I have announced my end. I may still admit requests until I leave.
+    /// Whether this replica has announced its departure. It may still admit requests until it leaves.
     retired: bool,
     leaving: bool,
     gone_me: Option<Timestamp>,
-    /// The replicas that this one gave up waiting for and that still have not answered.
+    /// The replicas that this one gave up waiting for and that still have not replied.
     silent_ids: Vec<ReplicaId>,
     silent_addresses: Vec<SocketAddr>,
-    /// Before this nominal start I take the smallest share, since I gave up.
+    /// In windows that start before this, our share is rounded down, because we had given up on a peer that might not
+    /// count us.
     ranked_from: Timestamp,
-    /// The last instant of which the directory or a peer has confirmed that I existed.
+    /// The latest time at which discovery or a peer confirmed that this replica was alive.
     confirmed: Timestamp,
-    /// The revision with which I asked whether I still count, after nobody had confirmed it for
-    /// so long that I may have been proven gone.
+    /// The revision of a pending membership probe, which asks peers whether they still count us. It is sent after so
+    /// long without confirmation that they may have declared us dead.
     asked: Option<u64>,
     watermark: Timestamp,
-    /// How far this replica's clock is off its peers' median, in ms, if that is too much.
+    /// This replica's clock offset from the median of its peers, in ms, if it exceeds the tolerance.
     clock_off: Option<i64>,
-    /// Answers that name a window too far ahead to be true, and whose they were.
+    /// The number of acknowledgements ignored because they named a window implausibly far in the future.
     future_answers: u64,
     revision: u64,
-    /// The last revision in which something of this replica itself was news.
+    /// The latest revision in which this replica's own state changed.
     own_news: u64,
-    /// The members that others must learn of, by the revision in which each was news.
+    /// Changed members, keyed by the revision of their latest change. Used to send peers only what is new to them.
     news: BTreeMap<u64, ReplicaId>,
-    /// The latest end that anybody here has had.
+    /// The latest `gone` time of any member.
     latest_gone: Timestamp,
-    /// The latest end of anybody who was forgotten: who counted in windows before that is not known any more.
+    /// The latest `gone` time of any replica removed from the roster. The members of earlier windows are no longer
+    /// known.
     forgotten: Timestamp,
     message: Option<Arc<RosterMessage>>,
-    /// The hash of what is known, if nothing has changed since.
+    /// Cached hash of the roster. Cleared on every change.
     digest: Option<u64>,
-    /// Members that were gone before this are left out of it.
+    /// Members that were gone before this time are left out of the digest.
     lately: Timestamp,
     notes: Vec<RosterNote>,
 }
 
 impl Roster {
-    /// Returns the roster of a replica that has registered and not looked yet.
+    /// Creates the roster of a replica that has registered with discovery but not yet read from it.
     pub fn new(me: ReplicaId, slot: Slot, settings: RosterSettings, now: Timestamp) -> Self {
         Self {
             me,
@@ -208,20 +216,20 @@ impl Roster {
         }
     }
 
-    /// Returns the roster of a replica that belongs to no fleet: it owns every window.
+    /// Creates the roster of a standalone replica, which gets the whole limit in every window.
     pub(crate) fn alone(me: ReplicaId, node: &str, now: Timestamp) -> Self {
         let slot = Slot { node: node.into(), addr: SocketAddr::from(([0, 0, 0, 0], 0)), exclusive: false };
         Self { first: Some(Timestamp::ZERO), ..Self::new(me, slot, RosterSettings::default(), now) }
     }
 
-    // Look.
+    // Queries.
 
     /// Returns this replica's id.
     pub const fn me(&self) -> ReplicaId {
         self.me
     }
 
-    /// Returns a number that grows when a replica is learnt, describes itself or is proven gone.
+    /// Returns a counter that grows whenever a replica is added, describes itself or is declared gone.
     pub(in crate::ledger) const fn revision(&self) -> u64 {
         self.revision
     }
@@ -234,7 +242,7 @@ impl Roster {
         self.settings.directory
     }
 
-    /// Returns from which nominal start on this replica takes shares, once it has joined.
+    /// Returns the first window start from which this replica takes shares, or `None` if it has not joined.
     pub const fn first(&self) -> Option<Timestamp> {
         self.first
     }
@@ -244,17 +252,17 @@ impl Roster {
         self.leaving
     }
 
-    /// Returns whether the fleet was told that this replica is dead, which it is not.
+    /// Returns whether the fleet has declared this replica dead although it is still running.
     pub const fn is_declared_gone(&self) -> bool {
         self.gone_me.is_some() && !self.retired
     }
 
-    /// Returns from which window start on this replica takes no share, once its end is known.
+    /// Returns the first window start from which this replica takes no share, if it is leaving or was declared dead.
     pub(in crate::ledger) const fn end(&self) -> Option<Timestamp> {
         self.gone_me
     }
 
-    /// Returns whether the directory has given an answer that counts.
+    /// Returns whether discovery has returned a response that lists this replica.
     pub const fn has_looked(&self) -> bool {
         self.looked.is_some()
     }
@@ -264,12 +272,13 @@ impl Roster {
         self.members.iter().filter(|(_, entry)| entry.gone.is_none()).map(|(id, entry)| (*id, &entry.slot))
     }
 
-    /// Returns every other replica ever heard of and still remembered, with its end.
+    /// Returns every other replica on the roster. For one that is gone, the timestamp is the first window start without
+    /// it.
     pub fn everybody(&self) -> impl Iterator<Item = (ReplicaId, &Slot, Option<Timestamp>)> {
         self.members.iter().map(|(id, entry)| (*id, &entry.slot, entry.gone))
     }
 
-    /// Returns where a replica listens, gone or not.
+    /// Returns a replica's gossip address, even if it is gone.
     pub(crate) fn address_of(&self, id: ReplicaId) -> Option<SocketAddr> {
         self.members.get(&id).map(|entry| entry.slot.addr)
     }
@@ -287,22 +296,21 @@ impl Roster {
         self.members.get(&id).is_some_and(|entry| entry.gone.is_some())
     }
 
-    /// Returns listed addresses at which nobody has answered yet.
+    /// Returns the listed addresses that have not replied yet and are still awaited.
     pub fn unresolved(&self) -> impl Iterator<Item = SocketAddr> {
         self.placeholders.iter().filter(|(_, placeholder)| placeholder.gone.is_none()).map(|(address, _)| *address)
     }
 
-    /// Returns how many listed addresses, at which nobody has answered, count in a window
-    /// that starts then.
+    /// Returns how many listed addresses that have not replied count as members of a window that begins at `start`.
     pub(crate) fn silent_in(&self, start: Timestamp) -> u64 {
         self.placeholders.values().filter(|placeholder| placeholder.counts_in(start)).count() as u64
     }
 
-    // Handle.
+    // Inputs.
 
-    /// Notes that a frame of `contact.from` was opened.
+    /// Records that a valid frame arrived from `contact.from`.
     pub fn handle_contact(&mut self, contact: &Contact, now: Timestamp) {
-        // What I sent later it may never have heard.
+        // An echo confirms us only as of when we sent that frame. The peer may have missed later ones.
         contact.echo.into_iter().for_each(|echo| self.confirm(echo, now));
         let looked = self.looked;
         let Some(entry) = self.members.get_mut(&contact.from) else { return };
@@ -314,17 +322,18 @@ impl Roster {
         }
     }
 
-    /// Notes that something new of `id` came by any path.
+    /// Records that new information from `id` arrived, directly or relayed.
     pub(crate) fn handle_news_of(&mut self, id: ReplicaId, now: Timestamp) {
         if let Some(entry) = self.members.get_mut(&id) {
             entry.heard = entry.heard.max(now);
         }
     }
 
-    /// Takes how far this replica's clock is off the median of its fresh peers, in ms;
-    /// `None` if too few are fresh to tell. Beyond epsilon it takes no share: the proofs of
-    /// death of everybody else rest on clocks within it. Once off, it is right again when it is
-    /// well within, or one that is off by just so much would come and go with every measurement.
+    /// Updates this replica's clock offset from the median of its reachable peers, in ms. Pass `None` if there are too
+    /// few peers to tell.
+    ///
+    /// A replica that is off by more than epsilon takes no share, because confirming deaths relies on clocks within
+    /// epsilon. It recovers only at 90% of epsilon, so that an offset near the threshold does not flap.
     pub fn handle_clock(&mut self, off_ms: Option<i64>) {
         let most = if self.clock_off.is_some() { EPSILON - EPSILON / 10 } else { EPSILON };
         let off = off_ms.filter(|off| off.unsigned_abs() > most.as_millis() as u64);
@@ -334,18 +343,18 @@ impl Roster {
         self.clock_off = off;
     }
 
-    /// Returns how many answers were ignored because they named windows too far ahead.
+    /// Returns how many acknowledgements were ignored because they named a window too far in the future.
     pub const fn future_answers(&self) -> u64 {
         self.future_answers
     }
 
-    /// Takes a roster message, direct or relayed. Returns whether its sender is owed mine.
+    /// Merges a roster message, direct or relayed. Returns whether our roster should be sent in reply.
     pub fn handle_message(&mut self, message: &RosterMessage, now: Timestamp) -> bool {
         if message.from == self.me {
             return false;
         }
         let Some(own) = message.members.iter().find(|member| member.id == message.from) else {
-            return false; // A replica that does not list itself has not said who it is.
+            return false; // The sender must include its own entry.
         };
         self.watermark = self.watermark.max(message.watermark);
         let known = self.revision;
@@ -362,12 +371,12 @@ impl Roster {
         entry.floor = entry.floor.max(message.floor);
         entry.joined |= own.counts > Timestamp::ZERO;
         entry.aware |= own.gone.is_some();
-        // It has joined, and takes no share of what starts earlier: to count it there would leave
-        // that part to nobody (docs/decisions/0014).
+        // A joined peer takes no share before its first window. Counting it in earlier windows would leave that share
+        // unused (docs/decisions/0014).
         entry.counts = entry.counts.max(own.counts);
         if let Some(mine) = mine {
-            // Before I join, what is said of me never changes, so an old message says the same.
-            // A holder answers with this replica's own floor, which others may have raised.
+            // Until we join, a peer's acknowledgement of us never changes, so an old message is as good as a new one. A
+            // joined peer may reply with our own floor, which other peers may have raised, so allow that too.
             let credible = mine.counts <= latest_answer(now).max(self.floor);
             entry.ahead = entry.ack.is_none() && !credible;
             if credible {
@@ -375,8 +384,8 @@ impl Roster {
             }
             self.future_answers += u64::from(entry.ahead);
         }
-        // An answer that was not believed counts as unread, so that it is repeated; but not
-        // at once, or the two would talk without end.
+        // Treat a message with an implausible acknowledgement as unread, so that the peer resends it. Do not reply
+        // immediately, or the two replicas would exchange messages forever.
         let news = message.revision > entry.seen && !entry.ahead;
         if news {
             entry.seen = message.revision;
@@ -390,7 +399,7 @@ impl Roster {
         } else {
             owed = true;
         }
-        // It says so with every message, and is to be told of once.
+        // Report a duplicate node name once, although every message shows it.
         let namesake = own.slot.node == self.slot.node && own.slot.addr != self.slot.addr && entry.gone.is_none();
         if namesake && !std::mem::replace(&mut entry.namesake, true) {
             let node = Arc::clone(&own.slot.node);
@@ -408,15 +417,15 @@ impl Roster {
         owed
     }
 
-    /// Does what is due at every tick: as [`Roster::handle_answers`], and forgets who is gone for longer than the `longest` window
-    /// and an hour.
+    /// Runs the periodic work: joins if possible, and removes replicas that have been gone for the `longest` window
+    /// plus an hour. `running` is the earliest start of any current window.
     pub fn handle_time(&mut self, running: Timestamp, longest: Duration, now: Timestamp) {
         self.handle_answers(running, now);
         self.forget_gone(longest, now);
     }
 
-    /// Joins if nothing is missing, or gives up if the time has come. `running` is the
-    /// earliest start of the windows that run now, over all keys.
+    /// Joins if all replies have arrived, or gives up on the missing ones after `patience`. `running` is the earliest
+    /// start of any current window, over all quotas.
     pub(in crate::ledger) fn handle_answers(&mut self, running: Timestamp, now: Timestamp) {
         self.ask_whether_i_count(now);
         self.digest_from(now);
@@ -424,20 +433,20 @@ impl Roster {
         self.review_lease(now);
     }
 
-    // Act.
+    // Leaving.
 
-    /// Announces this replica's end without leaving yet. Irrevocable.
+    /// Announces this replica's departure without leaving yet. This cannot be undone.
     ///
-    /// The end is the first window that it has not frozen, unless every replica that started after it begins later than
-    /// that. It then keeps taking shares until the first of them does, or the windows in between would go to nobody.
+    /// It normally stops taking shares at the first window of which it has none yet. If all newer replicas begin later
+    /// than that, it continues until the first of them begins, so that the windows in between are not left unused.
     pub fn retire(&mut self, now: Timestamp) {
         let successors = self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none());
         let succeeded = successors.map(|(_, entry)| entry.counts).min().filter(|_| self.first.is_some());
         self.end_at(self.unfrozen().max(succeeded.unwrap_or_default().min(safe_floor(now))));
     }
 
-    /// Leaves: no share from the next unfrozen window on, or from the end that [`Roster::retire`] announced. Once,
-    /// irrevocable.
+    /// Leaves the fleet. This replica takes no new share, or none after the end that [`Roster::retire`] announced. This
+    /// cannot be undone.
     pub fn leave(&mut self) {
         self.end_at(self.unfrozen());
         self.leaving = true;
@@ -450,23 +459,24 @@ impl Roster {
         }
     }
 
-    // Poll.
+    // Outputs.
 
     pub(crate) fn take_notes(&mut self) -> Vec<RosterNote> {
         std::mem::take(&mut self.notes)
     }
 
-    // Behind the door.
+    // Internals.
 
     fn is_full(&self) -> bool {
         self.members.len() + 1 >= MAX_MEMBERS
     }
 
-    /// `learn(j)`: on any mention, from then on j counts. Returns whether it is known.
+    /// Adds a replica to the roster the first time that any message mentions it (`learn(j)` in docs/algorithm.md
+    /// section 1). Returns whether it is on the roster afterwards.
     ///
-    /// `floor` is the floor of a replica that speaks for itself. It joins no earlier than
-    /// every answer it gets, and its floor never falls below what it has said; so a holder
-    /// need not count it in windows before that floor, which would be a share for nobody.
+    /// `floor` is set if the message came from that replica itself. It will take no share before its floor or before
+    /// our acknowledgement. So once we have joined, we do not count it in earlier windows, where its share would go
+    /// unused.
     fn learn(&mut self, id: ReplicaId, slot: &Slot, floor: Option<Timestamp>, now: Timestamp) -> bool {
         let itself = floor.is_some();
         if id == self.me {
@@ -480,8 +490,8 @@ impl Roster {
             }
             return true;
         }
-        // A mention of somebody long dead must not bring it back: its `gone` has been
-        // forgotten. A replica that speaks for itself is alive.
+        // A stale mention must not bring back a long-dead replica that was removed from the roster. A message from the
+        // replica itself shows that it is alive.
         if !itself && id.started() < self.watermark {
             return false;
         }
@@ -528,7 +538,7 @@ impl Roster {
             member.gone.into_iter().for_each(|gone| self.believe_gone(gone));
             return;
         }
-        // A replica that speaks for itself was learnt before its mentions, with its floor.
+        // The message's sender was already added, with its floor, so `None` is right here.
         if !self.learn(member.id, &member.slot, None, now) {
             return;
         }
@@ -544,15 +554,14 @@ impl Roster {
     }
 }
 
-/// The first nominal start that nobody who is dead by `now` can have frozen: a dead
-/// replica's clock was at most epsilon ahead and froze at most the longest lead ahead of
-/// it, and mine is at most epsilon behind.
+/// Returns the earliest window start of which no replica that is dead by `now` can have taken a share. Its clock was at
+/// most epsilon ahead, it took shares at most `MAX_LEAD` in advance, and our clock is at most epsilon behind.
 fn safe_floor(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }
 
-/// The latest window start an honest peer can name: its clock is at most twice epsilon
-/// ahead of mine, and it froze at most the longest lead ahead of that.
+/// Returns the latest window start that a correct peer can name in an acknowledgement. Its clock is at most 2 epsilon
+/// ahead of ours, and it takes shares at most `MAX_LEAD` in advance.
 fn latest_answer(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }

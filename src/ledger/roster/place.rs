@@ -1,26 +1,25 @@
-//! This replica's place among those that count in a window, and up to which window it has taken one.
+//! This replica's rank among a window's members, which determines its share of the limit.
 //!
-//! Knows who counts and until when. Must not know how that was learnt. The invariant it keeps: a window that was frozen is never
-//! divided among others.
+//! Taking a share *freezes* the window. Invariant: the members of a frozen window never change on this replica.
 
 use super::{Roster, hash_of};
 use crate::quota::{Key, StableHash, Timestamp, Window};
 
-/// How many replicas count in a window, and this one's place among them.
+/// The number of replicas that share a window, and this replica's rank among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
-    /// How many replicas count, this one among them; at least one.
+    /// The number of replicas that share the window, including this one. At least 1.
     pub replicas: u64,
-    /// `None`: no place of its own in the remainder, because this replica gave up
-    /// waiting for somebody.
+    /// This replica's position in the window's order. The lowest ranks get the remainder of the division. `None` if it
+    /// gave up waiting for a peer, in which case its share is rounded down.
     pub rank: Option<u64>,
 }
 
 impl Place {
     /// Returns this replica's share of `amount` (docs/algorithm.md section 2).
     ///
-    /// Safe by A2 alone: a replica that counts one more than the holders do has a share no
-    /// larger than with the holders only, and those shares sum up to `amount`.
+    /// Safety needs only that all replicas with a share count each other (A2). Counting additional replicas can only
+    /// lower a share, and without any the shares sum to `amount`.
     pub fn share(self, amount: u64) -> u64 {
         match self.rank {
             Some(rank) => (amount + self.replicas - 1 - rank) / self.replicas,
@@ -30,27 +29,27 @@ impl Place {
 }
 
 impl Roster {
-    /// Freezes the roster of a window for one key and returns this replica's place in it,
-    /// or `None` if it is not entitled to a share.
+    /// Fixes the members of a window for one quota key and returns this replica's place among them, or `None` if it is
+    /// not entitled to a share.
     pub fn freeze(&mut self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let place = self.place(key, window, now)?;
         self.max_start = self.max_start.max(Some(window.start()));
         Some(place)
     }
 
-    /// Says whether a window that starts then, or later, has been frozen here for some key: were
-    /// this replica to leave, it would still count in every window up to that start.
+    /// Returns whether this replica has fixed the members of any window that starts at or after `start`. If it left
+    /// now, it would remain a member of every window up to that one.
     pub(crate) fn has_frozen(&self, start: Timestamp) -> bool {
         self.max_start >= Some(start)
     }
 
-    /// Says whether a window starts before this replica's first: it has no share in it, now
-    /// or later.
+    /// Returns whether a window starts before the first one this replica joined, so that it will never have a share of
+    /// it.
     pub(crate) fn is_too_early(&self, window: Window) -> bool {
         self.first.is_some_and(|first| window.start() < first)
     }
 
-    /// Returns the place that freezing a window now would give.
+    /// Returns what [`Roster::freeze`] would return, without fixing the window's members.
     pub(crate) fn place(&self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let start = window.start();
         let entitled = self.first.is_some_and(|first| start >= first)
@@ -68,7 +67,7 @@ impl Roster {
             if entry.counts <= start && entry.gone.is_none_or(|gone| gone > start) {
                 replicas += 1;
                 let theirs = order(entry.hash, key, window);
-                // Without a branch, which would be mispredicted for every second member.
+                // Branchless, because a branch would be mispredicted for half of the members.
                 rank += u64::from(theirs < mine) + u64::from(theirs == mine && *id < self.me);
             }
         }
@@ -78,7 +77,8 @@ impl Roster {
         Some(Place { replicas, rank: ranked.then_some(rank) })
     }
 
-    /// Takes no share of windows that start by then: a process before this one in its place has.
+    /// After a restart, rules out shares of windows that start at or before `frozen`, because the previous process took
+    /// them.
     pub(crate) fn go_on_after(&mut self, frozen: Timestamp) {
         if frozen > Timestamp::ZERO {
             self.max_start = self.max_start.max(Some(frozen));
@@ -86,14 +86,14 @@ impl Roster {
         }
     }
 
-    /// The first nominal start not yet frozen here.
+    /// Returns the earliest window start whose members are not yet fixed on this replica.
     pub(super) fn unfrozen(&self) -> Timestamp {
         self.max_start.map_or(Timestamp::ZERO, Timestamp::next)
     }
 }
 
-/// A replica's place in the order of a window: the same on every replica and in every
-/// version of the quota, and another one in every window.
+/// Returns the hash that ranks a replica in a window. It is the same on every replica and for every version of the
+/// quota, and differs from window to window.
 fn order(mut hash: StableHash, key: &Key, window: Window) -> u64 {
     hash.write_u64(key.limit.bits());
     hash.write_u64(key.quota.unit() as u64);

@@ -1,4 +1,4 @@
-//! What a roster tells an operator: what happened, who blocks, why nothing was forgotten.
+//! Roster messages for operators: membership events, problems with their fixes, and `quotum forget` errors.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,104 +9,113 @@ use super::settings::{Directory, MAX_MEMBERS};
 use crate::ledger::message::{ReplicaId, Slot};
 use crate::quota::Timestamp;
 
-/// What happened to the roster that an operator may want to know.
+/// A membership event to report to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RosterNote {
-    /// This replica has joined: it takes shares of windows that start at or after this.
+    /// This replica has joined the fleet.
     Joined {
-        /// The first such window start.
+        /// It takes shares of windows that start at or after this time.
         first: Timestamp,
     },
-    /// This replica stopped waiting for these and joined with the smallest share.
+    /// This replica stopped waiting for unreachable peers and joined with the smallest share.
     GaveUp {
         /// The replicas and addresses that it no longer waits for.
         silent: Vec<String>,
     },
-    /// A replica is proven dead.
+    /// A replica has left or is confirmed dead.
     Gone {
-        /// Which.
+        /// The replica that is gone.
         replica: ReplicaId,
-        /// What proves it.
+        /// The evidence that it is gone.
         proof: Proof,
     },
-    /// Somebody has declared this replica dead: it takes no further share.
+    /// The fleet has declared this replica dead, so it takes no further share.
     DeclaredGone,
-    /// This replica's clock is off the median of its peers by more than epsilon: it takes
-    /// no further share.
+    /// This replica's clock differs from the median of its peers by more than epsilon (2 s), so it takes no further
+    /// share.
     ClockOff {
         /// Its clock minus the median, in milliseconds.
         off_ms: i64,
     },
-    /// It is within epsilon again.
+    /// This replica's clock agrees with its peers again.
     ClockRight,
-    /// Two live replicas use one node name.
+    /// Two live replicas use the same node name.
     DuplicateNode {
-        /// The name.
+        /// The duplicated name.
         node: Arc<str>,
-        /// The other one.
+        /// The other replica that uses it.
         replica: ReplicaId,
     },
-    /// The directory's answer does not contain this replica's own address.
+    /// A discovery response does not contain this replica's own address.
     NotListed,
-    /// The roster is full: the newcomer is not learnt, so it cannot join.
+    /// The roster is full, so a new replica was ignored and cannot join.
     Full,
 }
 
 impl fmt::Display for RosterNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Joined { first } => write!(f, "joined: takes its share of windows that start at {first:?} or later"),
+            Self::Joined { first } => {
+                write!(f, "joined the fleet; taking a share of windows that start at {first:?} or later")
+            }
             Self::GaveUp { silent } => {
-                write!(f, "gave up waiting for {}: joined with the smallest share", silent.join(", "))
+                write!(
+                    f,
+                    "gave up waiting for a reply from {}; joined the fleet with the smallest share",
+                    silent.join(", ")
+                )
             }
             Self::Gone { replica, proof } => write!(f, "replica {replica} is gone ({proof})"),
-            Self::DeclaredGone => {
-                f.write_str("the fleet was told that this replica is dead: it takes no further share; restart it")
-            }
+            Self::DeclaredGone => f.write_str(
+                "the fleet has declared this pod dead, so it takes no further share of any limit. Restart it",
+            ),
             Self::ClockOff { off_ms } => {
-                write!(f, "this clock is {off_ms} ms off its peers' median: no further share until it is set")
+                write!(
+                    f,
+                    "this pod's clock is {off_ms} ms off the median of its peers' clocks, so it takes no further \
+                     share of any limit. Synchronize the clock with NTP"
+                )
             }
-            Self::ClockRight => f.write_str("this clock is within epsilon of its peers again"),
+            Self::ClockRight => f.write_str("this pod's clock agrees with its peers' clocks again"),
             Self::DuplicateNode { node, replica } => {
-                write!(f, "replica {replica} uses this replica's node name, {node}: give each its own")
+                write!(f, "replica {replica} has the same node name as this pod, {node}. Give each pod a unique name")
             }
             Self::NotListed => {
-                f.write_str("the directory does not list this replica's own address: check gossip.seeds and advertise")
+                f.write_str("discovery does not list this pod's own address. Check gossip.seeds and gossip.advertise")
             }
-            Self::Full => write!(f, "the roster holds {MAX_MEMBERS} replicas: a newcomer is not learnt"),
+            Self::Full => write!(f, "the roster is full ({MAX_MEMBERS} replicas), so a new pod cannot join"),
         }
     }
 }
 
-/// Why a replica counts as dead (docs/algorithm.md section 3).
+/// The evidence that a replica is gone (docs/algorithm.md section 3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Proof {
-    /// A peer said so: it left, or the peer has a proof.
+    /// A peer reported it: the replica left, or the peer confirmed its death.
     Told,
-    /// A later process runs in the same exclusive slot.
+    /// A later process has the same node name and has bound the same address exclusively.
     SameSlot,
-    /// It was missing from the headless name for `absent_for`.
+    /// It was missing from the headless Service for `absent_for`.
     Absent,
-    /// The platform said so.
+    /// The platform, such as Kubernetes, reported that it ended.
     Platform,
-    /// An operator said so.
+    /// An operator ran `quotum forget`.
     Forgotten,
 }
 
-/// What a platform knows of a death: nothing that runs can be meant by it.
+/// A platform's report that a process has ended. It must never match a running process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Gone {
     /// This replica's process has ended.
     Replica(ReplicaId),
-    /// Every process at this address has ended that had started by this instant, by the
-    /// fleet's clock. A later one may run there.
+    /// Every process that had started at this address by `started_by` has ended. A later one may be running there.
     Address {
-        /// Where they listened.
+        /// The gossip address of the ended processes.
         addr: SocketAddr,
-        /// The instant.
+        /// The latest start time that the report covers, by the fleet's clock.
         started_by: Timestamp,
     },
 }
@@ -114,28 +123,28 @@ pub enum Gone {
 impl fmt::Display for Proof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Told => "a peer said so",
-            Self::SameSlot => "a later process runs in its slot",
-            Self::Absent => "the headless name has lacked it",
-            Self::Platform => "the platform said so",
-            Self::Forgotten => "an operator said so",
+            Self::Told => "it left, or a peer reported it dead",
+            Self::SameSlot => "a new process took over its node name and address",
+            Self::Absent => "it was missing from discovery for gossip.absent_for",
+            Self::Platform => "the platform reported that it ended",
+            Self::Forgotten => "an operator declared it dead",
         })
     }
 }
 
-/// Who keeps this replica from its share, and how to resolve it.
+/// A problem that keeps this replica from using its full share, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocked {
-    /// The replica's id, or the address nobody has answered at.
+    /// The id of the replica concerned, or the address that has not replied.
     pub who: String,
-    /// What is missing.
+    /// A description of the problem.
     pub why: String,
     /// The command or change that resolves it.
     pub resolve: String,
 }
 
 impl Blocked {
-    /// A peer does not answer, and nothing proves it gone.
+    /// Describes a peer that is unreachable but not confirmed dead.
     pub(in crate::ledger) fn silent(
         id: ReplicaId,
         slot: &Slot,
@@ -146,7 +155,10 @@ impl Blocked {
         let what = if unheard >= unechoed.min(Duration::from_secs(1)) {
             format!("has not been heard for {} s", unheard.as_secs())
         } else {
-            format!("is heard, and has not heard this replica for {} s", unechoed.as_secs())
+            format!(
+                "is heard, and has not heard this replica for {} s (gossip works in one direction only)",
+                unechoed.as_secs()
+            )
         };
         let by_itself = match directory {
             Directory::Name => {
@@ -158,57 +170,62 @@ impl Blocked {
         };
         Self {
             who: id.to_string(),
-            why: format!("{} at {} {what}: its share of each window cannot be used", slot.node, slot.addr),
+            why: format!("{} at {} {what}, so its share of each limit is unavailable", slot.node, slot.addr),
             resolve: format!(
-                "if it is running, allow UDP between the pods. {by_itself}. If you are sure that it is dead, run: quotum \
-                 forget {id}"
+                "if the pod is running, allow UDP between the pods. {by_itself}. If you are sure that it is \
+                 dead, run: quotum forget {id}"
             ),
         }
     }
 
-    /// Everybody is heard, and nobody hears.
+    /// Describes one-way connectivity: this replica receives from its peers, but none of them receives from it.
     pub(in crate::ledger) fn unheard(me: ReplicaId, slot: &Slot, peers: usize, unheard_for: Duration) -> Self {
         Self {
             who: me.to_string(),
             why: format!(
-                "it hears {peers} peers, and none of them has heard it for {} s: they cannot give it rights nor get its own",
+                "outgoing gossip is being lost: this pod hears {peers} peers, and none of them has heard it for {} s. \
+                 It cannot exchange quota with them",
                 unheard_for.as_secs()
             ),
-            resolve: format!("let UDP from {} through to the other pods", slot.addr),
+            resolve: format!("allow UDP from {} to the other pods", slot.addr),
         }
     }
 
-    /// Frames do come from there, and are thrown away: to forget the replica there would cost
-    /// a share of each window.
+    /// Adds that frames do arrive from this peer but are dropped. The peer is running, so the fix must not be to forget
+    /// it, which would cost a share of each window.
     pub(in crate::ledger) fn reject(&mut self, why: &str) {
-        self.why = format!("{}; frames from there are thrown away: {why}", self.why);
-        self.resolve = "give both the same gossip key, cluster name and release; somebody runs there, so do not \
-            forget it"
-            .into();
+        self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
+        self.resolve =
+            "use the same gossip key, cluster name and quotum release on both pods. A pod is running at that \
+             address, so \
+                        do not forget it (`quotum forget` is only for dead pods)"
+                .into();
     }
 
-    /// The clock has shown a later instant than it does now.
+    /// Describes a clock that has stepped backwards.
     pub(in crate::ledger) fn ahead(me: ReplicaId, behind: Duration) -> Self {
         Self {
             who: me.to_string(),
             why: format!(
-                "its clock once showed an instant that is {} s from now: until then it stays in the windows of \
-                that instant, because to open earlier ones again could deal their shares twice",
+                "this pod's clock has jumped back and is {} s behind the latest time it showed. The pod starts \
+                 no new window until the clock catches up, because reopening earlier windows could spend their \
+                 quota twice",
                 behind.as_secs()
             ),
-            resolve: "restart this process if the clock is right now; else set the clock. It goes on by itself then"
+            resolve: "if the clock is now correct, restart this process. Otherwise correct the clock, and the pod \
+                 resumes automatically"
                 .into(),
         }
     }
 
-    /// The directory answers, and not with this address.
+    /// Describes a discovery response that lacks this replica's own address.
     pub(in crate::ledger) fn unlisted(own: SocketAddr, listed: &[SocketAddr]) -> Self {
         let shown: Vec<String> = listed.iter().take(4).map(ToString::to_string).collect();
         let more = if listed.len() > shown.len() { ", ..." } else { "" };
         Self {
             who: own.to_string(),
             why: format!(
-                "the directory does not list this replica's own address; it lists {}: [{}{more}]",
+                "discovery does not list this replica's own address; it lists {}: [{}{more}]",
                 listed.len(),
                 shown.join(", ")
             ),
@@ -220,15 +237,15 @@ impl Blocked {
     }
 }
 
-/// Why `quotum forget` did nothing.
+/// The reason why `quotum forget` changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ForgetError {
     /// The target is this replica.
-    #[error("this replica is alive: it cannot be forgotten by itself; stop it to make it leave")]
+    #[error("a running pod cannot forget itself. Stop the pod to make it leave the fleet")]
     Myself,
-    /// Nobody of that id or unanswered address is on the roster.
-    #[error("{0} is not on this replica's roster; `quotum status` lists who is")]
+    /// The roster has no replica with that id, and is not waiting for that address.
+    #[error("{0} is not on this replica's roster. Run `quotum status` to list the known replicas")]
     Unknown(String),
     /// The text is neither an id nor an address.
     #[error("{0:?} is neither a replica id (32 hex digits) nor an address (ip:port)")]

@@ -1,8 +1,9 @@
-//! What a replica tells of its roster, and to whom: all of it, or in parts.
+//! Outgoing roster messages. A small roster is sent whole, and a large one incrementally.
 //!
-//! Knows what each peer has read. Must not know how messages are carried. The invariant it
-//! keeps: a message bears a revision only if its reader then knows everything up to it; and
-//! nobody is given an answer that an end it has not been told of could still break.
+//! Invariants:
+//!
+//! - A message carries a revision only if its receiver then knows all changes up to that revision.
+//! - An acknowledgement never lets a peer join earlier than a departure that it has yet to be sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +12,20 @@ use super::{Entry, Roster};
 use crate::ledger::message::{Member, ReplicaId, RosterMessage};
 use crate::quota::{StableHash, Timestamp};
 
-/// The most members that one message tells of, besides its sender and its reader: about five
-/// datagrams. A smaller roster is told whole, every time.
+/// Maximum number of members in one message, besides the sender and the receiver: about five datagrams. A smaller
+/// roster is always sent whole.
 const PART: usize = 64;
 
-/// So many are told of to everybody at once; more in turns, as most readers learn them from
-/// somebody else meanwhile.
+/// Up to this many changes are sent to all peers immediately. Larger updates go to peers in turns, because most will
+/// learn them from another replica in the meantime.
 const FEW: usize = 8;
 
-/// How long before an end is forgotten it is left out of digests: replicas do not forget at once.
+/// How long after its departure a replica is left out of digests. This is well before it is removed from the roster,
+/// which happens at a different moment on each peer.
 const FORGOTTEN_SOON: Duration = Duration::from_secs(1_800);
 
 impl Roster {
-    /// Returns whether `id` has not read my latest news, or not answered at all.
+    /// Returns whether `id` has yet to acknowledge this replica or its latest roster changes.
     pub(crate) fn owes_answer(&self, id: ReplicaId) -> bool {
         self.members
             .get(&id)
@@ -34,17 +36,17 @@ impl Roster {
         entry.seen_of_mine >= self.revision || (entry.seen_of_mine >= self.own_news && entry.knows >= self.revision)
     }
 
-    /// Returns the last revision that I have read of `id`.
+    /// Returns the latest roster revision received from `id`.
     pub(in crate::ledger) fn read_of(&self, id: ReplicaId) -> Option<u64> {
         self.members.get(&id).map(|entry| entry.seen)
     }
 
-    /// Says whether every peer that could has read my latest news.
+    /// Returns whether every reachable peer has received our latest roster changes.
     pub(crate) fn everybody_knows(&self, reachable: impl Fn(ReplicaId) -> bool) -> bool {
         self.members.iter().all(|(id, entry)| entry.gone.is_some() || !reachable(*id) || self.is_read_by(entry))
     }
 
-    /// Returns the whole roster in one message, as it stands now.
+    /// Returns the whole roster as one message.
     pub fn message(&mut self) -> Arc<RosterMessage> {
         if let Some(message) = &self.message {
             return Arc::clone(message);
@@ -55,9 +57,11 @@ impl Roster {
         message
     }
 
-    /// Returns what `to` is told next: everything, or of a large roster as much as one message
-    /// holds and `room` allows of what is news to it; much only in its `turn`. A peer that is not known
-    /// is told who this is.
+    /// Returns the next roster message for `to`.
+    ///
+    /// A small roster is sent whole. For a large one, the message holds the changes that `to` lacks, as far as the
+    /// message size and the tick's `budget` allow. Many changes are sent only if it is this peer's `turn`. An unknown
+    /// peer gets only our own entry.
     pub(in crate::ledger) fn message_to(
         &mut self,
         to: Option<ReplicaId>,
@@ -80,32 +84,32 @@ impl Roster {
         self.saying(revision, members)
     }
 
-    /// Says whether [`Roster::message_to`] would tell a member anything that it has not confirmed.
+    /// Returns whether [`Roster::message_to`] would contain anything that `to` has not acknowledged.
     pub(in crate::ledger) fn has_news_for(&self, to: ReplicaId, turn: bool, room: usize) -> bool {
         let Some(entry) = self.members.get(&to).filter(|_| self.members.len() > PART) else { return true };
         self.told_up_to(to, entry, self.most_for(to, entry, turn, room)) > entry.seen_of_mine
     }
 
-    /// Up to which revision a member knows everything once it was told of the next `most`.
+    /// Returns the revision that a peer will have reached after it receives its next `max` changes.
     fn told_up_to(&self, to: ReplicaId, entry: &Entry, most: usize) -> u64 {
         self.news_for(to, entry).nth(most).map_or(self.revision, |(next, _)| next - 1)
     }
 
-    /// What is news to a member, in the order in which it was.
+    /// Returns the changed members that a peer has not received, oldest change first.
     fn news_for(&self, to: ReplicaId, entry: &Entry) -> impl Iterator<Item = (u64, ReplicaId)> + use<'_> {
         let since = entry.seen_of_mine.max(entry.knows);
         self.news.range(since + 1..).map(|(revision, id)| (*revision, *id)).filter(move |(_, id)| *id != to)
     }
 
-    /// How many members it is told of now.
+    /// Returns the maximum number of changed members to send to a peer now.
     fn most_for(&self, to: ReplicaId, entry: &Entry, turn: bool, room: usize) -> usize {
-        // A member that is gone has no use for it.
+        // A peer that is gone needs no updates.
         let waits = entry.gone.is_some() || (!turn && self.news_for(to, entry).nth(FEW).is_some());
         if waits { 0 } else { PART.min(room) }
     }
 
-    /// Returns what the slower way carries of a large roster: answers for those who have not read
-    /// this replica's own messages, and no news. Of a small one, all of it.
+    /// Returns the roster message for anti-entropy gossip. A small roster is sent whole. For a large one, it holds only
+    /// acknowledgements for peers that have not received our direct messages.
     #[cfg(feature = "cluster")]
     pub(in crate::ledger) fn message_for_all(&mut self, most: usize) -> Arc<RosterMessage> {
         if self.members.len() <= PART {
@@ -119,8 +123,8 @@ impl Roster {
         self.saying(0, members)
     }
 
-    /// Returns a hash of everybody who counts or did lately, and of when they ended: the same
-    /// wherever the same is known. `None` of a small roster, which is told whole.
+    /// Returns a hash of all current and recent members and their `gone` times. Replicas with the same knowledge get
+    /// the same hash. `None` for a small roster, which is always sent whole.
     pub(in crate::ledger) fn digest(&mut self) -> Option<u64> {
         if self.members.len() <= PART {
             return None;
@@ -141,7 +145,7 @@ impl Roster {
         Some(digest)
     }
 
-    /// Takes the digest of a peer: who knows the same is told nothing of others.
+    /// Handles a peer's roster digest. If it matches ours, the peer needs no updates about other members.
     pub(in crate::ledger) fn handle_digest(&mut self, from: ReplicaId, digest: u64) {
         if self.digest() == Some(digest)
             && let Some(entry) = self.members.get_mut(&from)
@@ -150,7 +154,8 @@ impl Roster {
         }
     }
 
-    /// Leaves out of digests who will be forgotten soon. In steps, as clocks differ a little.
+    /// Advances the cutoff that leaves long-gone replicas out of digests. It moves in whole minutes, so that slightly
+    /// different clocks agree.
     pub(super) fn digest_from(&mut self, now: Timestamp) {
         let minute = Timestamp::from_unix_ms(now.unix_ms() / 60_000 * 60_000).minus(FORGOTTEN_SOON);
         if minute != self.lately {
@@ -158,7 +163,7 @@ impl Roster {
         }
     }
 
-    /// Notes that everybody must learn something of this replica itself.
+    /// Records a change in this replica's own state, which must be sent to all peers.
     pub(super) fn changed(&mut self) {
         self.revised();
         self.own_news = self.revision;
@@ -169,7 +174,7 @@ impl Roster {
         (self.message, self.digest) = (None, None);
     }
 
-    /// Notes that everybody must learn something of a member.
+    /// Records a change in a member's entry, which must be sent to all peers.
     pub(super) fn is_news(&mut self, id: ReplicaId) {
         self.revised();
         if let Some(entry) = self.members.get_mut(&id) {
@@ -178,17 +183,17 @@ impl Roster {
         }
     }
 
-    /// What is said to a member of itself, in a message that tells the news up to a revision.
+    /// Returns the receiver's own entry, which acknowledges it, for a message that covers changes up to `revision`.
     fn answer(&self, id: ReplicaId, entry: &Entry, revision: u64) -> Member {
         let mut answer = member(id, entry);
         if revision < self.revision && !entry.joined {
-            // It joins no earlier than all ends that it will still be told of.
+            // The peer has not been sent all departures yet, so make it join no earlier than the latest one.
             answer.counts = answer.counts.max(self.latest_gone);
         }
         answer
     }
 
-    /// Returns a message about these members, by id, and this replica.
+    /// Builds a message from `members`, which must be sorted by id, plus this replica's own entry.
     fn saying(&self, revision: u64, mut members: Vec<Member>) -> Arc<RosterMessage> {
         let me = Member {
             id: self.me,

@@ -1,55 +1,57 @@
-//! The rules a roster follows: an operator's choices.
+//! Operator settings for fleet membership.
 
 use std::time::Duration;
 
-/// The most replicas a roster holds, the dead ones of the last hours among them.
+/// Maximum number of replicas in a roster, including those that died in the last few hours.
 pub const MAX_MEMBERS: usize = 4_096;
 
-/// What lists the replicas (docs/algorithm.md section 1, Directories).
+/// How replicas discover each other (docs/algorithm.md section 1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Directory {
-    /// Nothing: this replica is alone.
+    /// No discovery. This replica runs alone.
     #[default]
     Alone,
-    /// A list that names every replica, this one among them; complete by construction.
+    /// A static list, which must name every replica, including this one.
     Static,
-    /// A headless name: an answer counts only if it contains this replica's address.
+    /// A DNS name, such as a headless Service. A response is accepted only if it contains this replica's address.
     Name,
 }
 
-/// What a newcomer does about a listed replica that never answers.
+/// Policy of a new replica when a listed replica never replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum OnSilence {
-    /// Joins without it after `patience`, with at most L/n over if it is alive after all.
+    /// Join without it after `patience`. If it is alive after all, usage can exceed the limit by one share (limit /
+    /// replicas).
     #[default]
     FairShare,
-    /// Waits for ever, visibly.
+    /// Wait indefinitely, and report the replica as blocking.
     Closed,
 }
 
-/// What a replica takes of the window that runs when it starts and nobody else knows it.
+/// Whether replicas take a share of the window that is already in progress when the whole fleet starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum FirstWindow {
-    /// A share, once everybody listed has answered: a cold start serves at once, and a
-    /// restart of the whole fleet inside one window may spend up to L again.
+    /// Take a share once all listed replicas have replied. A cold start serves immediately, but restarting the whole
+    /// fleet within one window may spend the limit again.
     #[default]
     Admit,
-    /// Nothing: zero over even then, at the price of up to one closed window.
+    /// Wait for the next window. A restart then never exceeds the limit, but requests are rejected for up to one
+    /// window.
     Wait,
 }
 
-/// The rules a roster follows.
+/// Settings for fleet membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RosterSettings {
-    /// What lists the replicas.
+    /// How replicas discover each other.
     pub directory: Directory,
-    /// How long a replica must be missing from the headless name to be proven gone.
+    /// How long a replica must be missing from the headless Service to be declared dead.
     pub absent_for: Duration,
-    /// What to do about silence.
+    /// The policy for listed replicas that never reply.
     pub on_silence: OnSilence,
     /// How long to wait for each replica before giving up, from when it was first contacted.
     pub patience: Duration,
-    /// What to take of the first window.
+    /// The policy for the window in progress at a cold start.
     pub first_window: FirstWindow,
 }
 

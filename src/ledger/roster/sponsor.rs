@@ -2,10 +2,10 @@
 //!
 //! A DNS cache can hide a new pod from itself for longer than a whole rollout takes. The cached response does list the
 //! older pods, and a member's roster contains every replica that holds a share. So the newcomer may join once that
-//! member, its *sponsor*, and everybody in that roster have acknowledged it.
+//! member, its *sponsor*, and every replica in that roster have acknowledged it.
 //!
-//! Until DNS lists the newcomer, a later replica can only find it through a sponsor. So it holds a lease: it takes a
-//! share of a window only if a listed sponsor was alive late enough to have taken one too.
+//! Until DNS lists the newcomer, a later replica can only find it through a sponsor. The newcomer therefore holds a
+//! *lease*: it takes a share of a window only if a listed sponsor was alive late enough to have taken one too.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -18,12 +18,13 @@ use crate::ledger::message::{Member, RosterMessage};
 use crate::quota::{MAX_LEAD, Timestamp};
 
 impl Roster {
-    /// `on_silence: closed` trusts only the directory, and a static list is never stale.
+    /// Returns whether sponsored joins are enabled. `on_silence: closed` trusts only discovery, and a static list is
+    /// never stale.
     fn accepts_sponsors(&self) -> bool {
         self.settings.directory == Directory::Name && self.settings.on_silence == OnSilence::FairShare
     }
 
-    /// Records the addresses of a response that does not list this replica yet.
+    /// Records the addresses in a stale discovery response, one that does not list this replica yet.
     pub(super) fn note_stale_listing(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         for address in addresses {
             if self.first.is_none() && self.stale.len() < MAX_MEMBERS {
@@ -32,7 +33,7 @@ impl Roster {
         }
     }
 
-    /// Returns the addresses of stale responses at which no replica is known.
+    /// Returns the addresses from stale discovery responses at which no replica is known.
     pub(super) fn unknown_stale(&self) -> impl Iterator<Item = SocketAddr> {
         let known = LazyCell::new(|| self.members.values().map(|entry| entry.slot.addr).collect::<BTreeSet<_>>());
         self.stale.keys().copied().filter(move |address| !known.contains(address))
@@ -44,8 +45,8 @@ impl Roster {
         self.unresolved().chain(self.unknown_stale().filter(|_| seeks_sponsor)).collect()
     }
 
-    /// Returns the listed addresses at which no live replica is known. A member greets them, so that a process there
-    /// learns of it even if that process has a stale response, and notices if the two have different keys.
+    /// Returns the listed addresses at which no live replica is known. A member sends its roster to them. A process
+    /// there then learns of the member even if its own DNS response is stale, and a gossip key mismatch is noticed.
     pub(in crate::ledger) fn strangers(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
         if self.settings.directory != Directory::Name || self.first.is_none() || self.gone_me.is_some() {
             return Vec::new();
@@ -55,7 +56,8 @@ impl Roster {
         listed.iter().copied().filter(|address| !known.contains(address)).collect()
     }
 
-    /// Records what a message contributes to a sponsored join. `sender` is its sender's own entry in it.
+    /// Records whether the sender of a roster message can sponsor our join, and which replicas it reports gone.
+    /// `sender` is the sender's own entry in the message.
     pub(super) fn note_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
         if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
             return;
@@ -63,34 +65,36 @@ impl Roster {
         for member in message.members.iter().filter(|member| member.gone.is_some()) {
             self.members.entry(member.id).and_modify(|entry| entry.reported_gone = true);
         }
-        // A large roster arrives in parts, and only the last one bears the sender's own revision.
+        // A large roster arrives in parts, and only the last part carries the sender's current revision.
         let is_complete = message.revision >= sender.seen;
         let knows_me = message.members.iter().any(|member| member.id == self.me);
-        // Two leavers could each sponsor a newcomer that the other never hears of (H1).
+        // A leaving replica cannot sponsor: two of them could each sponsor a newcomer that the other never learns of
+        // (scenario H1 in docs/algorithm.md section 7).
         if is_complete && knows_me && sender.gone.is_none() {
             self.members.entry(sender.id).and_modify(|entry| entry.sponsor = Some(sender.counts));
         }
     }
 
-    /// Returns the first window start from which a sponsor knows every holder, if this replica can rely on one.
+    /// Returns the first window start from which a sponsor knows every replica with a share, or `None` if no sponsor
+    /// can be relied on.
     pub(super) fn sponsored_from(&self) -> Option<Timestamp> {
         let from = self.members.values().filter_map(|entry| entry.sponsor).min()?;
-        // A replica that died without acknowledging this one may have sponsored another. Only a member that outlived
-        // it has heard of both (H2).
+        // A replica that died without acknowledging us may have sponsored another newcomer. Only a member that outlived
+        // it knows of both, so its death must be reported by a member (scenario H2).
         let is_unreported = |entry: &Entry| entry.gone.is_some() && entry.ack.is_none() && !entry.reported_gone;
         // The sponsor may have given up on a listed address, which its roster does not show.
         let covers_listing = self.has_looked() || (!self.stale.is_empty() && self.unknown_stale().next().is_none());
         (covers_listing && !self.members.values().any(is_unreported)).then_some(from)
     }
 
-    /// Returns whether a sponsor's roster explains a listed address's silence: the replicas there are gone, or are
-    /// waited for by their ids.
+    /// Returns whether a sponsor's roster explains why a listed address has not replied: each replica known there is
+    /// gone, or is already awaited by id.
     pub(super) fn explains(&self, address: SocketAddr) -> bool {
         let mut there = self.members.values().filter(|entry| entry.slot.addr == address).peekable();
         there.peek().is_some() && there.all(|entry| entry.gone.is_some() || entry.ack.is_none())
     }
 
-    /// Starts the lease when this replica joins without being listed.
+    /// Starts the sponsor lease if this replica joins before discovery lists it.
     pub(super) fn begin_lease(&mut self) {
         let (stale, is_listed) = (std::mem::take(&mut self.stale), self.has_looked());
         for entry in self.members.values_mut() {
@@ -102,18 +106,18 @@ impl Roster {
         self.members.values().filter(|entry| entry.grants_lease)
     }
 
-    /// Returns the latest window start of which the lease allows a share. A replica that starts after a sponsor's death
-    /// has a floor beyond it. Without a lease there is no such bound.
+    /// Returns the latest window start for which the sponsor lease allows a share, or `NEVER` if there is no lease. A
+    /// replica that starts after a sponsor's death only takes shares of later windows.
     pub(super) fn lease(&self) -> Timestamp {
         self.lessors().map(|entry| entry.echo.plus(MAX_LEAD)).max().unwrap_or(Timestamp::NEVER)
     }
 
-    /// Ends the lease when a sponsor has outlived this replica's listing, when all sponsors are gone, or when they have
-    /// been silent for `patience`.
+    /// Ends the sponsor lease when a sponsor has replied after discovery listed this replica, when all sponsors are
+    /// gone, or when none has replied for `patience`.
     pub(super) fn review_lease(&mut self, now: Timestamp) {
         let Some(echo) = self.lessors().map(|entry| entry.echo).max() else { return };
         if self.lessors().all(|entry| entry.gone.is_some()) {
-            // If they all crashed, their successors may have shared windows among themselves since.
+            // If all sponsors crashed, their successors may since have shared windows without us, so join again.
             if !self.lessors().any(|entry| entry.aware) {
                 self.join_again();
             }
@@ -127,7 +131,7 @@ impl Roster {
         self.members.values_mut().for_each(|entry| entry.grants_lease = false);
     }
 
-    /// Withdraws a sponsored join, and starts over like a replica that has not read the directory yet.
+    /// Withdraws a sponsored join, and starts over like a replica that has not read discovery yet.
     fn join_again(&mut self) {
         self.promised = self.first.take().unwrap_or(self.promised);
         self.looked = None;

@@ -1,8 +1,8 @@
-//! Accounts: one replica's rights, use and peers' rows in one window of one quota.
+//! Accounts: this replica's rights and usage, and its peers' rows, in one window of one quota.
 //!
-//! What this replica received from a peer is the highest total that the peer ever said it gave. So each
-//! unit that a donor has debited is credited once, and the rights of all replicas together never exceed
-//! the sum of the shares (docs/algorithm.md section 9).
+//! The amount received from a peer is the highest cumulative transfer that the peer has reported. So each unit that a
+//! sender has debited is credited once, and the rights of all replicas together never exceed the sum of the shares
+//! (docs/algorithm.md section 9).
 
 use crdts::{CmRDT, CvRDT, Dot};
 
@@ -13,12 +13,12 @@ use crate::ledger::peers::index::Actor;
 use crate::quota::{Key, Mode, Quota, Timestamp, Window};
 use crate::wallet::Wallets;
 
-/// What this replica has used of a window.
+/// This replica's usage of a window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) reserved: u64,
     pub(crate) refunded: u64,
-    /// The rights that are still spendable. Negative is debt.
+    /// The rights that are still spendable. A negative value is debt.
     pub(crate) owned: i64,
 }
 
@@ -28,16 +28,16 @@ impl Usage {
     }
 }
 
-/// What a row of a peer brought.
+/// The result of merging a peer's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Merged {
     /// Rights that were credited here.
     pub(crate) credit: u64,
-    /// Rights that nobody can have given. They are not credited.
+    /// Rights that were not credited, because the transfer was larger than the limit allows.
     pub(crate) refused: u64,
-    /// Whether it said anything new.
+    /// Whether the row contained anything new.
     pub(crate) news: bool,
-    /// Whether its replica has reserved or refunded more.
+    /// Whether the peer has reserved or refunded more since its previous row.
     pub(crate) is_busy: bool,
 }
 
@@ -46,50 +46,53 @@ pub(crate) struct Merged {
 pub(crate) struct Account {
     /// The quota in the version that was in force when the window was opened.
     pub(crate) key: Key,
-    /// The mode of that time.
+    /// The mode that was in force when the window was opened.
     pub(crate) mode: Mode,
     pub(crate) window: Window,
-    /// How many instalments are done. This replica has taken its part of each, or has none.
+    /// The number of release steps processed so far. A long window releases its quota in several steps, and this
+    /// replica may have had no share of some.
     pub(crate) dealt: u32,
-    /// Shares + received - given + carried. It is negative only where debt of a bucket was moved on to the
-    /// next slice.
+    /// Shares + received - transferred + carried over. Negative only if a token bucket's debt was moved on to the next
+    /// slice.
     rights: i64,
-    /// What the wallet holds besides the rights: in `elastic` the allowance, in `sum` the ceiling less the
-    /// known use of peers, which may be negative.
+    /// The part of the wallet's balance that is not rights. In `elastic` mode it is the allowance. In `sum` mode it is
+    /// the ceiling minus the peers' known usage, and may be negative.
     beside: i64,
-    /// What all replicas together may use in `sum`, where there are no rights. `None` in other modes.
+    /// The amount that all replicas together may use in `sum` mode, which has no rights. `None` in other modes.
     ceiling: Option<u64>,
-    /// What came here from earlier slices of a bucket, less what was taken back for their debts.
+    /// Rights carried over from earlier slices of a token bucket, minus what was deducted for their debts.
     pub(crate) carried: i64,
-    /// What was used of a bucket before it was emptied, when the replica joined a fleet.
+    /// Usage that no longer counts against a token bucket, because the bucket was emptied when the replica joined a
+    /// fleet.
     written_off: i64,
-    /// Rights that are written down for the next process, and in no wallet.
+    /// Rights that are persisted for a restarted process. They are not in any wallet.
     pub(crate) kept: u64,
-    /// The place at which they are written.
+    /// The index of their record in the state store.
     pub(crate) place: Option<u32>,
     gifts: Gifts,
-    /// The most rights that one replica can have here, by the largest amount that a replica has enforced in
-    /// this window.
+    /// Upper bound on one replica's rights in this window, based on the largest amount that any replica has enforced in
+    /// it.
     most: u64,
     /// The running sum of `reserved - refunded` over peers.
     used_by_peers: i64,
-    /// The rows of all peers that have said something of this window.
+    /// The rows of all peers that have reported on this window.
     pub(crate) peers: Few<PeerRow>,
-    /// The peers that asked for rights or were asked.
+    /// The state of rights requests to and from each peer.
     pub(crate) questions: Few<Question>,
     /// The last published row's version and counters.
     pub(crate) version: u64,
     pub(crate) published: Usage,
     given_changed: bool,
-    /// How many more times the row is sent although nothing has changed, in case it was lost.
+    /// How many more times the unchanged row is resent, in case it was lost.
     pub(crate) repeat: u8,
-    /// The number of the latest change of this replica's row.
+    /// The change log sequence number of the latest change to this replica's row.
     pub(crate) changed: u64,
-    /// What was reserved at the last tick, from which the demand is measured.
+    /// The total reserved as of the last tick, used to measure demand.
     pub(crate) reserved_at_tick: u64,
-    /// Whether this window was used, here or elsewhere.
+    /// Whether any replica has used this window.
     pub(crate) touched: bool,
-    /// Whether it was opened after its end, for requests of the next window that must fit in here, too.
+    /// Whether the window was opened after it ended, because requests just after the boundary are charged to it as
+    /// well.
     pub(crate) is_late: bool,
     /// Whether a request was rejected here, or waited for refunds, because the fleet had filled this window.
     pub(crate) was_full: bool,
@@ -135,11 +138,11 @@ impl Account {
         usage
     }
 
-    /// Credits this replica's part of the next instalment, and what the mode allows beyond it.
+    /// Credits this replica's share of the next release step, plus the mode's allowance on top of it.
     pub(crate) fn deal(&mut self, share: u64, ring: &Wallets) {
         self.dealt += 1;
         if self.ceiling.is_some() {
-            return; // There are no rights, but the instalment counts as done.
+            return; // `sum` mode has no rights, but the step still counts as processed.
         }
         let allowance = self.mode.allowance(share);
         self.rights += share as i64;
@@ -152,29 +155,29 @@ impl Account {
         self.rights
     }
 
-    /// Returns the rights that are still spendable, which is all that can be given away. The allowance is
-    /// not among them. Negative is debt. In `sum` it is zero, because nobody has rights or owes any.
+    /// Returns the unspent rights, which is all that can be transferred to peers. This excludes the `elastic`
+    /// allowance. A negative value is debt. Always zero in `sum` mode, which has no rights.
     pub(crate) fn owned(&self, ring: &Wallets) -> i64 {
         if self.ceiling.is_some() { 0 } else { self.unspent(ring) }
     }
 
-    /// Returns the rights less what was spent of them.
+    /// Returns the rights minus the amount spent, including persisted rights.
     fn unspent(&self, ring: &Wallets) -> i64 {
         self.in_wallet(ring) + self.kept as i64
     }
 
-    /// Returns the spendable rights that are in the wallet, and not written down.
+    /// Returns the unspent rights that are in the wallet, excluding persisted rights.
     pub(crate) fn in_wallet(&self, ring: &Wallets) -> i64 {
         ring.balance(self.window.number()) - self.beside
     }
 
-    /// Says whether its rights are written down for the next process. Those of a bucket are not, because they
-    /// live for seconds only, and in `sum` there are none.
+    /// Returns whether this window's rights are persisted across restarts. A token bucket's are not, because they live
+    /// for only seconds, and `sum` mode has none.
     pub(crate) fn is_kept(&self) -> bool {
         self.mode.has_rights() && self.key.quota.lifetime() == 1
     }
 
-    /// Returns up to which instant instalments are done.
+    /// Returns the end of the last release step that was processed.
     pub(crate) fn dealt_until(&self) -> Timestamp {
         match self.dealt {
             0 => self.window.start(),
@@ -182,33 +185,33 @@ impl Account {
         }
     }
 
-    /// Goes on with what an earlier process left.
+    /// Restores the rights that the previous process persisted.
     pub(crate) fn go_on_with(&mut self, left: u64, place: usize) {
         let left = left.min(self.room());
         self.rights += left as i64;
         (self.kept, self.place) = (left, Some(place as u32));
     }
 
-    /// Takes rights out of the wallet, to write them down. Returns whether they were there.
+    /// Takes rights out of the wallet so that they can be persisted. Returns whether the wallet had enough.
     pub(crate) fn withdraw(&self, amount: u64, ring: &Wallets) -> bool {
         ring.take_above(self.window.number(), amount, self.beside.max(0) as u64).is_ok()
     }
 
-    /// Puts rights into the wallet that are no longer written down.
+    /// Returns rights to the wallet after they were removed from the state store.
     pub(crate) fn refill(&self, amount: u64, ring: &Wallets) {
         ring.credit(self.window.number(), amount);
     }
 
-    /// Gives up what is written down.
+    /// Discards the persisted rights.
     pub(crate) fn drop_kept(&mut self) {
         self.rights -= std::mem::take(&mut self.kept) as i64;
     }
 
-    /// Makes the wallet of an account in `sum` hold `ceiling` less what all replicas are known to use. Returns
-    /// what was put back. The balance depends on what is known, and not on the order in which it came.
+    /// In `sum` mode, sets the wallet to `ceiling` minus the known usage of all replicas. Returns the amount credited,
+    /// if the balance rose. The result does not depend on the order in which peers' rows arrived.
     pub(crate) fn follow(&mut self, ceiling: u64, ring: &Wallets) -> u64 {
         self.ceiling = Some(ceiling);
-        // A peer may claim more than a wallet can hold. Beyond the largest limit it makes no difference.
+        // A peer may report more than a wallet can hold. Usage beyond the largest possible limit makes no difference.
         let known = self.used_by_peers.clamp(0, Quota::MAX_AMOUNT as i64);
         let beside = ceiling as i64 - known;
         let change = beside - self.beside;
@@ -221,15 +224,16 @@ impl Account {
         change as u64
     }
 
-    /// Returns what was used of rights that were dealt here, now or in earlier slices of a bucket. Rights from
-    /// peers are used first, because they cannot be carried on: only the donor knows how long they live.
+    /// Returns how much was used of this replica's own shares, from this slice or earlier slices of a token bucket.
+    /// Usage counts against rights from peers first. Those cannot be carried over, because only the sender knows when
+    /// they expire.
     pub(crate) fn own_use(&self, ring: &Wallets) -> i64 {
         let got = if self.mode.has_rights() { self.received() } else { 0 };
         let used = self.usage(ring).used() as i64;
         (used + self.given() as i64 - got as i64 - self.written_off).max(0)
     }
 
-    /// Takes up to `amount` of the rights out, for the running slice. Returns how much it took.
+    /// Removes up to `amount` of unspent rights, to carry them over to the current slice. Returns the amount removed.
     pub(crate) fn carry_out(&mut self, amount: u64, ring: &Wallets) -> u64 {
         let amount = amount.min(self.owned(ring).max(0) as u64);
         if amount == 0 || ring.take_above(self.window.number(), amount, self.beside.max(0) as u64).is_err() {
@@ -239,31 +243,31 @@ impl Account {
         amount
     }
 
-    /// Adds what earlier slices left.
+    /// Adds unspent rights carried over from earlier slices.
     pub(crate) fn carry_in(&mut self, amount: u64, ring: &Wallets) {
         self.carried += amount as i64;
         self.rights += amount as i64;
         ring.credit(self.window.number(), amount);
     }
 
-    /// Takes out what an earlier slice has used in the end, whether or not it is there.
+    /// Deducts an earlier slice's late overrun, even if that makes the balance negative.
     pub(crate) fn carry_debt(&mut self, amount: u64, ring: &Wallets) {
         self.carried -= amount as i64;
         self.rights -= amount as i64;
         ring.charge(self.window.number(), amount);
     }
 
-    /// Covers debt with what a later slice gave for it.
+    /// Covers this slice's debt with rights deducted from a later slice.
     pub(crate) fn cover(&mut self, amount: u64, ring: &Wallets) {
         self.rights += amount as i64;
         ring.credit(self.window.number(), amount);
     }
 
-    /// Returns what this replica has used by now.
+    /// Returns this replica's usage so far.
     pub(crate) fn usage(&self, ring: &Wallets) -> Usage {
         let number = self.window.number();
-        // Refunds are read first; see `WalletRing::refund`. The counters never fall below what was published,
-        // because peers merge them by maximum.
+        // Read refunds first (see `WalletRing::refund`). The counters never fall below their published values, because
+        // peers merge them by maximum.
         let refunded = ring.refunded(number);
         let unspent = self.unspent(ring);
         let reserved = (i128::from(self.rights) - i128::from(unspent) + i128::from(refunded)).max(0);
@@ -280,8 +284,8 @@ impl Account {
         (i128::from(own) + i128::from(self.used_by_peers)).max(0) as u64
     }
 
-    /// Says whether there is news to publish, and counts the row as published. Peers ask for the rights that it
-    /// names, so it names none if this replica `gives` none.
+    /// Marks the current row as published, and returns whether it has changed. Peers request the rights that a row
+    /// advertises, so it advertises none unless `may_transfer` is set.
     pub(crate) fn publish(&mut self, ring: &Wallets, gives: bool) -> bool {
         let mut usage = self.usage(ring);
         usage.owned = if gives { usage.owned } else { usage.owned.min(0) };
@@ -294,8 +298,8 @@ impl Account {
         news
     }
 
-    /// Debits `amount` and gives it to `to`. Returns what was given: `amount` or nothing. The debit comes first,
-    /// so a crash in between loses rights and never doubles them.
+    /// Transfers `amount` to `to`. Returns `amount`, or 0 if the wallet has too little. The debit comes first, so a
+    /// crash in between loses rights but never duplicates them.
     pub(crate) fn give(&mut self, to: Actor, amount: u64, ring: &Wallets) -> u64 {
         let floor = self.beside.max(0) as u64;
         if amount == 0 || ring.take_above(self.window.number(), amount, floor).is_err() {
@@ -308,8 +312,8 @@ impl Account {
         amount
     }
 
-    /// Gives up everything that is spendable. Nobody has it until the window ends. In `sum` there is nothing to
-    /// give up, because what peers use is charged as it becomes known.
+    /// Discards everything that is spendable, so no replica can use it in this window. Does nothing in `sum` mode,
+    /// where peers' usage is charged as it becomes known.
     pub(crate) fn forfeit(&mut self, ring: &Wallets) {
         if self.ceiling.is_some() {
             return;
@@ -322,21 +326,21 @@ impl Account {
         self.written_off += self.own_use(ring);
     }
 
-    /// Returns what all replicas owe in this window, as they said last.
+    /// Returns the total debt of all replicas in this window, according to their latest rows.
     pub(crate) fn debts(&self, ring: &Wallets) -> u64 {
         let all = self.peers.values().map(|peer| peer.spendable).chain([self.owned(ring)]);
         all.fold(0, |sum: u64, owned| sum.saturating_add(owned.min(0).unsigned_abs()))
     }
 
-    /// Returns what was spent beyond the rights, in two parts: within the allowance and beyond it.
+    /// Returns the amount spent beyond the rights, as `(within the allowance, beyond the allowance)`.
     pub(crate) fn overspent(&self, ring: &Wallets) -> (u64, u64) {
         let debt = self.owned(ring).min(0).unsigned_abs();
         let allowed = debt.min(self.beside.max(0) as u64);
         (allowed, debt - allowed)
     }
 
-    /// Returns what all replicas are known to have used over the limit, in two parts: within the mode's bound and
-    /// beyond it. Of each it is this replica's part, in proportion to what it used.
+    /// Returns this replica's part of the fleet's known usage over the limit, as
+    /// `(within the mode's bound, beyond it)`. The part is proportional to its own usage.
     pub(crate) fn overshot(&self, limit: u64, bound: u64, ring: &Wallets) -> (u64, u64) {
         let own = u128::from(self.usage(ring).used());
         let all = u128::from(self.used(ring));
@@ -345,17 +349,17 @@ impl Account {
         [allowed, over - allowed].map(|amount| (amount * own).checked_div(all).unwrap_or(0) as u64).into()
     }
 
-    /// Returns what `from` ever gave to each replica, as known here.
+    /// Returns the known total that `from` has transferred to each replica.
     pub(crate) fn given_by(&self, from: Actor) -> impl Iterator<Item = (Actor, u64)> + '_ {
         self.gifts.of(from).iter().map(|gift| (gift.to, gift.total))
     }
 
-    /// Returns what this replica ever gave to others.
+    /// Returns the total that this replica has transferred to peers.
     pub(crate) fn given(&self) -> u64 {
         self.gifts.of(Actor::ME).iter().map(|gift| gift.total).sum()
     }
 
-    /// Returns what this replica was given.
+    /// Returns the total that this replica has received from peers.
     pub(crate) fn received(&self) -> u64 {
         self.gifts.to(Actor::ME).map(|gift| gift.total).sum()
     }
@@ -364,12 +368,13 @@ impl Account {
         self.gifts.total(Actor::ME, to)
     }
 
-    /// Returns the questions between this replica and a peer.
+    /// Returns the state of rights requests between this replica and a peer.
     pub(crate) fn question(&mut self, peer: Actor) -> &mut Question {
         self.questions.get_or_insert_with(&peer, || Question::with(peer))
     }
 
-    /// Merges a row of `from`. `given` is its list of gifts, with numbers for the replicas.
+    /// Merges a row from the peer `from`. `given` is the row's list of transfers, with replica ids mapped to local
+    /// indices.
     pub(crate) fn merge(&mut self, from: Actor, row: &Row, given: &[(Actor, u64)], ring: &Wallets) -> Merged {
         let said = PeerRow::of(from, row);
         let mut news = !self.peers.contains_key(&from);
@@ -378,7 +383,7 @@ impl Account {
         peer.merge(said);
         news |= *peer != before;
         let is_busy = (peer.reserved, peer.refunded) != (before.reserved, before.refunded);
-        // What the sum cannot hold is cut off, far above any quota, because a peer that lies may claim any number.
+        // Saturate, because a faulty peer may report any number. The bound is far above any quota.
         self.used_by_peers = self.used_by_peers.saturating_add(grown(peer.reserved, before.reserved));
         self.used_by_peers = self.used_by_peers.saturating_sub(grown(peer.refunded, before.refunded));
         self.touched |= row.reserved > 0;
@@ -393,7 +398,7 @@ impl Account {
             }
         }
         if let Some(ceiling) = self.ceiling {
-            // In `sum` there are no rights to receive.
+            // `sum` mode has no rights to receive.
             return Merged { credit: self.follow(ceiling, ring), refused: 0, news, is_busy };
         }
         let given = credit;
@@ -405,8 +410,8 @@ impl Account {
         Merged { credit, refused: given - credit, news, is_busy }
     }
 
-    /// Returns how many more rights can be received. All replicas together never have more than the largest amount
-    /// that one of them enforces, so a peer that gives more gives what it does not have.
+    /// Returns how many more rights can be received. All replicas together never hold more than the largest amount that
+    /// any of them enforces, so a larger transfer is invalid.
     fn room(&self) -> u64 {
         self.most.saturating_sub(self.rights.max(0) as u64)
     }
@@ -417,7 +422,7 @@ fn grown(now: u64, before: u64) -> i64 {
     (now - before).min(i64::MAX as u64) as i64
 }
 
-/// Returns the most that can be spendable at one instant.
+/// Returns the maximum amount of a quota that can be spendable at one instant.
 fn most(quota: Quota) -> u64 {
     let slices = quota.slices();
     slices.amount.saturating_mul(slices.lifetime)
@@ -436,9 +441,9 @@ mod tests {
     use super::*;
     use crate::quota::{LimitId, Portion, WindowLength};
 
-    /// A hit may come between the look at what is owned and the debit.
+    /// A fast-path request can spend rights between the balance check and the debit, so the debit must check again.
     #[test]
-    fn a_gift_that_an_allowance_would_pay_for_is_not_made() {
+    fn allowance_is_never_transferred() {
         let ring = Wallets::new(Timestamp::ZERO);
         let key = Key { limit: LimitId::of("a"), quota: Quota::tokens(1_000).per_minute() };
         let window = WindowLength::MINUTE.window_at(Timestamp::from_unix_ms(60_000));

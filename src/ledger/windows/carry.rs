@@ -1,11 +1,11 @@
-//! What a bucket keeps from one slice to the next.
+//! Carry-over of unspent rights from one slice of a token bucket to the next.
 //!
-//! A right of a bucket can be spent for a fixed number of slices, in one wallet at a time (docs/algorithm.md
-//! section 12). The oldest rights are spent first, so it is enough to know sums: what was dealt of each slice, and how
-//! much of all that is *gone*, which means used or expired. Going from slice to slice,
-//! `gone = max(gone, all that has expired by now) + used there`. What was dealt and is not gone belongs to the running
-//! slice. A late refund makes the use of its slice smaller, so the same sum says what comes back and what of it would
-//! have expired meanwhile.
+//! A bucket's rights can be spent for a fixed number of slices, and are in one wallet at a time (docs/algorithm.md
+//! section 12). The oldest rights are spent first, so it is enough to track sums: the share allocated in each slice,
+//! and how much of the total is *gone*, meaning used or expired. From slice to slice,
+//! `gone = max(gone, all that has expired by now) + used there`. Allocated rights that are not gone belong to the
+//! current slice. A late refund lowers its slice's usage, so the same formula gives how much is returned and how much
+//! of it would have expired meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +13,15 @@ use super::account::Account;
 use crate::ledger::collections::vec_map::Few;
 use crate::wallet::Wallets;
 
-/// A bucket's rights on one replica, over all slices.
+/// A token bucket's rights on one replica, over all slices.
 #[derive(Debug)]
 pub(crate) struct Carry {
     lifetime: u64,
     /// The first slice of which this replica has not taken its share yet.
     pub(in crate::ledger) next: u64,
-    /// The shares taken here, by slice, as long as something depends on them.
+    /// This replica's share of each slice, kept while it still affects the balance.
     shares: BTreeMap<u64, u64>,
-    /// What of `shares` was gone when the last closed slice ended.
+    /// How much of `shares` was used or expired when the last closed slice ended.
     gone: i64,
     /// Shares of slices without an account, which are in no wallet yet.
     loose: u64,
@@ -33,19 +33,20 @@ impl Carry {
         Self { lifetime, next: first, shares: BTreeMap::new(), gone: 0, loose: 0 }
     }
 
-    /// Returns the slices before `slice` whose shares were not taken and could still be spent in it.
+    /// Skips expired slices, and returns those before `slice` whose shares were not taken and could still be spent in
+    /// it.
     pub(in crate::ledger) fn undealt(&mut self, slice: u64) -> std::ops::Range<u64> {
         self.next = self.yet_to_deal(slice).start;
         self.next..slice
     }
 
-    /// Returns the same without noting that earlier slices have expired.
+    /// Returns the unexpired slices before `slice` whose shares were not taken, without changing any state.
     pub(in crate::ledger) fn yet_to_deal(&self, slice: u64) -> std::ops::Range<u64> {
         self.next.max((slice + 1).saturating_sub(self.lifetime))..slice
     }
 
-    /// Returns what earlier slices would leave to a running one that was not used yet, as [`Carry::move_on`] counts
-    /// it. Negative is debt. `late`: the shares that would be taken with its first use.
+    /// Returns what [`Carry::move_on`] would carry over into a current slice that is still unused. A negative value is
+    /// debt. `late` is the sum of the earlier shares that would be taken on its first use.
     pub(in crate::ledger) fn left_for(&self, running: u64, late: u64, open: &Few<Account>, ring: &Wallets) -> i64 {
         let first = open.keys().next().unwrap_or(running).min(running);
         let mut gone = self.gone.max(self.expired(first));
@@ -56,13 +57,13 @@ impl Carry {
         (dealt + late) as i64 - gone.max(self.expired(running))
     }
 
-    /// Returns the sum of the shares from slice `from` on that were dealt before `slice` and can still be spent in it.
+    /// Returns the sum of the shares of slices in `from..slice` that have not expired by `slice`.
     pub(in crate::ledger) fn shares_alive(&self, from: u64, slice: u64) -> u64 {
         let from = from.max((slice + 1).saturating_sub(self.lifetime)).min(slice);
         self.shares.range(from..slice).map(|(_, share)| share).sum()
     }
 
-    /// Notes this replica's share of a slice, or that it has none. To be called in the order of slices.
+    /// Records this replica's share of a slice, or that it has none. Must be called in slice order.
     pub(in crate::ledger) fn deal(&mut self, slice: u64, share: Option<u64>) {
         self.next = self.next.max(slice + 1);
         if let Some(share) = share {
@@ -70,20 +71,20 @@ impl Carry {
         }
     }
 
-    /// Does the same for a slice without an account.
+    /// Records the share of a past slice that never had an account.
     pub(in crate::ledger) fn deal_late(&mut self, slice: u64, share: Option<u64>) {
         self.deal(slice, share);
         self.loose += share.unwrap_or(0);
     }
 
-    /// Moves what earlier slices left into the running one, or takes out what they have used in the end.
+    /// Moves the unspent rights of earlier slices into the current one, or deducts their late overruns from it.
     pub(in crate::ledger) fn move_on(&mut self, running: u64, open: &mut Few<Account>, ring: &Wallets) {
         let first = open.keys().next().unwrap_or(running).min(running);
         self.drop_before(first);
         let mut gone = self.gone;
         for account in open.range_mut(..running) {
             let slice = account.window.number();
-            // With the parked bit nobody takes from it any more, so what is read here stays true.
+            // Setting the queued bit disables the fast path for this slice, so the usage read below stays valid.
             ring.set_parked(slice, true);
             gone = gone.max(self.expired(slice)) + account.own_use(ring);
         }
@@ -109,21 +110,21 @@ impl Carry {
         self.loose = 0;
     }
 
-    /// Counts a slice that closes. To be called with the oldest first.
+    /// Accounts for the usage of a slice that is closing. Must be called for the oldest slice first.
     pub(in crate::ledger) fn close(&mut self, slice: u64, account: &Account, ring: &Wallets) {
         self.drop_before(slice);
         self.gone = self.gone.max(self.expired(slice)) + account.own_use(ring);
         self.drop_before(slice + 1);
     }
 
-    /// Empties the bucket, because what a replica took while it was alone is not the fleet's.
+    /// Empties the bucket, because rights that a replica allocated while running alone are not valid in a fleet.
     pub(in crate::ledger) fn forfeit(&mut self) {
         self.shares.clear();
         self.gone = 0;
         self.loose = 0;
     }
 
-    /// Returns what was dealt and can no longer be spent in this slice.
+    /// Returns the sum of the shares that have expired by this slice.
     fn expired(&self, slice: u64) -> i64 {
         let Some(last) = slice.checked_sub(self.lifetime) else { return 0 };
         self.shares.range(..=last).map(|(_, share)| *share as i64).sum()
@@ -140,6 +141,6 @@ impl Carry {
     }
 
     fn account<'a>(&self, open: &'a mut Few<Account>, slice: u64) -> &'a mut Account {
-        open.get_mut(&slice).expect("looked up above")
+        open.get_mut(&slice).expect("the caller checked that the slice is open")
     }
 }

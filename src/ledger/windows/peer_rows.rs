@@ -1,8 +1,8 @@
-//! What peers have said about their accounts in one window, and what they were asked.
+//! Per-window state about peers: their published rows (usage counters), transfers and pending rights requests.
 //!
-//! Every field only grows, so rows can be merged in any order and any number of times: the state-based join of
-//! [`crdts::CvRDT`], in registers small enough for tens of thousands of windows (docs/decisions/0009). Tests
-//! compare it with the counters of `crdts`.
+//! Every replicated field only grows, so rows can be merged in any order and any number of times. This is the
+//! state-based join of [`crdts::CvRDT`], in structs small enough for tens of thousands of windows
+//! (docs/decisions/0009). Tests compare it with the counters of `crdts`.
 
 use std::convert::Infallible;
 
@@ -12,27 +12,27 @@ use crate::ledger::collections::vec_map::{Few, Keyed};
 use crate::ledger::message::Row;
 use crate::ledger::peers::index::Actor;
 
-/// What a peer has said about its account: 48 bytes.
+/// A peer's published state for one window, in 48 bytes.
 ///
-/// The two counters are the halves of a PN-counter. The other fields are hints, from the row with the highest
-/// version. Demand, size and version are cut off at 2^32 - 1. A peer reaches that version after a year with 136
-/// rows a second, and its later hints are ignored.
+/// `reserved` and `refunded` are the halves of a PN-counter. The other fields are hints, taken from the row with the
+/// highest version. `demand`, `typical` and `version` saturate at 2^32 - 1. A peer would reach that version after a
+/// year at 136 rows a second, and its later hints would be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRow {
     pub(crate) peer: Actor,
     pub(crate) version: u32,
-    /// Ever reserved and ever refunded, in units.
+    /// Cumulative amounts reserved and refunded, in units.
     pub(crate) reserved: u64,
     pub(crate) refunded: u64,
     pub(crate) spendable: i64,
     pub(crate) demand: u32,
     pub(crate) typical: u32,
-    /// The number of the latest change of this row, by which it is passed on.
+    /// The change log sequence number of this row's latest change, used to relay it to other peers.
     pub(crate) changed: u64,
 }
 
 impl PeerRow {
-    /// Returns what a row says.
+    /// Converts a received row to its stored form.
     pub(crate) fn of(peer: Actor, row: &Row) -> Self {
         Self {
             peer,
@@ -47,7 +47,7 @@ impl PeerRow {
     }
 }
 
-/// Returns a hint as a row keeps it: in half the space, which no real quota exceeds.
+/// Narrows a hint to 32 bits, saturating. No real quota exceeds that range.
 fn hint(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
@@ -78,7 +78,7 @@ impl CvRDT for PeerRow {
     }
 }
 
-/// The rights that one replica has ever given to another: 16 bytes.
+/// The cumulative rights that one replica has transferred to another, in 16 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gift {
     pub(crate) from: Actor,
@@ -94,29 +94,28 @@ impl Keyed for Gift {
     }
 }
 
-/// All gifts in a window that this replica knows of: those that it made or received, and those between others,
-/// which it passes on.
+/// All known transfers in a window: those that this replica sent or received, and those between peers, which it relays.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gifts(Few<Gift>);
 
 impl Gifts {
-    /// Returns what `from` has ever given to `to`.
+    /// Returns the total that `from` has transferred to `to`.
     pub(crate) fn total(&self, from: Actor, to: Actor) -> u64 {
         self.0.get(&(from, to)).map_or(0, |gift| gift.total)
     }
 
-    /// Returns what `from` has ever given, to whom.
+    /// Returns the totals that `from` has transferred, one per receiver.
     pub(crate) fn of(&self, from: Actor) -> &[Gift] {
         self.0.range((from, Actor(0))..=(from, Actor(u16::MAX)))
     }
 
-    /// Returns what `to` was ever given, by whom.
+    /// Returns the totals that `to` has received, one per sender.
     pub(crate) fn to(&self, to: Actor) -> impl Iterator<Item = &Gift> {
         self.0.values().filter(move |gift| gift.to == to)
     }
 }
 
-/// Merges as a version vector of `crdts` does: the highest total counts.
+/// Merges like a version vector of `crdts`: the highest total wins.
 impl CmRDT for Gifts {
     type Op = Dot<(Actor, Actor)>;
     type Validation = Infallible;
@@ -132,14 +131,15 @@ impl CmRDT for Gifts {
     }
 }
 
-/// The questions between this replica and a peer: 16 bytes, for peers that ask or were asked.
+/// The state of rights requests between this replica and one peer, in 16 bytes. It exists only once either side has
+/// sent a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Question {
     pub(crate) peer: Actor,
-    /// When the peer was asked for rights, if it has not answered since: the low 32 bits of the time in unix ms,
-    /// which are enough for a round trip. 0 if nothing is open.
+    /// When our pending rights request was sent to the peer, or 0 if none is pending. Holds the low 32 bits of the time
+    /// in unix ms, which is enough to time a round trip.
     asked_ms: u32,
-    /// The last rights request of this peer that was answered.
+    /// The sequence number of the peer's last rights request that we replied to.
     pub(crate) answered: u64,
 }
 
@@ -156,17 +156,17 @@ impl Question {
         Self { peer, asked_ms: 0, answered: 0 }
     }
 
-    /// Notes that the peer was asked.
+    /// Records that a rights request was sent to the peer.
     pub(crate) const fn asked(&mut self, now_ms: u64) {
         self.asked_ms = now_ms as u32;
     }
 
-    /// Notes that the peer has answered.
+    /// Records that the peer has replied.
     pub(crate) const fn close(&mut self) {
         self.asked_ms = 0;
     }
 
-    /// Returns for how many more milliseconds an answer may be expected of a peer that takes at most `patience_ms`.
+    /// Returns the milliseconds until the pending request times out after `patience_ms`, or 0 if none is pending.
     pub(crate) fn open_for_ms(&self, patience_ms: u64, now_ms: u64) -> u64 {
         let waited_ms = (now_ms as u32).wrapping_sub(self.asked_ms);
         if self.asked_ms == 0 { 0 } else { patience_ms.saturating_sub(u64::from(waited_ms)) }
@@ -186,7 +186,7 @@ mod tests {
             version,
             reserved,
             refunded,
-            // One version, one statement.
+            // Rows with the same version must carry the same hints.
             spendable: i64::from(version) - 3,
             demand: version * 7,
             typical: version,
@@ -202,7 +202,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_merge_as_a_pn_counter_does(rows in prop::collection::vec(row(), 1..20)) {
+        fn rows_merge_like_a_pn_counter(rows in prop::collection::vec(row(), 1..20)) {
             let mut oracle = PNCounter::<u16>::new();
             let mut sum = rows[0];
             for row in &rows {
@@ -221,7 +221,7 @@ mod tests {
         }
 
         #[test]
-        fn gifts_are_a_version_vector(
+        fn transfers_merge_like_a_version_vector(
             told in prop::collection::vec((0u16..4, 0u16..4, 1u64..100), 0..60),
         ) {
             let (mut gifts, mut oracle) = (Gifts::default(), VClock::<(Actor, Actor)>::new());
@@ -241,12 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_as_small_as_the_decision_says() {
+    fn entry_sizes_match_the_documented_budget() {
         assert_eq!([size_of::<PeerRow>(), size_of::<Gift>(), size_of::<Question>()], [48, 16, 16]);
     }
 
     #[test]
-    fn a_question_is_open_until_the_patience_is_over_whatever_the_high_bits_are() {
+    fn request_timeout_survives_32_bit_wraparound() {
         let mut question = Question::with(Actor(1));
         assert_eq!(question.open_for_ms(10, 5), 0);
         let asked_ms = (7 << 32) + u64::from(u32::MAX) - 2;

@@ -1,14 +1,15 @@
-//! Guaranteed shares within one replica's stakes (docs/algorithm.md section 15).
+//! Guaranteed class shares on one replica (docs/algorithm.md section 15).
 //!
-//! A class's *floor* is its guaranteed fraction of this replica's share, less what it has taken. It does not depend on
-//! demand, and it is never lent. It belongs to the whole class, so it is stored with the class's heavy callers, whose
-//! stake includes that of the others.
+//! A class's *floor* is its unused guarantee: its guaranteed fraction of this replica's share, minus what it has taken.
+//! It does not depend on demand, and it is never lent. It belongs to the whole class, so it is stored in the entry for
+//! the class's heavy hitters, which covers the other callers too.
 
 use super::{Stake, Stakes, WHOLE, number};
 use crate::ledger::peers::index::Actor;
 use crate::quota::ClassNo;
 
-/// How many ticks repeat the class of a transfer. More than repeat the transfer itself.
+/// The number of ticks in which the class of a transfer is resent. This is more often than the transfer itself is
+/// resent.
 const REPEATS: u8 = 5;
 
 impl Stakes {
@@ -29,14 +30,15 @@ impl Stakes {
         self.classes.iter().any(|stake| stake.guaranteed > 0)
     }
 
-    /// Returns the floor of each class, by its place.
+    /// Returns the unused guarantee of each class, by class index.
     pub(crate) fn floors(&self, used: &[i64]) -> Vec<u64> {
         (0..self.classes.len() / 2).map(|place| self.floor(ClassNo::at(place), used)).collect()
     }
 
-    /// Starts the floors at those of the `previous` instalment, plus the guaranteed fraction of what was `dealt` since.
+    /// Starts each class's unused guarantee at its value in the `previous` release step, plus the guaranteed fraction
+    /// of the share allocated since.
     pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, dealt: Option<u64>, used: &[i64]) {
-        // Common stakes are fractions of the whole window from its start.
+        // In `sum` mode, class shares already cover the whole window from its start.
         let dealt = dealt.filter(|_| !self.is_common);
         if !self.has_guarantees() || previous.is_none() && dealt.is_none() {
             return;
@@ -47,8 +49,8 @@ impl Stakes {
         });
     }
 
-    /// Adds what the floors of a bucket's `earlier` slice left, and the guaranteed fraction of the shares `between` the
-    /// two slices. The sum is capped at that fraction of the shares that are still `alive`.
+    /// Carries over the unused guarantees of a token bucket's `earlier` slice, plus the guaranteed fraction of the
+    /// shares `between` the two slices. The sum is capped at that fraction of the unexpired (`alive`) shares.
     pub(crate) fn refill_floors(&mut self, earlier: &[u64], between: u64, alive: u64) {
         self.carry(earlier, |stake, floor| {
             (floor as i64 + stake.guaranteed_of(between as i64)).min(stake.guaranteed_of(alive as i64))
@@ -60,8 +62,11 @@ impl Stakes {
         self.is_refilled
     }
 
-    /// Limits what is `open` to a class by weight, so that it has its own floor and leaves the floors of the others.
-    /// `left` may include an allowance. Floors must be covered by `rights`, because peers can fetch nothing else.
+    /// Adjusts the amount that is `open` to a class by weight, so that it gets its own unused guarantee and leaves
+    /// those of other classes.
+    ///
+    /// `left` may include the `elastic` allowance. Guarantees must be covered by `rights`, because only rights can be
+    /// transferred to peers.
     pub(crate) fn within_floors(&self, class: ClassNo, open: u64, (left, rights): (u64, u64), used: &[i64]) -> u64 {
         let light = ClassNo::at(class.place());
         let own = self.floor(light, used);
@@ -70,8 +75,8 @@ impl Stakes {
         open.min(if others > 0 { rights.saturating_sub(others) } else { left }).max(own.min(left))
     }
 
-    /// Notes a transfer to a peer. Its class is reported again in case the message is lost, because the peer would
-    /// otherwise let any class spend it.
+    /// Records a transfer to a peer. Its class is resent in case the message is lost, because the peer would otherwise
+    /// let any class spend it.
     pub(super) fn note_transfer(&mut self, peer: Actor) {
         if self.has_guarantees() {
             self.unconfirmed.insert(peer, REPEATS);

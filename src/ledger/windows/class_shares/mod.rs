@@ -1,7 +1,9 @@
-//! Stakes: what a replica keeps of its rights in a window for each class of callers (docs/algorithm.md section 15).
+//! Class shares: how much of a replica's rights in a window is reserved for each class of callers (docs/algorithm.md
+//! section 15).
 //!
-//! Only who may spend rights is decided here, and never how many there are. So a mistake is unfair, and never over the
-//! limit. What a class has used here is told at every call, because hits change it without a lock.
+//! This module decides only which class may spend rights, never how many rights exist. An error here is unfair, but
+//! cannot exceed the limit. Each class's local usage is passed to every call as `used`, because the fast path changes
+//! it without a lock.
 
 mod floors;
 
@@ -11,104 +13,110 @@ use std::time::Duration;
 use crate::ledger::peers::index::Actor;
 use crate::quota::{ClassNo, Timestamp, Window};
 
-/// One, as fractions are counted here.
+/// Fixed-point scale: fractions are stored in millionths.
 const WHOLE: u64 = 1_000_000;
 
-/// How many ticks in a row peers are told what has changed.
+/// The number of consecutive ticks in which a change is sent to peers.
 const SENDS: u8 = 2;
 
-/// For how long a class counts as short after one of its requests had to wait or was refused.
+/// How long a class counts as short of quota after one of its requests was queued or rejected.
 const SHORT_FOR: Duration = Duration::from_millis(500);
 
-/// What is kept for the classes of one window, or of its running instalment.
+/// The class shares of one window, or of the current release step if the window's quota is released gradually.
 #[derive(Debug)]
 pub(crate) struct Stakes {
     instalment: Window,
-    /// What all replicas together were dealt for it.
+    /// The amount allocated to all replicas together for this period.
     amount: u64,
-    /// What this one was dealt, with what leaving replicas handed over to it, and without what it handed over.
+    /// This replica's share, plus what leaving replicas handed off to it, minus what it handed off.
     share: i64,
-    /// Whether what is left is the same for all replicas, as in `sum`. Then what others use is taken here, too.
+    /// Whether all replicas spend from one common balance, as in `sum` mode. Peers' usage then counts against the local
+    /// class shares too.
     is_common: bool,
     classes: Vec<Stake>,
     said: BTreeMap<Actor, Said>,
-    /// What went over to each peer, in all, in this window.
+    /// The cumulative transfers to each peer in this window.
     handed: BTreeMap<Actor, Handed>,
-    /// What all peers were told last, and how many more times they are told it, in case it was lost.
+    /// The class usage last sent to peers, and how many more times it is resent in case it was lost.
     told: Vec<Use>,
     repeat: u8,
-    /// How many more times each peer is sent what went over to it. Empty without guarantees.
+    /// How many more times the transfers to each peer are resent. Empty if no class has a guarantee.
     unconfirmed: BTreeMap<Actor, u8>,
-    /// Whether the floors include what the earlier slices of a bucket left.
+    /// Whether the unused guarantees of a token bucket's earlier slices have been carried over.
     is_refilled: bool,
 }
 
-/// By what classes are ordered: the smallest comes first.
+/// Sort key for classes that compete for free quota. The smallest is served first.
 pub(crate) type Turn = (bool, u64, bool);
 
-/// What is known of a class before a window begins.
+/// A class's weight and recent demand, from which its share of a window is computed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Term {
     pub(crate) weight: u32,
-    /// The most that it asked for in a window of the last minutes. Of a class that asked for nothing then, nothing is known.
+    /// Its peak demand per window over the last few minutes. Zero means that the class is unknown, so nothing is
+    /// reserved for it.
     pub(crate) asked: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Stake {
     term: Term,
-    /// Whether its weight counts. That stays so if all it used is refunded, because the parts of the others must not grow again.
+    /// Whether the class has shown demand, so that its weight counts. This stays set even if all its usage is refunded,
+    /// because the other classes' shares must not grow again.
     has_turned_up: bool,
-    /// Its part of the limit, and what of that is lent to the others. Both in millionths.
+    /// Its fraction of the limit, and the fraction of that which is lent to other classes. Both are in millionths.
     part: u64,
     lent: u64,
     /// The guaranteed fraction of the limit, in millionths.
     guaranteed: u64,
-    /// What earlier instalments or slices add to the floor.
+    /// The unused guarantee carried over from earlier release steps or slices.
     carried: i64,
-    /// What was used here when the instalment began.
+    /// The class's local usage when this release step began.
     before: i64,
-    /// What is not counted as taken any more, because the class asked for nothing for long.
+    /// Adjustment that frees unused rights received for this class, after it has been idle for a while.
     forgiven: i64,
-    /// Used by peers, and used or refused there.
+    /// The class's usage on peers, and its demand there (used plus rejected).
     used_by_peers: u64,
     asked_of_peers: u64,
-    /// When a peer said last that it was short there.
+    /// When a peer last reported that this class was short of quota.
     short_at_peers: Option<Timestamp>,
-    /// What counts as taken here instead of at peers.
+    /// Net rights transferred to peers for this class, which count as taken here instead of there.
     moved: i64,
-    /// Units of its requests that were refused here.
+    /// The total units of its requests that were rejected here.
     refused: u64,
-    /// What was used here when the stakes aged last, and when the class last asked for something here.
+    /// The class's local usage at the last update, and when it last had a request here.
     seen: i64,
     asked_at: Timestamp,
     short_at: Option<Timestamp>,
 }
 
-/// What a peer said last of its classes.
+/// A peer's latest report about its classes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Said {
     pub(crate) version: u64,
     pub(crate) at: Timestamp,
     pub(crate) uses: BTreeMap<ClassNo, Use>,
-    /// What went over from it to this replica, in all, in this window.
+    /// The peer's cumulative transfers to this replica in this window.
     pub(crate) handed: Handed,
 }
 
-/// What a replica says of a class.
+/// A replica's report about one class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Use {
-    /// Used there in the running instalment.
+    /// The class's usage on that replica in the current release step.
     pub(crate) used: u64,
-    /// Used and refused there.
+    /// Its demand on that replica: used plus rejected.
     pub(crate) asked: u64,
-    /// What it may take there now.
+    /// The amount that the class can currently take on that replica.
     pub(crate) can: u64,
     pub(crate) is_short: bool,
 }
 
-/// What goes over from one replica to another: a part of a share, and what is taken of it. Rights that were asked for by a
-/// class come without a share, so they count as not taken there, and as taken by the class here.
+/// Class accounting that accompanies transferred rights: a part of the sender's share, and how much each class has
+/// taken of it.
+///
+/// Rights requested for a class come without a share. They lower that class's taken amount at the receiver and raise it
+/// at the sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Handed {
     pub(crate) share: u64,
@@ -116,7 +124,7 @@ pub(crate) struct Handed {
 }
 
 impl Stakes {
-    /// Begins an instalment of which this replica was dealt `share`. `used`: what each class has used here by now.
+    /// Starts a release step in which this replica was allocated `share`. `used` is each class's local usage so far.
     pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[Term], used: &[i64]) -> Self {
         let classes = terms.iter().zip(used);
         let classes = classes.map(|(term, before)| Stake { term: *term, before: *before, ..Stake::default() });
@@ -135,12 +143,14 @@ impl Stakes {
         }
     }
 
-    /// Makes these the stakes of an amount of which each replica may spend all that no other has used.
+    /// Switches to one common balance for all replicas, as in `sum` mode, where each may spend whatever no other has
+    /// used.
     pub(crate) fn in_common(self) -> Self {
         Self { is_common: true, ..self }
     }
 
-    /// Says whether peers are to be told this, because it has changed or may have been lost, and takes it as told.
+    /// Returns whether `uses` must be sent to peers, because it has changed or an earlier copy may have been lost.
+    /// Records it as sent.
     pub(crate) fn is_due(&mut self, uses: Vec<Use>) -> bool {
         let is_new = self.told != uses;
         self.repeat = if is_new { SENDS } else { self.repeat.saturating_sub(1) };
@@ -148,13 +158,13 @@ impl Stakes {
         self.repeat > 0
     }
 
-    /// Returns the instalment that these stakes are parts of.
+    /// Returns the release step that these class shares apply to.
     pub(crate) const fn instalment(&self) -> Window {
         self.instalment
     }
 
-    /// Notes that a class asked for something here, and what of it was refused. `is_short`: whether others must leave it what
-    /// is free.
+    /// Records a local request of a class, and the amount that was rejected. If `is_short` is set, the class lacks
+    /// quota and gets priority for whatever is free.
     pub(crate) fn note_asked(&mut self, class: ClassNo, refused: u64, is_short: bool, now: Timestamp) {
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
             stake.refused = stake.refused.saturating_add(refused);
@@ -163,7 +173,7 @@ impl Stakes {
         }
     }
 
-    /// Takes what a peer says. What it said before is forgotten, unless that was said later.
+    /// Applies a peer's report, which replaces its previous one. An outdated report is ignored.
     pub(crate) fn hear(&mut self, peer: Actor, said: Said) {
         let known = self.said.entry(peer).or_default();
         if said.version <= known.version {
@@ -171,7 +181,7 @@ impl Stakes {
         }
         let handed = if said.handed == Handed::default() { known.handed.clone() } else { said.handed };
         let before = std::mem::replace(known, Said { handed: handed.clone(), ..said });
-        // Sums, because requests that miss ask for them: a fleet may have hundreds of peers.
+        // Maintain running sums, because the slow path reads them and a fleet may have hundreds of peers.
         self.share += handed.share as i64 - before.handed.share as i64;
         for (place, stake) in self.classes.iter_mut().enumerate() {
             let class = number(place);
@@ -184,13 +194,15 @@ impl Stakes {
         }
     }
 
-    /// Returns what a class may take at a peer, as that one said last; `None` if it said nothing of it.
+    /// Returns what a class can take on a peer according to its latest report, or `None` if it has not reported on that
+    /// class.
     pub(crate) fn can_take_at(&self, peer: Actor, class: ClassNo) -> Option<u64> {
         let uses = &self.said.get(&peer)?.uses;
         uses.get(&class).or_else(|| uses.get(&ClassNo::at(class.place()))).map(|said| said.can)
     }
 
-    /// Lends what the classes did not use in their time, and lowers the parts of all if an unknown class has turned up.
+    /// Updates the class shares as time passes. The share that a class has left unused so far is lent to the others,
+    /// and all shares shrink if a previously unknown class has appeared.
     pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
         let mut weights = 0;
         for place in (0..self.classes.len()).step_by(2) {
@@ -204,7 +216,8 @@ impl Stakes {
         let length_ms = self.instalment.length().as_millis().max(1);
         let passed = (now.since(self.instalment.start()).as_millis() * u128::from(WHOLE) / length_ms) as u64;
         for place in 0..self.classes.len() {
-            // The part of heavy callers is that of their whole class, and the others are before them in it.
+            // The heavy hitters' entry covers their whole class. The other callers of the class have priority within
+            // it.
             let all = if number(place).is_heavy() { place - 1..=place } else { place..=place };
             let used_by_all: u128 = all.clone().map(|place| u128::from(self.used(number(place), used))).sum();
             let asked = all.map(|place| self.classes[place].term.asked).sum();
@@ -224,8 +237,8 @@ impl Stakes {
         }
     }
 
-    /// Returns the part of the limit for callers of a class who are known to ask for so much: a quarter more than that, and at most
-    /// the class' part by weight. The part of a whole class is at least its guarantee.
+    /// Returns the fraction of the limit for callers with this known demand: 125% of the demand, capped at the class's
+    /// weighted share. A whole class gets at least its guarantee.
     fn part_for(&self, asked: u64, place: usize, (rest, weights): (u64, u64)) -> u64 {
         let Stake { term, guaranteed, .. } = self.classes[place];
         let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
@@ -234,7 +247,7 @@ impl Stakes {
         by_weight.min(asked.min(u128::from(WHOLE)) as u64).max(least)
     }
 
-    /// Returns what is kept here for a class.
+    /// Returns the amount of this replica's rights that is still reserved for a class.
     pub(crate) fn kept(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         let whole = i128::from(WHOLE);
@@ -246,23 +259,24 @@ impl Stakes {
         (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
     }
 
-    /// Returns what a class may spend of what is left here, its own part included.
+    /// Returns how much of the `left` local rights a class may spend, including its own reserved share.
     pub(crate) fn open_to(&self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) -> u64 {
         if self.comes_after_another(class, used, now) {
             return self.kept(class, used).min(left);
         }
-        // Nobody need leave anything to the heavy callers of its own class.
+        // Callers need not leave anything for the heavy hitters of their own class.
         let others = (0..self.classes.len()).map(number).filter(|other| *other != class && *other != class.heavy());
         left.saturating_sub(others.map(|other| self.kept(other, used)).fold(0, u64::saturating_add))
     }
 
-    /// Returns the class that is short and has used the least for its weight.
+    /// Returns the class with the lowest usage relative to its weight, among those that are short of quota.
     pub(crate) fn neediest(&self, used: &[i64], now: Timestamp) -> Option<ClassNo> {
         let short = (0..self.classes.len()).map(number).filter(|class| self.is_short(*class, now));
         short.min_by_key(|class| self.turn(*class, used))
     }
 
-    /// Returns what a class can expect of an amount that becomes free: its part beside those that are short.
+    /// Returns how much of a freed `amount` a class can expect, when it is split by weight with the classes that are
+    /// short of quota.
     pub(crate) fn part_of_free(&self, class: ClassNo, amount: u64, now: Timestamp) -> u64 {
         let rivals = (0..self.classes.len()).map(number).filter(|other| *other == class || self.is_short(*other, now));
         let weight =
@@ -275,8 +289,8 @@ impl Stakes {
         by_weight.max(stake.map_or(0, |stake| stake.guaranteed_of(amount as i64) as u64))
     }
 
-    /// Returns by what classes are ordered: what all replicas used, by weight. Those of weight 0 come last, and heavy callers
-    /// after the others of their class.
+    /// Returns a class's sort key: its fleet-wide usage divided by its weight. Classes with weight 0 come last, and
+    /// heavy hitters come after the other callers of their class.
     pub(crate) fn turn(&self, class: ClassNo, used: &[i64]) -> Turn {
         let weight = self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
         let all = [ClassNo::at(class.place()), class.heavy()].map(|class| u128::from(self.used(class, used)));
@@ -284,26 +298,26 @@ impl Stakes {
         (weight == 0, (used as u64).checked_div(weight).unwrap_or(0), class.is_heavy())
     }
 
-    /// Returns what this replica says of a class. `can`: what it may take here.
+    /// Returns this replica's report about a class. `can` is the amount that the class can take here.
     pub(crate) fn own_use(&self, class: ClassNo, can: u64, used: &[i64], now: Timestamp) -> Use {
         let stake = self.classes.get(usize::from(class.0)).copied().unwrap_or_default();
         let used = used_here(&stake, class, used);
         Use { used, asked: used.saturating_add(stake.refused), can, is_short: is_recent(stake.short_at, now) }
     }
 
-    /// Returns what all replicas were asked for a class, as far as it is known here.
+    /// Returns the known fleet-wide demand of a class.
     pub(crate) fn asked(&self, class: ClassNo, used: &[i64]) -> u64 {
         let here = self.own_use(class, 0, used, Timestamp::ZERO).asked;
         here.saturating_add(self.classes.get(usize::from(class.0)).map_or(0, |stake| stake.asked_of_peers))
     }
 
-    /// Returns what all replicas have used for a class, as far as it is known here.
+    /// Returns the known fleet-wide usage of a class.
     pub(crate) fn used(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         used_here(stake, class, used).saturating_add(stake.used_by_peers)
     }
 
-    /// Returns what a class finds of the window, and what of that is lent to the others, in percent.
+    /// Returns a class's share of the window in units, and the percentage of it that is lent to other classes.
     pub(crate) fn stake(&self, class: ClassNo) -> (u64, u64) {
         let stake = self.classes.get(usize::from(class.heavy().0)).copied().unwrap_or_default();
         let lendable = WHOLE.saturating_sub((stake.guaranteed * WHOLE).checked_div(stake.part).unwrap_or(0));
@@ -311,7 +325,7 @@ impl Stakes {
         ((u128::from(self.amount) * u128::from(stake.part) / u128::from(WHOLE)) as u64, lent * 100 / WHOLE)
     }
 
-    /// Notes that a peer was given rights that a class there asked for.
+    /// Records a transfer of rights that a peer requested for a class.
     pub(crate) fn give(&mut self, peer: Actor, class: ClassNo, amount: u64) {
         *self.handed.entry(peer).or_default().taken.entry(class).or_default() -= amount as i64;
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
@@ -322,8 +336,8 @@ impl Stakes {
         }
     }
 
-    /// Notes that a peer was handed `part` of the `whole` that is left here, as this replica leaves: with it go as much of the
-    /// share, and of what is taken of it.
+    /// Records that this leaving replica handed a peer `part` of its `whole` remaining rights. The same proportion of
+    /// its share, and of each class's taken amount, moves with them.
     pub(crate) fn hand_over(&mut self, peer: Actor, part: u64, whole: u64, used: &[i64]) {
         let of = |amount: i64| (i128::from(amount) * i128::from(part) / i128::from(whole.max(1))) as i64;
         let share = of(self.share.max(0)) as u64;
@@ -338,12 +352,13 @@ impl Stakes {
         self.note_transfer(peer);
     }
 
-    /// Returns what went over to a peer by now.
+    /// Returns the cumulative transfers to a peer.
     pub(crate) fn handed_to(&self, peer: Actor) -> Handed {
         self.handed.get(&peer).cloned().unwrap_or_default()
     }
 
-    /// Returns what a class has taken of its stake here: what it used here and was given from here elsewhere, less what came for it.
+    /// Returns how much of its local share a class has taken: its local usage, plus rights sent to peers for it, minus
+    /// rights received for it.
     fn taken(&self, class: ClassNo, used: &[i64]) -> i64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         if self.is_common {
@@ -359,13 +374,13 @@ impl Stakes {
         stake.is_some_and(|stake| is_recent(stake.short_at, now) || is_recent(stake.short_at_peers, now))
     }
 
-    /// Says whether another class is short that has used less for its weight.
+    /// Returns whether another class is short of quota and has used less relative to its weight.
     fn comes_after_another(&self, class: ClassNo, used: &[i64], now: Timestamp) -> bool {
         self.neediest(used, now).is_some_and(|first| first != class && self.turn(first, used) < self.turn(class, used))
     }
 }
 
-/// Returns the number of the class at this place.
+/// Returns the class number for an index into `classes`.
 const fn number(place: usize) -> ClassNo {
     ClassNo(place as u8)
 }
@@ -403,7 +418,7 @@ mod tests {
         stakes
     }
 
-    /// Returns what each class has used: nothing of it by heavy callers.
+    /// Expands usage per class to usage per class number, with none by heavy hitters.
     fn light(used: &[i64]) -> Vec<i64> {
         used.iter().flat_map(|used| [*used, 0]).collect()
     }
@@ -413,42 +428,46 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_by_weight_and_by_what_was_asked_for() {
+    fn shares_follow_weight_and_demand() {
         assert_eq!(kept(&stakes(&[(7, 900), (3, 900)]), &[0, 0]), [700, 300]);
-        assert_eq!(kept(&stakes(&[(7, 900), (3, 80)]), &[0, 0]), [700, 100], "a quarter more than it asked for");
-        assert_eq!(kept(&stakes(&[(7, 900), (3, 0)]), &[0, 0]), [1_000, 0], "nobody knows the second one");
+        assert_eq!(kept(&stakes(&[(7, 900), (3, 80)]), &[0, 0]), [700, 100], "125% of its demand");
+        assert_eq!(kept(&stakes(&[(7, 900), (3, 0)]), &[0, 0]), [1_000, 0], "the second class has no known demand");
         assert_eq!(kept(&stakes(&[(7, 900), (0, 900)]), &[0, 0]), [1_000, 0]);
     }
 
     #[test]
-    fn what_a_class_does_not_use_in_its_time_is_lent() {
+    fn unused_share_is_lent_as_time_passes() {
         let mut stakes = stakes(&[(1, 900), (1, 900)]);
-        // The first one keeps its pace, the second one uses nothing.
+        // The first class uses its share at an even pace, and the second uses nothing.
         for second in 1..=30 {
             stakes.age(&light(&[500 * second / 60, 0]), at(second as u64));
         }
         assert_eq!(kept(&stakes, &[250, 0]), [249, 250]);
         assert_eq!(stakes.open_to(ClassNo::at(0), 750, &light(&[250, 0]), at(30)), 500);
-        // What is lent does not come back, also if the class hurries.
+        // A lent share is not returned, even if the class then speeds up.
         stakes.age(&light(&[250, 250]), at(31));
         assert_eq!(kept(&stakes, &[250, 250])[1], 0);
     }
 
     #[test]
-    fn an_unknown_class_lowers_the_parts_of_the_others_and_has_none() {
+    fn unknown_class_shrinks_other_shares_but_gets_none() {
         let mut stakes = stakes(&[(1, 900), (1, 0)]);
         stakes.note_asked(ClassNo::at(1), 50, true, at(10));
         stakes.age(&light(&[167, 0]), at(10));
         assert_eq!(kept(&stakes, &[167, 0]), [500 - 167, 0]);
-        // It is short and has used less, so what is free is for it.
+        // The second class is short of quota and has used less, so it gets the free quota.
         assert_eq!(stakes.neediest(&light(&[167, 0]), at(10)), Some(ClassNo::at(1)));
         assert_eq!(stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(10)), 333);
         assert_eq!(stakes.open_to(ClassNo::at(1), 833, &light(&[167, 0]), at(10)), 500);
-        assert_eq!(stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(11)), 833, "it is not short any more");
+        assert_eq!(
+            stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(11)),
+            833,
+            "the second class is no longer short of quota"
+        );
     }
 
     #[test]
-    fn parts_stay_lowered_when_an_unknown_class_is_refunded_all_that_it_used() {
+    fn shares_stay_lowered_after_unknown_class_is_refunded() {
         let mut stakes = stakes(&[(1, 900), (1, 0)]);
         stakes.age(&light(&[0, 1]), at(0));
         stakes.age(&light(&[0, 0]), at(0));
@@ -456,20 +475,20 @@ mod tests {
     }
 
     #[test]
-    fn what_peers_give_a_class_is_on_top_of_what_is_kept_for_it_here() {
+    fn transfer_for_a_class_adds_to_its_local_share() {
         let mut stakes = stakes(&[(1, 900), (1, 900)]);
         let handed = Handed { share: 0, taken: BTreeMap::from([(ClassNo::at(1), -100)]) };
         stakes.hear(Actor(1), Said { version: 1, at: at(0), handed, ..Said::default() });
         assert_eq!(kept(&stakes, &[0, 0]), [500, 600]);
         stakes.give(Actor(1), ClassNo::at(1), 30);
         assert_eq!(kept(&stakes, &[0, 0]), [500, 570]);
-        // After ten seconds in which it asked for nothing the gift is for all.
+        // After the class has been idle for ten seconds, any class may spend the transferred rights.
         stakes.age(&light(&[0, 0]), at(10));
         assert!(kept(&stakes, &[0, 0])[1] < 500);
     }
 
     #[test]
-    fn who_leaves_hands_its_stakes_over() {
+    fn leaving_replica_hands_off_its_class_shares() {
         let (mut leaver, mut heir) = (stakes(&[(1, 900), (1, 900)]), stakes(&[(1, 900), (1, 900)]));
         leaver.hand_over(Actor(1), 800, 800, &light(&[200, 0]));
         heir.hear(Actor(2), Said { version: 1, at: at(0), handed: leaver.handed_to(Actor(1)), ..Said::default() });
@@ -478,9 +497,10 @@ mod tests {
     }
 
     proptest! {
-        /// Lemma K of docs/algorithm.md: whatever is used, given and given back, this replica has what it keeps.
+        /// Invariant from docs/algorithm.md section 15: after any usage, transfers and refunds, the remaining rights
+        /// cover all reserved class shares.
         #[test]
-        fn what_is_kept_is_there(
+        fn reserved_shares_never_exceed_remaining_rights(
             terms in prop::collection::vec((0u32..9, 0u64..2_000), 1..5),
             steps in prop::collection::vec((0u8..5, 0usize..10, 0u64..400, 0u64..3_000), 0..60),
         ) {
