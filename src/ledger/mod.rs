@@ -1,30 +1,29 @@
-//! The ledger: all accounts and the roster of one replica, as a pure state machine.
+//! The ledger: all accounts and the roster of one replica, as a sans-I/O state machine.
 //!
-//! It is told the time and the messages and asks for nothing: no clock, no randomness of its own, no log,
-//! no lock, no socket. What it shares with the hot path are the wallets. Whatever is lost, repeated,
-//! reordered or delayed, the rights of all replicas to one quota and window never exceed the quota
-//! (docs/algorithm.md section 9).
+//! Time and messages are passed in. The ledger has no clock, source of entropy, log, lock or socket. It shares only the
+//! wallets with the fast path.
 //!
-//! # How it is made
+//! Invariant: the rights of all replicas to one quota and window never exceed the quota, even if messages are lost,
+//! duplicated, reordered or delayed (docs/algorithm.md section 9).
 //!
-//! [`Ledger`] consists of smaller machines, a field each: limits, roster, peers, what waits, what is sent,
-//! what is kept for the next process. None of them sees another. Where one needs to know something of
-//! another, a method of the ledger asks the second and tells the first, so the order of steps stands in
-//! the files that begin with `use super::Ledger`.
+//! # Structure
 //!
-//! # Using it
+//! [`Ledger`] has one field for each of its smaller state machines: limits, roster, peers, request queues, outgoing
+//! messages and persisted state. They do not refer to each other. Only the methods of `Ledger`, here and in `ops/`,
+//! pass values between them.
+//!
+//! # Usage
 //!
 //! There are four kinds of method.
 //!
-//! 1. *Look*: takes `&self` and changes nothing, as [`Ledger::standings`] and [`Ledger::status`].
-//! 2. *Handle*: something came from outside. [`Ledger::handle_contact`] takes the header of every opened
-//!    frame and [`Ledger::handle_message`] what was in it, [`Ledger::handle_listing`] an answer of the
-//!    directory. [`Ledger::handle_tick`] is called at every gossip interval, [`Ledger::handle_timeout`]
-//!    when a deadline has passed.
-//! 3. *Act*: the limiter or an operator wants something, as with `admit`, `look_again`, [`Ledger::leave`]
-//!    and [`Ledger::forget`].
-//! 4. *Poll*: what the caller must do next. After any of the above, call [`Ledger::poll_transmit`] and
-//!    [`Ledger::poll_note`] until they return `None`. Then [`Ledger::poll_timeout`] says when to come back.
+//! - *Queries* take `&self` and change nothing, such as [`Ledger::standings`] and [`Ledger::status`].
+//! - *Event handlers* process input. Call [`Ledger::handle_contact`] with the header of every authenticated frame,
+//!   [`Ledger::handle_message`] with its messages, and [`Ledger::handle_listing`] with each discovery result. Call
+//!   [`Ledger::handle_tick`] at every gossip interval, and [`Ledger::handle_timeout`] when a deadline has passed.
+//! - *Commands* come from the limiter or an operator, such as `admit`, `recheck`, [`Ledger::leave`] and
+//!   [`Ledger::forget`].
+//! - *Polls* return output. After any of the above, call [`Ledger::poll_transmit`] and [`Ledger::poll_note`] until they
+//!   return `None`. Then [`Ledger::poll_timeout`] returns the next deadline.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -98,20 +97,20 @@ use crate::wallet::Counter;
 /// All accounts and the roster of one replica. See the [module's docs](self).
 #[derive(Debug)]
 pub struct Ledger {
-    /// Whether it was given its place in a fleet, which happens once in its life.
+    /// Whether [`Ledger::attach`] has been called. It may be called only once.
     joined: bool,
-    /// Whether it has peers, or looks for them.
+    /// Whether this replica has peers or is discovering them.
     attached: bool,
     time: Time,
     random: SplitMix64,
     roster: Roster,
-    /// What is wrong with the directory, since its last answer.
+    /// The problem with the latest discovery lookup, if there was one.
     trouble: Option<Blocked>,
     limits: Limits,
     actors: Actors,
     peers: Peers,
     configured: Configured,
-    /// What outlives the process, if anything does.
+    /// State that is persisted for a restarted process, if a state store is configured.
     kept: Option<Kept>,
     waiting: Waiting,
     sending: Sending,
@@ -120,19 +119,17 @@ pub struct Ledger {
     notes: Notes,
 }
 
-/// A limiter joins a fleet once. Nothing has changed. To join again, the program must build another
-/// limiter.
+/// The error for an attempt to join a fleet twice with one limiter. The attempt has no effect. To join again, build
+/// another limiter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this limiter has joined before, and what it gave then is known by its id of then; build another one to join again"
-)]
+#[error("this limiter has already joined a fleet and cannot join twice. To join again, build another one")]
 pub struct JoinedBefore(());
 
 impl Ledger {
-    /// Returns the ledger of a replica that is alone and owns all rights. `node` is the name it shows until
-    /// [`Ledger::attach`] gives it another.
+    /// Creates the ledger of a standalone replica that owns all rights. `node` is its name until [`Ledger::attach`]
+    /// sets another.
     ///
-    /// All its randomness comes from `seed`: which peer is asked, and how refused callers are spread.
+    /// `seed` determines all random choices: which peer to request rights from, and the jitter of retry times.
     pub fn new(me: ReplicaId, node: &str, seed: u64, now: Timestamp) -> Self {
         Self {
             joined: false,
@@ -154,9 +151,9 @@ impl Ledger {
         }
     }
 
-    // Handle.
+    // Event handlers.
 
-    /// Takes what the header of an authenticated frame says about its sender.
+    /// Handles the header of an authenticated frame.
     pub fn handle_contact(&mut self, contact: Contact, now: Timestamp) {
         let now = self.time.advance(now);
         if contact.from == self.roster.me() {
@@ -164,15 +161,15 @@ impl Ledger {
         }
         self.roster.handle_contact(&contact, now);
         if self.roster.knows(contact.from) {
-            // It may be asked for rights before it has ever sent a row.
+            // Assign an index now, because rights may be requested from this peer before it has sent a row.
             let _ = self.actor(contact.from);
         }
         self.peers.handle_contact(contact, self.time);
         self.tell_unaware(contact.from, now);
     }
 
-    /// Takes a message. `from` is the authenticated sender of the frame. Rows and roster messages may be those
-    /// of another replica, which it passes on.
+    /// Handles a message. `from` is the authenticated sender of the frame, which may be relaying another replica's row
+    /// or roster message.
     pub fn handle_message(&mut self, from: ReplicaId, message: Message, now: Timestamp) {
         let now = self.time.advance(now);
         if from == self.roster.me() {
@@ -192,14 +189,15 @@ impl Ledger {
         }
     }
 
-    /// Takes all addresses that the directory lists. A response without this replica's own address may be older than
-    /// its registration, and is only used to find a running member to join through.
+    /// Handles a discovery result that lists all addresses. A result without this replica's own address may predate its
+    /// registration, so it is used only to find a running member to join through.
     pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
         self.take_listing(addresses, true, now);
     }
 
-    /// As [`Ledger::handle_listing`], for a response from a fallback, such as DNS while the Kubernetes API is unreachable.
-    /// Peers that still reach the API may count this replica as absent, so the response does not postpone self-fencing.
+    /// Like [`Ledger::handle_listing`], for a result from a fallback source, such as DNS while the Kubernetes API is
+    /// unreachable. Peers that still reach the API may consider this replica absent, so the result does not postpone
+    /// self-fencing.
     pub fn handle_fallback_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
         self.take_listing(addresses, false, now);
     }
@@ -213,41 +211,42 @@ impl Ledger {
         self.greet(self.roster.strangers(addresses));
     }
 
-    /// Returns the absence timers that are running here, for [`Ledger::handle_absences`] of every peer.
+    /// Returns this replica's running absence timers, which every peer passes to [`Ledger::handle_absences`].
     pub fn absences(&self, now: Timestamp) -> Vec<Absence> {
         self.roster.absences(self.time.now.max(now))
     }
 
-    /// Takes a peer's absence timers, so that a new replica continues them instead of starting its own.
+    /// Merges a peer's absence timers, so that a new replica continues them instead of starting from zero.
     pub fn handle_absences(&mut self, absences: &[Absence], now: Timestamp) {
         let now = self.time.advance(now);
         absences.iter().for_each(|absence| self.roster.handle_absence(absence));
         self.roster_moved(now);
     }
 
-    /// Notes why the directory could not be read, and what resolves that. It is shown until the next answer,
-    /// and changes nothing else.
+    /// Records why a discovery lookup failed and how to fix it. The status shows this until the next result. It has no
+    /// other effect.
     pub fn handle_no_listing(&mut self, why: String, resolve: String, now: Timestamp) {
         self.time.advance(now);
         self.trouble = Some(Blocked { who: self.roster.slot().addr.to_string(), why, resolve });
     }
 
-    /// Takes the addresses from which frames came that could not be opened since the last call, and why not.
-    /// It explains why a replica at such an address does not answer, and keeps a newcomer from giving up on it.
+    /// Records the addresses whose frames were rejected since the last call, with the reasons. The status uses them to
+    /// explain why a peer is unreachable. They also stop a newcomer from giving up on that peer, which is evidently
+    /// running.
     pub fn handle_rejected(&mut self, rejected: BTreeMap<SocketAddr, &'static str>, now: Timestamp) {
         let now = self.time.advance(now);
         rejected.keys().for_each(|address| self.roster.handle_rejected(*address, now));
         self.peers.handle_rejected(rejected, now);
     }
 
-    /// Takes proofs of the platform that replicas are gone (docs/algorithm.md section 3 a).
+    /// Handles the platform's confirmation that replicas are dead (docs/algorithm.md section 3 a).
     pub fn handle_gone(&mut self, gone: &[Gone], now: Timestamp) {
         let now = self.time.advance(now);
         gone.iter().for_each(|gone| self.roster.handle_gone(gone, now));
         self.roster_moved(now);
     }
 
-    /// Refuses parked requests whose time is up, and asks peers again for the others.
+    /// Rejects queued requests that have timed out, and requests rights from peers again for the others.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         for limit in self.waiting.limits() {
@@ -262,14 +261,14 @@ impl Ledger {
         }
     }
 
-    // Act.
+    // Commands.
 
-    /// Gives the ledger its place in a fleet. From now on it has the shares that the roster gives it, and loses
-    /// what it owned alone and has not spent.
+    /// Attaches the ledger to a fleet. It loses the unspent rights that it owned as a standalone replica, and gets its
+    /// shares from the roster instead.
     ///
     /// # Errors
-    /// If it was done before. Nothing has changed. Peers know what this ledger gave them by its id, and would
-    /// count the same rights again under another one.
+    /// Fails without any effect if the ledger was attached before. Peers track its transfers by its id, and would count
+    /// the same rights twice under a new id.
     pub fn attach(
         &mut self,
         me: ReplicaId,
@@ -296,8 +295,8 @@ impl Ledger {
             self.write_off(key);
             let state = &mut self.limits.keys[key];
             for account in state.open.values_mut() {
-                // The window keeps its share as taken. A second one would put the fleet over, because rights
-                // of the first may have been spent.
+                // The share stays marked as allocated. Part of it may have been spent, so allocating a second share
+                // could put the fleet over the limit.
                 account.forfeit(&state.ring);
             }
             if let Some(carry) = &mut state.carry {
@@ -308,13 +307,13 @@ impl Ledger {
         Ok(())
     }
 
-    /// Lets requests wait in a ledger that is alone. From now on the caller keeps to [`Ledger::poll_timeout`], as a
-    /// cluster does.
+    /// Enables request queuing in a standalone ledger. The caller must then call [`Ledger::handle_timeout`] at the
+    /// times that [`Ledger::poll_timeout`] returns, as a cluster does.
     pub fn drive(&mut self) {
         self.waiting.is_driven = true;
     }
 
-    /// Refuses the requests that wait, and lets later ones wait no more.
+    /// Rejects all queued requests and disables queuing.
     pub fn detach(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         self.attached = false;
@@ -327,7 +326,7 @@ impl Ledger {
         }
     }
 
-    /// Makes these the quotas of a limit; see [`Limits::configure`].
+    /// Sets the quotas of a limit. See [`Limits::configure`].
     pub(crate) fn configure(
         &mut self,
         name: &Arc<str>,
@@ -339,27 +338,27 @@ impl Ledger {
         self.limits.configure(name, quotas, mode, now)
     }
 
-    /// Makes these the classes of callers that share a limit; see [`Limits::configure_classes`].
+    /// Sets the caller classes that share a limit. See [`Limits::configure_classes`].
     pub(crate) fn configure_classes(&mut self, limit: LimitNo, classes: &[Class], now: Timestamp) {
         let now = self.time.advance(now);
         self.limits.configure_classes(limit, classes, now);
     }
 
-    /// Drops all other limits from the configuration; see [`Limits::configure_only`].
+    /// Removes all limits except these from the configuration. See [`Limits::configure_only`].
     pub(crate) fn configure_only(&mut self, limits: &[LimitNo]) {
         self.limits.configure_only(limits);
         self.configured.set_own(self.limits.configured_keys(..));
     }
 
-    /// Says whether the passing of time has changed counters since this was asked last.
+    /// Returns whether a scheduled quota change has replaced any limit's counters since the last call.
     pub(crate) fn take_switched(&mut self) -> bool {
         self.limits.take_switched()
     }
 
-    /// Announces that this replica will end, so that peers stop counting it even if it is killed before it leaves. It
-    /// keeps admitting requests, from the rights it has and from those of its peers.
+    /// Announces that this replica will stop, so that peers stop assigning it a share even if it is killed before it
+    /// leaves. It keeps admitting requests, using its own rights and those of its peers.
     ///
-    /// Does nothing if no reachable peer stays, because nobody would take a share of the next window.
+    /// Does nothing unless a reachable peer remains, because no replica would have a share of the next window.
     pub fn retire(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         if self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
@@ -368,7 +367,8 @@ impl Ledger {
         }
     }
 
-    /// Leaves the fleet for good: admits nothing more, says goodbye and hands its rights over at every tick.
+    /// Leaves the fleet permanently: stops admitting requests, announces the departure, and hands off remaining rights
+    /// at every tick.
     pub fn leave(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         self.fix_end(now);
@@ -383,11 +383,11 @@ impl Ledger {
         self.announce(now);
     }
 
-    /// Takes an operator's word that a replica is dead. `target`: its id, or the address at which it is listed
-    /// and has never answered.
+    /// Marks a replica as dead on an operator's instruction. `target` is its id, or a discovered address that has never
+    /// replied.
     ///
     /// # Errors
-    /// Says why nothing was changed.
+    /// Returns the reason if nothing was changed.
     pub fn forget(&mut self, target: &str, now: Timestamp) -> Result<String, ForgetError> {
         let now = self.time.advance(now);
         let forgotten = self.roster.forget(target, now)?;
@@ -395,39 +395,40 @@ impl Ledger {
         Ok(forgotten)
     }
 
-    /// Returns the limits as they are.
+    /// Returns the state of all limits.
     pub(crate) const fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    // Poll.
+    // Polls.
 
     /// Returns the next message to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.sending.next()
     }
 
-    /// Says whether there is something to send.
+    /// Returns whether any messages are waiting to be sent.
     pub fn has_transmits(&self) -> bool {
         !self.sending.is_empty()
     }
 
-    /// Returns the next thing worth a log line.
+    /// Returns the next event to log.
     pub fn poll_note(&mut self) -> Option<Note> {
         self.notes.next()
     }
 
-    /// Returns when [`Ledger::handle_timeout`] has something to do before the next tick.
+    /// Returns when [`Ledger::handle_timeout`] must be called next, apart from regular ticks.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
         self.waiting.limits().into_iter().filter_map(|limit| self.next_deadline(limit)).chain(self.post.due()).min()
     }
 
-    /// Returns the next parked request that was decided.
+    /// Returns the next decision on a queued request.
     pub(crate) fn poll_served(&mut self) -> Option<(Ticket, Admission)> {
         self.waiting.next_decision()
     }
 
-    /// Does what a changed roster makes possible: joins the fleet, and takes shares that are due since then.
+    /// Reacts to a roster change: completes the join if possible, then allocates the shares that are due and serves the
+    /// queues.
     fn roster_moved(&mut self, now: Timestamp) {
         let joined = self.roster.first().is_some();
         let running = match joined {
@@ -448,15 +449,15 @@ impl Ledger {
         }
     }
 
-    /// Returns a replica's number, a new one if it has none yet.
+    /// Returns a replica's compact index, assigning one if needed. `None` if all indices are in use.
     fn actor(&mut self, id: ReplicaId) -> Option<Actor> {
         let actor = self.actors.number(id);
         self.notes.ignored.too_many_replicas += u64::from(actor.is_none());
         actor
     }
 
-    /// Returns whether rights can be exchanged with a peer: the two hear each other, and the peer either is not gone or
-    /// has announced its end itself and still runs.
+    /// Returns whether rights can be exchanged with a peer. Messages must get through in both directions, and the peer
+    /// must either not be gone or still be running after announcing its own departure.
     fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
         self.peers.is_heard(id, now, self.time) && !self.roster.is_unaware(id)
     }

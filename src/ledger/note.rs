@@ -1,6 +1,6 @@
-//! What a ledger has to say: what it ignored, and what an operator may want to read.
+//! Log events of the ledger, and counters of ignored messages.
 //!
-//! A note says what happened and what to do about it.
+//! A note's text states what happened and what to do about it.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,32 +10,33 @@ use super::message::ReplicaId;
 use super::roster::RosterNote;
 use crate::quota::{Quota, Unit, Window};
 
-/// Rows and requests that changed nothing, by reason.
+/// Counts of ignored rows and requests, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ignored {
-    /// For a window that has closed here.
+    /// Messages for a window that has already closed on this replica.
     pub closed_window: u64,
-    /// For a window that starts later than this clock allows.
+    /// Messages for a window that starts too far in the future by this replica's clock.
     pub future_window: u64,
-    /// For a limit or quota this replica does not have.
+    /// Messages for a limit or quota that this replica does not have.
     pub unknown_key: u64,
-    /// Answers of peers that name a window later than this clock allows.
+    /// Roster replies that name a window too far in the future by this replica's clock.
     pub future_answer: u64,
-    /// Requests for rights that were answered before, or whose sender does not echo us.
+    /// Rights requests that are duplicates, or whose sender has not confirmed that it receives this replica's messages.
     pub stale_request: u64,
-    /// More distinct replicas than a ledger can name.
+    /// Messages about a replica for which the ledger has no index left.
     pub too_many_replicas: u64,
-    /// For a limit this replica does not have, when it holds as many for peers as it may.
+    /// Messages for an unknown limit that arrived when this replica already tracked the maximum number of quotas that
+    /// only peers have configured.
     pub too_many_keys: u64,
-    /// Gifts that would make this replica's rights more than the whole limit: the sender
-    /// does not speak the truth. What is beyond was not credited.
+    /// Transfers that would raise this replica's rights above the whole limit, so the sender must be faulty. The excess
+    /// was not credited.
     pub impossible_gift: u64,
 }
 
-/// How many notes are kept for a reader. If nobody reads them, the oldest are dropped.
+/// Maximum number of unread notes. Beyond it, the oldest are dropped.
 const MAX_NOTES: usize = 1_024;
 
-/// All that a ledger has to say.
+/// The ledger's unread log events and its counters of ignored messages.
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     unread: VecDeque<Note>,
@@ -43,7 +44,6 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    /// Adds a note.
     pub(super) fn add(&mut self, note: Note) {
         if self.unread.len() >= MAX_NOTES {
             self.unread.pop_front();
@@ -51,43 +51,43 @@ impl Notes {
         self.unread.push_back(note);
     }
 
-    /// Returns the oldest note that was not read yet.
+    /// Removes and returns the oldest unread note.
     pub(super) fn next(&mut self) -> Option<Note> {
         self.unread.pop_front()
     }
 }
 
-/// What happened that an operator may want to read in a log.
+/// An event that should be logged for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Note {
-    /// About the roster.
+    /// A membership event.
     Roster(RosterNote),
-    /// A peer enforces another quota for the same limit; each spends only its own version.
+    /// A peer enforces a different quota for the same limit. Each replica applies its own version.
     Mismatch {
-        /// Which limit.
+        /// The limit's name.
         limit: Arc<str>,
-        /// Who.
+        /// The peer's id.
         peer: ReplicaId,
-        /// What it enforces.
+        /// The peer's quota.
         theirs: Quota,
     },
-    /// What a later process in this one's place would go on with cannot be written down any more.
+    /// The state file cannot be written, so a restarted process cannot resume the current windows.
     StateLost,
-    /// Responses used more than they reserved, and nobody had rights left to cover it.
+    /// Responses used more than they reserved, and no replica had rights left to cover the excess.
     Uncovered {
-        /// Which limit.
+        /// The limit's name.
         limit: Arc<str>,
-        /// Of what.
+        /// The unit of `amount`.
         unit: Unit,
-        /// How much.
+        /// The uncovered excess.
         amount: u64,
-        /// In which window.
+        /// The window in which it was used.
         window: Window,
     },
-    /// The state file was damaged. Windows whose remainder it does not show are not allocated again.
+    /// The state file was damaged. Windows whose remaining rights it does not record are not allocated again.
     StateDamaged,
-    /// No running replica had a share of a long window of callers, so it counts from zero.
+    /// No running replica had a share of a long per-caller window, so usage in that window restarts from zero.
     #[non_exhaustive]
     CallersRecounted {
         /// The name of the per-caller limit.
@@ -106,26 +106,30 @@ impl fmt::Display for Note {
             Self::Mismatch { limit, peer, theirs } => {
                 write!(
                     f,
-                    "replica {peer} enforces {theirs} for {limit}: each spends only its own version; make them equal"
+                    "replica {peer} enforces a different quota for {limit}: {theirs}. Each pod applies its own \
+                     quota. Configure the same limits on all pods"
                 )
             }
             Self::StateLost => f.write_str(
-                "the state file could not be written, so a restart of this pod loses the rest of the running windows. \
-                Check whether its directory is full",
+                "the state file could not be written. If this pod restarts, it loses its unused quota for the \
+                 current windows. Check whether the state directory is full",
             ),
             Self::StateDamaged => f.write_str(
-                "the state file is damaged or of an unknown version, so this pod takes no new share of the windows \
-                that have begun. Wait for the next windows, or delete quotum.state and restart to count them from zero",
+                "the state file is damaged or has an unknown version, so this pod takes no new share of windows \
+                 that have already started. Wait for the next windows, or delete quotum.state and restart to \
+                 reset their usage to zero",
             ),
             Self::CallersRecounted { limit, unit, window } => write!(
                 f,
-                "no running pod has a share of the current {} s window of {unit} for each {limit:?}, so it counts \
-                from zero. Callers that used it before a restart can use their limit again in this window",
+                "no running pod has a share of the current {} s window of the per-caller limit {limit:?} \
+                 ({unit}), so usage counts from zero. Callers that used quota before a restart can use their \
+                 full limit again in this window",
                 window.length().as_secs()
             ),
             Self::Uncovered { limit, unit, amount, window } => write!(
                 f,
-                "{amount} {unit} of {limit} were used beyond all rights left in the window at {:?}",
+                "responses used {amount} {unit} more than the quota left for {limit} in the window that starts \
+                 at Unix time {:?}. They used more than they had reserved",
                 window.start()
             ),
         }

@@ -1,11 +1,10 @@
-//! The ledger's randomness: which peer to ask, how refused callers are spread.
+//! The ledger's pseudo-random number generator, used to pick peers and to add jitter to retry times.
 //!
 //! The same seed and the same calls give the same numbers on every machine.
 
 use crate::quota::mix;
 
-/// SplitMix64 (Steele, Lea, Flood 2014): the ledger's randomness, from its one seed. It
-/// picks peers and spreads callers; nothing secret depends on it.
+/// SplitMix64 (Steele, Lea, Flood 2014). It is not cryptographically secure, and nothing secret depends on it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SplitMix64(pub(super) u64);
 
@@ -15,7 +14,7 @@ impl SplitMix64 {
         mix(self.0)
     }
 
-    /// Returns a number below `bound`, or 0 if that is 0.
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }

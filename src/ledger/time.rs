@@ -1,20 +1,20 @@
-//! The time as the ledger is told it.
+//! The ledger's view of time, built from the clock readings passed to it.
 
 use std::time::Duration;
 
 use crate::quota::Timestamp;
 
-/// What the clock has shown.
+/// The latest clock reading, its high-water mark, and tick state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Time {
-    /// The latest instant seen. When the clock steps back, the ledger stays in the windows of this one.
+    /// The latest time seen so far. If the clock steps back, the ledger stays in the windows of this time.
     pub(super) now: Timestamp,
-    /// What the clock showed last. It is earlier than `now` if the clock has stepped back.
+    /// The most recent clock reading. It is earlier than `now` if the clock has stepped back.
     pub(super) clock: Timestamp,
-    /// How long it is from one tick to the next.
+    /// The time between ticks.
     pub(super) interval: Duration,
     last_tick: Timestamp,
-    /// How many ticks there were.
+    /// The number of ticks so far.
     pub(super) ticks: u64,
 }
 
@@ -23,14 +23,14 @@ impl Time {
         Self { now, clock: now, interval: Duration::from_millis(100), last_tick: now, ticks: 0 }
     }
 
-    /// Takes what the clock shows, and returns the latest instant seen.
+    /// Records a clock reading and returns the latest time seen so far.
     pub(super) fn advance(&mut self, clock: Timestamp) -> Timestamp {
         self.clock = clock;
         self.now = self.now.max(clock);
         self.now
     }
 
-    /// Begins a tick. Returns how many milliseconds after the last one, between 1 and 1,000.
+    /// Starts a tick. Returns the milliseconds since the previous one, clamped to between 1 and 1,000.
     pub(super) fn tick(&mut self) -> u64 {
         let elapsed_ms = self.now.since(self.last_tick).as_millis() as u64;
         self.last_tick = self.now;
@@ -38,8 +38,7 @@ impl Time {
         elapsed_ms.clamp(1, 1_000)
     }
 
-    /// Returns how far `clock` is behind the latest instant seen. For so long this replica stays in the
-    /// windows of that instant.
+    /// Returns how far `clock` is behind the latest time seen. This replica stays in the same windows for that long.
     pub(super) const fn behind(&self, clock: Timestamp) -> Duration {
         self.now.since(clock)
     }

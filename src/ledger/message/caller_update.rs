@@ -1,78 +1,79 @@
-//! What two replicas tell one another of a caller's limit.
+//! The message that two replicas exchange about a per-caller limit.
 
 use crate::quota::{CallerId, Key, WindowId};
 
-/// What one replica tells another of one caller's limit: what they have given one another in the
-/// window, in all, and what is asked or answered.
+/// An update on one caller's limit: the total rights that two replicas have transferred to each other in the window,
+/// plus a request or reply.
 ///
-/// As they are totals, a message that is lost is made good by the next one, and one that comes twice or
-/// late changes nothing.
+/// The amounts are cumulative, so the next message makes up for a lost one, and a duplicate or late message changes
+/// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals {
-    /// The template and its quota, whose amount is the caller's limit.
+    /// The per-caller limit and its quota. The quota's amount is this caller's limit.
     pub key: Key,
-    /// In which window.
+    /// The window that the amounts belong to.
     pub window: WindowId,
-    /// Whose limit.
+    /// The caller that the limit applies to.
     pub caller: CallerId,
-    /// Rights that the sender has ever given the receiver.
+    /// Total rights that the sender has transferred to the receiver.
     pub given: u64,
-    /// Rights that the sender has ever had of the receiver.
+    /// Total rights that the sender has received from the receiver.
     pub had: u64,
-    /// What was charged beyond all rights, and not covered since: at the sender; in an answer also at others.
+    /// The sender's debt: usage beyond all rights that is still uncovered. A reply includes other replicas' debt too.
     pub owed: u64,
-    /// What is asked or answered.
+    /// The request or reply.
     pub say: Say,
 }
 
-/// What a [`Totals`] asks or answers.
+/// The request or reply in a [`CallerUpdate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Say {
-    /// Requests wait.
+    /// A request for rights, on behalf of queued requests.
     Ask {
-        /// The least that helps.
+        /// The smallest amount that would help.
         need: u64,
-        /// What all of them take.
+        /// The total that all queued requests need.
         want: u64,
     },
-    /// Give back whatever you do not use: others need it.
+    /// A request to return all unused rights, because other replicas need them.
     Recall,
-    /// The answer to an ask.
+    /// The reply to [`Self::Ask`].
     Give {
-        /// What the sender has left.
+        /// Rights that the sender has left.
         left: u64,
-        /// Requests that need so much or more are refused; 0 if none is.
+        /// Requests that need at least this amount are rejected. 0 means that none is.
         denied: u64,
-        /// Nobody else asks for this caller: what it is refunded may stay.
+        /// Whether the receiver is the only replica requesting rights for this caller. If so, it may keep its refunds.
         alone: bool,
     },
-    /// The answer to an ask for a caller that the sender has no room for.
+    /// The reply to [`Self::Ask`] when the sender has no capacity to track another caller.
     Full,
-    /// Amounts were to be given back and are not charged at the sender. Perhaps they are at the receiver.
+    /// Refunds that the sender could not apply because it holds no matching charge. The receiver may hold one.
     Unplaced {
-        /// All of them in this window.
+        /// The total of such refunds in this window.
         total: u64,
-        /// Whom the caller's home has asked for the last of them, as it numbers them; the highest bit if it comes back from one.
+        /// Bit set of the replicas that the caller's primary has already tried for the latest refund, in the primary's
+        /// numbering. The highest bit is set when one of them sends the refund back.
         asked: u64,
     },
-    /// The sender leaves: what it had is the receiver's, and it deals nothing more of this limit.
+    /// The sender is leaving. Its remaining rights go to the receiver, and it allocates no more of this limit.
     HandOver,
-    /// So much was handed over in this window of all callers that one part of the template has. Of others the receiver may deal
-    /// what the sender would have.
+    /// Ends the handoff of one shard of a per-caller limit for this window. For callers that were not handed off, the
+    /// receiver may allocate the share that the sender would have allocated.
     HandedOver {
-        /// How many callers.
+        /// The number of callers handed off.
         callers: u64,
-        /// The numbers of the [seats](crate::ledger::Seat) whose shares go with that, as a set of bits.
+        /// Bit set of the [share assignments](crate::ledger::Seat) that are handed off with them, by number.
         seats: u64,
     },
-    /// The answer to that.
+    /// The reply to [`Self::HandedOver`].
     Received {
-        /// How many of them have come.
+        /// The number of handed-off callers that have arrived.
         callers: u64,
     },
-    /// What was not used, asked for or not.
+    /// Returns unused rights, whether or not they were recalled.
     Return {
-        /// What the sender has left and would give back if it was asked.
+        /// Rights that the sender still has and would return on request.
         left: u64,
     },
 }

@@ -1,7 +1,7 @@
-//! The messages replicas exchange, and who they are to one another.
+//! Messages that replicas exchange, and replica identities.
 //!
-//! Rows and roster messages may be lost, repeated, reordered or passed on by others, because they are merged. A
-//! rights request may not, so it carries a rising number and is answered once.
+//! Rows and roster messages are merged, so they may be lost, duplicated, reordered or relayed. A rights request is not
+//! idempotent, so it carries a sequence number and gets at most one reply.
 
 pub(super) mod caller_update;
 
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use self::caller_update::Totals;
 use crate::quota::{ClassId, Key, LimitId, Timestamp, WindowId};
 
-/// The name of one run of one process: 48 bits of start time (ms) and 80 random bits.
+/// The id of one run of a process: 48 bits of start time (ms) and 80 random bits.
 ///
-/// Never reused, so a dead replica can be declared gone for ever. Node name and address
-/// are attributes ([`Slot`]), not identity.
+/// Ids are never reused, so a dead replica can be declared gone permanently. The node name and address ([`Slot`]) are
+/// not part of the identity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(u128);
 
@@ -27,7 +27,7 @@ impl ReplicaId {
         Self((time << 80) | (random & ((1 << 80) - 1)))
     }
 
-    /// Returns the id with these bits, as the wire carries them.
+    /// Creates an id from its wire representation.
     pub const fn from_bits(bits: u128) -> Self {
         Self(bits)
     }
@@ -42,7 +42,7 @@ impl ReplicaId {
         Timestamp::from_unix_ms((self.0 >> 80) as u64)
     }
 
-    /// Returns the id that [`fmt::Display`] wrote: 32 hex digits.
+    /// Parses the 32 hex digits that [`fmt::Display`] writes.
     pub fn parse(text: &str) -> Option<Self> {
         (text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit()))
             .then(|| u128::from_str_radix(text, 16).ok().map(Self))
@@ -62,250 +62,252 @@ impl fmt::Debug for ReplicaId {
     }
 }
 
-/// Where a replica runs.
+/// The node name and address of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot {
     /// The node's name, at most [`Slot::MAX_NODE`] bytes.
     pub node: Arc<str>,
     /// The address and UDP port peers send to.
     pub addr: SocketAddr,
-    /// Whether the port is the configured one and bound exclusively. A later process in the same slot then proves
+    /// Whether the port is the configured one and is bound exclusively. If so, a later process in the same slot proves
     /// that the earlier one is dead.
     pub exclusive: bool,
 }
 
 impl Slot {
-    /// The longest node name in bytes: a DNS label's worth and a little more.
+    /// Maximum length of a node name in bytes. It is longer than a DNS label.
     pub const MAX_NODE: usize = 128;
 
-    /// Returns whether a process here proves that an earlier one at `other` has died
-    /// (docs/algorithm.md section 3 b).
+    /// Returns whether a process in this slot proves that an earlier process in `other` is dead (docs/algorithm.md
+    /// section 3 b).
     pub fn excludes(&self, other: &Self) -> bool {
         self.exclusive && other.exclusive && self.addr == other.addr && self.node == other.node
     }
 }
 
-/// What a replica publishes about one account: its usage, what it has given away, and
-/// hints.
+/// The state that a replica publishes for one quota and window: its usage, its transfers to peers, and hints.
 ///
-/// The first part is merged by maximum, field by field; the hints belong to the row with
-/// the highest `version`.
+/// Usage and transfers are grow-only counters, merged by taking the maximum of each. Hints come from the row with the
+/// highest `version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Whose account this is; only that replica writes it.
+    /// The replica that owns the account. Only that replica writes the row.
     pub replica: ReplicaId,
-    /// Which key.
+    /// The quota key.
     pub key: Key,
-    /// Which window.
+    /// The window that the amounts belong to.
     pub window: WindowId,
-    /// Rises with every row of this account and replica.
+    /// Increases with every row that the replica publishes for this account.
     pub version: u64,
-    /// Ever reserved, in units; only grows.
+    /// Total units reserved. Grow-only.
     pub reserved: u64,
-    /// Ever refunded, in units; only grows.
+    /// Total units refunded. Grow-only.
     pub refunded: u64,
-    /// Rights ever given to each replica; only grows. A row may carry a part of the list, because the parts are
+    /// Total rights transferred to each replica. Grow-only. A row may carry only part of the list, because entries are
     /// merged by maximum.
     pub given: Vec<(ReplicaId, u64)>,
-    /// Hint: the rights that are spendable now; negative is debt.
+    /// Hint: the rights that can be spent now. A negative value is debt.
     pub spendable: i64,
-    /// Hint: units offered per second, admitted or not.
+    /// Hint: units requested per second, whether admitted or not.
     pub demand: u64,
-    /// Hint: the mean request in units.
+    /// Hint: the mean request size in units.
     pub typical: u64,
 }
 
 impl Row {
-    /// The most entries of `given` in one row: the row then fits a datagram with room
-    /// for its neighbours.
+    /// Maximum number of `given` entries in one row, so that a datagram can hold the row and several others.
     pub const MAX_GIVEN: usize = 24;
 }
 
-/// What a replica asks of a peer.
+/// A request that a peer transfer rights to the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RightsRequest {
-    /// Rights to what.
+    /// The quota key.
     pub key: Key,
-    /// In which window.
+    /// The window that the rights are for.
     pub window: WindowId,
-    /// Rises with every request of this replica; a number at or below the last one seen
-    /// is not answered again.
+    /// The sender's sequence number. The receiver ignores a request whose number is not above the last one it saw.
     pub seq: u64,
-    /// The least that helps, in units.
+    /// The smallest amount that would help, in units.
     pub need: u64,
-    /// What would be welcome, in units; at least `need`.
+    /// The preferred amount, in units. At least `need`.
     pub want: u64,
-    /// Why.
+    /// The reason for the request.
     pub kind: RequestKind,
-    /// How long the oldest parked request has waited, in milliseconds.
+    /// How long the sender's oldest queued request has waited, in milliseconds.
     pub waiting_ms: u32,
 }
 
-/// Why rights are asked for.
+/// The reason for a [`RightsRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RequestKind {
-    /// Requests were settled above their reservation: the wallet is negative.
+    /// The wallet is negative because requests used more than they reserved.
     Debt = 0,
-    /// Requests are parked.
+    /// Requests are queued.
     Parked = 1,
-    /// The wallet will soon be too small.
+    /// The wallet is about to run low.
     Prefetch = 2,
 }
 
-/// What a replica says of the classes of callers that share a window. The newest such message counts.
+/// A replica's report on how the caller classes use one window. A newer report replaces an older one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// Which key.
+    /// The quota key.
     pub key: Key,
-    /// Which window.
+    /// The window that the report covers.
     pub window: WindowId,
-    /// Rises with every message of this replica about this window.
+    /// Increases with every report that the sender makes for this window.
     pub version: u64,
-    /// Each class that has asked for something there.
+    /// One entry for each class that has had requests at the sender.
     pub classes: Vec<ClassShare>,
-    /// To a single peer: what of the sender's share it was handed over, in all. `None` to everybody.
+    /// In a report to a single peer, the total part of the sender's share that was handed off to that peer. `None` in a
+    /// broadcast.
     pub share: Option<u64>,
 }
 
-/// What a replica says of one class.
+/// One class's entry in a [`Shares`] report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClassShare {
-    /// Which class.
+    /// The class.
     pub class: ClassId,
-    /// Used there in the running instalment, in units.
+    /// Units that the class has used at the sender in the current window, or in its current step if the window is
+    /// released gradually.
     pub used: u64,
-    /// Used or refused there.
+    /// The class's demand at the sender: units used plus units rejected.
     pub asked: u64,
-    /// What the class may take there now.
+    /// Units that the class may reserve at the sender now.
     pub can: u64,
-    /// Whether one of its requests waited or was refused a moment ago.
+    /// Whether a request of the class was recently queued or rejected.
     pub is_short: bool,
-    /// To a single peer: what counts as taken there instead of here, in all. Rights that were given count as less than nothing.
+    /// In a report to a single peer, the total usage of the class that moves from the sender's share to that peer's.
+    /// Rights transferred for the class count as negative usage.
     pub taken: i64,
 }
 
-/// Which replicas count, as one of them knows it: the whole roster in one message.
+/// One replica's view of the fleet's membership: its whole roster.
 ///
-/// What it tells each single member is in it as well, so that the same message can go to all of them and be passed
-/// on.
+/// It includes the acknowledgement for each member, so the same message can be sent to all of them and relayed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RosterMessage {
-    /// Who says so.
+    /// The replica that wrote the message.
     pub from: ReplicaId,
-    /// Rises when anything changes but `seen`, or `counts` of somebody who has joined.
+    /// Increases on every change, except a change to `seen` or to the `counts` of a member that has joined.
     pub revision: u64,
-    /// The sender's floor (docs/algorithm.md section 1).
+    /// The earliest window start for which the sender can get a share (docs/algorithm.md section 1).
     pub floor: Timestamp,
-    /// Unknown ids that started before this instant are never learnt from a mention.
+    /// Replicas that started before this instant are not added to a roster just because a peer mentions them.
     pub watermark: Timestamp,
-    /// All replicas that the sender has ever heard of, itself among them, by id.
+    /// All replicas that the sender has ever known, including itself, sorted by id.
     pub members: Vec<Member>,
 }
 
 /// One replica in a [`RosterMessage`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// Who.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// Where.
+    /// Its node name and address.
     pub slot: Slot,
-    /// From which nominal window start on the sender counts this replica, which is the answer that a newcomer waits
-    /// for. For the sender itself, from which start on it takes shares; the epoch until it has joined.
+    /// The first nominal window start at which the sender counts this replica as a member. This is the acknowledgement
+    /// that a newcomer waits for. In the sender's own entry, it is the first window start for which the sender takes a
+    /// share, or the epoch if it has not joined.
     pub counts: Timestamp,
-    /// From which nominal window start on this replica takes no share, if it is known to
-    /// be gone.
+    /// If the replica is known to be gone, the first nominal window start for which it takes no share.
     pub gone: Option<Timestamp>,
-    /// The last revision of this replica's roster message that the sender has read.
+    /// The latest revision of this replica's roster message that the sender has read.
     pub seen: u64,
 }
 
-/// A leaving replica's place among those who count. Its heir deals the replica's shares to callers that it never met.
+/// The share assignment of a leaving replica. Its handoff target uses it to allocate that replica's shares for callers
+/// that the replica never saw.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seat {
-    /// Its number among those that the sender hands over, below [`Seat::MOST`].
+    /// The index among the assignments that the sender hands off. Less than [`Seat::MOST`].
     pub number: u8,
-    /// Whose place it is.
+    /// The replica that the assignment belongs to.
     pub replica: ReplicaId,
-    /// From which window start on it has shares.
+    /// The first window start for which the replica has a share.
     pub first: Timestamp,
-    /// From which window start on it has none.
+    /// The first window start for which it has no share any more.
     pub end: Timestamp,
-    /// The others, by id.
+    /// The other members, sorted by id.
     pub others: Vec<Counted>,
 }
 
-/// A replica that counts in the windows which start from one instant on and before another.
+/// A replica that is a member of the windows that start in `from..until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counted {
-    /// Who.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// From which window start on it counts.
+    /// The first window start at which it is a member.
     pub from: Timestamp,
-    /// From which on it does not.
+    /// The first window start at which it is not a member any more.
     pub until: Timestamp,
 }
 
 impl Seat {
-    /// The most seats that one replica hands over: a set of them has a bit for each.
+    /// Maximum number of assignments that one replica hands off, so that a set of them fits in a `u64`.
     pub const MOST: u8 = 64;
 }
 
-/// Any message.
+/// A message between replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Usage, gifts and hints of one account.
+    /// Usage, transfers and hints of one account.
     Row(Row),
     /// A request for rights.
     Request(RightsRequest),
-    /// A request for rights by one class of callers, from wire version 3 on. Older peers read it as one of no class.
+    /// A request for rights on behalf of one caller class (wire version 3 and later). Older peers read it as a request
+    /// without a class.
     RequestFor(ClassId, RightsRequest),
-    /// How classes of callers share a window, from wire version 3 on.
+    /// A report on how caller classes use a window (wire version 3 and later).
     Shares(Shares),
-    /// Who counts.
+    /// The sender's view of the fleet's membership.
     Roster(Arc<RosterMessage>),
-    /// A hash of all replicas that the sender knows, and of which are gone since when. A peer with the same hash need
-    /// not be told of them. Only replicas that remember many send it, from wire version 3 on.
+    /// A hash of the sender's roster: all known replicas and when each one ended (wire version 3 and later). A peer
+    /// with the same hash does not need the full list. Only replicas with a large roster send it.
     Digest(u64),
-    /// What two replicas have given one another of a caller's limit, from wire version 3 on.
+    /// An update on one caller's limit (wire version 3 and later).
     Totals(Totals),
-    /// A replica that leaves tells its heir who counted beside it, from wire version 3 on.
+    /// A share assignment that a leaving replica sends to its handoff target (wire version 3 and later).
     Seat(Arc<Seat>),
-    /// The replicas that have left and whose heir the sender is, from wire version 3 on. With its own id among them it asks for the
-    /// same.
+    /// The departed replicas that the sender took over (wire version 3 and later). If the list includes the sender's
+    /// own id, the receiver replies with its own list.
     Heir(Vec<ReplicaId>),
-    /// Until when the upstream of a limit wants no requests, from wire version 3 on. It is for the limiter, not the ledger.
+    /// The time until which a limit's upstream wants no requests (wire version 3 and later). The limiter handles it,
+    /// and the ledger ignores it.
     Pause(LimitId, Timestamp),
 }
 
-/// Whom a message is for.
+/// The recipient of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     /// Every peer that is not known to be gone.
     Everyone,
     /// One peer.
     Replica(ReplicaId),
-    /// The unknown replica at a listed address where nobody has answered yet.
+    /// The unknown replica at a discovered address that has not replied yet.
     Address(SocketAddr),
 }
 
-/// A message the ledger wants sent.
+/// An outgoing message and its recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transmit {
-    /// To whom.
+    /// The recipient.
     pub to: Target,
-    /// What.
+    /// The message to send.
     pub message: Message,
 }
 
-/// What the header of an authenticated frame tells about its sender.
+/// Information about a sender, from the header of an authenticated frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contact {
     /// The sender.
     pub from: ReplicaId,
     /// When it sent the frame, by its clock.
     pub sent_at: Timestamp,
-    /// The latest send time the sender had seen in a frame of *ours*, by our clock;
-    /// `None` if it has heard nothing from us.
+    /// The latest send time that the sender has seen in a frame from *this* replica, by this replica's clock. `None` if
+    /// it has received nothing from this replica.
     pub echo: Option<Timestamp>,
 }

@@ -1,7 +1,7 @@
-//! Decisions that a hit cannot make: serving, parking and refusing requests.
+//! The admission slow path: admits, queues or rejects the requests that the fast path could not admit.
 //!
-//! While requests wait for a limit, its wallets carry the parked bit. So no newcomer takes past the head
-//! of the queue, and whatever is put back brings its caller here.
+//! While requests are queued for a limit, its wallets have the queued flag set. The flag stops new requests from
+//! overtaking the queue, and makes every refund notify the ledger.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::ledger::queue::{Admission, Ask, Ticket, WaitPolicy};
 use crate::quota::{Claim, ClassNo, Denied, KeyNo, LimitNo, Mode, Timestamp, Unit, Window};
 use crate::wallet::Edge;
 
-/// Returns how much must be free for a claim to be admitted. A claim of nothing needs one unit, so it
-/// waits while something is owed.
+/// Returns how much must be available to admit a claim. An empty claim needs one unit, so that it waits while the
+/// wallet is in debt.
 pub(in crate::ledger) fn wanted(claim: &Claim, unit: Unit) -> u64 {
     claim.amount(unit).max(1)
 }
 
-/// A quota that does not cover its part of a request, and the window in which it does not.
+/// The quota and window that have too little left for a request.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::ledger) struct Short {
     pub(in crate::ledger) key: KeyNo,
@@ -25,28 +25,29 @@ pub(in crate::ledger) struct Short {
 }
 
 impl Short {
-    /// Returns for how long a request must still fit into the window, if that has ended: nothing else is in its way.
+    /// If the window has already ended, returns how much longer the boundary guard still charges requests to it.
+    /// Nothing else blocks the request then.
     pub(in crate::ledger) fn rest(&self, edge: Edge, now: Timestamp) -> Option<Duration> {
         let until = self.window.end().plus(Duration::from_millis(edge.early_ms));
         (self.window.end() <= now).then(|| until.since(now))
     }
 }
 
-/// The wait that is chosen for a request that does not fit now.
+/// The kind of wait for a request that does not fit yet.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
-    /// Up to `burst_wait`, for several rounds of refunds.
+    /// Wait up to `burst_wait`, for several rounds of refunds.
     Burst,
-    /// Up to its `wait`, for refunds or the next window.
+    /// Wait up to the request's `wait`, for refunds or the next window.
     Refunds,
-    /// This long, until it need no longer fit into the window that has just ended.
+    /// Wait this long, until the boundary guard stops charging the window that has just ended.
     Boundary(Duration),
-    /// This long, for rights of peers.
+    /// Wait this long for peers to transfer rights.
     Peers(Duration),
 }
 
 impl Ledger {
-    /// Decides a request that the hot path could not admit.
+    /// Decides a request that the fast path could not admit.
     pub(crate) fn admit(&mut self, limit: LimitNo, ask: Ask, now: Timestamp) -> Admission {
         let now = self.time.advance(now);
         self.limits.switch(limit, now);
@@ -57,15 +58,15 @@ impl Ledger {
         }
     }
 
-    /// Forgets a parked request whose caller has gone. What waits behind it may be served now.
+    /// Removes a queued request that its caller has cancelled, and serves those behind it if they fit.
     pub(crate) fn cancel(&mut self, limit: LimitNo, ticket: Ticket, now: Timestamp) {
         let now = self.time.advance(now);
         self.waiting.cancel(limit, ticket);
         self.serve(limit, now);
     }
 
-    /// Looks at a limit again after something was put back into its wallets, or charged beyond what they
-    /// held.
+    /// Serves a limit's queue and requests rights for its debts. Call it after a refund, or after a charge that
+    /// overdrew a wallet.
     pub(crate) fn look_again(&mut self, limit: LimitNo, now: Timestamp) {
         let now = self.time.advance(now);
         for key in self.limits[limit].slots.clone() {
@@ -81,14 +82,14 @@ impl Ledger {
         }
     }
 
-    /// Counts what a response used beyond its reservation after the window has closed here. Nothing can
-    /// cover it any more.
+    /// Counts usage above a reservation that was settled after its window closed. No rights can cover it any more.
     pub(crate) fn note_late_excess(&mut self, key: KeyNo, at: Timestamp, amount: u64) {
         let window = self.limits.keys[key].window_at(at);
         self.note_uncovered(key, window, amount);
     }
 
-    /// Serves parked requests in order, as far as the wallets go. One that does not fit keeps back none of another class.
+    /// Admits queued requests in order while the wallets cover them. A request that does not fit blocks only its own
+    /// class.
     pub(in crate::ledger) fn serve(&mut self, limit: LimitNo, now: Timestamp) {
         self.limits.switch(limit, now);
         while let Some(place) = self.first_that_fits(limit, now) {
@@ -101,8 +102,8 @@ impl Ledger {
         }
     }
 
-    /// Takes what the next parked request needs, and returns its place in the queue. `None` if there is not enough for the
-    /// first of any class.
+    /// Reserves the claim of the next queued request and returns its index in the queue. `None` if no class's first
+    /// request fits.
     fn first_that_fits(&mut self, limit: LimitNo, now: Timestamp) -> Option<usize> {
         let mut firsts = self.waiting.firsts(limit);
         if firsts.len() > 1 {
@@ -114,16 +115,16 @@ impl Ledger {
         })
     }
 
-    /// Refuses parked requests whose time is up.
+    /// Rejects queued requests that have timed out.
     pub(in crate::ledger) fn expire(&mut self, limit: LimitNo, now: Timestamp) {
         while let Some(place) = self.waiting.first_due(limit, self.time.clock) {
             self.refuse_at(limit, place, now);
-            // A smaller request behind it may fit now, even if its own time is up as well.
+            // A smaller request behind it may fit now, even if that one has timed out too.
             self.serve(limit, now);
         }
     }
 
-    /// Refuses every parked request.
+    /// Rejects every queued request.
     pub(in crate::ledger) fn expire_all(&mut self, limit: LimitNo, now: Timestamp) {
         while !self.waiting.is_empty(limit) {
             self.refuse_at(limit, 0, now);
@@ -131,29 +132,29 @@ impl Ledger {
         self.serve(limit, now);
     }
 
-    /// Returns when something is due for the parked requests of a limit.
+    /// Returns when a limit's queue must next be checked.
     pub(in crate::ledger) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
         let deadline = self.waiting.next_deadline(limit)?;
-        // A window that starts before then may serve them, and so may the end of the time in which a request must fit into
-        // the window before, too.
+        // Queued requests may fit before the deadline: when a new window starts, or when the boundary guard stops
+        // charging the previous window.
         let (now, edge) = (self.time.now, Duration::from_millis(self.waiting.edge(limit).early_ms));
         let keys = self.limits[limit].keys.iter().map(|key| &self.limits.keys[*key]);
         let changes = keys.flat_map(|state| [state.next_change(now), state.window_at(now).start().plus(edge)]);
         Some(deadline.min(changes.filter(|at| *at > now).min().unwrap_or(Timestamp::NEVER)))
     }
 
-    /// Sets or clears the parked bit on every open wallet of a limit.
+    /// Updates the queued flag on every open wallet of a limit.
     pub(in crate::ledger) fn mark_parked(&mut self, limit: LimitNo) {
         for key in &self.limits[limit].keys {
             self.limits.keys[*key].open.values().for_each(|account| self.mark_wallets(*key, account.window));
         }
     }
 
-    /// Sets or clears the parked bit on the wallets of a window: on those of a class if its requests wait, and on all if nobody
-    /// may take from them without the ledger.
+    /// Updates the queued flag on a window's wallets. It is set for each class with queued requests, and for all
+    /// classes if the fast path must not be used.
     pub(in crate::ledger) fn mark_wallets(&self, key: KeyNo, window: Window) {
         let state = &self.limits.keys[key];
-        // The wallet of a window that has ended stays shut: a hit would find it if the clock steps back.
+        // The wallet of an ended window stays closed, because the fast path would use it if the clock stepped back.
         let is_shut = self.roster.is_leaving()
             || state.is_shut_to_hits(window, self.time.now)
             || state.ring.is_in_debt(window.number())
@@ -177,7 +178,7 @@ impl Ledger {
         }
         self.note_size(limit, &ask.claim);
         let leaving = self.roster.is_leaving();
-        // A claim of nothing takes nothing from the queue, and adds nothing to a debt.
+        // An empty claim may skip the queue: it takes nothing from queued requests and adds no debt.
         let is_free = ask.claim == Claim::NOTHING;
         if !leaving && (is_free || self.waiting.is_empty_of(limit, ask.class) && self.take_all(limit, &ask, now)) {
             return self.admitted(limit, ask.class, now);
@@ -199,12 +200,12 @@ impl Ledger {
         self.park(limit, ask, now)
     }
 
-    /// Chooses the wait for a request that does not fit now. `None` means that it is rejected at once.
+    /// Chooses how a request that does not fit yet should wait. `None` means that it is rejected immediately.
     fn choose_wait(&self, limit: LimitNo, ask: &Ask, short: Option<Short>, now: Timestamp) -> Option<Wait> {
         if self.roster.is_leaving() {
             return None;
         }
-        // A limit that is only observed holds up no request for seconds.
+        // In `observe` mode, a limit must not delay requests for seconds.
         let may_hold = self.limits[limit].mode != Mode::Observe;
         if may_hold && self.joins_burst(limit, ask, now) {
             return Some(Wait::Burst);
@@ -233,8 +234,8 @@ impl Ledger {
         self.note_asked(limit, &ask, false, now);
         let ticket = self.waiting.park(limit, ask, self.time.clock);
         if self.waiting.is_first_of(limit, ask.class, ticket) {
-            // First into the queue, then the mark, then another attempt. What was put back before the mark
-            // is seen by the attempt, and what is put back after it brings its caller here.
+            // The order avoids a lost wake-up: enqueue, set the flag, then retry. The retry sees refunds made before
+            // the flag was set, and later refunds notify the ledger.
             self.mark_parked(limit);
             self.serve(limit, now);
             if let Some(admission) = self.waiting.decision_of(ticket) {
@@ -245,7 +246,7 @@ impl Ledger {
         Admission::Parked(ticket)
     }
 
-    /// Refuses the parked request at this place of the queue.
+    /// Rejects the queued request at this index.
     pub(in crate::ledger) fn refuse_at(&mut self, limit: LimitNo, place: usize, now: Timestamp) {
         let Some(parked) = self.waiting.remove(limit, place) else { return };
         let short = self.short_of(limit, &parked.ask, now);
@@ -254,7 +255,7 @@ impl Ledger {
         self.waiting.decide(parked.ticket, admission);
     }
 
-    /// Refuses a request or, in [`Mode::Observe`], charges it all the same.
+    /// Rejects a request. In [`Mode::Observe`], admits and charges it instead.
     fn refuse(&mut self, limit: LimitNo, ask: &Ask, denied: Denied, now: Timestamp) -> Admission {
         if self.limits[limit].mode == Mode::Observe {
             self.limits[limit].observed += 1;
@@ -289,7 +290,7 @@ impl Ledger {
         }
     }
 
-    /// Takes all amounts of a request or none.
+    /// Reserves all amounts of a request, or none if one does not fit.
     fn take_all(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
         let is_open = |(key, number, amount): (KeyNo, u64, u64)| {
             let state = &self.limits.keys[key];
@@ -316,7 +317,7 @@ impl Ledger {
         }
     }
 
-    /// Returns which amounts a request is charged, in which windows.
+    /// Returns the quota, window number and amount of each charge that a request causes.
     fn charges(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> impl Iterator<Item = (KeyNo, u64, u64)> + '_ {
         let ask = *ask;
         self.limits[limit].keys.iter().flat_map(move |key| {
@@ -326,8 +327,8 @@ impl Ledger {
         })
     }
 
-    /// Returns what does not cover its part of a request: the first quota that lacks it in a running window, or else the one
-    /// whose ended window the request must fit into for longest.
+    /// Finds the quota that blocks a request: the first one with too little left in a window that has not ended.
+    /// Otherwise, returns the ended window that the boundary guard keeps charging the longest.
     fn short_of(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> Option<Short> {
         let mut ended: Option<Short> = None;
         for key in &self.limits[limit].keys {
@@ -354,7 +355,7 @@ impl Ledger {
             self.count_refusal(limit, ask.class, denied);
         }
         if matches!(denied, Denied::TooLarge { .. }) {
-            return; // It can never fit, so no peer should hold anything back for it.
+            return; // It can never fit, so it must not count as demand that peers hold rights for.
         }
         self.mark_full(limit, ask, now);
         if ask.policy.is_last() {
@@ -367,13 +368,13 @@ impl Ledger {
         self.note_asked(limit, ask, true, now);
     }
 
-    /// Counts a request that was refused in the end.
+    /// Counts a final rejection.
     pub(crate) fn count_refusal(&mut self, limit: LimitNo, class: ClassNo, denied: &Denied) {
         self.limits[limit].classes.count_refusal(class);
         *self.limits[limit].refused.entry(denied.reason()).or_default() += 1;
     }
 
-    /// Learns the size of requests from those that come here.
+    /// Updates each quota's moving average of the request size, sampled from slow-path requests.
     fn note_size(&mut self, limit: LimitNo, claim: &Claim) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];

@@ -1,7 +1,7 @@
-//! Requests that wait in a burst, when a limit is full of reservations and not of use.
+//! Queuing during a burst, when a limit is full of reservations that will mostly be refunded.
 //!
-//! Knows what callers say that requests will use. Must not know how they find that. The invariant it keeps: a request
-//! waits on only while the limit will most likely have room for it, behind those that came before it (docs/decisions/0046).
+//! Callers supply the usage estimates. Invariant: a request stays queued only while the limit will probably have
+//! capacity for it after the requests ahead of it (docs/decisions/0046).
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::ledger::tuning::LASTING_MS;
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp};
 
 impl Ledger {
-    /// Says whether a request comes in a burst, and the limit will most likely have room for it. Each class
-    /// has its own bursts.
+    /// Returns whether a request is part of a burst and the limit will probably have capacity for it. Bursts are
+    /// tracked per class.
     pub(in crate::ledger) fn joins_burst(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
         let state = &self.limits[limit];
         let first_refused = state.crowded.get(&ask.class).and_then(|crowded| crowded.first_refused(now));
@@ -25,13 +25,15 @@ impl Ledger {
             && self.will_have_room(limit, ask, self.waiting.likely(limit, ask.class), now)
     }
 
-    /// Says whether this replica keeps its rights for its own queue, whose first request has waited so long. After [`LASTING_MS`] it
-    /// gives them to older requests at peers, because a rest that is smaller than a claim would lie idle until the wait ends.
+    /// Returns whether this replica keeps its rights for its own queue, whose first request has waited `waited_ms`.
+    /// After [`MAX_BURST_AGE_MS`] it transfers them to peers with older requests, because a remainder smaller than a
+    /// claim would otherwise stay unused until the wait ends.
     pub(in crate::ledger) fn keeps_for_burst(&self, limit: LimitNo, class: ClassNo, waited_ms: u32) -> bool {
         u64::from(waited_ms) < LASTING_MS && self.waiting.awaits_own_answers(limit, class)
     }
 
-    /// Takes what is known by now of a request. Returns whether it still waits in a burst, and so reserves the new claim.
+    /// Updates a queued request's usage estimate. Returns whether it is still waiting in a burst, in which case it will
+    /// reserve the new claim.
     pub(crate) fn revise(&mut self, limit: LimitNo, ticket: Ticket, outlook: Outlook, now: Timestamp) -> bool {
         let now = self.time.advance(now);
         let Some(ask) = self.waiting.revise(limit, ticket, outlook) else { return false };
@@ -41,7 +43,7 @@ impl Ledger {
         true
     }
 
-    /// Refuses the requests of a burst that the limit will have no room for, and asks the callers of the others for their outlooks.
+    /// Rejects the burst requests that are not expected to fit, and requests fresh usage estimates for the others.
     pub(in crate::ledger) fn review(&mut self, limit: LimitNo, now: Timestamp) {
         let mut ahead = BTreeMap::new();
         let mut will_fit = |ask: &Ask| {
@@ -59,25 +61,27 @@ impl Ledger {
         self.serve(limit, now);
     }
 
-    /// Returns what will come back of this replica's rights to the running window.
+    /// Estimates how much of this replica's rights in the current window will be refunded.
     fn back(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let unit = state.key.quota.unit();
-        // Requests of an earlier window give back to that one, and only a bucket carries that on.
+        // Refunds go to the window that was charged, so earlier windows count only in a token bucket, which carries
+        // rights over.
         let running = state.window_at(now).number();
         let accounts =
             state.open.values().filter(|account| state.carry.is_some() || account.window.number() == running);
         let usages = accounts.map(|account| account.usage(&state.ring));
         let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
         let here = ask.back().amount(unit).min(held);
-        // Requests at peers are taken to be like this one.
+        // Assume that requests at peers refund the same fraction as this one.
         let claim = ask.claim.amount(unit);
         let unused = claim.saturating_sub(ask.likely().amount(unit));
         let at_peers = u128::from(self.fetched(key, ask.wait, now)) * u128::from(unused) / u128::from(claim.max(1));
         here.saturating_add(at_peers as u64)
     }
 
-    /// Says whether a request fits when all answers have ended, also those of the requests that use `ahead`.
+    /// Returns whether a request will fit once all requests in flight and those queued before it have settled. `ahead`
+    /// is the expected usage of the latter.
     fn will_have_room(&self, limit: LimitNo, ask: &Ask, ahead: Claim, now: Timestamp) -> bool {
         self.limits.in_force(limit, now).all(|key| {
             let state = &self.limits.keys[key];
@@ -85,11 +89,13 @@ impl Ledger {
             let balance = state.open_to(ask.class, window.number(), now);
             let back = self.back(key, ask, now);
             let coming = state.part_of_free(ask.class, back.saturating_add(self.dealt_within(key, ask.wait, now)), now);
-            // A share may be smaller than a claim. While something comes back, peers may give the rest, or the claim may shrink.
+            // A share may be smaller than a claim. While refunds are expected, do not require the whole claim to fit:
+            // peers may transfer the rest, or the claim may shrink.
             let claim = if back > 0 && self.roster.peers().next().is_some() { 0 } else { ask.claim.amount(unit) };
             let wanted = ahead.amount(unit).saturating_add(ask.likely().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
-            // Of a quota that requests wait for, peers have been asked for all that they give.
+            // Count peers' rights only if this quota is not the one blocking the request. If it is, peers have already
+            // been asked for all they will transfer.
             missing == 0
                 || balance >= ask.claim.amount(unit)
                     && missing <= self.reachable_rights(key, window, Some(ask.class), &self.reachable(now))

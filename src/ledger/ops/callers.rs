@@ -1,4 +1,4 @@
-//! The ledger's part in the limits of callers: who counts for them, and the post.
+//! The ledger's part in per-caller limits: membership, handoff and message delivery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,39 +10,41 @@ use crate::ledger::message::{Message, ReplicaId, Seat, Target};
 use crate::ledger::roster::Fleet;
 use crate::quota::{Key, MAX_LEAD, Timestamp};
 
-/// Chitchat tells within a second or two. After so long nobody waits for it.
+/// How long a new replica waits for its peers' wire versions and handoff lists. Gossip normally delivers them within a
+/// second or two.
 const LEARNS_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long after a part of what is handed over comes the next.
+/// Delay between two batches of a handoff.
 const BETWEEN_ROUNDS: Duration = Duration::from_millis(5);
 
-/// What the limiter is to do for callers.
+/// Pending work on per-caller limits, which the limiter carries out.
 #[derive(Debug)]
 pub(crate) struct Work {
-    /// What peers have said of them.
+    /// Updates received from peers.
     pub(crate) heard: Vec<(ReplicaId, Totals)>,
-    /// Requests that wait are due.
+    /// Whether a deadline for queued requests has passed.
     pub(crate) is_due: bool,
-    /// This replica leaves: its heir takes over what callers have here.
+    /// Whether this replica is leaving and must send its callers' rights to its handoff target.
     pub(crate) hands_over: bool,
-    /// It stays, and may ask for rights of windows that are about to start.
+    /// Whether this replica should prefetch rights for windows that are about to start.
     pub(crate) asks_ahead: bool,
-    /// The limiter's copy of the [`Fleet`] is out of date.
+    /// Whether the limiter's copy of the [`Fleet`] is out of date.
     pub(crate) is_stale: bool,
 }
 
-/// How often an heir says whose it is, for those who have joined since.
+/// How often a handoff target repeats which replicas it took over, for peers that have joined since.
 const SAYS_AGAIN: Duration = Duration::from_millis(200);
 
 impl Ledger {
-    /// Takes the newest wire version that this replica and each other one reads. A replica that reads none
-    /// with callers' limits holds none. It is neither counted for them nor asked.
+    /// Records the newest wire version that this replica and each peer support. A replica whose version predates
+    /// per-caller limits gets no share of them and is never asked for their rights.
     pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
         self.post.set_versions(own, others);
     }
 
-    /// Says whether this replica has just started, holds limits of callers, and does not know yet which of its peers read
-    /// what is said of them, or whose heirs they are: it would ask nobody for some callers' rights, and refuse them.
+    /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which
+    /// peers support them, and which departed replicas those peers took over. Until then it could not locate some
+    /// callers' rights and would reject their requests.
     pub(in crate::ledger) fn learns_who_reads_callers(&self, now: Timestamp) -> bool {
         if now.since(self.roster.me().started()) >= LEARNS_WITHIN || !self.post.has_templates() {
             return false;
@@ -57,7 +59,7 @@ impl Ledger {
         })
     }
 
-    /// Returns who counts and who answers, for windows that start up to `start`.
+    /// Returns the members and their reachability, for windows that start no later than `start`.
     pub(crate) fn fleet(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let now = self.time.advance(now);
         let takes_part = self.post.takes_part();
@@ -78,15 +80,17 @@ impl Ledger {
         fleet
     }
 
-    /// Fixes the members of windows that start up to `start`, and stores that before any share of them can be spent.
+    /// Fixes the members of windows that start no later than `start`, and persists that before any share of them can be
+    /// spent.
     pub(in crate::ledger) fn freeze_for_callers(&mut self, start: Timestamp, now: Timestamp) -> Fleet {
         let fleet = self.roster.fleet(start, self.post.takes_part(), now);
         self.store_frozen(fleet.frozen(), now);
         fleet
     }
 
-    /// Hands over what callers have here, as this replica leaves: the limiter is called to do it, and the heir is told who counted.
-    /// The heir is who started last, as that one will most likely stay.
+    /// Advances the handoff of callers' rights while this replica leaves: sends its share assignments to the handoff
+    /// target, and wakes the limiter to send the rights. The target is the newest peer, which is the most likely to
+    /// stay.
     pub(in crate::ledger) fn hand_callers_over(&mut self, now: Timestamp) {
         if self.post.has_handed_over() {
             return;
@@ -95,7 +99,7 @@ impl Ledger {
             let peers = self.roster.peers().map(|(id, _)| id);
             let heir = peers.filter(|id| self.post.is_read_by(*id) == Some(true) && self.is_reachable(*id, now)).max();
             let Some(heir) = heir.filter(|_| self.post.takes_part()) else {
-                self.post.note_handed_over(true); // There is nobody.
+                self.post.note_handed_over(true); // There is no peer to hand off to.
                 return;
             };
             let oldest = self.post.running(now).min().unwrap_or(now);
@@ -105,7 +109,7 @@ impl Ledger {
         let Some(leaving) = self.post.leaving().cloned() else { return };
         let heir = leaving.heir;
         if !self.is_reachable(heir, now) {
-            self.post.note_handed_over(true); // Nor will there be another one.
+            self.post.note_handed_over(true); // The target is never replaced by another.
             return;
         }
         self.hand_off_long_windows(heir);
@@ -114,7 +118,7 @@ impl Ledger {
         self.post.come_back(Some(now));
     }
 
-    /// Takes a seat that a leaving replica hands over.
+    /// Accepts a share assignment from a leaving replica.
     pub(in crate::ledger) fn hear_seat(&mut self, from: ReplicaId, seat: Arc<Seat>) {
         let me = self.roster.me();
         if !self.roster.is_leaving() && self.post.hear_seat(from, Arc::clone(&seat)) {
@@ -123,7 +127,7 @@ impl Ledger {
         }
     }
 
-    /// Takes a replica's word that it is the heir of others, or of nobody. Who names itself, too, asks for the same.
+    /// Records which departed replicas `from` took over. If the list includes `from`, replies with our own list.
     pub(in crate::ledger) fn hear_heir(&mut self, from: ReplicaId, of: &[ReplicaId]) {
         self.post.note_told(from);
         if of.contains(&from) && !self.roster.is_leaving() {
@@ -139,7 +143,8 @@ impl Ledger {
         self.post.seats().values().flat_map(BTreeMap::values).map(|seat| seat.replica).collect()
     }
 
-    /// Says again whose heir this replica is, if it is anybody's or waits for others to say so.
+    /// Periodically broadcasts which replicas this one took over, if there are any or if it is waiting for its peers'
+    /// lists.
     pub(in crate::ledger) fn tell_heir(&mut self, now: Timestamp) {
         self.post.drop_seats(now);
         self.post.keep(|id| self.roster.knows(id));
@@ -152,13 +157,13 @@ impl Ledger {
         }
     }
 
-    /// Counts the windows of a template among those that run when this replica joins.
+    /// Registers the windows of a per-caller limit, so that joining takes them into account.
     pub(crate) fn count_window(&mut self, key: Key, name: &str) {
         self.post.count_window(key.quota.grid());
         self.long.configure(key, name);
     }
 
-    /// Returns what the limiter is to do for callers.
+    /// Takes the pending work on per-caller limits.
     pub(crate) fn take_work(&mut self, now: Timestamp) -> Work {
         let is_due = self.post.take_due(now);
         let hands_over = is_due && self.roster.is_leaving() && !self.post.has_handed_over();
@@ -167,19 +172,19 @@ impl Ledger {
         Work { heard: self.post.take_heard(), is_due, hands_over, asks_ahead, is_stale }
     }
 
-    /// Notes whether all that callers had here was received by the heir. Until then it is told again.
+    /// Records whether the handoff target has received all callers. If not, schedules another round.
     pub(crate) fn note_handed_over(&mut self, all: bool, now: Timestamp) {
         self.post.note_handed_over(all);
         self.post.come_back((!all).then(|| now.plus(BETWEEN_ROUNDS)));
     }
 
-    /// Sends what is said of callers with the next such message to the same replica, or at the next tick: a datagram of its own
-    /// would be five times as many bytes.
+    /// Queues caller updates to be sent with the next update to the same replica, or at the next tick. A separate
+    /// datagram would take five times as many bytes.
     pub(crate) fn send_totals_soon(&mut self, totals: Vec<(ReplicaId, Totals)>) {
         totals.into_iter().for_each(|(to, totals)| self.post.delay(to, totals));
     }
 
-    /// Sends what is said of callers, and comes back by `due`. Returns whether that is sooner than before.
+    /// Sends caller updates and schedules a wake-up at `due`. Returns whether that moved the wake-up earlier.
     pub(crate) fn send_totals(&mut self, totals: Vec<(ReplicaId, Totals)>, due: Option<Timestamp>) -> bool {
         for (to, totals) in totals {
             for totals in self.post.take_delayed(to).into_iter().chain([totals]) {

@@ -1,7 +1,7 @@
-//! Fair shares: which class of callers gets what is left of a window here (docs/algorithm.md section 15).
+//! Weighted fair sharing of this replica's rights between caller classes (docs/algorithm.md section 15).
 //!
-//! A class spends from wallets of its own. What moves between them is decided by [`Stakes`]. A limit without classes has one
-//! wallet for each window, and nothing here does anything.
+//! Each class spends from its own wallets, and [`Stakes`] decides what moves between them. A limit without classes has
+//! one wallet per window, and this module does nothing for it.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
@@ -11,38 +11,39 @@ use crate::ledger::queue::Ask;
 use crate::ledger::windows::class_shares::{Said, Stakes, Turn, Use};
 use crate::quota::{ClassId, ClassNo, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window};
 
-/// A request for more than so many typical ones makes its class not short: it may never fit, and would keep all that is free
-/// from the others.
+/// A request larger than this many typical requests does not mark its class as short of quota. It may never fit, and
+/// would keep all free rights from the other classes.
 const TYPICAL: u64 = 4;
 
-/// What a class is seen to do with a limit, for an operator.
+/// The status of one class of a limit, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClassStatus {
-    /// Its name.
+    /// The class's name.
     pub name: String,
-    /// Its weight.
+    /// The class's weight.
     pub weight: u32,
-    /// Requests of it that wait here.
+    /// The number of its requests that are queued on this replica.
     pub waiting: usize,
-    /// Requests of it that were refused here.
+    /// The number of its requests that this replica has rejected.
     pub refused: u64,
-    /// Each quota in force, in key order: its unit, and what the class has of it.
+    /// The unit and the class's part of each active quota, in key order.
     pub quotas: Vec<(Unit, ClassPart)>,
 }
 
-/// What a class has of the running window, over all replicas and in units.
+/// A class's part of the current window across all replicas, in units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClassPart {
-    /// What it finds in a window whenever it comes, if it comes at the start.
+    /// The class's share: the amount that is held for it at the start of a window.
     pub stake: u64,
-    /// What of that is lent to others, in percent, because the class did not use it in its time.
+    /// The percentage of that share that is lent to other classes because the class has not used it as the window
+    /// passed.
     pub lent_percent: u64,
-    /// What it has used.
+    /// The amount that the class has used.
     pub used: u64,
 }
 
 impl KeyState {
-    /// Returns what can be spent in the window with this number by a class that asks for nothing more. Negative is debt.
+    /// Returns what a class can spend in window `number` without requesting more rights. A negative value is debt.
     pub(in crate::ledger) fn balance_of(&self, class: ClassNo, number: u64, now: Timestamp) -> i64 {
         if self.has_guarantees(number) {
             return self.balance(number).min(self.open_to(class, number, now) as i64);
@@ -50,7 +51,7 @@ impl KeyState {
         if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
     }
 
-    /// Returns what is kept for each class in the window with this number, if there are classes.
+    /// Returns the class shares of window `number`, if the limit has classes.
     pub(in crate::ledger) fn stakes(&self, number: u64) -> Option<&Stakes> {
         self.shared.as_ref()?.stakes(number)
     }
@@ -59,7 +60,7 @@ impl KeyState {
         self.shared.as_mut()?.stakes_mut(number)
     }
 
-    /// Returns what each class has used here of the window with this number.
+    /// Returns each class's usage of window `number` on this replica.
     pub(in crate::ledger) fn used_by_class(&self, number: u64) -> Vec<i64> {
         let Some(account) = self.open.get(&number) else { return Vec::new() };
         let mut used: Vec<i64> = self.ring.classes().map(|class| self.ring.used_by(class, number)).collect();
@@ -67,7 +68,7 @@ impl KeyState {
         used
     }
 
-    /// Records what each class has asked for in the window with this number.
+    /// Records each class's demand in window `number`.
     fn record_demand(&mut self, number: u64) {
         let used = self.used_by_class(number);
         let Some(shared) = &mut self.shared else { return };
@@ -77,7 +78,8 @@ impl KeyState {
         shared.asked.note(&asked, instalment);
     }
 
-    /// Returns what a class may spend of what is left here in the window with this number, its own part included.
+    /// Returns how much of this replica's remaining rights in window `number` a class may spend, including its own
+    /// share.
     pub(in crate::ledger) fn open_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
         let left = self.balance(number).max(0) as u64;
         let Some(stakes) = self.stakes(number) else { return left };
@@ -91,13 +93,14 @@ impl KeyState {
         stakes.within_floors(class, open, (left, rights), &used)
     }
 
-    /// Returns what a class can expect of an amount that becomes free: its part beside those that are short.
+    /// Returns how much of a freed `amount` a class can expect when it competes with the classes that are short of
+    /// quota.
     pub(in crate::ledger) fn part_of_free(&self, class: ClassNo, amount: u64, now: Timestamp) -> u64 {
         let stakes = self.stakes(self.window_at(now).number());
         stakes.map_or(amount, |stakes| stakes.part_of_free(class, amount, now))
     }
 
-    /// Returns by what classes are ordered: what all replicas used of the running window, by weight.
+    /// Returns the key by which classes are served: their fleet-wide usage of the current window, relative to weight.
     fn turn(&self, class: ClassNo, now: Timestamp) -> Turn {
         let number = self.window_at(now).number();
         let stakes = self.stakes(number);
@@ -106,7 +109,7 @@ impl KeyState {
 }
 
 impl Ledger {
-    /// Sees to it that the wallet of a class holds `wanted` and a little more, if the class may have it.
+    /// Tops up a class's wallet to a little more than `wanted`, if the class is entitled to that much.
     pub(in crate::ledger) fn fund(&mut self, key: KeyNo, number: u64, class: ClassNo, wanted: u64, now: Timestamp) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
@@ -115,7 +118,7 @@ impl Ledger {
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
         if state.has_guarantees(number) {
-            // The rule is checked when the request takes from the wallet.
+            // Guarantees are checked later, when the request reserves from the wallet.
             self.spread(key, number, wanted);
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
@@ -126,14 +129,15 @@ impl Ledger {
         let state = &self.limits.keys[key];
         let open = state.open_to(class, number, now);
         if open >= wanted {
-            // So that the next requests are hits, and the other classes have enough for some as well.
+            // Add a surplus so that the next requests use the fast path, but leave the other classes enough to do the
+            // same.
             let more = (open - wanted) / (2 * state.ring.classes().count() as u64);
             self.gather(key, number, class, wanted + more);
         }
     }
 
-    /// Does for all classes what is due at every tick: lends what they did not use in their time, fills their wallets up to what
-    /// is kept for them, and leaves what is free to the neediest class that is short.
+    /// Rebalances the classes' wallets at each tick. Lends out shares that have gone unused, fills each wallet to the
+    /// amount held for its class, and gives the rest to the neediest class that is short of quota.
     pub(in crate::ledger) fn share_out(&mut self, key: KeyNo, now: Timestamp) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
@@ -159,19 +163,19 @@ impl Ledger {
         }
     }
 
-    /// Replaces the ticks that a limiter without peers does not get. Call it before windows open or close.
+    /// Rebalances the classes in a standalone limiter, which gets no ticks. Call it before windows open or close.
     pub(in crate::ledger) fn share_out_alone(&mut self, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
         if self.attached || !state.ring.has_classes() {
             return;
         }
-        // The demand of a window that has ended since the last call decides what the next one keeps for each class.
+        // If a window has ended since the last call, its demand determines the class shares of the next one.
         let numbers: Vec<u64> = state.open.values().map(|account| account.window.number()).collect();
         numbers.into_iter().for_each(|number| state.record_demand(number));
         self.share_out(key, now);
     }
 
-    /// Notes that a class asked for something here that it did not get at once.
+    /// Records that a class's request was queued or rejected on this replica.
     pub(in crate::ledger) fn note_asked(&mut self, limit: LimitNo, ask: &Ask, is_refused: bool, now: Timestamp) {
         if self.limits[limit].classes.len() == 0 {
             return;
@@ -188,12 +192,13 @@ impl Ledger {
         }
     }
 
-    /// Returns by what the waiting classes of a limit are ordered: by the quota of which they used most for their weight.
+    /// Returns the key by which a limit's waiting classes are served. It comes from the quota that the class has used
+    /// most, relative to its weight.
     pub(in crate::ledger) fn turn_of(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Turn {
         self.limits.in_force(limit, now).map(|key| self.limits.keys[key].turn(class, now)).max().unwrap_or_default()
     }
 
-    /// Takes what a peer says of the classes that share a window.
+    /// Handles a peer's report on how the classes use a window.
     pub(in crate::ledger) fn hear_shares(&mut self, from: ReplicaId, shares: &Shares, now: Timestamp) {
         let Some((key, window)) = self.limits.find(&shares.key, shares.window) else { return };
         let Some(actor) = self.actor(from) else { return };
@@ -204,7 +209,7 @@ impl Ledger {
         let Some(stakes) = self.limits.keys[key].stakes_mut(window.number()) else { return };
         let mut said = Said { version: shares.version, at: now, ..Said::default() };
         for (class, share) in known {
-            // Nobody has more than a limit can be, whatever a peer says. So no sum of all peers is too large.
+            // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.
             let [used, asked, can] = [share.used, share.asked, share.can].map(|said| said.min(Quota::MAX_AMOUNT));
             said.uses.insert(class, Use { used, asked, can, is_short: share.is_short });
             if shares.share.is_some() {
@@ -216,7 +221,8 @@ impl Ledger {
         stakes.hear(actor, said);
     }
 
-    /// Tells one peer how the classes share a window, or all peers, if that has changed. Returns whether it was told.
+    /// Sends the class report for a window to peer `to`. Without `to`, broadcasts it if it has changed. Returns whether
+    /// it was sent.
     pub(in crate::ledger) fn tell_shares(
         &mut self,
         key: KeyNo,
@@ -235,7 +241,8 @@ impl Ledger {
         let uses: Vec<Use> = uses.collect();
         let handed = to.map(|(actor, _)| stakes.handed_to(actor));
         let classes = &self.limits[state.limit].classes;
-        // What a guarantee has carried over is stored with the heavy callers, also if there are none.
+        // A guarantee's carried-over amount is stored in the class's heavy-hitter entry, so send that entry even if
+        // there are no heavy hitters.
         let is_handed = |place: usize| {
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(place as u8)));
             stakes.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
@@ -262,13 +269,13 @@ impl Ledger {
         is_due
     }
 
-    /// Returns the number of the class that a peer names, or that of callers without one.
+    /// Maps a class id from a peer to the local class number. Falls back to the default class.
     pub(in crate::ledger) fn class_of(&self, key: KeyNo, class: Option<ClassId>) -> ClassNo {
         let classes = &self.limits[self.limits.keys[key].limit].classes;
         class.and_then(|class| classes.number_of(class)).unwrap_or(ClassNo::DEFAULT)
     }
 
-    /// Returns what each class of a limit does.
+    /// Returns the status of each class of a limit.
     pub fn classes(&self, limit: &str, now: Timestamp) -> Vec<ClassStatus> {
         let now = self.time.now.max(now);
         let Some(number) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
@@ -299,7 +306,7 @@ impl Ledger {
         })
     }
 
-    /// Begins the stakes of a window's latest instalment, if the limit has classes.
+    /// Initializes the class shares for the most recently allocated part of a window, if the limit has classes.
     pub(in crate::ledger) fn begin_stakes(&mut self, key: KeyNo, number: u64) {
         let state = &self.limits.keys[key];
         let classes = &self.limits[state.limit].classes;
@@ -312,7 +319,7 @@ impl Ledger {
             return;
         }
         if self.limits[state.limit].keys.first() == Some(&key) {
-            // One quota is enough to tell who asks for far more than the others.
+            // Detect heavy hitters on the first quota only, which is enough.
             if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.stakes(before)?))) {
                 let used = state.used_by_class(before.0);
                 for (class, ..) in classes.configured() {
@@ -330,9 +337,9 @@ impl Ledger {
         let common = self.ceiling(key, account.window, self.time.now);
         let share = match (account.dealt, common) {
             (_, Some(ceiling)) => ceiling,
-            // It has joined in this window, and has only what peers give it.
+            // This replica joined during the window, so it has only the rights that peers transfer to it.
             (0, None) => 0,
-            // Of a window that an earlier process began, this one knows what was left.
+            // For a window resumed after a restart, only the remaining rights are known.
             _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
         };
         let used = state.used_by_class(number);
@@ -346,12 +353,13 @@ impl Ledger {
         state.refill_floors(state.window_at(now).number());
     }
 
-    /// Moves rights to a class, as far as the other classes have more than is kept for them.
+    /// Moves rights into a class's wallet, taking only what other classes have beyond the amount held for them.
     fn gather(&self, key: KeyNo, number: u64, class: ClassNo, wanted: u64) {
         self.gather_from(key, number, class, wanted, class);
     }
 
-    /// Moves rights to where they can be given away from, on behalf of a class: of the others what is kept for them stays.
+    /// Moves rights into the default wallet, from which they can be transferred to a peer on behalf of `class`. The
+    /// amounts held for other classes stay where they are.
     pub(in crate::ledger) fn release(&self, key: KeyNo, number: u64, class: ClassNo, amount: u64) {
         if self.limits.keys[key].ring.has_classes() {
             self.gather_from(key, number, ClassNo::DEFAULT, amount, class);

@@ -1,8 +1,7 @@
-//! Whether a request that nobody has rights for now is worth a wait.
+//! Forecast of whether a request that does not fit yet is worth queuing.
 //!
-//! Answers give back what they did not use of their reservations, and the next window brings new rights. A
-//! request waits for either only where it will most likely be served in time, because a refusal that comes late is
-//! worse than one that comes at once.
+//! Responses refund the unused part of their reservations, and the next window brings new rights. A request waits for
+//! either only if it will probably be admitted in time, because a late rejection is worse than an immediate one.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use crate::ledger::tuning::{BURST_REFUND_RATIO, FETCH, FETCH_NEAR, FIRST_REFUND_
 use crate::quota::{KeyNo, LimitNo, Timestamp, Unit};
 
 impl Ledger {
-    /// Returns whether a request will most likely fit before its wait is over.
+    /// Returns whether a request will probably fit before its wait ends.
     pub(in crate::ledger) fn is_worth_waiting(&self, limit: LimitNo, ask: &Ask, now: Timestamp) -> bool {
         let back = ask.burst().map(|burst| burst.outlook.back);
         ask.policy.is_last()
@@ -25,7 +24,7 @@ impl Ledger {
             })
     }
 
-    /// Returns how long a request waits for rights that peers are known to have.
+    /// Returns how long a request should wait for a transfer of rights that peers are known to have.
     pub(in crate::ledger) fn fetch_within(&self, ask: &Ask, now: Timestamp) -> Duration {
         if ask.wait <= FETCH || matches!(ask.policy, WaitPolicy::Only) {
             return ask.wait;
@@ -35,7 +34,8 @@ impl Ledger {
         Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(FETCH_NEAR, FETCH)
     }
 
-    /// Returns what a request can spend of a quota here while it waits, as far as can be foreseen. `ahead`: what waits before it.
+    /// Estimates how much of a quota will be available to a request on this replica during its wait. `ahead` is the
+    /// amount queued before it, and `known` is the caller's refund estimate.
     fn supply(&self, key: KeyNo, ask: &Ask, ahead: u64, known: Option<u64>, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
@@ -47,7 +47,7 @@ impl Ledger {
         balance.saturating_add(state.part_of_free(ask.class, coming, now))
     }
 
-    /// Returns this replica's shares of the windows that begin within so much time.
+    /// Returns this replica's shares of the windows that start within `wait`.
     pub(in crate::ledger) fn dealt_within(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let (state, end) = (&self.limits.keys[key], now.plus(wait));
         if end <= state.window_at(now).end() {
@@ -62,8 +62,8 @@ impl Ledger {
         new.min(u128::from(state.slices.most())) as u64
     }
 
-    /// Returns what peers have fetched of this replica's share, because they were asked a moment sooner. Its requests fetch what
-    /// comes back of that, unless nothing has happened there for a `wait`.
+    /// Returns the net rights transferred to peers whose requests arrived slightly earlier. This replica can fetch
+    /// whatever those requests refund. Returns 0 if peers have been idle for longer than `wait`.
     pub(in crate::ledger) fn fetched(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let account = state.open.get(&state.window_at(now).number());
@@ -71,7 +71,8 @@ impl Ledger {
         account.map_or(0, |account| account.given().saturating_sub(account.received()))
     }
 
-    /// Returns what answers to requests of the running window will give back within so much time. None gives a request back.
+    /// Estimates the refunds that requests of the current window will make within `wait`. The `requests` unit is never
+    /// refunded.
     fn expected_back(&self, key: KeyNo, wait: Duration, ahead: u64, known: Option<u64>, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         if state.key.quota.unit() == Unit::Requests {
@@ -96,7 +97,7 @@ impl Ledger {
             let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
             let first = back(u128::from(usage.reserved.saturating_add(fetched)).saturating_sub(ended));
             let first = known.map_or(first, |known| first.min(u128::from(known) + back(fetched.into())));
-            // The requests that this makes room for give back, too.
+            // The queued requests that these refunds admit will make refunds too.
             return (first + back(first.min(ahead.into()))) as u64;
         }
         let part = match (reserved, usage.refunded) {

@@ -1,7 +1,7 @@
-//! Guaranteed shares across reloads, restarts and the slices of a bucket (docs/decisions/0060).
+//! Guaranteed shares across reloads, restarts and the slices of a token bucket (docs/decisions/0060).
 //!
-//! The wallets of a limit with a guarantee are closed to the fast path, and the ledger checks every request against
-//! the floors. So it does not matter in which wallet a right lies.
+//! A limit with a guarantee has no fast path. The ledger checks every request against each class's floor (the unused
+//! part of its guarantee), so it does not matter which wallet holds the rights.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
@@ -9,13 +9,13 @@ use crate::ledger::windows::class_shares::Stakes;
 use crate::quota::{Guarantee, KeyNo, LimitId, LimitNo, Timestamp, Window};
 
 impl KeyState {
-    /// Returns whether a class has a guaranteed share of the window with this number.
+    /// Returns whether any class has a guaranteed share of window `number`.
     pub(in crate::ledger) fn has_guarantees(&self, number: u64) -> bool {
         self.stakes(number).is_some_and(Stakes::has_guarantees)
     }
 
-    /// Moves what guaranteed classes left of a bucket's earlier slices on to the `running` one. Refunds can still change
-    /// every open slice, so all of them are computed again.
+    /// Carries unused guarantees from a token bucket's earlier slices into the `current` one. Refunds can still change
+    /// every open slice, so all of them are recomputed.
     pub(in crate::ledger) fn refill_floors(&mut self, running: u64) {
         if self.carry.is_none() || !self.has_guarantees(running) {
             return;
@@ -28,7 +28,7 @@ impl KeyState {
             let Some(stakes) = self.stakes_mut(number) else { continue };
             match &earlier {
                 Some((_, floors)) => stakes.refill_floors(floors, between, alive),
-                // The slice before it has closed, so its result is final.
+                // The previous slice has closed, so the amount carried from it is final.
                 None if stakes.is_refilled() => {}
                 None => stakes.refill_floors(&[], between, alive),
             }
@@ -38,7 +38,7 @@ impl KeyState {
 }
 
 impl Ledger {
-    /// Sets the guaranteed shares of a limit's classes. They also apply to what is left of the open windows.
+    /// Sets the guaranteed shares of a limit's classes. They also apply to the remainder of the open windows.
     pub(crate) fn configure_guarantees(&mut self, limit: LimitNo, guarantees: &[Guarantee]) {
         if guarantees.is_empty() && !self.limits[limit].classes.has_guarantees() {
             return;
@@ -52,7 +52,7 @@ impl Ledger {
         self.mark_parked(limit);
     }
 
-    /// Returns the amount of each quota in force that is guaranteed to a class, in key order.
+    /// Returns the amount of each active quota that is guaranteed to a class, in key order.
     pub(crate) fn guaranteed(&self, limit: &str, class: &str, now: Timestamp) -> Vec<u64> {
         let now = self.time.now.max(now);
         let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
@@ -64,7 +64,7 @@ impl Ledger {
         amounts.map(|amount| (u128::from(amount) * millionths / u128::from(Guarantee::WHOLE)) as u64).collect()
     }
 
-    /// Starts the floors of a window that an earlier process began. What each class used is not stored, so the
+    /// Initializes the guarantees of a window that is resumed after a restart. Per-class usage is not persisted, so the
     /// guarantees count as unused, as far as the remaining rights cover them.
     pub(in crate::ledger) fn restore_floors(&mut self, key: KeyNo, number: u64) {
         let total: u64 = self.limits[self.limits.keys[key].limit].classes.guarantees().iter().step_by(2).sum();
@@ -77,7 +77,7 @@ impl Ledger {
         shared.restore(number, u128::from(share.max(left)).min(covered) as u64);
     }
 
-    /// Reports again for which classes rights were recently transferred to peers.
+    /// Resends the class report to peers that recently received a transfer, so that they learn which class it was for.
     pub(in crate::ledger) fn repeat_transfers(&mut self, key: KeyNo, window: Window) {
         let peers = self.limits.keys[key].stakes_mut(window.number()).map(Stakes::take_repeats);
         for peer in peers.unwrap_or_default() {

@@ -1,7 +1,7 @@
-//! Whether all replicas have the same limits.
+//! Detection of replicas whose limits are configured differently.
 //!
-//! Peers tell what they are configured with, and their rows show what they enforce. Differences are shown
-//! to operators and change no decision, because rights pass between quotas that differ in the amount only
+//! Peers report their configuration, and their rows show which quotas they enforce. Differences are shown to operators
+//! but change no decision, because rights can be transferred between quotas that differ only in amount
 //! (docs/decisions/0020).
 
 use std::collections::BTreeMap;
@@ -17,14 +17,14 @@ use crate::ledger::roster::MAX_MEMBERS;
 use crate::quota::{Key, LimitId, LimitNo, Timestamp};
 
 impl Ledger {
-    /// Returns what peers are told of the configuration, whether or not it is in force yet.
+    /// Returns the configuration summary to send to peers, including quotas that have not taken effect yet.
     pub fn configuration(&self, now: Timestamp) -> Configuration {
         let differing = self.configured.differing(|peer| self.is_alive(*peer, now));
         let quotas = differing.into_iter().flat_map(|part| self.limits.configured_keys(ids_of(part)));
         Configuration { parts: self.configured.own().clone(), quotas: quotas.take(MAX_TOLD).collect() }
     }
 
-    /// Takes what a peer says that it is configured with.
+    /// Handles a peer's configuration summary.
     pub fn handle_configured(&mut self, from: ReplicaId, theirs: Configuration) {
         let before = self.configured.by(from);
         if from == self.roster.me() || before == Some(&theirs) {
@@ -36,19 +36,20 @@ impl Ledger {
             let limit = Arc::clone(&self.limits[limit].name);
             self.notes.add(Note::Mismatch { limit, peer: from, theirs });
         }
-        // A peer that is not on the roster yet may still come, unless too many have told already.
+        // Keep the summaries of peers that are not on the roster yet, since they may still join, unless too many are
+        // stored already.
         let is_crowded = self.configured.is_crowded();
         self.configured
             .note(from, theirs, |peer| !self.roster.is_gone(peer) && (!is_crowded || self.roster.knows(peer)));
     }
 
-    /// Says whether a peer was heard lately and is not known to be gone.
+    /// Returns whether a peer has sent something recently and is not known to be gone.
     fn is_alive(&self, peer: ReplicaId, now: Timestamp) -> bool {
         let is_heard = self.peers.get(peer).is_some_and(|peer| now.since(peer.heard) < SILENT);
         is_heard && !self.roster.is_gone(peer)
     }
 
-    /// Returns which living peers have other quotas than this replica, by the number of the limit.
+    /// Returns, for each limit, the live peers whose quotas differ from this replica's.
     pub(in crate::ledger) fn mismatches(&self, now: Timestamp) -> BTreeMap<LimitNo, Vec<Mismatch>> {
         let mut found = BTreeMap::<LimitNo, Vec<Mismatch>>::new();
         for (theirs, peers) in self.configured.answers() {
@@ -69,7 +70,7 @@ impl Ledger {
         found
     }
 
-    /// Notes that a peer enforces another quota than this replica in a window that is not over yet.
+    /// Records that a peer's row shows a different quota than this replica's, unless the row's window has ended.
     pub(in crate::ledger) fn note_mismatch(&mut self, row: &Row, now: Timestamp) {
         let quota = row.key.quota;
         let since = row.window.start();
@@ -91,7 +92,8 @@ impl Ledger {
         }
         let other = Other { since, quota: Some(quota) };
         let known = limit.mismatches.insert((row.replica, quota.unit()), other);
-        // What the peer told of was compared when it told, and a peer that has not told yet is about to.
+        // Log only if the peer's configuration summary has arrived and omits this limit. Otherwise the mismatch is
+        // logged when the summary is handled.
         let is_news = known.and_then(|known| known.quota) != Some(quota);
         if is_news && self.configured.by(row.replica).is_some() && !self.configured.covers(row.replica, row.key.limit) {
             let limit = Arc::clone(&limit.name);
@@ -99,7 +101,7 @@ impl Ledger {
         }
     }
 
-    /// Notes that a peer enforces the same quota as this replica in a window.
+    /// Records that a peer's row shows the same quota as this replica's.
     pub(in crate::ledger) fn note_match(&mut self, limit: LimitNo, row: &Row) {
         let unit = row.key.quota.unit();
         let since = row.window.start();

@@ -1,4 +1,4 @@
-//! What the ledger leaves to the next process in this one's place.
+//! Ledger operations that persist unspent rights for a restarted process.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use crate::ledger::persist::{Keep, Kept};
 use crate::quota::{KeyNo, Shape, Timestamp};
 
 impl Ledger {
-    /// Goes on with what the process before this one left, and writes down from now on what this one would
-    /// leave. To be called before anything is reserved and before the replica joins a fleet.
+    /// Resumes from the state that the previous process saved, and starts persisting this process's state to the store.
+    /// Call it before any reservation and before joining a fleet.
     pub fn keep(&mut self, saved: Option<Saved>, boot: Boot, to: Box<dyn Keep>, now: Timestamp) {
         let now = self.time.advance(now);
         if saved.as_ref().is_some_and(|saved| !saved.is_whole) {
@@ -33,10 +33,11 @@ impl Ledger {
         self.kept = None;
     }
 
-    /// Stores that shares of windows up to `frozen` may be spent, which callers do without a record of their own.
+    /// Persists that shares of windows up to `frozen` may have been spent. Per-caller limits have no other record of
+    /// this.
     ///
-    /// That also bars the next process from the deployments' windows that start by then. So their member counts are
-    /// stored first, which lets it take the shares that this process never touched.
+    /// That also stops a restarted process from taking new shares of deployments' windows that start by then. Their
+    /// member counts are therefore stored first, which lets it take the shares that this process never touched.
     pub(in crate::ledger) fn store_frozen(&mut self, frozen: Timestamp, now: Timestamp) {
         let Some(kept) = self.kept.as_mut().filter(|kept| frozen > kept.frozen()) else { return };
         let (mut seen, mut census) = (BTreeSet::new(), BTreeMap::new());
@@ -59,7 +60,7 @@ impl Ledger {
         }
     }
 
-    /// Gives a window that was just opened what the process before left of it.
+    /// Restores the rights that the previous process left in a newly opened window.
     pub(in crate::ledger) fn go_on_with(&mut self, key: KeyNo, number: u64, now: Timestamp) {
         let Some(kept) = &mut self.kept else { return };
         let (state, dealt) = self.limits.with_dealt(key);
@@ -75,7 +76,8 @@ impl Ledger {
         self.restore_floors(key, number);
     }
 
-    /// Sees to it that a window's wallet holds `wanted`, if this replica has as much; see [`Kept::spread`].
+    /// Moves rights between the state store and a window's wallet, so that the wallet holds `wanted` if this replica
+    /// has that much. See [`Checkpoint::sync_wallet`].
     pub(in crate::ledger) fn spread(&mut self, key: KeyNo, number: u64, wanted: u64) {
         let Some(kept) = &mut self.kept else { return };
         let KeyState { ring, open, typical, .. } = &mut self.limits.keys[key];
@@ -85,7 +87,8 @@ impl Ledger {
         }
     }
 
-    /// Does the same for all windows of a quota that can still be spent, for no request in particular.
+    /// Syncs the wallets of all unexpired windows of a quota with the state store, without a particular request in
+    /// mind.
     pub(in crate::ledger) fn spread_all(&mut self, key: KeyNo, now: Timestamp) {
         if self.kept.is_some() {
             let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
@@ -94,7 +97,7 @@ impl Ledger {
         }
     }
 
-    /// Writes down all rights that are left, when nobody spends here any more.
+    /// Persists all remaining rights. Call it once this replica has stopped spending.
     pub(in crate::ledger) fn write_all_down(&mut self) {
         let Some(kept) = &mut self.kept else { return };
         for key in &self.limits.active {
@@ -103,15 +106,15 @@ impl Ledger {
         }
     }
 
-    /// Gives up what is written down of a quota's windows.
+    /// Discards the persisted rights of a quota's open windows.
     pub(in crate::ledger) fn write_off(&mut self, key: KeyNo) {
         let Some(kept) = &mut self.kept else { return };
         let open = self.limits.keys[key].open.values_mut();
         open.filter(|account| account.kept > 0).for_each(|account| kept.write_off(account));
     }
 
-    /// Goes on without writing anything down, and puts what was written back into the wallets. The next
-    /// process will find an empty file.
+    /// Stops persisting state and moves the persisted rights back into the wallets. A restarted process will find an
+    /// empty file.
     pub(in crate::ledger) fn lose_state(&mut self) {
         self.kept = None;
         for key in &self.limits.active {

@@ -1,7 +1,8 @@
-//! What upstreams let through now, and what that changes here.
+//! Adaptation to the rate limits that providers report.
 //!
-//! A provider can lower a limit, and others can use the same account. Each replica then takes its part of less in every later slice.
-//! So the rights of all replicas are never more than without this, whatever an upstream or a peer says.
+//! A provider can lower a limit, and other clients can use the same account. Each replica then allocates only part of
+//! its share in later slices. Reports from an upstream or a peer can therefore only lower the fleet's rights, never
+//! raise them above the configured quota.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::provider::{BELIEVED, Learned, MINUTE, Mark, Told};
@@ -9,7 +10,8 @@ use crate::ledger::message::{Message, Target};
 use crate::quota::{EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, WindowKind};
 
 impl Ledger {
-    /// Notes what all replicas have used by now. An answer says what was left when its request came, which may be long ago.
+    /// Takes a snapshot of the fleet's usage when a request is sent. A response reports the quota that remained when
+    /// its request arrived, which may be long before the response does.
     pub(crate) fn mark(&self, limit: LimitNo, now: Timestamp) -> Mark {
         let now = self.time.now.max(now);
         let mut used = [None; 4];
@@ -23,7 +25,8 @@ impl Ledger {
         Mark { at: now, used }
     }
 
-    /// Takes what an upstream said in its answer to a request that was sent at `mark`; nothing if it refused without figures.
+    /// Records the limits that an upstream reported for a request sent at `snapshot`. An empty `reported` means that it
+    /// rejected the request without giving figures.
     pub(crate) fn learn(&mut self, limit: LimitNo, mark: Mark, told: &[Told]) {
         told.iter().for_each(|told| self.limits[limit].upstream.learn(mark, *told));
         let first = self.limits.in_force(limit, mark.at).next().filter(|_| told.is_empty());
@@ -33,14 +36,15 @@ impl Ledger {
         }
     }
 
-    /// Tells all peers until when the upstream of a limit wants no requests.
+    /// Broadcasts the time until which a limit's upstream wants no requests.
     pub(crate) fn tell_pause(&mut self, limit: LimitId, until: Timestamp) {
         if self.attached {
             self.sending.send(Target::Everyone, Message::Pause(limit, until));
         }
     }
 
-    /// Takes what a peer has learned. What is of a limit that is not configured here, or no longer believed, is ignored.
+    /// Records a provider limit that a peer has learned. Ignores expired reports and limits that are not configured
+    /// here.
     pub(crate) fn hear_learned(&mut self, limit: LimitId, unit: Unit, learned: Learned, now: Timestamp) {
         let now = self.time.now.max(now);
         let Some(number) = self.limits.number_of(limit) else { return };
@@ -54,7 +58,8 @@ impl Ledger {
         self.limits[number].upstream.note(unit, learned, false);
     }
 
-    /// Returns what is known of upstreams, and whether this replica was told so itself.
+    /// Returns the known provider limits, each with a flag that is set if this replica learned it directly from the
+    /// upstream.
     pub(crate) fn learned(&self, now: Timestamp) -> Vec<(LimitId, Unit, Learned, bool)> {
         let now = self.time.now.max(now);
         let limits = self.limits.iter().filter(|(_, limit)| limit.configured);
@@ -65,7 +70,8 @@ impl Ledger {
         known.collect()
     }
 
-    /// Deals what was held back of the running window, as far as answers say that the upstream lets it through.
+    /// Allocates the withheld part of the current window's share, as far as the upstream's responses show that it has
+    /// capacity.
     pub(in crate::ledger) fn deal_rest(&mut self, key: KeyNo, now: Timestamp) {
         let Some(known) = self.upstream_of(key) else { return };
         let state = &mut self.limits.keys[key];
@@ -77,7 +83,7 @@ impl Ledger {
         account.cover(more, &state.ring);
     }
 
-    /// Returns what this fleet can use of an amount of a quota in a window that begins at `start`, as its upstream says.
+    /// Scales `amount` down to what the provider's reported limit leaves this fleet in a window that begins at `start`.
     pub(in crate::ledger) fn let_through(
         &self,
         key: KeyNo,
@@ -89,7 +95,7 @@ impl Ledger {
         self.upstream_of(key).map_or(amount, |known| known.left_of(quota, amount, start.max(now), now))
     }
 
-    /// Returns what is known of the upstream's limit behind a quota.
+    /// Returns the learned provider limit that corresponds to a quota.
     pub(in crate::ledger) fn upstream_of(&self, key: KeyNo) -> Option<Learned> {
         let state = &self.limits.keys[key];
         self.limits[state.limit].upstream.behind(state.key.quota)

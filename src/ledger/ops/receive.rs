@@ -1,7 +1,6 @@
-//! What this replica makes of the rows and roster messages that it is sent.
+//! Handling of incoming rows and roster messages.
 //!
-//! All of it is merged by maximum. So a message may come again, from anybody, and late, and changes
-//! nothing then.
+//! Both are merged by maximum, so duplicate, relayed and late messages are harmless.
 
 use crate::ledger::Ledger;
 use crate::ledger::message::{ReplicaId, RosterMessage, Row};
@@ -10,7 +9,7 @@ use crate::ledger::windows::account::Merged;
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
 
 impl Ledger {
-    /// Takes a row, from the replica that it is about or from one that passes it on.
+    /// Merges a row, sent either by its owner or by a relaying peer.
     pub(in crate::ledger) fn handle_row(&mut self, from: ReplicaId, row: &Row, now: Timestamp) {
         if row.replica == self.roster.me() {
             return;
@@ -45,7 +44,7 @@ impl Ledger {
         if from == row.replica
             && let Some(question) = account.questions.get_mut(&actor)
         {
-            question.close(); // Whatever was asked of it, this is its answer.
+            question.close(); // Any row from the peer counts as its reply to our rights request.
         }
         self.notes.ignored.impossible_gift += u64::from(refused > 0);
         let peer = account.peers.get_mut(&actor).expect("merged above");
@@ -61,30 +60,32 @@ impl Ledger {
         if is_same {
             self.note_match(limit, row);
         } else {
-            self.note_mismatch(row, now); // Only the amount differs, so its rights count here as well.
+            self.note_mismatch(row, now); // Only the amount differs, so the peer's rights are valid here too.
         }
         if credit > 0 {
             self.serve(limit, now);
         }
-        // A crash loses whatever is only in the wallet: a gift, or the share of a window that this row has opened.
+        // Persist new rights, because a crash loses whatever is only in the wallet. They may come from a transfer, or
+        // from the share of a window that this row opened.
         if window.end() > now {
             self.spread(key, window.number(), 0);
         }
-        // A peer may keep what it has for other classes, or for its own queue: it is asked again a little later.
+        // A peer that transferred nothing may be holding its rights for other classes or its own queue. In that case,
+        // wait for the retry timer before asking again.
         let asks_on = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
         if from == row.replica && asks_on && self.waiting.contains(limit) {
             self.ask_for_parked(limit, now);
         }
     }
 
-    /// Takes a roster message, from the replica that wrote it or from one that passes it on.
+    /// Merges a roster message, sent either by its author or by a relaying peer.
     pub(in crate::ledger) fn handle_roster(&mut self, message: &RosterMessage, now: Timestamp) {
         let known = self.roster.knows(message.from);
         let read = self.roster.read_of(message.from);
         let owed = self.roster.handle_message(message, now);
         self.roster.handle_news_of(message.from, now);
         if !known && let Some(contact) = self.peers.get(message.from).and_then(|peer| peer.contact) {
-            // The header came first, when nobody knew its sender yet.
+            // Process the frame header again, because its sender was not on the roster when it arrived.
             self.roster.handle_contact(&contact, now);
         }
         self.roster_moved(now);

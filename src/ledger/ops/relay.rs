@@ -1,7 +1,6 @@
-//! Passing on what other replicas have said, so that a broken link delays news and does not stop it.
+//! Relaying of other replicas' rows, so that a broken link delays updates but does not lose them.
 //!
-//! At every tick one peer is sent a bounded number of rows, however many there are, because requests wait
-//! for the ledger's lock meanwhile.
+//! Each tick sends a bounded number of rows to one peer, because requests wait for the ledger's lock in the meantime.
 
 use std::iter;
 
@@ -12,14 +11,14 @@ use crate::ledger::peers::change_log::RowAt;
 use crate::ledger::peers::index::Actor;
 use crate::quota::Timestamp;
 
-/// The most rows that a peer is sent at a time: about four datagrams.
+/// Maximum number of changed rows relayed per tick: about four datagrams.
 const ROWS: usize = 64;
 
-/// How many rows are resent in turn each time, whether they have changed or not.
+/// Number of rows resent round-robin in each relay, whether or not they have changed.
 const RESENT: usize = 4;
 
 impl KeyState {
-    /// Returns the number of the change that gave a row its present content.
+    /// Returns the change-log number of a row's latest change.
     fn changed(&self, row: RowAt) -> Option<u64> {
         let account = self.open.get(&row.window)?;
         match row.actor {
@@ -28,7 +27,7 @@ impl KeyState {
         }
     }
 
-    /// Returns the first row at this place or after it, in the order of windows and replicas.
+    /// Returns the first row at or after this position, ordered by window and then by replica.
     fn row_from(&self, row: RowAt) -> Option<RowAt> {
         self.open.values().filter(|account| account.window.number() >= row.window).find_map(|account| {
             let window = account.window.number();
@@ -41,7 +40,7 @@ impl KeyState {
 }
 
 impl Ledger {
-    /// Sends one random peer the rows that it may not have heard yet, those of dead replicas among them.
+    /// Sends one random peer the rows that it may have missed, including those of dead replicas.
     pub(in crate::ledger) fn relay(&mut self, now: Timestamp) {
         let reachable: Vec<ReplicaId> =
             self.roster.peers().map(|(id, _)| id).filter(|id| self.is_reachable(*id, now)).collect();
@@ -51,7 +50,7 @@ impl Ledger {
         let to = reachable[self.random.below(reachable.len() as u64) as usize];
         let theirs = self.actors.known(to);
         let since = self.peers.get(to).map_or(0, |peer| peer.relayed);
-        // A row that has changed again later is sent with that later change.
+        // Skip superseded changes. Such a row is sent when its latest change comes up.
         let news = self.sending.changes.after(since).filter(|(change, row)| {
             Some(row.actor) != theirs && self.limits.keys[row.key].changed(*row) == Some(*change)
         });
@@ -61,7 +60,7 @@ impl Ledger {
             peer.relayed = *last;
         }
         let mut chosen: Vec<RowAt> = news.into_iter().map(|(_, row)| row).collect();
-        // As long as there is news, rows are also resent in turn, in case they were lost on the way.
+        // Along with the changes, resend a few rows round-robin in case they were lost.
         for _ in 0..RESENT {
             let Some(next) = self.next_resent() else { break };
             if Some(next.actor) != theirs && !chosen.contains(&next) {
@@ -76,7 +75,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the row whose turn it is to be resent. After the last of all rows comes the first.
+    /// Returns the next row to resend, wrapping around after the last one.
     fn next_resent(&mut self) -> Option<RowAt> {
         let turn = self.sending.next_resent;
         let others = self.limits.active.range(turn.key.next()..).chain(self.limits.active.range(..=turn.key));

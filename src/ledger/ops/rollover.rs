@@ -1,7 +1,7 @@
-//! Windows opening, freezing and closing.
+//! Window lifecycle: opening windows, allocating their shares and closing them.
 //!
-//! A window has an account here from its first touch until settlements can no longer reach it. It is never
-//! forgotten and opened again in between, because this replica would take its share twice.
+//! A window has an account from its first use until it can receive no more settlements. Invariant: the account is never
+//! dropped and reopened in between, because this replica would take its share twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::ledger::windows::account::Account;
 use crate::quota::{KeyNo, Shape, Timestamp, Window, WindowKind};
 use crate::wallet::RING;
 
-/// In how many steps the next windows of all quotas are opened, over the first half of their lead. Each ranks all
-/// replicas, and 1,000 of them at once would take a tick of 20 ms in a fleet of 300.
+/// Number of batches in which the quotas' next windows are opened, spread over the first half of the lead time. Opening
+/// a window ranks all replicas, so opening 1,000 in one tick would take 20 ms in a fleet of 300.
 const STEPS: u32 = 8;
 
 impl Ledger {
-    /// Opens a quota's next window if its turn in the lead has come, takes the shares that are due, and closes old
-    /// windows. Returns how often the whole roster was looked at.
+    /// Opens a quota's next window if its batch is due, allocates the shares that are due, and closes old windows.
+    /// Returns the number of full roster scans.
     pub(in crate::ledger) fn roll(&mut self, key: KeyNo, now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
@@ -37,16 +37,16 @@ impl Ledger {
         self.close_old(key, now);
         let state = &self.limits.keys[key];
         for account in state.open.values().filter(|account| state.is_shut_to_hits(account.window, now)) {
-            // Settlements still reach it. The parked bit keeps hits away if the clock steps back.
+            // The window still accepts settlements. The queued flag blocks the fast path in case the clock steps back.
             state.ring.set_parked(account.window.number(), true);
         }
         usize::from(opens) + dealt
     }
 
-    /// Decides from which window on this replica takes no share, and opens the windows before that.
+    /// Chooses the first window in which this replica takes no share, and opens the windows before it.
     ///
-    /// It first takes the shares that its next tick would take. A peer that ticked earlier has already counted this
-    /// replica in those windows, so nobody else could use that part of them.
+    /// It first allocates the shares that its next tick would. A peer that ticked earlier has already counted this
+    /// replica as a member of those windows, so no other replica could use that part of them.
     pub(in crate::ledger) fn fix_end(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             self.roll(key, now);
@@ -55,8 +55,8 @@ impl Ledger {
         self.open_entitled(now);
     }
 
-    /// Opens every window in which peers may count this replica, whether or not it was used. A replica that
-    /// leaves hands over its share of them, which nobody else could ever take.
+    /// Opens every window in which peers may count this replica as a member, even unused ones. A leaving replica must
+    /// hand off its share of them, because no other replica can allocate it.
     pub(in crate::ledger) fn open_entitled(&mut self, now: Timestamp) {
         let keys: Vec<KeyNo> = self.limits.iter().flat_map(|(_, limit)| limit.keys.iter().copied()).collect();
         for key in keys {
@@ -69,7 +69,7 @@ impl Ledger {
         }
     }
 
-    /// Returns whether a share is still to come before this replica's announced end.
+    /// Returns whether this replica has another share to allocate before its announced departure.
     pub(in crate::ledger) fn awaits_last_share(&self, now: Timestamp) -> bool {
         let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.own);
         states.any(|state| {
@@ -78,24 +78,24 @@ impl Ledger {
         })
     }
 
-    /// Returns the account of a window, and opens it if this is the first touch. `None` if the window has
-    /// closed, or is open in an earlier quota with the same windows.
+    /// Returns the account of a window, opening it on first use. `None` if the window has closed, or is open under an
+    /// earlier quota with the same windows.
     pub(in crate::ledger) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
         let running = self.limits.keys[key].window_at(now);
-        // Only these have a wallet: some windows that have ended, the running one and the next.
+        // Wallets exist only for the last few windows, the current one and the next one.
         let reach = self.limits.keys[key].slices.reach;
         if window.number() + reach < running.number() || window.number() > running.number() + 1 {
             return None;
         }
         if !self.limits.keys[key].open.contains_key(&window.number()) {
             if closes(window, reach) <= now {
-                return None; // It was open and has closed, or was never used here.
+                return None; // It has already closed, or was never used on this replica.
             }
             if self.limits.open_in_another(key, window).is_some() {
                 return None;
             }
             let version = self.limits.keys[key].version_in(window)?;
-            // The window one round before may still have the same place in the ring.
+            // Close the older window that may still occupy this slot of the ring buffer.
             self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
             let state = &mut self.limits.keys[key];
             let mode = state.mode;
@@ -112,9 +112,10 @@ impl Ledger {
         self.limits.keys[key].open.get_mut(&window.number())
     }
 
-    /// Takes this replica's share of every instalment that is due in a quota's open windows. No share is
-    /// taken anywhere else, and none of a time that was dealt before. Returns how often the whole roster was
-    /// looked at.
+    /// Allocates this replica's share of each of a quota's open windows that is due, or of each due step if a window is
+    /// released gradually. Returns the number of full roster scans.
+    ///
+    /// Invariant: shares are allocated only here, and never twice for the same period.
     pub(in crate::ledger) fn freeze_open(&mut self, key: KeyNo, now: Timestamp) -> usize {
         let given_before = self.limits.given_before(key);
         let upstream = self.upstream_of(key);
@@ -124,7 +125,7 @@ impl Ledger {
         let kept = &mut self.kept;
         let mut looks = 0;
         let mut is_lost = false;
-        // `None`: not yet. `Some(None)`: this replica has no share of it and never will.
+        // Returns `None` if the share is not known yet, and `Some(None)` if this replica will never have one.
         let mut share = |account: &mut Account, instalment: Window, amount: u64| {
             let shape = Shape::of(&account.key);
             if !dealt.is_free(shape, *own, instalment) {
@@ -164,8 +165,8 @@ impl Ledger {
                         carry.deal_late(number, share);
                     }
                     if carry.next > account.window.number() || account.window.end() > ring.until() {
-                        // It was dealt before its first touch, or the bucket ends within it, and the quota
-                        // that replaces the bucket deals the rest of that time.
+                        // Either the slice was allocated before its first use, or the bucket ends during it and the
+                        // replacing quota allocates the remaining time.
                         account.deal(0, ring);
                         break;
                     }
@@ -190,7 +191,7 @@ impl Ledger {
         looks
     }
 
-    /// Moves what a bucket's ended slices left into the running one.
+    /// Moves the unused rights of a token bucket's ended slices into the current slice.
     pub(in crate::ledger) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
         let running = state.window_at(now).number();
@@ -203,7 +204,7 @@ impl Ledger {
         }
     }
 
-    /// Closes old windows where no tick does, so that what was uncovered in them is counted.
+    /// Closes old windows in a ledger that gets no ticks, so that their uncovered usage is counted.
     pub fn close_all_old(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         for key in self.limits.active.clone() {
@@ -212,7 +213,7 @@ impl Ledger {
         }
     }
 
-    /// Closes the windows of a quota that settlements can no longer reach.
+    /// Closes the windows of a quota that can receive no more settlements.
     pub(in crate::ledger) fn close_old(&mut self, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         let open = state.open.values().filter(|account| closes(account.window, state.slices.reach) > now);
@@ -220,8 +221,8 @@ impl Ledger {
         self.close_before(key, keep, now);
     }
 
-    /// Closes every window of a quota before the one with this number, and counts what was used in it and
-    /// what nobody could cover.
+    /// Closes the ended windows of a quota whose number is below `keep`, and adds their usage and uncovered excess to
+    /// the counters.
     pub(in crate::ledger) fn close_before(&mut self, key: KeyNo, keep: u64, now: Timestamp) {
         while let Some(account) = self.limits.keys[key].open.first()
             && account.window.number() < keep
@@ -259,7 +260,7 @@ impl Ledger {
         }
     }
 
-    /// Counts an amount that was used beyond all rights left in a window, and tells the operator.
+    /// Counts and logs usage that exceeded all rights left in a window.
     pub(in crate::ledger) fn note_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
         let state = &mut self.limits.keys[key];
         state.closed.uncovered = state.closed.uncovered.saturating_add(amount);
@@ -270,8 +271,8 @@ impl Ledger {
     }
 }
 
-/// Returns until when settlements can reach a window: `reach` windows after its end, but at most ten
-/// minutes.
+/// Returns when a window stops accepting settlements: `reach` window lengths after its end, but at most ten minutes
+/// after it.
 pub(in crate::ledger) fn closes(window: Window, reach: u64) -> Timestamp {
     window.end().plus((window.length() * reach as u32).min(Duration::from_secs(600)))
 }

@@ -1,7 +1,7 @@
-//! What this replica tells its peers: its rows and its roster.
+//! Sending of this replica's rows and roster to its peers.
 //!
-//! A row is sent when it has changed, and a few times more in case it is lost. Peers merge what they are
-//! told by maximum, so sending too much costs bandwidth only.
+//! A row is sent when it changes, and repeated a few times in case it is lost. Peers merge by maximum, so duplicates
+//! cost only bandwidth.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,35 +14,35 @@ use crate::ledger::peers::index::Actor;
 use crate::ledger::windows::account::Account;
 use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
 
-/// How many ticks in a row a changed row is sent. At 20 % loss it then reaches a peer in 99 of 100 cases.
-/// Other peers and chitchat pass on the rest.
+/// Number of consecutive ticks in which a changed row is sent. At 20% packet loss it reaches a peer 99% of the time.
+/// Relaying and chitchat's anti-entropy cover the rest.
 const SENDS: u8 = 3;
 
-/// How many copies of rows a replica sends in a second, over all peers. At 55 bytes each, as in wire
-/// version 1, that is 0.75 MB with what frames add. If there are more, quotas take turns. Peers then have
-/// older hints whom to ask for rights, but a peer that asks is still answered at once.
+/// Maximum number of row copies sent per second, over all peers. At 55 bytes each (wire version 1) that is 0.75 MB
+/// including frame overhead. Beyond it, quotas take turns. Peers' hints about where to request rights are then older,
+/// but a rights request still gets an immediate reply.
 const COPIES_PER_S: u64 = 12_000;
 
-/// How many gifts take the room of a row.
+/// Number of transfer entries that take as many bytes as one row.
 const GIFTS_PER_COPY: usize = 3;
 
-/// How many replicas tell a newcomer of a large roster in the same tick.
+/// Approximate number of replicas that send a large roster to a newcomer in the same tick.
 const TELLERS: u64 = 8;
 
-/// The most members in the roster that chitchat carries.
+/// Maximum number of members in the roster that is gossiped through chitchat.
 #[cfg(feature = "cluster")]
 const MOST_FOR_ALL: usize = 200;
 
-/// After how many unanswered roster messages a peer is sent one at every tenth tick only.
+/// After this many unacknowledged roster messages, a peer is sent one only every tenth tick.
 const EAGER_TRIES: u32 = 20;
 
 impl Ledger {
-    /// Sends every row that changed, now and at the next ticks, as far as this tick has room. The next tick
-    /// begins with the quota for which there was none.
+    /// Broadcasts every changed row, in this tick and the next few, within the tick's send budget. The next tick
+    /// resumes at the quota where the budget ran out.
     pub(in crate::ledger) fn publish_rows(&mut self) {
         let peers = self.roster.peers().count().max(1) as u64;
         let copies = COPIES_PER_S * self.time.interval.as_millis() as u64 / 1_000;
-        // A replica that leaves sends all of them, because it has no later ticks.
+        // A leaving replica ignores the budget, because it may get no more ticks.
         let mut room = if self.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
         let turn = std::mem::replace(&mut self.sending.next_published, KeyNo::FIRST);
         let keys: Vec<KeyNo> =
@@ -81,7 +81,7 @@ impl Ledger {
         }
     }
 
-    /// Sends this replica's row to one peer at once. Of the rights it gave away it names those of that peer.
+    /// Sends this replica's row to one peer immediately. The row lists only the transfers to that peer.
     pub(in crate::ledger) fn answer(&mut self, key: KeyNo, window: Window, actor: Actor, id: ReplicaId) {
         let me = self.roster.me();
         let gives = self.limits.may_give(key, window, self.time.now);
@@ -94,16 +94,16 @@ impl Ledger {
         let total = account.given_to(actor);
         let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
         let row = own_row(me, state, &state.open[&window.number()], given);
-        // The peer must know which rights are guaranteed before its waiting requests can spend them.
+        // The peer must know which rights are guaranteed before its queued requests can spend them.
         if state.has_guarantees(window.number()) {
             self.tell_shares(key, window, Some((actor, id)));
         }
         self.sending.send(Target::Replica(id), Message::Row(row));
-        // Also after the row, which may be what opens the window there.
+        // Send the class report after the row as well, because the row may be what opens the window at the peer.
         self.tell_shares(key, window, Some((actor, id)));
     }
 
-    /// Sends the roster to peers that have not read or not answered it.
+    /// Sends the roster to peers that have not read or acknowledged it.
     pub(in crate::ledger) fn announce(&mut self, now: Timestamp) {
         if !self.attached {
             return;
@@ -132,7 +132,7 @@ impl Ledger {
         }
     }
 
-    /// Sends the roster to a replica that is gone here but writes as if it were not, because it may go on
+    /// Sends the roster to a replica that is marked as gone but does not seem to know it, because it may still be
     /// spending.
     pub(in crate::ledger) fn tell_unaware(&mut self, to: ReplicaId, now: Timestamp) {
         let is_due = self.peers.get(to).is_none_or(|peer| now >= peer.roster_sent.plus(self.time.interval));
@@ -154,22 +154,22 @@ impl Ledger {
         }
     }
 
-    /// Says whether a roster message would tell a peer anything now. Without this, two replicas that both
-    /// wait for room or for their turn would answer one another without end.
+    /// Returns whether a roster message sent now would contain anything new for a peer. Without this check, two
+    /// replicas that are both waiting for send budget or for their turn would reply to each other forever.
     pub(in crate::ledger) fn has_news_for(&self, to: ReplicaId, now: Timestamp) -> bool {
         self.roster.has_news_for(to, self.is_turn_of(to, now), self.sending.roster_room)
     }
 
-    /// Says whether this replica tells a peer much of a large roster in this tick. About [`TELLERS`] replicas
-    /// do so at a time.
+    /// Returns whether it is this replica's turn to send the bulk of a large roster to a peer. About [`ROSTER_SENDERS`]
+    /// replicas do so in each tick.
     fn is_turn_of(&self, to: ReplicaId, now: Timestamp) -> bool {
         let turns = self.peers.len() as u64 / TELLERS + 1;
         let tick = now.unix_ms() / self.time.interval.as_millis().max(1) as u64;
         ((to.bits() ^ self.roster.me().bits()) as u64).wrapping_add(tick).is_multiple_of(turns)
     }
 
-    /// Returns this replica's rows of open windows, the latest change first. Chitchat carries them to peers
-    /// that our own datagrams do not reach.
+    /// Returns this replica's rows for open windows, most recently changed first. Chitchat gossips them to peers that
+    /// direct datagrams do not reach.
     pub fn own_rows(&self) -> Vec<Row> {
         let mut rows: Vec<(u64, Row)> = Vec::new();
         for key in self.limits.active.iter().copied() {
@@ -182,24 +182,23 @@ impl Ledger {
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
-    /// Returns a number that rises whenever a row of [`Ledger::own_rows`] changes.
+    /// Returns a counter that increases whenever a row of [`Ledger::own_rows`] changes.
     pub const fn changes(&self) -> u64 {
         self.sending.changes.latest()
     }
 
-    /// Returns the roster message as it stands.
+    /// Returns the current roster message.
     pub fn roster_message(&mut self) -> Arc<RosterMessage> {
         self.roster.message()
     }
 
-    /// Returns what chitchat carries of the roster for peers that our own datagrams do not reach.
+    /// Returns the roster message that chitchat gossips to peers that direct datagrams do not reach.
     #[cfg(feature = "cluster")]
     pub(crate) fn roster_for_all(&mut self) -> Arc<RosterMessage> {
         self.roster.message_for_all(MOST_FOR_ALL)
     }
 
-    /// Returns one replica's account as rows: one, or more if it has given to more replicas than a row can
-    /// name.
+    /// Returns one replica's account as a row, or as several rows if its transfers do not fit in one.
     pub(in crate::ledger) fn rows_of(&self, key: KeyNo, window: Window, actor: Actor) -> Vec<Row> {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
@@ -209,7 +208,7 @@ impl Ledger {
         } else {
             let Some(peer) = account.peers.get(&actor) else { return Vec::new() };
             let replica = self.actors.id_of(actor);
-            // The peer may enforce another amount, and its row must say so.
+            // The peer may enforce a different amount, and the relayed row must show the peer's amount.
             let other = self.limits[state.limit].mismatches.get(&(replica, account.key.quota.unit()));
             let other = other.and_then(|other| Some(Key { quota: other.quota?, ..account.key }));
             Row {

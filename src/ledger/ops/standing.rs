@@ -1,4 +1,4 @@
-//! Where a quota stands, and what a refused caller is told.
+//! Quota status, and the reason and retry time of a rejection.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, Obstacle, Standing, Timestam
 use crate::wallet::Edge;
 
 impl Ledger {
-    /// Returns where a quota stands in the window of `now`, or in its first window if it is not in force
+    /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
     /// yet.
     pub(in crate::ledger) fn standing_of(&self, key: KeyNo, now: Timestamp) -> Standing {
         let state = &self.limits.keys[key];
@@ -24,13 +24,14 @@ impl Ledger {
                 account.owned(&state.ring),
                 self.reachable_rights(key, window, None, &self.reachable(now)),
             ),
-            // Nobody has touched this window here, so it is described as its first touch would open it.
+            // This window is not open on this replica yet, so report the state that it would open with.
             None if !state.mode.has_rights() => (0, self.ceiling(key, window, now).unwrap_or(0) as i64, 0, 0),
             None => {
                 let (share, carried) = self.rights_untouched(key, window, now);
                 let owned = share as i64 + carried;
                 let rest = if self.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
-                // Nothing is known of what the others did. Those that do not answer keep their part.
+                // Peers' usage is unknown. Assume that the rest is split evenly, and leave out unreachable peers'
+                // parts.
                 let others = self.replicas_in(None, window) - 1;
                 let reachable = self.roster.peers().filter(|(id, _)| self.is_reachable(*id, now)).count();
                 let reachable = u128::from(rest) * reachable as u128 / u128::from(others.max(1));
@@ -38,7 +39,7 @@ impl Ledger {
             }
         };
         let spendable = balance.max(0) as u64;
-        // The part of it that is backed by rights. With the allowance, peers' rights would look smaller.
+        // Count only rights, not the `elastic` allowance, which would make peers' rights look smaller.
         let rights = if state.mode_in(window).has_rights() { owned.max(0) as u64 } else { spendable };
         let margin = limit.saturating_sub(used).saturating_sub(rights);
         let margin_reachable = reachable.min(margin);
@@ -57,7 +58,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the same with what callers of a class can spend, here and with what peers can give them.
+    /// Returns a quota's status for one class: local and reachable rights are limited to those that the class may use.
     fn standing_for(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
         let standing = self.standing_of(key, now);
         let state = &self.limits.keys[key];
@@ -70,10 +71,11 @@ impl Ledger {
         Standing { spendable, margin_reachable: standing.margin_reachable.min(reachable), ..standing }
     }
 
-    /// Returns what the first touch of a window would bring: this replica's share and, in a bucket, what is
-    /// carried from earlier slices, of which some may not have been dealt yet.
+    /// Returns the rights that opening a window would provide: this replica's share and, in a token bucket, the amount
+    /// carried over from earlier slices, including slices that are not allocated yet.
     ///
-    /// Of a window that vests it is the first instalment only, because a look at all of them takes too long.
+    /// For a window that is released gradually, only the first step is included, because computing all of them is too
+    /// slow.
     fn rights_untouched(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
         let state = &self.limits.keys[key];
         let version = state.version_at(window.start());
@@ -96,8 +98,8 @@ impl Ledger {
         (first, carry.left_for(number, late, &state.open, &state.ring))
     }
 
-    /// Says whether a request is not worth a wait: it asks for more than twice what this replica and its
-    /// reachable peers can spend (docs/algorithm.md section 8, the measured form).
+    /// Returns whether a request is not worth queuing because it needs more than twice what this replica and its
+    /// reachable peers can spend (docs/algorithm.md section 8).
     pub(in crate::ledger) fn is_hopeless(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> bool {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
@@ -107,8 +109,8 @@ impl Ledger {
         own.saturating_add(reachable) < amount.div_ceil(2)
     }
 
-    /// Returns the refusal of a claim. `short`: what does not cover it, if there is something; otherwise the first quota in
-    /// force is named.
+    /// Builds the rejection for a request. It names the quota in `shortfall`, or the first active quota if that is
+    /// `None`.
     pub(in crate::ledger) fn refusal(
         &mut self,
         limit: LimitNo,
@@ -134,8 +136,8 @@ impl Ledger {
         }
     }
 
-    /// Returns what keeps this replica from an amount that the fleet has, or `None` if the fleet does not
-    /// have it.
+    /// Returns why this replica cannot obtain `amount` although the fleet has it, or `None` if the quota is simply
+    /// exhausted.
     fn obstacle(&self, key: KeyNo, standing: &Standing, amount: u64, now: Timestamp) -> Option<Obstacle> {
         let state = &self.limits.keys[key];
         let in_time = standing.spendable + standing.margin_reachable;
@@ -160,24 +162,23 @@ impl Ledger {
         }
     }
 
-    /// Returns how long it is until the request can be expected to fit, with a random spread
-    /// (docs/algorithm.md section 6).
+    /// Returns the time until the request is expected to fit, plus random jitter (docs/algorithm.md section 6).
     fn retry_after(&mut self, key: KeyNo, standing: &Standing, amount: u64, edge: Edge, now: Timestamp) -> Duration {
         let state = &self.limits.keys[key];
         let slices = standing.quota.slices();
         let window = slices.length();
         let earliest = if standing.spendable + standing.margin_reachable >= amount {
-            // What peers hold can be fetched within a few round trips.
+            // Peers' rights can be fetched within a few round trips.
             Duration::from_millis(100).min(window)
         } else {
             let running = state.window_at(now);
             let covered = slices.covered_at(running, standing.used, amount, now);
-            // At first it must fit into this window as well, which it does not.
+            // Just after the boundary, the boundary guard also charges this window, where the request does not fit.
             let guarded_ms = if slices.guarded && covered >= running.end() { edge.early_ms } else { 0 };
             covered.plus(Duration::from_millis(guarded_ms)).since(now)
         };
-        // All refused callers come back for the same window. They are spread over the time that their backlog
-        // needs at the limit's rate, but over at most a tenth of the window.
+        // All rejected callers would retry at the same moment. Spread them over the time that their backlog needs at
+        // the limit's rate, but over at most 10% of the window.
         let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
         let backlog_ms = backlog * window.as_millis() / u128::from(slices.amount);
         let spread_ms = (window.as_millis() / 10).min(backlog_ms) as u64;

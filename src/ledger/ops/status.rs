@@ -1,6 +1,6 @@
-//! The ledger as an operator sees it.
+//! Status reports for operators.
 //!
-//! All of it is read at one instant, under the ledger's lock, and nothing is changed.
+//! Each report is a read-only snapshot, taken under the ledger's lock.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,130 +14,129 @@ use crate::ledger::note::Ignored;
 use crate::ledger::roster::{Blocked, Directory};
 use crate::quota::{EPSILON, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Standing, Timestamp, Unit};
 
-/// The cluster as one replica sees it.
+/// One replica's view of the cluster.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// This replica.
+    /// This replica's id.
     pub replica: ReplicaId,
     /// Its node name.
     pub node: String,
-    /// Its advertised address; `None` if it is alone.
+    /// Its advertised address, or `None` if it is standalone.
     pub addr: Option<SocketAddr>,
-    /// Whether it may take traffic.
+    /// Whether it is ready for traffic.
     pub ready: bool,
-    /// From which window start on it takes shares; `None` until it has joined.
+    /// The first window start for which it takes a share, or `None` until it has joined.
     pub joined: Option<Timestamp>,
-    /// Whether it owns a share of every window that runs now.
+    /// Whether it owns a share of every current window.
     pub has_share: bool,
     /// Whether it is leaving.
     pub leaving: bool,
-    /// Who keeps it from its share, or costs it a part, and what resolves it.
+    /// Problems that block or reduce its share, each with a fix.
     pub blocked: Vec<Blocked>,
-    /// Peers that do not answer and that nothing proves gone: what that costs, and what resolves
-    /// it.
+    /// Peers that are unreachable but not confirmed dead, each with the impact and a fix.
     pub silent: Vec<Blocked>,
-    /// Whether the fleet was told that this replica is dead: it takes no further share.
+    /// Whether this replica has been declared dead. If so, it takes no more shares.
     pub declared_gone: bool,
-    /// How far its clock is behind the latest instant that it ever showed: for so long this
-    /// replica stays in the windows of that instant.
+    /// How far its clock has stepped back from the latest time that it showed. The replica stays in the windows of that
+    /// latest time until the clock catches up.
     pub clock_behind: Duration,
-    /// Every other replica it remembers.
+    /// All other replicas on its roster.
     pub peers: Vec<PeerStatus>,
-    /// Every limit it holds.
+    /// All limits that it enforces.
     pub limits: Vec<LimitStatus>,
-    /// How many quotas this replica's configuration does not know and holds for its peers.
+    /// The number of quotas that it tracks although only peers have configured them.
     pub held: usize,
-    /// Messages that changed nothing, by reason.
+    /// Counts of ignored messages, by reason.
     pub ignored: Ignored,
 }
 
 impl Status {
-    /// Says why a restart is better than to wait, if it is: the fleet takes this process for
-    /// dead, or its clock once showed an instant more than a minute from now. A new process has
-    /// its share of the next window but one.
+    /// Returns the reason if this process should be restarted: it has been declared dead, or its clock has stepped back
+    /// by more than a minute. A restarted process has a share again by the window after next.
     pub fn stuck(&self) -> Option<String> {
         if self.declared_gone {
-            return Some("the fleet was told that this process is dead, and it takes no further share".into());
+            return Some("this process has been declared dead and gets no more quota. Restart it".into());
         }
         let behind = self.clock_behind;
         (behind > STUCK).then(|| {
             format!(
-                "the clock once showed an instant that is {} s from now, and this process cannot go back behind it",
+                "the clock stepped back, and this process cannot start new windows until it catches up in {} s. \
+                 Restart the process",
                 behind.as_secs()
             )
         })
     }
 }
 
-/// What is further away than this is not waited for. To stop and start again takes a pod some
-/// ten seconds, and a share after that at most the rest of a window.
+/// If the clock is further behind than this, restarting beats waiting. A pod restarts in about ten seconds, and then
+/// waits at most the rest of a window for its share.
 const STUCK: Duration = Duration::from_secs(60);
 
-/// A peer as one replica sees it.
+/// One replica's view of a peer.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    /// Which.
+    /// The peer's id.
     pub id: ReplicaId,
     /// Its node name.
     pub node: String,
-    /// Where it listens.
+    /// Its gossip address.
     pub addr: SocketAddr,
-    /// Whether both hear one another.
+    /// Whether messages get through in both directions.
     pub reachable: bool,
-    /// How long ago it was last heard directly; `None` if never.
+    /// The time since its last direct message, or `None` if there has been none.
     pub staleness: Option<Duration>,
     /// Its clock minus ours, in milliseconds.
     pub skew_ms: Option<i64>,
-    /// From which window start on it takes no share.
+    /// If it is gone, the first window start for which it takes no share.
     pub gone: Option<Timestamp>,
 }
 
-/// A limit as one replica sees it.
+/// One replica's view of a limit.
 #[derive(Clone, Debug)]
 pub struct LimitStatus {
     /// The deployment's id or the `limit_id`.
     pub name: String,
-    /// What it promises.
+    /// The enforcement mode.
     pub mode: Mode,
-    /// Each quota's standing in the running window, its counters, and how much of a window
-    /// can be over; `None` in [`Mode::Observe`], which promises nothing.
+    /// For each quota: its status in the current window, its counters, and the possible overshoot. The overshoot is
+    /// `None` in [`Mode::Observe`], which guarantees nothing.
     pub quotas: Vec<(Standing, Counters, Option<Overshoot>)>,
-    /// What changes at a later window start.
+    /// Changes that take effect at the start of a later window.
     pub switches: Vec<Switch>,
-    /// Requests parked now.
+    /// The number of queued requests.
     pub parked: usize,
-    /// Refused requests by reason.
+    /// Counts of rejected requests, by reason.
     pub refused: BTreeMap<&'static str, u64>,
-    /// Requests that `observe` let through.
+    /// The number of requests that `observe` mode admitted instead of rejecting.
     pub observed: u64,
     /// Peers that enforce another quota for this limit.
     pub mismatches: Vec<Mismatch>,
 }
 
-/// How much of the running window can be over its limit, over all replicas, in units.
+/// The amount by which the whole fleet may exceed the limit in the current window, in units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Overshoot {
-    /// What it cannot exceed (docs/guarantees.md has the formula of each mode).
+    /// The guaranteed upper bound. docs/guarantees.md has the formula for each mode.
     pub bound: u64,
-    /// What is to be expected, as far as this replica knows; no promise.
+    /// This replica's estimate, which is not a guarantee.
     pub expected: u64,
 }
 
-/// A peer's other idea of a limit.
+/// A peer that enforces a different quota for a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mismatch {
-    /// Who.
+    /// The peer's id.
     pub peer: ReplicaId,
-    /// What it enforces.
+    /// The peer's quota.
     pub theirs: Quota,
 }
 
-/// How long a peer that is not proven gone is silent before it is shown as that: a restart, a
-/// pause for garbage or a lost burst is over by then.
+/// How long a peer must be unreachable before the status reports it. This is long enough to hide a restart, a garbage
+/// collection pause or a burst of packet loss.
 pub(in crate::ledger) const SILENT: Duration = Duration::from_secs(5);
 
 impl Ledger {
-    /// Returns everything there is to see.
+    /// Returns the full status.
     pub fn status(&self, now: Timestamp) -> Status {
         let at = self.time.now.max(now);
         let mut mismatches = self.mismatches(at);
@@ -145,8 +144,8 @@ impl Ledger {
         Status { limits, ..self.status_without_limits(now) }
     }
 
-    /// Returns what is used now of each quota that has an open window here: its limit's name, the quota, what is used and
-    /// what may be. What is idle costs nothing.
+    /// Returns the limit name, quota, current usage and capacity of each quota that has an open window on this replica.
+    /// Idle quotas are not visited.
     pub fn in_use(&self, now: Timestamp) -> Vec<(Arc<str>, Quota, u64, u64)> {
         let now = self.time.now.max(now);
         let configured = self.limits.active.iter().filter(|key| self.limits[self.limits.keys[**key].limit].configured);
@@ -159,7 +158,7 @@ impl Ledger {
         usage.collect()
     }
 
-    /// Returns the same but for the limits, of which there may be thousands: what probes ask for.
+    /// Returns the status without the limits, of which there may be thousands. Health probes use this.
     pub fn status_without_limits(&self, now: Timestamp) -> Status {
         let clock = now;
         let now = self.time.now.max(now);
@@ -208,10 +207,11 @@ impl Ledger {
         self.roster.me()
     }
 
-    /// Returns the replicas that count as alive, and where to send to them, by id. One that
-    /// has said goodbye is among them as long as it is heard: it hands over what its last
-    /// requests give back, and only to those it hears. One that does not know that it is gone is
-    /// not: it is told that, and nothing else.
+    /// Returns the ids and addresses of the live peers, sorted by id.
+    ///
+    /// A peer that has announced its departure is included while its messages still arrive. It hands off the refunds of
+    /// its last requests, but only to replicas that it receives messages from. A peer that does not know it was
+    /// declared dead is excluded, and is sent only that fact.
     pub fn peers(&self) -> Vec<(ReplicaId, SocketAddr)> {
         let counted = self.roster.everybody().filter(|(id, _, gone)| {
             gone.is_none() || (!self.roster.is_unaware(*id) && self.peers.was_heard_lately(*id, self.time))
@@ -219,27 +219,28 @@ impl Ledger {
         counted.map(|(id, slot, _)| (id, slot.addr)).collect()
     }
 
-    /// Returns a number that grows when a replica is learnt, describes itself or is proven gone.
+    /// Returns a counter that increases when a replica is added to the roster, describes itself or is confirmed dead.
     pub const fn roster_revision(&self) -> u64 {
         self.roster.revision()
     }
 
-    /// Returns where a replica of the roster listens, gone or not.
+    /// Returns the address of a replica on the roster, even if it is gone.
     pub fn address_of(&self, id: ReplicaId) -> Option<SocketAddr> {
         self.roster.address_of(id)
     }
 
-    /// Returns listed addresses at which nobody has answered yet.
+    /// Returns the discovered addresses that have not replied yet.
     pub fn unresolved(&self) -> Vec<SocketAddr> {
         self.roster.unresolved().collect()
     }
 
-    /// Returns who keeps this replica from its share, or costs it a part, as of what the
-    /// ledger was told last. `clock` is what the clock shows, be it earlier than before.
+    /// Returns the problems that block or reduce this replica's share, as of the ledger's latest input. `clock` is the
+    /// current clock reading, even if it has stepped back.
     pub fn blocked(&self, clock: Timestamp) -> Vec<Blocked> {
         let mut blocked = self.roster.blocked();
         if let Some(trouble) = &self.trouble {
-            // It says more than that nothing that counts has been read.
+            // The lookup error is more specific than the roster's entry for a missing discovery result, so it replaces
+            // that entry.
             blocked.retain(|other| other.who != trouble.who);
             blocked.insert(0, trouble.clone());
         }
@@ -257,26 +258,26 @@ impl Ledger {
         blocked
     }
 
-    /// Says that nobody hears this replica, if it hears others and none of them does.
+    /// Reports a one-way network failure: this replica receives peers' messages, but none of them receives its own.
     fn heard_by_nobody(&self, clock: Timestamp) -> Option<Blocked> {
         let now = self.time.now.max(clock);
         let peers = self.roster.peers().filter_map(|(id, _)| self.peers.get(id));
         let heard: Vec<_> = peers.filter(|peer| now.since(peer.heard) < SILENT).collect();
-        // By the clock: that is what the echoes are of.
+        // Echoes are readings of the raw clock, so compare them with `clock`.
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
         let ever = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
         (ever && unheard_for >= SILENT)
             .then(|| Blocked::unheard(self.roster.me(), self.roster.slot(), heard.len(), unheard_for))
     }
 
-    /// Returns the peers that this replica and they have not heard one another of for long,
-    /// and that nothing proves gone: what they hold of any window is out of reach.
+    /// Returns the peers that have been unreachable for a while but are not confirmed dead. Their rights are
+    /// unavailable.
     pub fn silent(&self, clock: Timestamp) -> Vec<Blocked> {
         let now = self.time.now.max(clock);
         let peers = self.roster.peers().filter(|(id, _)| !self.is_reachable(*id, now));
         let silent = peers.filter_map(|(id, slot)| {
             let peer = self.peers.get(id).copied().unwrap_or_default();
-            // A peer that was never heard is shown among those that are waited for.
+            // A peer that has never sent anything is reported by `blocked` instead.
             let unheard = now.since(peer.heard);
             let unechoed = clock.min(now).since(peer.echo);
             let heard = peer.contact.is_some();
@@ -292,8 +293,8 @@ impl Ledger {
         silent.collect()
     }
 
-    /// Says whether this replica has looked at its directory and heard a peer, or is
-    /// alone: whether it may take traffic.
+    /// Returns whether this replica is ready for traffic: it has joined or is standalone, or it has completed a
+    /// discovery lookup and reached a peer.
     pub fn is_ready(&self, now: Timestamp) -> bool {
         !self.roster.is_leaving()
             && !self.roster.is_declared_gone()
@@ -303,8 +304,7 @@ impl Ledger {
                 || (self.roster.has_looked() && self.roster.peers().any(|(id, _)| self.is_reachable(id, now))))
     }
 
-    /// Says whether this replica has its share of the windows that run now, in every
-    /// limit that is in use.
+    /// Returns whether this replica has its share of the current window of every configured limit.
     pub fn has_share(&self, now: Timestamp) -> bool {
         let own = self.limits.iter().filter(|(_, limit)| limit.configured).flat_map(|(_, limit)| &limit.keys);
         let mut states = own.map(|key| &self.limits.keys[*key]).filter(|state| state.ring.is_in_force(now));
@@ -316,20 +316,20 @@ impl Ledger {
         })
     }
 
-    /// Returns where each quota of a limit stands in the window of `now`, in key order.
+    /// Returns the status of each quota of a limit in the window that contains `now`, in key order.
     pub fn standings(&self, limit: &str, now: Timestamp) -> Vec<Standing> {
         let now = self.time.now.max(now);
         let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
         self.limits.in_force(limit, now).map(|key| self.standing_of(key, now)).collect()
     }
 
-    /// Returns the counters of this replica for all quotas of one unit in the open windows:
-    /// window start, reserved, refunded, rights. For an oracle outside.
+    /// Returns this replica's counters for each open window of a limit's quotas in `unit`: window start, reserved,
+    /// refunded and rights. Intended for external test oracles.
     pub fn open_windows(&self, limit: &str, unit: Unit) -> Vec<(Timestamp, u64, u64, u64)> {
         self.open_windows_if(limit, |key| key.quota.unit() == unit)
     }
 
-    /// As [`Ledger::open_windows`], for the windows of one quota, whatever its amount.
+    /// Like [`Ledger::open_windows`], for the windows of one quota, ignoring its amount.
     pub fn open_windows_of(&self, limit: &str, quota: Quota) -> Vec<(Timestamp, u64, u64, u64)> {
         self.open_windows_if(limit, |key| Shape::of(key) == Shape::of(&Key { quota, ..*key }))
     }
@@ -347,7 +347,7 @@ impl Ledger {
             .collect()
     }
 
-    /// Returns how much of the window of `now` can be over, unless nothing is promised.
+    /// Returns the possible overshoot in the window that contains `now`, or `None` if the mode has no bound.
     fn overshoot_of(&self, key: KeyNo, now: Timestamp) -> Option<Overshoot> {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
@@ -357,13 +357,13 @@ impl Ledger {
         let bound = mode.overshoot_bound(quota, self.replicas_in(account, window))?;
         let expected = match mode {
             Mode::Sum { .. } => self.unheard_over_margin(key, window, now),
-            // Debts that nobody has covered yet.
+            // In the other modes, the expected overshoot is the debt that is still uncovered.
             _ => account.map_or(0, |account| account.debts(&state.ring)),
         };
         Some(Overshoot { bound, expected: expected.min(bound) })
     }
 
-    /// Returns how many quotas have a place here: configured, running out, or held for peers.
+    /// Returns the number of tracked quotas: those that are configured, being phased out, or configured only on peers.
     pub fn keys_held(&self) -> usize {
         self.limits.keys_held()
     }

@@ -1,7 +1,7 @@
-//! The mode `sum`: what is held back for use that has not been heard of yet.
+//! The `sum` mode, and its margin for usage that peers have not reported yet.
 //!
-//! At every admission, what a replica has admitted and not given back is at most the limit less the margin
-//! less what it knows of its peers' use (docs/algorithm.md section 11). The wallet decides, as in every mode.
+//! Invariant: at every admission, a replica's net usage is at most the limit minus the margin minus its peers' known
+//! usage (docs/algorithm.md section 11). As in every mode, the wallet enforces this.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,13 +11,12 @@ use crate::ledger::message::ReplicaId;
 use crate::ledger::windows::account::Account;
 use crate::quota::{KeyNo, Margin, Mode, Timestamp, Window};
 
-/// How many times the measured use is held back, because the rate of the last second says little of bursts.
-/// The first simulations of this rule used this factor. It is no promise.
+/// Safety factor on the estimate of unreported usage, because the last second's rate does not predict bursts. The value
+/// comes from simulations and is not a guarantee.
 const SAFETY: u64 = 2;
 
 impl Ledger {
-    /// Measures the margins of a quota's windows again, because peers were heard or have been silent for
-    /// longer.
+    /// Recomputes the margins of a quota's windows, which depend on how recently each peer has reported.
     pub(in crate::ledger) fn follow_sums(&mut self, key: KeyNo, now: Timestamp) {
         let accounts = self.limits.keys[key].open.values().filter(|account| !account.mode.has_rights());
         let windows: Vec<Window> = accounts.map(|account| account.window).collect();
@@ -26,7 +25,7 @@ impl Ledger {
         }
     }
 
-    /// Brings a window's wallet in line with its margin, if the mode is `sum`.
+    /// Adjusts a window's wallet to its current margin. Does nothing outside `sum` mode.
     pub(in crate::ledger) fn follow_sum(&mut self, key: KeyNo, window: Window, now: Timestamp) {
         let Some(ceiling) = self.ceiling(key, window, now) else { return };
         let state = &mut self.limits.keys[key];
@@ -35,7 +34,7 @@ impl Ledger {
         }
     }
 
-    /// Returns what all replicas together may use of a window; `None` but in `sum`.
+    /// Returns how much of a window the whole fleet may use: the limit minus the margin. `None` outside `sum` mode.
     pub(in crate::ledger) fn ceiling(&self, key: KeyNo, window: Window, now: Timestamp) -> Option<u64> {
         let quota = self.limits.keys[key].version_at(window.start()).quota;
         let limit = quota.largest_claim();
@@ -43,16 +42,14 @@ impl Ledger {
         self.margin(key, window, now).map(|margin| left.saturating_sub(margin))
     }
 
-    /// Returns by how much a window is expected to be over its limit: by the use that has not been heard of,
-    /// as measured, less the margin.
+    /// Returns the expected overshoot of a window: the estimated unreported usage minus the margin.
     pub(in crate::ledger) fn unheard_over_margin(&self, key: KeyNo, window: Window, now: Timestamp) -> u64 {
         let unheard = self.unheard(key, window, now).fold(0, u64::saturating_add);
         unheard.saturating_sub(self.margin(key, window, now).unwrap_or(0))
     }
 
-    /// Returns how many replicas may have admitted something in a window: all that are not known to have ended
-    /// before it, all that are known to have used some of it, and one for each listed address at which nobody
-    /// has answered.
+    /// Returns how many replicas may have admitted requests in a window. It counts those not known to have ended before
+    /// the window, those known to have used it, and one for each discovered address that has not replied.
     pub(in crate::ledger) fn replicas_in(&self, account: Option<&Account>, window: Window) -> u64 {
         let alive = self.roster.everybody().filter(|(.., gone)| gone.is_none_or(|gone| gone > window.start()));
         let mut replicas: BTreeSet<ReplicaId> = alive.map(|(id, ..)| id).chain([self.roster.me()]).collect();
@@ -63,8 +60,7 @@ impl Ledger {
         replicas.len() as u64 + self.roster.silent_in(window.start())
     }
 
-    /// Returns the limit and the bound that a closing slice is held to; `None` but in
-    /// `sum`.
+    /// Returns the limit and the overshoot bound of a slice that is closing. `None` outside `sum` mode.
     pub(in crate::ledger) fn sum_bound(&self, account: &Account) -> Option<(u64, u64)> {
         if account.mode.has_rights() {
             return None;
@@ -74,14 +70,14 @@ impl Ledger {
         Some((limit, replicas.saturating_mul(account.mode.largest(limit)).saturating_sub(limit)))
     }
 
-    /// Returns what is held back of a window; `None` but in `sum`.
+    /// Returns the amount of a window that is held back for unreported usage. `None` outside `sum` mode.
     fn margin(&self, key: KeyNo, window: Window, now: Timestamp) -> Option<u64> {
         let limit = self.limits.keys[key].version_at(window.start()).quota.largest_claim();
         match self.limits.keys[key].mode_in(window) {
             Mode::Sum { margin: margin @ Margin::Fixed(_) } => Some(margin.fixed(limit)),
             Mode::Sum { margin: Margin::Auto } => {
-                // A silent peer costs at most its even part, as its share would in `strict`. So one crash does
-                // not close a fleet, and the parts of a fleet that has come apart add up to the limit.
+                // An unreachable peer costs at most an even split of the limit, like its share in `strict` mode. So one
+                // crash does not block the fleet, and the sides of a partition add up to the limit.
                 let replicas = self.roster.peers().count() as u64 + 1;
                 let parts = self.unheard(key, window, now).map(|unheard| unheard.saturating_mul(SAFETY));
                 Some(parts.map(|part| part.min(limit / replicas)).sum::<u64>().min(limit))
@@ -90,12 +86,12 @@ impl Ledger {
         }
     }
 
-    /// Returns what each peer may have used that has not been heard of: its rate times the time since it was
-    /// heard, half a round trip and the time that a row waits for its turn. A peer that has said nothing of any
-    /// open window is taken to be as busy as this replica.
+    /// Estimates each peer's unreported usage as its request rate times the age of its last report. The age includes
+    /// half a round trip and the time that a row waits to be sent. A peer with no row in any open window is assumed to
+    /// be as busy as this replica.
     fn unheard(&self, key: KeyNo, window: Window, now: Timestamp) -> impl Iterator<Item = u64> + '_ {
         let state = &self.limits.keys[key];
-        // Nothing was used before the window began.
+        // Usage cannot predate the window, so cap the age of a report at the window's age.
         let age = now.since(window.start());
         self.roster.peers().map(move |(id, _)| {
             let actor = self.actors.known(id);

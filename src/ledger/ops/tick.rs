@@ -1,43 +1,43 @@
-//! What is due at every gossip interval, a part at a time.
+//! Periodic work of each gossip interval, done in bounded steps.
 //!
-//! A tick holds the limiter's lock, and requests wait for it. So a large one comes in parts, and between two
-//! of them anything may happen that may happen between two ticks.
+//! A tick holds the limiter's lock, which blocks requests, so a large tick is split into steps. Anything that can
+//! happen between two ticks can also happen between two steps.
 
 use crate::ledger::Ledger;
 use crate::quota::{KeyNo, Timestamp};
 
-/// How many rows of peers a part of a tick may look at, in about half a millisecond. A pod with fewer than
-/// 500 limits in use, or ten peers, does a whole tick in one part.
+/// Work budget of one step, in peer rows visited: about half a millisecond. A pod with fewer than 500 limits in use, or
+/// ten peers, finishes a tick in one step.
 const LOOKS: usize = 16_384;
 
-/// As how many rows the work for one quota counts, besides the rows that are looked at.
+/// Fixed cost of processing one quota, in the unit of [`STEP_BUDGET`].
 const KEY: usize = 32;
 
-/// What is left of a tick that has begun.
+/// The remaining work of a tick in progress.
 #[derive(Debug)]
-#[must_use = "a tick is over when `Ledger::go_on` returns nothing"]
+#[must_use = "the tick is not finished until `Ledger::go_on` returns `None`"]
 pub struct Tick {
     elapsed_ms: u64,
     left: Left,
 }
 
-/// What is done next, for the quotas from this number on.
+/// The next phase of a tick, with the quota at which it resumes.
 #[derive(Clone, Copy, Debug)]
 enum Left {
-    /// Windows open and close, and demand is measured.
+    /// Open and close windows, and measure demand.
     Windows(KeyNo),
-    /// Own rows are published.
+    /// Publish this replica's rows.
     Rows,
-    /// What was charged beyond this replica's rights is asked for.
+    /// Request rights to cover debts.
     Debts(KeyNo),
-    /// Rights are fetched before they are missed.
+    /// Prefetch rights for wallets that are running low.
     Rights(KeyNo),
-    /// What concerns no single quota.
+    /// Do the work that is not specific to a quota.
     Others,
 }
 
 impl Ledger {
-    /// Does what is due every gossip interval.
+    /// Runs a whole tick. Call it at every gossip interval.
     pub fn handle_tick(&mut self, now: Timestamp) {
         let mut tick = Some(self.begin_tick(now));
         while let Some(left) = tick {
@@ -45,7 +45,7 @@ impl Ledger {
         }
     }
 
-    /// Begins what is due every gossip interval; [`Ledger::go_on`] does it.
+    /// Starts a tick that [`Ledger::go_on`] then runs step by step.
     pub fn begin_tick(&mut self, now: Timestamp) -> Tick {
         let now = self.time.advance(now);
         let elapsed_ms = self.time.tick();
@@ -54,12 +54,12 @@ impl Ledger {
         self.roster_moved(now);
         self.roster.forget_gone(self.limits.longest().max(self.post.longest()), now);
         self.limits.switch_all(now);
-        // Before windows open: a quota that nobody needs any more would take a share of its next one.
+        // Do this before windows open, or an obsolete quota would take a share of its next window.
         self.limits.forget_versions(|limit| self.waiting.is_empty(limit), now);
         Tick { elapsed_ms, left: Left::Windows(KeyNo::FIRST) }
     }
 
-    /// Does a part of a tick, and returns what is left of it.
+    /// Runs one step of a tick. Returns the remaining work, or `None` if the tick is finished.
     pub fn go_on(&mut self, tick: Tick, now: Timestamp) -> Option<Tick> {
         let now = self.time.advance(now);
         let peers = self.reachable(now);
@@ -70,7 +70,7 @@ impl Ledger {
                 Left::Windows(from) => match self.limits.active.range(from..).next().copied() {
                     Some(key) => {
                         let written = if self.kept.is_some() { 2 * KEY } else { 0 };
-                        // To rank a replica takes as long as two looks at what it has.
+                        // Ranking one replica costs as much as visiting two rows.
                         looked += KEY + written + 2 * peers.len() * self.roll(key, now);
                         if !self.limits.keys[key].open.is_empty() {
                             self.limits.keys[key].measure(tick.elapsed_ms, now);

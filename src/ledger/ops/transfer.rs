@@ -1,7 +1,7 @@
-//! Asking for rights and giving them: pull escrow (docs/algorithm.md section 8).
+//! Requests for rights and transfers between replicas: pull-based escrow (docs/algorithm.md section 8).
 //!
-//! Rights are given as an answer to a request, or when a replica leaves, and only out of a positive wallet.
-//! They are taken out of it before the gift is told, so a gift that is lost on the way is never doubled.
+//! A replica transfers rights only on request or when it leaves, and only from a positive wallet. Invariant: the wallet
+//! is debited before the transfer is sent, so rights can be lost in transit but never duplicated.
 
 use std::cell::LazyCell;
 use std::time::Duration;
@@ -13,49 +13,49 @@ use crate::ledger::queue::Ask;
 use crate::ledger::tuning::{FETCH, LONGEST_PAUSE_MS};
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
-/// The most peers that are asked at once for rights to one quota.
+/// Maximum number of peers that are asked for one quota's rights at the same time.
 const MAX_DONORS: usize = 16;
 
-/// For how long a wallet should last. If it holds less, rights are fetched before a request needs them.
+/// Seconds of demand that a wallet should cover. If it holds less, rights are prefetched.
 const PREFETCH_HORIZON_S: u64 = 1;
 
-/// To how many peers a leaving replica hands its rights over at each tick.
+/// Maximum number of peers to which a leaving replica hands off its rights in each tick.
 const HEIRS: usize = 4;
 
-/// What peers are asked for.
+/// The parameters of an outgoing rights request.
 #[derive(Clone, Copy)]
 struct Wanted {
     need: u64,
     want: u64,
     kind: RequestKind,
-    /// For which callers.
+    /// The class that the rights are for.
     class: ClassNo,
     waiting_ms: u32,
 }
 
-/// A peer that hears this replica and is heard by it.
+/// A peer with which messages get through in both directions.
 pub(in crate::ledger) type Reachable = (Actor, ReplicaId);
 
-/// A peer with rights to give.
+/// A peer that has rights to transfer.
 #[derive(Clone, Copy)]
 struct Donor {
     actor: Actor,
     id: ReplicaId,
-    /// The rights it has, as it said last.
+    /// Its spendable rights, as last reported.
     hint: u64,
-    /// The units it is asked for itself per second.
+    /// Its own demand, in units per second.
     demand: u64,
 }
 
 impl Ledger {
-    /// Asks for what the parked requests of a limit lack.
+    /// Requests from peers the rights that a limit's queued requests are missing.
     pub(in crate::ledger) fn ask_for_parked(&mut self, limit: LimitNo, now: Timestamp) {
         let firsts = self.waiting.firsts(limit);
         if firsts.is_empty() {
             return;
         }
-        // A peer has one open request per window. The class that began to wait last goes first, so that a long queue
-        // of another class does not occupy all peers.
+        // Each peer can have only one outstanding request per window. The class that started waiting last goes first,
+        // so that another class's long queue does not occupy all peers.
         let waited = firsts.last().and_then(|(_, ask)| self.waiting.waited_ms(limit, ask.class, self.time.clock));
         let waited = u64::from(waited.unwrap_or(0));
         for (_, Ask { class, .. }) in firsts.into_iter().rev() {
@@ -68,7 +68,7 @@ impl Ledger {
         }
         let keys = &self.limits[limit].keys;
         let rtt = keys.iter().map(|key| self.slowest_asked(*key, now)).max().unwrap_or_default();
-        // What is kept for other classes, and what answers give back, comes in its time: peers are asked ever more seldom for it.
+        // Refunds and rights held for other classes take time to become available, so back off as the wait gets longer.
         let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
             true => waited / 8,
             false if Duration::from_millis(waited) > FETCH => (waited / 8).min(LONGEST_PAUSE_MS),
@@ -94,7 +94,7 @@ impl Ledger {
         }
     }
 
-    /// Asks for what was charged to a quota beyond this replica's rights.
+    /// Requests rights from peers to cover a quota's debts.
     pub(in crate::ledger) fn ask_for_debts(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) {
         let indebted: Vec<u64> =
             self.limits.indebted.range((key, 0)..=(key, u64::MAX)).map(|(_, number)| *number).collect();
@@ -107,7 +107,8 @@ impl Ledger {
                 continue;
             };
             let need = owned.unsigned_abs();
-            // What `elastic` allows is no debt to the other classes: they keep their rights.
+            // Spending the `elastic` allowance is not treated as debt, so that peers do not cover it with rights held
+            // for other classes.
             let is_allowed = state.ring.has_classes() && state.balance(number) >= 0;
             let kind = if is_allowed { RequestKind::Prefetch } else { RequestKind::Debt };
             let wanted = Wanted { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
@@ -115,9 +116,9 @@ impl Ledger {
         }
     }
 
-    /// Fetches rights to a quota before a request misses them. It does not if rights are scarce, because
-    /// small amounts in many wallets help nobody (docs/algorithm.md section 8). Returns how often the rows of
-    /// all peers were looked at.
+    /// Fetches rights for a quota before its wallet runs out. Does nothing if rights are scarce, because small amounts
+    /// spread over many wallets admit no requests (docs/algorithm.md section 8). Returns the number of scans over all
+    /// peers' rows.
     pub(in crate::ledger) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let is_out = self.roster.is_leaving() || self.roster.is_declared_gone();
@@ -135,7 +136,7 @@ impl Ledger {
         for donor in self.donors(key, window, None, peers) {
             rights = rights.saturating_add(donor.hint);
             let spare = donor.hint.saturating_sub(2 * donor.demand * PREFETCH_HORIZON_S);
-            // Half of it is random, so that not all replicas ask the same rich one.
+            // Randomize half of the score, so that replicas do not all pick the same donor.
             let spare = spare / 2 + random.below(spare / 2 + 1);
             if best.is_none_or(|(most, _)| spare > most) {
                 best = Some((spare, donor));
@@ -157,8 +158,8 @@ impl Ledger {
         3
     }
 
-    /// Answers a rights request with rights, or with a row that shows why there are none.
-    /// `class`: the callers that it is for, if it names them.
+    /// Replies to a rights request with a row that carries the transfer or shows why there is none. `class` is the
+    /// class that the rights are for, if the request names one.
     pub(in crate::ledger) fn handle_request(
         &mut self,
         from: ReplicaId,
@@ -172,7 +173,7 @@ impl Ledger {
         };
         let Some(actor) = self.actor(from) else { return };
         if !self.is_reachable(from, now) {
-            // Rights that are given to a replica that does not hear us are lost until the window ends.
+            // Rights sent to a replica that does not receive our messages would be lost until the window ends.
             self.notes.ignored.stale_request += 1;
             return;
         }
@@ -204,7 +205,7 @@ impl Ledger {
         self.answer(key, window, actor, from);
     }
 
-    /// Gives all rights away, to the peers with the most demand.
+    /// Transfers all remaining rights to the peers with the highest demand.
     pub(in crate::ledger) fn hand_over(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             let windows: Vec<Window> = self.limits.keys[key].open.values().map(|account| account.window).collect();
@@ -218,7 +219,7 @@ impl Ledger {
                 }
                 self.spread(key, window.number(), owned as u64);
                 if self.limits[self.limits.keys[key].limit].classes.has_guarantees() {
-                    // A window that was opened only to be handed over has no stakes yet.
+                    // A window that was opened only to be handed off has no class shares yet.
                     self.begin_stakes(key, window.number());
                 }
                 let mut heirs: Vec<(u64, ReplicaId)> = Vec::new();
@@ -257,7 +258,8 @@ impl Ledger {
         }
     }
 
-    /// Says whether this replica has left: all rights are handed over, or no peer is there to take them.
+    /// Returns whether this replica has finished leaving: all rights are handed off, or no peer is reachable to take
+    /// them.
     pub fn has_left(&self, now: Timestamp) -> bool {
         if !self.roster.is_leaving() {
             return false;
@@ -278,7 +280,7 @@ impl Ledger {
             && self.roster.everybody_knows(|id| self.is_reachable(id, now))
     }
 
-    /// Returns the peers that hear this replica and are heard by it, in the order of their rows.
+    /// Returns the reachable peers, in the same order as their rows.
     pub(in crate::ledger) fn reachable(&self, now: Timestamp) -> Vec<Reachable> {
         let peers = self.roster.everybody().filter(|(id, ..)| self.is_reachable(*id, now));
         let mut peers: Vec<_> = peers.filter_map(|(id, ..)| Some((self.actors.known(id)?, id))).collect();
@@ -286,7 +288,8 @@ impl Ledger {
         peers
     }
 
-    /// Returns what these peers can give together, as they said last: to all callers, or to those of one class.
+    /// Returns the total rights that these peers last reported as available to `class`, or to all callers if it is
+    /// `None`.
     pub(in crate::ledger) fn reachable_rights(
         &self,
         key: KeyNo,
@@ -297,8 +300,8 @@ impl Ledger {
         self.donors(key, window, class, peers).fold(0, |sum: u64, donor| sum.saturating_add(donor.hint))
     }
 
-    /// Returns those of the peers that can give something. A peer that has said nothing of this window yet is
-    /// taken to have an even share, because it opens the window when it is asked.
+    /// Returns those of `peers` that have rights to transfer. A peer with no row for this window is assumed to have an
+    /// even share, because it opens the window when it receives a request.
     fn donors<'a>(
         &'a self,
         key: KeyNo,
@@ -308,16 +311,16 @@ impl Ledger {
     ) -> impl Iterator<Item = Donor> + use<'a> {
         let account = self.limits.keys[key].open.get(&window.number());
         let stakes = self.limits.keys[key].stakes(window.number());
-        // Computed when it is needed, which is seldom: mostly all peers have said something.
+        // Computed lazily, because usually every peer has a row.
         let even = LazyCell::new(move || {
             let replicas = self.roster.peers().count() as u64 + 1;
             self.limits.keys[key].version_at(window.start()).quota.largest_claim() / replicas
         });
         let own = self.limits.keys[key].key;
         let others = &self.limits[self.limits.keys[key].limit].mismatches;
-        // In the mode `sum` there are no rights to ask for.
+        // In `sum` mode there are no rights to request.
         let escrow = self.limits.keys[key].mode_in(window).has_rights();
-        // Rows and peers are both in the order of actors. A search for each peer would take most of a tick.
+        // Rows and peers are both sorted by index, so merge-join them. A search per peer would take most of a tick.
         let mut rows = account.map(|account| account.peers.values()).unwrap_or_default().peekable();
         peers.iter().filter(move |_| escrow).filter_map(move |(actor, id)| {
             while rows.next_if(|row| row.peer < *actor).is_some() {}
@@ -327,14 +330,14 @@ impl Ledger {
             let can = stakes.and_then(|stakes| stakes.can_take_at(*actor, class?));
             let hint = can.map_or(hint, |can| can.min(hint));
             let demand = row.map_or(0, |row| u64::from(row.demand));
-            // A peer that enforces other windows has none of these rights. Another amount makes no difference.
+            // A peer whose quota has different windows holds none of these rights. A different amount does not matter.
             let other = others.get(&(*id, own.quota.unit())).and_then(|other| other.quota);
             let is_same = other.is_none_or(|quota| Shape::of(&Key { quota, ..own }) == Shape::of(&own));
             (hint > 0 && is_same).then_some(Donor { actor: *actor, id: *id, hint, demand })
         })
     }
 
-    /// Says whether there are fewer rights than four typical requests for each replica that could use them.
+    /// Returns whether the reachable rights cover fewer than four typical requests per replica.
     fn is_scarce(&self, key: KeyNo, window: Window, rights: u64, peers: usize) -> bool {
         let state = &self.limits.keys[key];
         let own = state.owned(window.number()).max(0) as u64;
@@ -348,8 +351,8 @@ impl Ledger {
         own.saturating_add(rights) < typical.saturating_mul(4 * (peers as u64 + 1))
     }
 
-    /// Asks one random peer of those that have plenty. If there are not two of them, asks the richest peers
-    /// for as much as each has.
+    /// Sends rights requests. If at least two peers have twice the needed amount, picks one of them at random.
+    /// Otherwise splits the request over the peers with the most rights, up to what each has.
     fn ask(&mut self, key: KeyNo, window: Window, wanted: Wanted, peers: &[Reachable], now: Timestamp) {
         let mut donors: Vec<(u64, Actor, ReplicaId)> = self
             .donors(key, window, Some(wanted.class).filter(|_| wanted.kind != RequestKind::Debt), peers)
@@ -404,20 +407,21 @@ impl Ledger {
         self.sending.send(Target::Replica(id), message);
     }
 
-    /// Says whether a peer was asked for rights to this window less than two round trips ago.
+    /// Returns whether a rights request for this window was sent to a peer less than two round trips ago and is still
+    /// outstanding.
     fn is_being_asked(&self, key: KeyNo, window: Window, actor: Actor, id: ReplicaId, now: Timestamp) -> bool {
         let account = self.limits.keys[key].open.get(&window.number());
         let question = account.and_then(|account| account.questions.get(&actor));
         question.is_some_and(|question| question.open_for_ms(self.patience_ms(id), now.unix_ms()) > 0)
     }
 
-    /// Returns for how long a peer's answer is waited for.
+    /// Returns how long to wait for a peer's reply.
     fn patience_ms(&self, id: ReplicaId) -> u64 {
         let rtt_ms = self.peers.get(id).map_or(5, |peer| peer.rtt_ms);
         (2 * rtt_ms).clamp(2, 100)
     }
 
-    /// Returns how long it is until all peers that were asked for rights to a quota should have answered.
+    /// Returns the time until all outstanding rights requests for a quota have timed out.
     fn slowest_asked(&self, key: KeyNo, now: Timestamp) -> Duration {
         let window = self.limits.keys[key].window_at(now);
         let account = self.limits.keys[key].open.get(&window.number());
@@ -427,7 +431,7 @@ impl Ledger {
         Duration::from_millis(slowest.max().unwrap_or(0))
     }
 
-    /// Returns how much of a peer's request is granted.
+    /// Returns how many rights to grant for a peer's request.
     fn generosity(
         &self,
         key: KeyNo,
@@ -444,7 +448,7 @@ impl Ledger {
         }
         let owned = owned as u64;
         if request.kind == RequestKind::Debt {
-            // The upstream has served it already, so it comes before any reservation here.
+            // Debt is usage that the upstream has already served, so it takes priority over local reservations.
             return request.need.min(owned);
         }
         let owned =

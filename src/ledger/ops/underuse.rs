@@ -1,4 +1,4 @@
-//! Detection of limits that are full of reservations while little of them is used.
+//! Detection of limits that fill up with reservations although actual usage is low.
 //!
 //! The result is advice for operators. No admission decision depends on it.
 
@@ -8,7 +8,7 @@ use crate::ledger::queue::Ask;
 use crate::ledger::windows::account::Account;
 use crate::quota::{KeyNo, LimitId, LimitNo, Timestamp, Unit};
 
-/// A window counts as full from this percentage on. The rest may be spread over pods in parts smaller than a request.
+/// A window counts as full at this percentage. The remainder may be spread over pods in amounts smaller than a request.
 const FULL_PERCENT: u128 = 75;
 
 /// A full window is reported if less than this percentage of it was used.
@@ -27,13 +27,13 @@ impl Ledger {
         (percent < UNDERUSED_PERCENT && is_known()).then_some(percent as u8)
     }
 
-    /// Marks the running window of each token quota that is too full for a request.
+    /// Marks the current window as full for each token quota that cannot fit the request.
     pub(in crate::ledger) fn mark_full(&mut self, limit: LimitNo, ask: &Ask, now: Timestamp) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
             let state = &mut self.limits.keys[key];
             let (unit, number) = (state.key.quota.unit(), state.window_at(now).number());
-            // A bucket's slices share their capacity, so the usage of one says nothing about the limit.
+            // A token bucket's slices share their capacity, so the usage of one slice does not reflect the limit.
             if unit == Unit::Requests || state.carry.is_some() {
                 continue;
             }
@@ -44,14 +44,14 @@ impl Ledger {
         }
     }
 
-    /// Returns the fleet's usage of the latest window whose responses have had time to end, if that window was full.
-    /// Reservations that are still open count as used, so the result is never too low.
+    /// Returns the percentage that the fleet used of the latest window whose responses have had time to finish, if that
+    /// window was full. Unsettled reservations count as used, so the result is never too low.
     fn used_percent_if_full(&self, key: KeyNo, now: Timestamp) -> Option<u128> {
         let state = &self.limits.keys[key];
         let settled = state.open.values().filter(|account| {
             let end = account.window.end();
             let closes = closes(account.window, state.slices.reach);
-            // From 30 s after its end, for a window of a minute.
+            // For a one-minute window, this range starts 30 s after the window's end.
             (end.plus(closes.since(end) / 4)..closes).contains(&now)
         });
         let settled: Vec<&Account> = settled.collect();

@@ -1,71 +1,69 @@
-//! What a process leaves to the next one in its place: the bytes of its state.
+//! Binary format of the state file that a restarted process resumes from.
 //!
-//! Whatever bytes are read, only parts count that this release or an earlier one has written whole since the
-//! machine started.
+//! A record is accepted only if this release or an earlier one wrote it completely since the machine booted.
 //!
-//! | part | words of 8 bytes |
+//! | record | 8-byte words |
 //! |---|---|
-//! | 0 | `"quotum\r\n"`, version, boot id (2 words), latest start frozen, number of parts, 0, check |
-//! | rights | limit, quota, start, end, dealt until, left, 1 + unit, check |
-//! | census | replicas, 0, start, 0, 0, 0, 16, check |
+//! | header | `"quotum\r\n"`, version, boot id (2 words), latest window start allocated, record count, 0, checksum |
+//! | rights | limit, quota, start, end, allocated until, left, 1 + unit, checksum |
+//! | member count | replicas, 0, start, 0, 0, 0, 16, checksum |
 //!
-//! All numbers are little endian, instants in ms since the Unix epoch. A part of 64 bytes lies in one
-//! page and is written at once, so a process that is killed leaves it old or new. The check is a hash
-//! of the words before it and of the part's place.
+//! Numbers are little-endian, and times are in ms since the Unix epoch. A 64-byte record lies within one page and is
+//! written in one call, so a killed process leaves either the old or the new version. The checksum is a hash of the
+//! preceding words and the record's index.
 
 use crate::quota::{LimitId, MAX_LEAD, StableHash, Timestamp, Unit};
 
-/// The bytes of one part.
+/// The size of one record in bytes.
 pub const PART: usize = 64;
 
 const MAGIC: [u8; 8] = *b"quotum\r\n";
 
-/// The only version there is.
+/// The format version. There has been only one.
 const VERSION: u64 = 1;
 
 const CENSUS: u64 = 16;
 
-/// The id of one start of the machine. After another start the bytes may say more than is left, because pages
-/// that had not reached a disk are lost.
+/// The machine's boot id. After a reboot the file may overstate the remaining rights, because pages that had not
+/// reached the disk are lost.
 pub type Boot = [u8; 16];
 
 type Words = [u64; PART / 8];
 
-/// What was left.
+/// The state that the previous process saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Saved {
-    /// The latest start of a window of which a share was taken.
+    /// The latest start of a window for which a share was allocated.
     pub frozen: Timestamp,
-    /// What was left of windows, each with its place.
+    /// The remaining rights of each window, with the record's index.
     pub rights: Vec<(usize, Rights)>,
-    /// How many replicas counted in windows that start then, each with its place.
+    /// The record index, window start and member count for each recorded start.
     pub census: Vec<(usize, Timestamp, u64)>,
-    /// Whether no part is damaged or missing: what is not among the rights was never dealt.
+    /// Whether all records are present and intact. If so, a window that is missing from `rights` was never allocated.
     pub is_whole: bool,
 }
 
-/// What was left of one window of one quota.
+/// The remaining rights in one window of one quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rights {
-    /// Of which limit.
+    /// The limit's id.
     pub limit: LimitId,
-    /// Of what.
+    /// The quota's unit.
     pub unit: Unit,
-    /// Of which quota of it, by its [`version`](crate::ledger::Quota::version).
+    /// The quota's [`version`](crate::ledger::Quota::version).
     pub quota: u64,
     /// The window's nominal start.
     pub start: Timestamp,
-    /// The first instant after it.
+    /// The window's end (exclusive).
     pub end: Timestamp,
-    /// Up to where its shares were taken: its end, unless it vests.
+    /// The time up to which shares were allocated. This is the window's end, unless it is released gradually.
     pub dealt: Timestamp,
-    /// Rights that nobody can have spent or given away.
+    /// Rights that have certainly not been spent or transferred.
     pub left: u64,
 }
 
 impl Saved {
-    /// Returns what bytes say that were written since the machine's start `boot`; `None` of any
-    /// others.
+    /// Parses a state file. Returns `None` if its header is invalid or was written during a boot other than `boot`.
     pub fn read(bytes: &[u8], boot: Boot) -> Option<Self> {
         let (parts, _) = bytes.as_chunks::<PART>();
         let [magic, version, low, high, frozen, count, ..] = opened(0, parts.first()?)?;
@@ -90,36 +88,36 @@ impl Saved {
         Some(saved)
     }
 
-    /// Returns the bytes of a state in which nothing was taken.
+    /// Returns the contents of a new state file, in which nothing is allocated.
     pub(crate) fn initial(boot: Boot) -> [u8; PART] {
         head(boot, Timestamp::ZERO, 1)
     }
 
-    /// Returns whether bytes begin with an intact first part of a known version, from any start of the machine.
+    /// Returns whether `bytes` begin with an intact header of a known version, from any boot.
     pub(crate) fn is_readable(bytes: &[u8]) -> bool {
         let first = bytes.first_chunk().and_then(|part| opened(0, part));
         first.is_some_and(|words| words[..2] == [u64::from_le_bytes(MAGIC), VERSION])
     }
 
-    /// Returns what must be assumed of a state that cannot be read: every window that the process before could have
-    /// taken a share of is spent.
+    /// Returns the safe assumption for an unreadable file: the previous process spent every share that it could have
+    /// allocated.
     pub(crate) fn unreadable(now: Timestamp) -> Self {
         Self { frozen: now.plus(MAX_LEAD), is_whole: false, ..Self::default() }
     }
 }
 
-/// Returns the first part of a state with so many parts.
+/// Encodes the header of a file with this many records.
 pub(in crate::ledger) fn head(boot: Boot, frozen: Timestamp, parts: usize) -> [u8; PART] {
     let [magic, version, low, high] = head_of(boot);
     sealed(0, [magic, version, low, high, frozen.unix_ms(), parts as u64, 0, 0])
 }
 
-/// Returns the part that says how many replicas counted in windows that start then.
+/// Encodes the member count of the windows that begin at `start`.
 pub(in crate::ledger) fn census(place: usize, start: Timestamp, replicas: u64) -> [u8; PART] {
     sealed(place, [replicas, 0, start.unix_ms(), 0, 0, 0, CENSUS, 0])
 }
 
-/// Returns a part that holds nothing: no rights, of a window that ended long ago.
+/// Encodes an empty record: zero rights in a window that ended long ago.
 pub(in crate::ledger) fn blank(place: usize) -> [u8; PART] {
     sealed(place, [0, 0, 0, 0, 0, 0, 1, 0])
 }
@@ -130,7 +128,7 @@ fn head_of(boot: Boot) -> [u64; 4] {
 }
 
 impl Rights {
-    /// Returns the part that stands at this place.
+    /// Encodes these rights as the record at this index.
     pub(in crate::ledger) fn part(&self, place: usize) -> [u8; PART] {
         let Self { limit, unit, quota, start, end, dealt, left } = *self;
         let [start, end, dealt] = [start, end, dealt].map(Timestamp::unix_ms);
@@ -159,7 +157,7 @@ fn sealed(place: usize, mut words: Words) -> [u8; PART] {
     part
 }
 
-/// Returns the words of a part, if they are what was written there.
+/// Decodes a record into words, if its checksum matches.
 fn opened(place: usize, part: &[u8; PART]) -> Option<Words> {
     let mut words = [0; PART / 8];
     words.iter_mut().zip(part.as_chunks::<8>().0).for_each(|(word, bytes)| *word = u64::from_le_bytes(*bytes));
@@ -195,25 +193,24 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
-        let saved = Saved::read(&bytes(), BOOT).expect("whole");
+    fn written_state_is_read_back() {
+        let saved = Saved::read(&bytes(), BOOT).expect("the state is valid");
         let rights = vec![(1, rights(9)), (3, rights(4))];
         assert_eq!(saved, Saved { frozen: at(60_000), rights, census: vec![(2, at(60_000), 3)], is_whole: true });
     }
 
     #[test]
-    fn after_another_start_of_the_machine_nothing_is_left() {
+    fn state_from_another_boot_or_without_header_is_rejected() {
         assert_eq!(Saved::read(&bytes(), [8; 16]), None);
         assert_eq!(Saved::read(&[], BOOT), None);
         assert_eq!(Saved::read(&[0; 640], BOOT), None);
     }
 
     proptest! {
-        /// A bit that fell over, a part in another's place and an end that is missing take away, and
-        /// never add.
+        /// A flipped bit, a misplaced record or a truncated file can lose rights but never add any.
         #[test]
-        fn damage_gives_nothing(at in 0usize..4 * PART, bit in 0u32..8, cut in 0usize..=4 * PART, moved: bool) {
-            let whole = Saved::read(&bytes(), BOOT).expect("whole");
+        fn corruption_never_adds_rights(at in 0usize..4 * PART, bit in 0u32..8, cut in 0usize..=4 * PART, moved: bool) {
+            let whole = Saved::read(&bytes(), BOOT).expect("the state is valid");
             let mut harmed = bytes();
             harmed[at] ^= 1 << bit;
             if moved {

@@ -1,7 +1,7 @@
-//! Rights that are written down for the next process in this one's place (docs/algorithm.md section 13).
+//! Persistence of unspent rights, so that a restarted process can resume them (docs/algorithm.md section 13).
 //!
-//! Rights that are written down are in no wallet, so they cannot be spent or given away at the same time.
-//! A share is written down as taken before any of it can be spent. Where the bytes go is a [`Keep`]'s.
+//! Invariant: persisted rights are in no wallet, so they cannot be spent or transferred while they are stored. A share
+//! is recorded as allocated before any of it can be spent. A [`StateStore`] does the writing.
 
 pub(super) mod format;
 
@@ -14,46 +14,46 @@ use super::windows::account::Account;
 use crate::quota::{Key, LimitId, MAX_LEAD, Timestamp, Unit, Window};
 use crate::wallet::Wallets;
 
-/// In how many blocks a wallet is given what is left. A crash loses two blocks at most, and while a window
-/// is spent some sixty parts are written.
+/// Rights move from the store to the wallet in blocks of the remaining amount divided by this number. A crash loses at
+/// most two blocks, and spending a whole window takes about 60 writes.
 const BLOCKS: u64 = 16;
 
-/// For how many starts of windows it is remembered how many replicas counted. The next process takes no
-/// share of other windows that this one has not touched.
+/// Maximum number of window starts for which the member count is stored. Without that count, a restarted process takes
+/// no share of a window that this process never touched.
 const STARTS: usize = 256;
 
-/// Where bytes outlive the process.
+/// Storage that outlives the process.
 pub trait Keep: fmt::Debug + Send {
-    /// Writes a part over the one at this place. Returns whether it did; if not, no part may ever be
-    /// read again.
+    /// Overwrites the record at this index and returns whether that succeeded. After a failure, the store must ensure
+    /// that none of its records is ever read again.
     fn write(&mut self, place: usize, part: &[u8; PART]) -> bool;
 }
 
-/// The rights that are written down, and those that the process before left.
+/// The rights persisted by this process, and those restored from the previous one.
 #[derive(Debug)]
 pub(super) struct Kept {
     to: Box<dyn Keep>,
     boot: Boot,
-    /// The latest window start of which a share was taken, by any process in this place.
+    /// The latest window start for which this process or a predecessor allocated a share.
     frozen: Timestamp,
-    /// How many replicas count in windows that start then, and where that is written.
+    /// The record index and member count for each window start.
     census: BTreeMap<Timestamp, (usize, u64)>,
     parts: usize,
     free: Vec<usize>,
     found: BTreeMap<(LimitId, Unit), Vec<Found>>,
-    /// Up to which start shares that are not among `found` were never taken: none if parts are
-    /// missing.
+    /// For windows that start no later than this, a share that is missing from `restored` was never allocated. Zero if
+    /// records are missing.
     untouched: Timestamp,
-    /// The places of a damaged state that [`Kept::begin`] clears, in order.
+    /// The indices of a damaged file's records that [`Checkpoint::begin`] clears, in order.
     to_clear: Vec<usize>,
 }
 
-/// What the process before left of a window.
+/// The rights that the previous process left in one window.
 #[derive(Clone, Copy, Debug)]
 struct Found {
     rights: Rights,
     place: usize,
-    /// Its account here goes on with it.
+    /// Whether an account of this process has taken them over.
     is_open: bool,
 }
 
@@ -64,15 +64,15 @@ impl Found {
 }
 
 impl Kept {
-    /// Goes on with what the process before has `saved`.
+    /// Resumes from the state that the previous process `saved`.
     pub(super) fn new(saved: Option<Saved>, boot: Boot, to: Box<dyn Keep>, now: Timestamp) -> Self {
         let Saved { frozen, rights, mut census, is_whole } = saved.unwrap_or_default();
         let places = rights.iter().map(|(place, _)| *place).chain(census.iter().map(|(place, ..)| *place));
         let parts = places.max().unwrap_or(0) + 1;
         let mut to_clear = Vec::new();
         if !is_whole {
-            // The member counts go first. If they outlived the damage, a later process would read a whole state and
-            // conclude that the windows whose parts were lost had never been touched.
+            // Clear the member counts first. If they survived the repair, a later process would read an intact file and
+            // conclude that the windows whose records were lost had never been touched.
             to_clear.extend(census.drain(..).map(|(place, ..)| place));
             let known: BTreeSet<usize> = rights.iter().map(|(place, _)| *place).chain(to_clear.clone()).collect();
             to_clear.extend((1..parts).filter(|place| !known.contains(place)));
@@ -80,7 +80,7 @@ impl Kept {
         let mut free = to_clear.clone();
         let mut found = BTreeMap::<_, Vec<Found>>::new();
         for (place, rights) in rights {
-            // Requests are charged to a window until an edge after its end.
+            // The boundary guard can charge a window for a short time after its end.
             match rights.end.plus(MAX_LEAD) > now {
                 true => {
                     found.entry((rights.limit, rights.unit)).or_default().push(Found { rights, place, is_open: false })
@@ -93,21 +93,21 @@ impl Kept {
         Self { to, boot, frozen, census, parts, free, found, untouched, to_clear }
     }
 
-    /// Makes the state whole, as that of this process. Returns whether it could be written.
+    /// Clears damaged records and writes this process's header. Returns whether the writes succeeded.
     pub(super) fn begin(&mut self) -> bool {
         let mut places = std::mem::take(&mut self.to_clear).into_iter();
         places.all(|place| self.to.write(place, &format::blank(place))) && self.put_head()
     }
 
-    /// Writes down how many replicas count in windows with these starts, and then that shares are taken up to `frozen`.
-    /// Returns whether it did.
+    /// Persists the member counts for these window starts, and then that shares are allocated up to `frozen`. Returns
+    /// whether the writes succeeded.
     pub(super) fn freeze(&mut self, frozen: Timestamp, census: BTreeMap<Timestamp, u64>) -> bool {
         let is_counted = census.into_iter().all(|(start, replicas)| self.count(start, replicas));
         self.frozen = frozen.max(self.frozen);
         is_counted && self.put_head()
     }
 
-    /// Writes down how many replicas count in windows that start then, once. Returns whether it is written.
+    /// Persists the member count for a window start, unless it is stored already. Returns whether it is stored.
     fn count(&mut self, start: Timestamp, replicas: u64) -> bool {
         if self.census.contains_key(&start) {
             return true;
@@ -120,8 +120,8 @@ impl Kept {
         self.put(at, &format::census(at, start, replicas))
     }
 
-    /// Returns the part of an instalment that the process before was entitled to and never took. It is an
-    /// even part, because all replicas that have a share of windows starting then count it.
+    /// Returns the share of a window (or release step) that the previous process was entitled to but never allocated.
+    /// It is an even split, because every replica with a share of that window counts the previous process as a member.
     pub(super) fn place_before(&self, key: &Key, instalment: Window) -> Option<Place> {
         let start = instalment.start();
         let (_, replicas) = self.census.get(&start).filter(|_| start <= self.untouched && key.quota.lifetime() == 1)?;
@@ -130,18 +130,18 @@ impl Kept {
         (!is_dealt).then_some(Place { replicas: *replicas, rank: None })
     }
 
-    /// Returns how many replicas count in windows that start then, if that is stored.
+    /// Returns the stored member count of the windows that begin at `start`.
     pub(super) fn replicas_at(&self, start: Timestamp) -> Option<u64> {
         self.census.get(&start).map(|(_, replicas)| *replicas)
     }
 
-    /// Returns what the process before left of a window, if it touched it and this one has not yet.
+    /// Returns the rights that the previous process left in a window, unless this process has opened it already.
     pub(super) fn left_of(&self, key: &Key, window: Window) -> Option<u64> {
         let found = self.found.get(&(key.limit, key.quota.unit()))?;
         found.iter().find(|found| found.is_of(key, window)).map(|found| found.rights.left)
     }
 
-    /// Writes down that a share of a window was taken. Returns whether it did.
+    /// Persists that a share of a window was allocated. Returns whether the writes succeeded.
     pub(super) fn take(&mut self, account: &mut Account, instalment: Window, place: Place) -> bool {
         let start = instalment.start();
         let is_new = start > self.frozen;
@@ -154,7 +154,7 @@ impl Kept {
             && (!is_new || self.put_head())
     }
 
-    /// Writes down what of a window is in no wallet, and up to where its shares are taken.
+    /// Writes a window's record: the rights that are outside its wallet, and the time up to which shares are allocated.
     fn write(&mut self, account: &mut Account, dealt: Timestamp, left: u64) -> bool {
         let place = *account.place.get_or_insert_with(|| self.place() as u32) as usize;
         let Key { limit, quota } = account.key;
@@ -168,17 +168,17 @@ impl Kept {
         is_written
     }
 
-    /// Returns the latest window start of which a share was taken in this place.
+    /// Returns the latest window start for which this process or a predecessor allocated a share.
     pub(super) const fn frozen(&self) -> Timestamp {
         self.frozen
     }
 
-    /// Frees the place of a window that has closed.
+    /// Frees the record of a closed window.
     pub(super) fn close(&mut self, account: &Account) {
         self.free.extend(account.place.map(|place| place as usize));
     }
 
-    /// Returns a place that must be written next.
+    /// Returns a free record index. It must be written before the next call.
     fn place(&mut self) -> usize {
         self.free.pop().unwrap_or(self.parts)
     }
@@ -186,17 +186,16 @@ impl Kept {
     fn put(&mut self, place: usize, part: &[u8; PART]) -> bool {
         let is_last = place >= self.parts;
         self.parts = self.parts.max(place + 1);
-        // A new part counts once it is there.
+        // Write an appended record before the header that counts it.
         self.to.write(place, part) && (!is_last || self.put_head())
     }
 
-    /// Writes down what concerns no single window. Returns whether it did.
+    /// Writes the header. Returns whether that succeeded.
     fn put_head(&mut self) -> bool {
         self.to.write(0, &format::head(self.boot, self.frozen, self.parts))
     }
 
-    /// Gives a window that was just opened what the process before left of it. Returns whether there was
-    /// something.
+    /// Restores the rights that the previous process left in a newly opened window. Returns whether it had a record.
     pub(super) fn go_on_with(&mut self, account: &mut Account) -> bool {
         let found = self.found.get_mut(&(account.key.limit, account.key.quota.unit()));
         let mut found = found.into_iter().flatten();
@@ -209,8 +208,8 @@ impl Kept {
         true
     }
 
-    /// Sees to it that a wallet holds `wanted`, if this replica has as much, and a block or two besides. The
-    /// rest is written down. Returns whether that could be written. `typical`: the mean request.
+    /// Moves rights so that the wallet holds `wanted` plus a block or two, if this replica has that much, and persists
+    /// the rest. `typical` is the mean request size. Returns whether the writes succeeded.
     pub(super) fn spread(&mut self, account: &mut Account, ring: &Wallets, typical: u64, wanted: u64) -> bool {
         let held = account.in_wallet(ring);
         let down = account.kept;
@@ -228,7 +227,7 @@ impl Kept {
             return is_written;
         }
         if held > 0 && held as u64 > wanted.saturating_add(2 * block) {
-            // Rights leave the wallet before they are written down, so that they are never in both.
+            // Withdraw rights from the wallet before persisting them, so that they are never in both places.
             let spare = held as u64 - wanted - block;
             let is_written = !account.withdraw(spare, ring) || self.write(account, dealt, down + spare);
             if !is_written {
@@ -239,7 +238,7 @@ impl Kept {
         true
     }
 
-    /// Takes all that is left out of a wallet and writes it down.
+    /// Moves all remaining rights from a wallet into the store.
     pub(super) fn write_down(&mut self, account: &mut Account, ring: &Wallets) {
         let held = account.in_wallet(ring).max(0) as u64;
         if held > 0 && account.withdraw(held, ring) {
@@ -249,7 +248,7 @@ impl Kept {
         }
     }
 
-    /// Gives up what is written down of a window.
+    /// Discards the persisted rights of a window.
     pub(super) fn write_off(&mut self, account: &mut Account) {
         account.drop_kept();
         let dealt = account.dealt_until();

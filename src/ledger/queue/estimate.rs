@@ -1,37 +1,35 @@
-//! What is known of a request in a burst, and of whether there is one.
-//!
-//! Knows claims and times. Must not know queues or rights.
+//! Usage estimates of requests in a burst, and burst detection.
 
 use std::time::Duration;
 
 use crate::ledger::tuning::CALM;
 use crate::quota::{Claim, Timestamp};
 
-/// What a program knows of a request that may wait in a burst: see [`Acquire::in_bursts`](crate::Acquire::in_bursts).
+/// The expected usage of a request that may wait in a burst. See [`Acquire::in_bursts`](crate::Acquire::in_bursts).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outlook {
-    /// What the request reserves if it is admitted now.
+    /// The amount that the request reserves if it is admitted now.
     pub claim: Claim,
-    /// What it will most likely use of that.
+    /// The part of the claim that it will probably use.
     pub likely: Claim,
-    /// What the requests in flight at this replica will most likely give back.
+    /// The amount that this replica's requests in flight will probably refund.
     pub back: Claim,
 }
 
-/// On which terms a request waits in a burst.
+/// The settings for a request that waits in a burst.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InBurst {
-    /// The longest wait.
+    /// The maximum wait.
     pub(crate) wait: Duration,
     pub(crate) outlook: Outlook,
     /// False if the caller tries another limit next.
     pub(crate) is_last: bool,
 }
 
-/// A time in which requests come that a limit has no room for.
+/// A period during which requests keep arriving at a full limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Crowded {
-    /// When the last one came that was refused or joined a burst.
+    /// The arrival time of the latest request that was rejected or joined a burst.
     last_came: Option<Timestamp>,
     first_refused: Option<Timestamp>,
 }
@@ -41,7 +39,8 @@ impl Crowded {
         *self = Self { last_came: Some(now), first_refused: self.first_refused(now) };
     }
 
-    /// Notes a refusal. That of a request which has waited in a burst does not prolong this time, because it came long ago.
+    /// Records a rejection. Rejecting a request that waited in a burst does not extend the period, because that request
+    /// arrived long ago.
     pub(in crate::ledger) fn refused(&mut self, in_burst: bool, now: Timestamp) {
         if !in_burst {
             self.came(now);
@@ -49,7 +48,7 @@ impl Crowded {
         self.first_refused.get_or_insert(now);
     }
 
-    /// Returns when the refusals began; `None` if the limit is calm.
+    /// Returns when the rejections began, or `None` if there were none or the period has ended.
     pub(in crate::ledger) fn first_refused(self, now: Timestamp) -> Option<Timestamp> {
         self.first_refused.filter(|_| self.last_came.is_some_and(|last| now.since(last) < CALM))
     }

@@ -1,7 +1,7 @@
-//! Requests that wait for rights, and what was decided about them.
+//! Queues of requests that are waiting for rights, and the decisions on them.
 //!
-//! Each limit has a queue, which is served in the order in which requests came. A request that waits
-//! holds nothing. Nothing is known here of rights, nor of how a caller is woken.
+//! Each limit has one FIFO queue. A queued request holds no reservation. The ledger tracks rights, and the limiter
+//! wakes callers.
 
 pub(super) mod estimate;
 
@@ -14,17 +14,17 @@ use super::tuning::{MAX_IN_BURST, MAX_PARKED, REVIEW};
 use crate::quota::{Claim, ClassNo, Denied, LimitNo, Timestamp, Unit};
 use crate::wallet::{Counter, Edge};
 
-/// The name of one parked request.
+/// The id of a queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Ticket(u64);
 
-/// What is asked of a limit, and how.
+/// A request for admission: its claim and how it may wait.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ask {
     pub(crate) claim: Claim,
-    /// Of which callers.
+    /// The caller's class.
     pub(crate) class: ClassNo,
-    /// How close to a border between two windows it must fit in both.
+    /// The boundary guard. This close to a window boundary, the request must fit in both windows.
     pub(crate) edge: Edge,
     /// How long it may wait. Zero means not at all.
     pub(crate) wait: Duration,
@@ -35,14 +35,14 @@ pub(crate) struct Ask {
 /// What a request may wait for, and whether the ledger counts its rejection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WaitPolicy {
-    /// The caller tries only this limit. The request waits for rights of peers, and the ledger counts a rejection.
+    /// The caller tries only this limit. The request waits for transfers from peers, and the ledger counts a rejection.
     Only,
-    /// The caller tries another limit next. The request waits briefly for rights of peers.
+    /// The caller tries another limit next. The request waits briefly for transfers from peers.
     Tentative,
     /// The caller has tried all other limits, and counts a rejection itself. The request also waits for refunds and for
     /// the next window.
     Last,
-    /// The request may wait longer in a burst. A parked request has this policy only if it does.
+    /// The request may wait longer in a burst. Once queued, it keeps this policy only if it joined one.
     Burst(InBurst),
 }
 
@@ -54,7 +54,7 @@ impl WaitPolicy {
 }
 
 impl Ask {
-    /// Returns the terms on which the request waits in a burst, if it may.
+    /// Returns the request's burst settings, if it may wait in a burst.
     pub(super) const fn burst(&self) -> Option<&InBurst> {
         match &self.policy {
             WaitPolicy::Burst(burst) => Some(burst),
@@ -71,30 +71,30 @@ impl Ask {
         }
     }
 
-    /// Returns what the request will most likely use.
+    /// Returns the request's expected usage.
     pub(super) fn likely(&self) -> Claim {
         self.burst().map_or(self.claim, |burst| burst.outlook.likely)
     }
 
-    /// Returns what requests in flight will most likely give back, as far as its caller knows.
+    /// Returns the caller's estimate of what requests in flight will refund.
     pub(super) fn back(&self) -> Claim {
         self.burst().map_or(Claim::NOTHING, |burst| burst.outlook.back)
     }
 }
 
-/// A decision.
+/// The result of an admission attempt.
 #[derive(Debug)]
 pub(crate) enum Admission {
-    /// Reserved at this instant with these counters. Both say which windows were charged.
+    /// The claim was reserved at this time on these counters, which together identify the charged windows.
     Admitted(Timestamp, Arc<[Counter]>),
-    /// The request waits. [`Ledger::poll_served`](super::Ledger::poll_served) tells what becomes of it. If that tells this
-    /// again, the request's outlook is asked for.
+    /// The request is queued, and [`Ledger::poll_served`](super::Ledger::poll_served) will return the decision. If that
+    /// returns this variant again, the caller should supply a fresh usage estimate.
     Parked(Ticket),
-    /// Refused, and nothing is charged.
+    /// The request was rejected, and nothing was charged.
     Denied(Denied),
 }
 
-/// A request that waits.
+/// A request in a queue.
 #[derive(Debug)]
 pub(super) struct Parked {
     pub(super) ticket: Ticket,
@@ -102,25 +102,25 @@ pub(super) struct Parked {
     /// The wait ends when the clock leaves `since..deadline`, so a clock that steps back cannot prolong it.
     since: Timestamp,
     deadline: Timestamp,
-    /// Whether the last review found no room for it.
+    /// Whether the last burst review predicted that it will not fit.
     is_doubted: bool,
 }
 
-/// The parked requests of one limit.
+/// The queued requests of one limit.
 #[derive(Debug)]
 struct Queue {
     parked: VecDeque<Parked>,
-    /// When peers are asked for rights again.
+    /// When to request rights from peers again.
     ask_again: Timestamp,
-    /// When the requests of a burst are looked at again.
+    /// When to re-evaluate the requests that wait in a burst.
     review: Timestamp,
 }
 
-/// All parked requests.
+/// The request queues of all limits.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// Whether somebody calls [`Ledger::handle_timeout`](super::Ledger::handle_timeout). Otherwise no request waits,
-    /// because no wait would end.
+    /// Whether a driver calls [`Ledger::handle_timeout`](super::Ledger::handle_timeout). Without one, requests are
+    /// never queued, because they could not time out.
     pub(super) is_driven: bool,
     queues: BTreeMap<LimitNo, Queue>,
     /// Decisions that the limiter has not fetched yet.
@@ -133,12 +133,12 @@ impl Waiting {
         Self { is_driven: false, queues: BTreeMap::new(), decided: VecDeque::new(), next_ticket: 0 }
     }
 
-    /// Returns the limits that requests wait for.
+    /// Returns the limits that have a queue.
     pub(super) fn limits(&self) -> Vec<LimitNo> {
         self.queues.keys().copied().collect()
     }
 
-    /// Says whether a limit has a queue. It may have become empty a moment ago.
+    /// Returns whether a limit has a queue. The queue may have just become empty.
     pub(super) fn contains(&self, limit: LimitNo) -> bool {
         self.queues.contains_key(&limit)
     }
@@ -153,22 +153,22 @@ impl Waiting {
         self.of(limit, class).count()
     }
 
-    /// Says whether no request waits for a limit.
+    /// Returns whether no request is queued for a limit.
     pub(super) fn is_empty(&self, limit: LimitNo) -> bool {
         self.len(limit) == 0
     }
 
-    /// Says whether no request of a class waits for a limit.
+    /// Returns whether no request of a class is queued for a limit.
     pub(super) fn is_empty_of(&self, limit: LimitNo, class: ClassNo) -> bool {
         self.of(limit, class).next().is_none()
     }
 
-    /// Says whether a request is the first of its class in a limit's queue.
+    /// Returns whether a request is the first of its class in a limit's queue.
     pub(super) fn is_first_of(&self, limit: LimitNo, class: ClassNo, ticket: Ticket) -> bool {
         self.of(limit, class).next().is_some_and(|first| first.ticket == ticket)
     }
 
-    /// Returns the first request of each class that waits for a limit, and its place.
+    /// Returns the first queued request of each class, with its index in the queue.
     pub(super) fn firsts(&self, limit: LimitNo) -> Vec<(usize, Ask)> {
         let mut firsts = Vec::<(usize, Ask)>::new();
         for (place, parked) in self.parked(limit).enumerate() {
@@ -179,18 +179,19 @@ impl Waiting {
         firsts
     }
 
-    /// Returns whether another request may wait for a limit that has so many `classes`.
+    /// Returns whether the queue can take another request of `class`. `classes` is the limit's number of classes.
     pub(super) fn has_room(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
         self.has_place(limit, class, classes, MAX_PARKED)
     }
 
-    /// Returns the same for a request in a burst.
+    /// Like [`Self::has_room`], with the larger capacity that applies in a burst.
     pub(super) fn has_room_in_burst(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
         self.has_place(limit, class, classes, MAX_IN_BURST)
     }
 
-    /// Any class may fill the `places`. In a full queue each class still gets its equal part of them, and the requests
-    /// of its heavy callers do not count against its other callers. So a queue stays below three times `places`.
+    /// Any class may fill the queue to `capacity`. In a full queue each class can still use an equal part of
+    /// `capacity`, and its heavy hitters' requests do not count against its other callers. So a queue stays below three
+    /// times `capacity`.
     fn has_place(&self, limit: LimitNo, class: ClassNo, classes: usize, places: usize) -> bool {
         let own = || {
             let light = if class.is_heavy() { self.count_of(limit, ClassNo::at(class.place())) } else { 0 };
@@ -217,7 +218,7 @@ impl Waiting {
         ticket
     }
 
-    /// Gives a request its new outlook and returns what it asks, if it waits in a burst.
+    /// Updates the usage estimate of a request that waits in a burst, and returns the updated request.
     pub(super) fn revise(&mut self, limit: LimitNo, ticket: Ticket, outlook: Outlook) -> Option<Ask> {
         let parked = &mut self.queues.get_mut(&limit)?.parked;
         let place = parked.binary_search_by_key(&ticket, |parked| parked.ticket).ok()?;
@@ -228,13 +229,13 @@ impl Waiting {
         Some(*ask)
     }
 
-    /// Says whether it is time to look at the requests of a burst again.
+    /// Returns whether it is time to re-evaluate the requests that wait in a burst.
     pub(super) fn is_review_due(&self, limit: LimitNo, now: Timestamp) -> bool {
         self.queues.get(&limit).is_some_and(|queue| now >= queue.review)
     }
 
-    /// Notes which requests will fit, and returns the places of those that did not twice in a row. Once is not enough, because an
-    /// outlook misses the requests that were admitted a moment before it.
+    /// Records which requests are predicted to fit, and returns the indices of those that failed two reviews in a row.
+    /// One failure is not enough, because a usage estimate misses requests that were admitted just before it.
     pub(super) fn reviewed(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
         let mut given_up = Vec::new();
         let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
@@ -250,84 +251,84 @@ impl Waiting {
         given_up
     }
 
-    /// Takes the request at this place out of a limit's queue.
+    /// Removes the request at this index from a limit's queue.
     pub(super) fn remove(&mut self, limit: LimitNo, place: usize) -> Option<Parked> {
         self.queues.get_mut(&limit)?.parked.remove(place)
     }
 
-    /// Takes the request with this ticket out of a limit's queue, if it still waits.
+    /// Removes the request with this ticket from a limit's queue, if it is still there.
     pub(super) fn cancel(&mut self, limit: LimitNo, ticket: Ticket) {
         if let Some(queue) = self.queues.get_mut(&limit) {
             queue.parked.retain(|parked| parked.ticket != ticket);
         }
     }
 
-    /// Forgets an empty queue. Returns whether there was one.
+    /// Drops a limit's empty queue. Returns whether there was one.
     pub(super) fn close(&mut self, limit: LimitNo) -> bool {
         self.queues.remove(&limit).is_some()
     }
 
-    /// Returns the place of the first request whose time is up.
+    /// Returns the index of the first request that has timed out.
     pub(super) fn first_due(&self, limit: LimitNo, clock: Timestamp) -> Option<usize> {
         self.parked(limit).position(|parked| !(parked.since..parked.deadline).contains(&clock))
     }
 
-    /// Returns when something is due for a limit's queue: a request's time is up, peers are asked again, or a review.
+    /// Returns the next deadline of a limit's queue: a request timeout, a retry of rights requests, or a burst review.
     pub(super) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
         let deadline = self.parked(limit).map(|parked| parked.deadline).min()?;
         let queue = &self.queues[&limit];
         Some(deadline.min(queue.ask_again).min(queue.review))
     }
 
-    /// Says whether it is time to ask peers for rights again.
+    /// Returns whether it is time to request rights from peers again.
     pub(super) fn asks_again(&self, limit: LimitNo, now: Timestamp) -> bool {
         self.queues.get(&limit).is_some_and(|queue| now >= queue.ask_again && !queue.parked.is_empty())
     }
 
-    /// Sets when peers are asked for rights again.
+    /// Sets when to request rights from peers again.
     pub(super) fn ask_again_at(&mut self, limit: LimitNo, at: Timestamp) {
         if let Some(queue) = self.queues.get_mut(&limit) {
             queue.ask_again = at;
         }
     }
 
-    /// Returns how much of a unit the requests of a class wait for, together.
+    /// Returns the total amount of `unit` that a class's queued requests claim.
     pub(super) fn amount(&self, limit: LimitNo, class: ClassNo, unit: Unit) -> u64 {
         self.of(limit, class).fold(0, |sum: u64, parked| sum.saturating_add(parked.ask.claim.amount(unit)))
     }
 
-    /// Returns what the requests of a class will most likely use, together.
+    /// Returns the total expected usage of a class's queued requests.
     pub(super) fn likely(&self, limit: LimitNo, class: ClassNo) -> Claim {
         self.of(limit, class).fold(Claim::NOTHING, |sum, parked| sum.each(parked.ask.likely(), u64::saturating_add))
     }
 
-    /// Returns the widest edge of a limit's requests.
+    /// Returns the widest boundary guard among a limit's queued requests.
     pub(super) fn edge(&self, limit: LimitNo) -> Edge {
         self.parked(limit).map(|parked| parked.ask.edge).fold(Edge::default(), Edge::or)
     }
 
-    /// Returns for how many milliseconds the first request of a class has waited; `None` if none waits.
+    /// Returns how many milliseconds the first queued request of a class has waited, or `None` if there is none.
     pub(super) fn waited_ms(&self, limit: LimitNo, class: ClassNo, clock: Timestamp) -> Option<u32> {
         let first = self.of(limit, class).next()?;
         Some(clock.since(first.since).as_millis().min(u128::from(u32::MAX)) as u32)
     }
 
-    /// Says whether the first request of a class waits in a burst, for answers that are in flight here.
+    /// Returns whether the first request of a class is waiting in a burst for refunds from this replica's own requests.
     pub(super) fn awaits_own_answers(&self, limit: LimitNo, class: ClassNo) -> bool {
         self.of(limit, class).next().is_some_and(|first| first.ask.back() != Claim::NOTHING)
     }
 
-    /// Notes what was decided about a request that waited.
+    /// Stores the decision on a queued request until the limiter fetches it.
     pub(super) fn decide(&mut self, ticket: Ticket, admission: Admission) {
         self.decided.push_back((ticket, admission));
     }
 
-    /// Returns the next decision that nobody has fetched yet.
+    /// Removes and returns the oldest decision.
     pub(super) fn next_decision(&mut self) -> Option<(Ticket, Admission)> {
         self.decided.pop_front()
     }
 
-    /// Returns the decision about one request, if there is one.
+    /// Removes and returns the decision on one request, if there is one.
     pub(super) fn decision_of(&mut self, ticket: Ticket) -> Option<Admission> {
         let place = self.decided.iter().position(|(decided, _)| *decided == ticket)?;
         self.decided.remove(place).map(|(_, admission)| admission)
@@ -337,7 +338,7 @@ impl Waiting {
         self.parked(limit).filter(move |parked| parked.ask.class == class)
     }
 
-    /// Returns the requests that wait for a limit, in their order.
+    /// Returns a limit's queued requests in arrival order.
     pub(super) fn parked(&self, limit: LimitNo) -> impl ExactSizeIterator<Item = &Parked> {
         self.queues.get(&limit).map(|queue| queue.parked.iter()).unwrap_or_default()
     }
