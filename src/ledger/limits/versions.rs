@@ -457,7 +457,8 @@ impl Limits {
                 // have not yet picked up the new counters.
                 self.take_back(limit, now);
                 if !self.switches(limit, now).is_empty() {
-                    continue; // If it were configured again before the pending change, it would be unlimited until then.
+                    // If it were configured again before the pending change, it would be unlimited until then.
+                    continue;
                 }
                 self.all[limit].counters = Arc::new([]);
                 self.all[limit].counters_of_classes.clear();

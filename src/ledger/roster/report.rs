@@ -195,11 +195,9 @@ impl Blocked {
     /// it, which would cost a share of each window.
     pub(in crate::ledger) fn reject(&mut self, why: &str) {
         self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
-        self.resolve =
-            "use the same gossip key, cluster name and quotum release on both pods. A pod is running at that \
-             address, so \
-                        do not forget it (`quotum forget` is only for dead pods)"
-                .into();
+        self.resolve = "use the same gossip key, cluster name and quotum release on both pods. A pod is running at \
+            that address, so do not forget it (`quotum forget` is only for dead pods)"
+            .into();
     }
 
     /// Describes a clock that has stepped backwards.
