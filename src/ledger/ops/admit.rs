@@ -1,6 +1,6 @@
 //! The admission slow path: admits, queues or rejects the requests that the fast path could not admit.
 //!
-//! While requests are queued for a limit, its wallets have the queued flag set. The flag stops new requests from
+//! While requests are queued for a limit, its wallets have the queued bit set. The bit stops new requests from
 //! overtaking the queue, and makes every refund notify the ledger.
 
 use std::sync::atomic::Ordering;
@@ -143,14 +143,14 @@ impl Ledger {
         Some(deadline.min(changes.filter(|at| *at > now).min().unwrap_or(Timestamp::NEVER)))
     }
 
-    /// Updates the queued flag on every open wallet of a limit.
+    /// Updates the queued bit on every open wallet of a limit.
     pub(in crate::ledger) fn mark_parked(&mut self, limit: LimitNo) {
         for key in &self.limits[limit].keys {
             self.limits.keys[*key].open.values().for_each(|account| self.mark_wallets(*key, account.window));
         }
     }
 
-    /// Updates the queued flag on a window's wallets. It is set for each class with queued requests, and for all
+    /// Updates the queued bit on a window's wallets. It is set for each class with queued requests, and for all
     /// classes if the fast path must not be used.
     pub(in crate::ledger) fn mark_wallets(&self, key: KeyNo, window: Window) {
         let state = &self.limits.keys[key];
@@ -234,8 +234,8 @@ impl Ledger {
         self.note_asked(limit, &ask, false, now);
         let ticket = self.waiting.park(limit, ask, self.time.clock);
         if self.waiting.is_first_of(limit, ask.class, ticket) {
-            // The order avoids a lost wake-up: enqueue, set the flag, then retry. The retry sees refunds made before
-            // the flag was set, and later refunds notify the ledger.
+            // The order avoids a lost wake-up: enqueue, set the bit, then retry. The retry sees refunds made before
+            // the bit was set, and later refunds notify the ledger.
             self.mark_parked(limit);
             self.serve(limit, now);
             if let Some(admission) = self.waiting.decision_of(ticket) {

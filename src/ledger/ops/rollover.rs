@@ -37,7 +37,7 @@ impl Ledger {
         self.close_old(key, now);
         let state = &self.limits.keys[key];
         for account in state.open.values().filter(|account| state.is_shut_to_hits(account.window, now)) {
-            // The window still accepts settlements. The queued flag blocks the fast path in case the clock steps back.
+            // The window still accepts settlements. The queued bit blocks the fast path in case the clock steps back.
             state.ring.set_parked(account.window.number(), true);
         }
         usize::from(opens) + dealt
