@@ -176,7 +176,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     tokio::spawn(reload.watch(files, hangup));
     tokio::select! {
         biased;
-        number = signals.next() => tracing::info!(event = "draining", signal = number, "received a shutdown signal; draining"),
+        number = signals.next() => tracing::info!(event = "draining", signal = number, "shutdown requested; draining"),
         ended = serving.ended() => {
             tracing::error!(event = "proxy_ended", ?ended, "a listener stopped unexpectedly; shutting down");
         }
@@ -184,7 +184,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     tokio::select! {
         biased;
         number = signals.next() => {
-            tracing::warn!(event = "ended_at_once", signal = number, "received a signal while draining; exiting immediately");
+            tracing::warn!(event = "ended_at_once", signal = number, "signal received while draining; exiting now");
             std::process::exit(128 + number);
         }
         () = serving.leave() => {}

@@ -202,7 +202,7 @@ impl Held {
         self.paid.iter().all(Paid::is_current)
     }
 
-    /// Fetches the caller's fleet-wide usage, so that [`Held::standings`] is up to date.
+    /// Fetches the caller's fleet-wide usage, so that [`CallerReservation::standings`] is up to date.
     pub(in crate::server) async fn refresh(&self) {
         if !self.payers.is_empty() {
             // Boxed, so that this future does not enlarge the future of requests without caller limits.

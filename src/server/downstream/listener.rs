@@ -134,7 +134,12 @@ pub(in crate::server) async fn serve(
                 Err(error) => {
                     if let Some(times) = complaints.note("accept", Instant::now()) {
                         let event = "accept_failed";
-                        tracing::error!(event, %error, times, "a connection could not be accepted (logged at most once a minute)");
+                        tracing::error!(
+                            event,
+                            %error,
+                            times,
+                            "a connection could not be accepted (logged at most once a minute)"
+                        );
                     }
                     tokio::time::sleep(ACCEPT_AGAIN).await;
                 }

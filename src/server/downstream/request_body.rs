@@ -43,7 +43,7 @@ pub(in crate::server) struct Intake {
     uploads: Arc<Budget>,
 }
 
-/// One request's handle to the [`Intake`].
+/// One request's handle to the [`BodyReader`].
 pub(in crate::server) struct Ticket<'a> {
     intake: &'a Intake,
     tenant: Tenant,
@@ -211,8 +211,8 @@ async fn drain(mut body: Body, mut left: usize, idle: Duration) {
 }
 
 fn too_many_bodies() -> Refusal {
-    let message = "This caller's request bodies exceed its share of this pod's memory (proxy.max_bodies). Send fewer large \
-         requests at a time, or try again.";
+    let message = "This caller's request bodies exceed its share of this pod's memory (proxy.max_bodies). Send \
+                   fewer large requests at a time, or try again.";
     unavailable(message, "too_many_bodies")
 }
 

@@ -193,7 +193,7 @@ fn record(
         }
     }
     if let Some(pause) = shared_pause {
-        tracing::debug!(deployment = %served.configured.id, ?pause, "pausing the deployment because its upstream requested a backoff");
+        tracing::debug!(deployment = %served.configured.id, ?pause, "pausing after an upstream backoff request");
         handle.pause(handle.now().plus(pause));
     }
     pause.or_else(|| served.pause().filter(|_| status == Some(StatusCode::TOO_MANY_REQUESTS)))

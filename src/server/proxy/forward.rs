@@ -184,8 +184,8 @@ fn pass(
     if status.is_redirection() {
         // The caller's SDK would follow the redirect and bypass every limit.
         charge.settle_failed();
-        let message = "The upstream returned a redirect, which quotum does not follow or forward. Check the upstream URL \
-             in the proxy's configuration.";
+        let message = "The upstream returned a redirect, which quotum does not follow or forward. Check the \
+                       upstream URL in the proxy's configuration.";
         return Err(Refusal::upstream(StatusCode::BAD_GATEWAY, message, "upstream_redirect"));
     }
     if status.is_informational() {

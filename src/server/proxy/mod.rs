@@ -373,8 +373,8 @@ fn too_long() -> Refusal {
 
 /// Returns the error for a request that asks for guardrails, which quotum does not run.
 fn unguarded() -> Refusal {
-    let message = "This request asks for guardrails, which quotum does not run. Remove `guardrails` from the request, or \
-         use a proxy that runs them.";
+    let message = "This request asks for guardrails, which quotum does not run. Remove `guardrails` from the \
+                   request, or use a proxy that runs them.";
     Refusal::invalid(StatusCode::BAD_REQUEST, message, Some("guardrails"), Some("guardrails_not_run"))
 }
 

@@ -100,8 +100,10 @@ impl Served {
     pub(in crate::server) fn takes_no_stream_options(&self) {
         if self.takes_stream_options.swap(false, Ordering::Relaxed) {
             let deployment = &self.configured.id;
-            tracing::warn!(%deployment, "the upstream rejects stream_options; streams without usage are charged according to the \
-                 `unreported` setting");
+            tracing::warn!(
+                %deployment,
+                "the upstream rejects stream_options; streams without usage are charged by the `unreported` setting"
+            );
         }
     }
 }

@@ -32,7 +32,7 @@ pub(in crate::server) struct Rule {
     pub(in crate::server) allowed: u32,
     /// The period over which failures are counted. With `None` they must be consecutive.
     pub(in crate::server) window: Option<Duration>,
-    /// How long the breaker stays open before the first probe. Defaults to [`FIRST`].
+    /// How long the breaker stays open before the first probe. Defaults to [`INITIAL_PROBE_DELAY`].
     pub(in crate::server) cooldown: Option<Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! Socket wrapper that reports each read and write to the connection's [`Pulse`], and detects the HTTP version.
+//! Socket wrapper that reports each read and write to the connection's [`Activity`], and detects the HTTP version.
 //!
 //! Invariant: all bytes pass through unchanged and in order, including those read ahead for detection.
 
@@ -19,7 +19,7 @@ const LATE: &[u8] = b"HTTP/1.1 408 Request Timeout\r\ncontent-type: application/
 connection: close\r\n\r\n{\"error\":{\"message\":\"The request headers were not received in time.\",\
 \"type\":\"invalid_request_error\",\"param\":null,\"code\":\"request_timeout\"}}";
 
-/// A socket that reports its reads and writes to a [`Pulse`].
+/// A socket that reports its reads and writes to a [`Activity`].
 pub(super) struct Watched<I> {
     io: I,
     pulse: Arc<Pulse>,
