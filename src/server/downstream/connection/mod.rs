@@ -254,8 +254,8 @@ fn head_bytes(bounds: &Bounds) -> usize {
     bounds.header_bytes.saturating_mul(2)
 }
 
-/// Returns hyper's limit on the header count: twice the configured limit, as in [`max_header_bytes`], as far as that needs no
-/// allocation.
+/// Returns hyper's limit on the header count: twice the configured limit, as in [`max_header_bytes`], as far as that
+/// needs no allocation.
 fn head_lines(bounds: &Bounds) -> usize {
     bounds.headers.saturating_mul(2).min(LINES_ON_STACK).max(bounds.headers)
 }
