@@ -1,7 +1,6 @@
-//! What is added to requests on their way to an upstream.
+//! Headers, default parameters and credentials that a deployment adds to upstream requests.
 //!
-//! Knows headers, parameters and tokens that a deployment adds. Must not know which file says so, or how a request is
-//! sent. The invariant it keeps: a parameter that a caller sets is never changed.
+//! Invariant: a parameter that the caller sets is never changed.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -18,7 +17,7 @@ use super::scalar::Secret;
 use super::tree::Tree;
 use crate::layer::parts::with_unset;
 
-/// With what a base ends that has Claude on Vertex AI.
+/// The suffix of a base URL for Claude on Vertex AI.
 pub const CLAUDE_ON_VERTEX: &str = "/publishers/anthropic/models";
 
 /// The source of credentials that expire and are refreshed.
@@ -34,7 +33,7 @@ pub enum TokenSource {
 }
 
 impl TokenSource {
-    /// Reads a command: a list of words, or a line for the shell.
+    /// Parses a command, given either as a list of arguments or as a shell command line.
     pub(super) fn command(written: &Tree) -> Option<Self> {
         let word = |word: &Tree| match word {
             Tree::Text(text) => Some(text.clone()),
@@ -50,7 +49,7 @@ impl TokenSource {
     }
 }
 
-/// Names the identity without any secret. A command's arguments may hold one.
+/// Describes the identity without revealing secrets. A command's arguments are omitted because they may contain one.
 impl fmt::Display for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -64,20 +63,21 @@ impl fmt::Display for TokenSource {
     }
 }
 
-/// What a deployment adds to its callers' requests.
+/// The headers, default parameters and credentials that a deployment adds to requests, and its LiteLLM routing options.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Access {
-    /// The provider, if a file names it.
+    /// The provider's name, if the deployment comes from a LiteLLM file.
     pub provider: Option<String>,
-    /// Whether the key is a token, which goes into `authorization` even if the API has another header for keys.
+    /// Whether the API key is a bearer token. It is then sent in `authorization`, even if the API has its own key
+    /// header.
     pub is_token: bool,
     /// Headers for every request. They replace those of the caller.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// The base of `/responses`, if it has one of its own.
+    /// The base URL for `/responses`, if it differs from the deployment's.
     pub responses: Option<Uri>,
-    /// The model's name at that base, if only the deployment's address has it.
+    /// The Azure deployment name from the upstream URL. Requests to the `responses` URL send it as the model.
     pub deployment: Option<String>,
-    /// Parameters for requests that do not set them, each with its JSON.
+    /// Default values for parameters that a request does not set, as name and JSON text.
     pub parameters: Vec<(String, String)>,
     /// The source of expiring credentials that are used instead of a key.
     pub token: Option<TokenSource>,
@@ -85,7 +85,8 @@ pub struct Access {
     pub aws: Option<AwsKeys>,
     /// The models that are served, if the deployment's name is a pattern.
     pub wildcard: Option<Wildcard>,
-    /// Whether requests that ask for guardrails are refused: the file has some, and none runs here.
+    /// Whether to reject requests that ask for guardrails. Set if the LiteLLM file defines some, since quotum runs
+    /// none.
     pub refuses_guardrails: bool,
     /// The fallback rules of the LiteLLM file that lists the deployment; `None` in quotum's own file.
     pub litellm: Option<Arc<Fallbacks>>,
@@ -95,7 +96,7 @@ pub struct Access {
     pub alias_of: Option<String>,
 }
 
-/// The parameters that can have a default, and the endpoints that know them.
+/// The parameters that can have a default, each with the endpoints that accept it.
 const KNOWN: [(&str, &[&str]); 33] = [
     ("temperature", &["chat", "completions", "responses", "messages"]),
     ("top_p", &["chat", "completions", "responses", "messages"]),
@@ -132,10 +133,10 @@ const KNOWN: [(&str, &[&str]); 33] = [
     ("encoding_format", &["embeddings"]),
 ];
 
-/// The first version of Azure's API that answers `/responses` beside the deployments.
+/// The first Azure API version that serves `/responses` directly under `/openai`.
 const FIRST_WITH_RESPONSES: &str = "2025-03-01";
 
-/// Returns the base of `/responses` at a resource of Azure's, for a version of its API.
+/// Returns the base URL for `/responses` on an Azure resource, for the given API version.
 pub(super) fn azure_responses(resource: &str, version: &str) -> String {
     match version.starts_with("20") {
         true if version.ends_with("-preview") && version >= FIRST_WITH_RESPONSES => {
@@ -152,13 +153,13 @@ pub(super) fn is_parameter(name: &str) -> bool {
 }
 
 impl Access {
-    /// Returns one that adds nothing. Most deployments have this, so it is there once.
+    /// Returns an `Access` that adds nothing. Most deployments use it, so they share one instance.
     pub(super) fn none() -> Arc<Self> {
         static NONE: LazyLock<Arc<Access>> = LazyLock::new(Arc::default);
         Arc::clone(&NONE)
     }
 
-    /// Returns what an address says: Azure has `/responses` beside the deployment that it names.
+    /// Returns the settings implied by an upstream URL. Azure serves `/responses` outside the deployment's own path.
     pub(super) fn of_address(upstream: &Uri) -> Arc<Self> {
         let text = upstream.to_string();
         let Some((resource, rest)) = text.split_once("/openai/deployments/") else { return Self::none() };
@@ -183,8 +184,8 @@ impl Access {
         }
     }
 
-    /// Returns the body of a request to a path below the base, with the deployment's defaults for parameters that the
-    /// caller has not set.
+    /// Returns the request body with the deployment's defaults added for parameters that the caller did not set. `path`
+    /// is relative to the base URL.
     pub(crate) fn completed(&self, path: &str, body: Bytes) -> Bytes {
         if self.parameters.is_empty() {
             return body;
@@ -192,7 +193,7 @@ impl Access {
         let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let fields = self.parameters.iter().filter(|(name, _)| {
             let known = KNOWN.iter().find(|(known, _)| known == name);
-            // Parameters that the API does not have were written for this upstream, so they go to every endpoint.
+            // An unknown parameter is specific to this upstream, so it is sent to every endpoint.
             known.is_none_or(|(_, endpoints)| endpoints.contains(&endpoint))
         });
         with_unset(&body, fields.map(|(name, json)| (name.as_str(), json.as_str())))

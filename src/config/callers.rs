@@ -1,6 +1,6 @@
-//! Callers that have credentials and limits of their own, as values.
+//! The parsed callers file: API keys and per-caller limits.
 //!
-//! Must not know how they are written. The invariant it keeps: of a credential there is only its hash.
+//! Invariant: only the hash of an API key is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,10 +10,10 @@ use axum::http::HeaderName;
 
 use crate::Quota;
 
-/// The SHA-256 of a credential.
+/// The SHA-256 hash of an API key.
 pub type KeyHash = [u8; 32];
 
-/// What stands in the file.
+/// The contents of the callers file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Callers {
     pub templates: Vec<Template>,
@@ -35,8 +35,8 @@ impl Callers {
             (!label_sets.iter().any(matches)).then(|| {
                 let labels = template.labels.join("` together with `");
                 format!(
-                    "{file}: callers[{i}].each: no key has the label `{labels}`, so this rule limits nobody. \
-                     The labels in use are {in_use}."
+                    "{file}: callers[{i}].each: no key has the label `{labels}`, so this rule has no effect. The \
+                     labels in use are {in_use}."
                 )
             })
         };
@@ -44,20 +44,20 @@ impl Callers {
     }
 }
 
-/// The limits of each value, or each combination of values, of some labels.
+/// Limits that apply separately to each value of a label (each team), or to each combination of several labels.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     pub labels: Vec<String>,
     pub quotas: Vec<Quota>,
 }
 
-/// Whose a credential is.
+/// The labels and limits of one API key.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
     pub labels: Labels,
-    /// Its own limits, in the place of those that each key has.
+    /// This key's own limits, which replace those of the `each: key` rule.
     pub quotas: Vec<Quota>,
-    /// A gateway's: these headers of its requests say for whom they are, by label.
+    /// For a gateway's key: the request header that supplies the value of each label.
     pub headers: BTreeMap<String, HeaderName>,
 }
 
@@ -85,10 +85,10 @@ impl<T: IntoIterator<Item = (String, String)>> From<T> for Labels {
     }
 }
 
-/// The label that every credential has which is no gateway's, and the one that every request has.
+/// Built-in labels. Every API key except a gateway's has `key`, and every request has `model`.
 pub const KEY: &str = "key";
 pub const MODEL: &str = "model";
-/// The label that says with which weight requests share a deployment's limit.
+/// The label that selects a request's class, and therefore its weight in a deployment's limit.
 pub const CLASS: &str = "class";
-/// The label that says whose a credential is.
+/// The label that names the owner of an API key.
 pub const USER: &str = "user";

@@ -1,7 +1,6 @@
-//! Checks the settings of node, gossip, proxy and admin, and turns them into a [`Config`].
+//! Validation of the node, gossip, proxy and admin settings, which produces a [`Config`].
 //!
-//! Knows what every setting may be. Must not know how a setting is used. The invariant it keeps: a [`Config`] holds
-//! nothing that was not understood.
+//! Invariant: a [`Config`] contains only validated values.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -32,10 +31,10 @@ mod proxy;
 mod ratelimit;
 pub(super) mod rules;
 
-/// Returns the configuration, or everything that is wrong with it.
+/// Returns the configuration, or all of its errors.
 ///
-/// `litellm` is what LiteLLM's file says, if that was given in the place of our own. Without an environment only the
-/// text is checked, and the result must not be served.
+/// `litellm` is the parsed LiteLLM file, if one was given instead of quotum's own file. Without `env`, only the text is
+/// checked, and the result must not be served.
 pub(super) fn check(
     mut file: File,
     litellm: Option<litellm::Read>,
@@ -54,7 +53,10 @@ pub(super) fn check(
     let own: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
     for deployment in litellm.deployments {
         if own.contains(&deployment.id) {
-            let message = format!("its deployment `{}` is listed here, too; give one another id", deployment.id);
+            let message = format!(
+                "its deployment `{}` is also listed in this file. Give one of them a different id",
+                deployment.id
+            );
             check.problem(litellm_at, "litellm_config", message);
         }
         deployments.push(deployment);
@@ -101,10 +103,10 @@ pub(super) fn check(
     }
     check.unseen.extend(litellm.unseen);
     if !check.unseen.is_empty() {
-        remarks.push(format!("{name}: not looked at: {}", check.unseen.join(", ")));
+        remarks.push(format!("{name}: not checked offline: {}", check.unseen.join(", ")));
     }
     let mut deployments: Vec<_> = deployments.into_iter().map(Arc::new).collect();
-    // It has taken the memory of whole deployments, and is kept.
+    // `collect` reuses the allocation of the much larger `Deployment` values, and this vector is long-lived.
     deployments.shrink_to_fit();
     let files = [litellm.files, check.files].concat();
     Ok(Config { node, state_dir, clock_ahead, gossip, proxy, admin, rls, deployments, embedded_stub, remarks, files })
@@ -115,7 +117,7 @@ impl Check<'_> {
     fn litellm(&mut self, path: Spanned<String>) -> Option<litellm::Read> {
         let setting = self.written(path, "litellm_config");
         if self.is_unseen(&setting.field, &setting.text) {
-            // The file may hold a credential of the proxy, so the port counts as guarded.
+            // The file may contain a master key, so assume that the proxy port requires authentication.
             return Some(litellm::Read { credentials: vec![unseen_credential()], ..litellm::Read::default() });
         }
         let own = (PathBuf::from(&setting.text), super::stamp_of(Path::new(&setting.text)));
@@ -146,7 +148,7 @@ impl Check<'_> {
         );
         let advertise = self.parsed(advertise, |text| match own_address(text, listen)? {
             at if at.ip().is_unspecified() || at.port() == 0 => {
-                Err(format!("`{text}` is not an address peers can send to; name this pod's own IP and port"))
+                Err(format!("`{text}` is not an address that peers can send to. Use this pod's own IP and port"))
             }
             at => Ok(at),
         });
@@ -171,8 +173,8 @@ impl Check<'_> {
             self.problem(
                 Location::UNKNOWN,
                 "gossip.key_file",
-                "without a key pods may only gossip on loopback; name a key file, or set gossip.insecure: true \
-                 where nobody else can reach the port",
+                "is required when gossip listens on an address other than loopback. Provide a key file, or set \
+                 gossip.insecure: true if only trusted hosts can reach the port",
             );
         }
         let ms = Duration::from_millis;
@@ -242,34 +244,41 @@ impl Check<'_> {
         let Seeds::Static(addresses) = &seeds else { return (seeds, advertise) };
         let advertise = advertise.or_else(|| seeds.own(address_of(listen)));
         match advertise {
-            // The pod's own environment will name its address.
+            // The pod's environment may set its address at run time.
             None if self.is_offline() => {}
             None => self.wrong(
                 &whole,
-                "a static list names every replica, and not exactly one entry is an address of this machine with the port \
-                 of gossip.listen: set gossip.advertise (or QUOTUM_GOSSIP_ADVERTISE) to this replica's own",
+                "cannot identify this pod in the static list: exactly one entry must be an address of this \
+                 machine with the port of gossip.listen. Set gossip.advertise (or QUOTUM_GOSSIP_ADVERTISE) to \
+                 this pod's entry",
             ),
             Some(own) if !addresses.contains(&own) => {
                 self.wrong(
                     &whole,
-                    format!("a static list names every replica, but {own}, gossip.advertise, is not in it"),
+                    format!(
+                        "a static list must include every pod, but gossip.advertise ({own}) is not in it. Add \
+                         that address"
+                    ),
                 );
             }
             Some(_) if matches!(listen, Listen::At(at) if at.port() == 0) => {
-                self.wrong(&whole, "with a static list gossip.listen needs the port that is on the list, not 0");
+                self.wrong(
+                    &whole,
+                    "a static list needs a fixed port. Set the port of gossip.listen to the one in the list, not 0",
+                );
             }
             Some(_) => {}
         }
         (seeds, advertise)
     }
 
-    /// Returns how the API server is asked for the fleet's pods; `None` if it is not.
+    /// Returns the settings for discovery through the Kubernetes API server, or `None` if it is not used.
     fn pods(&mut self, file: Text, seeds: &Seeds) -> Option<Pods> {
         let setting = self.pick(&None, "", "QUOTUM_PODS", file, "gossip.pods")?;
         if matches!(seeds, Seeds::Static(_)) {
             self.wrong(
                 &setting,
-                "a static list names every pod, so the API server is not asked: take one of the two out",
+                "cannot be combined with a static list of addresses in gossip.seeds. Remove one of the two",
             );
             return None;
         }
@@ -288,7 +297,7 @@ impl Check<'_> {
     }
 }
 
-/// Reads the address that peers send to. Kubernetes tells a pod only its IP, which gets the port that is listened on.
+/// Parses the advertised address. Kubernetes gives a pod only its IP, so the port defaults to the listening port.
 fn own_address(text: &str, listen: Listen) -> Result<SocketAddr, String> {
     text.parse::<IpAddr>().map_or_else(|_| address(text), |ip| Ok((ip, address_of(listen).port()).into()))
 }
@@ -300,7 +309,7 @@ fn address_of(listen: Listen) -> SocketAddr {
     }
 }
 
-/// Returns a credential in the place of those in a file that cannot be read here.
+/// Returns a placeholder for the credentials in a file that an offline check does not read.
 fn unseen_credential() -> Secret {
     Secret::new("unseen")
 }

@@ -1,7 +1,6 @@
-//! The messages about a file: what is wrong with it and what to write instead, or how it was understood.
+//! Readable messages for YAML parser errors, and the deployment summary that `check-config` prints.
 //!
-//! Knows the messages of the YAML library. Must not know which values are right. The invariant it keeps: a value that
-//! may be a key is never repeated.
+//! Invariant: a message never includes a value that could be an API key.
 
 use std::borrow::Cow;
 
@@ -10,14 +9,14 @@ use serde_saphyr::{DuplicateKeyPolicy, Error, Location};
 
 use super::{Deployment, Failing, Problem, location, yaml};
 
-/// The most mistakes that are reported at once.
+/// Maximum number of errors reported in one run.
 const MOST: usize = 20;
 
-/// In a text of more bytes, only the first mistake is reported, by line and column. Each further mistake, and each
-/// field's path, would cost another pass over the text.
+/// Above this size in bytes, only the first error is reported, with line and column but no field path. Each further
+/// error, and each path, would take another pass over the text.
 const LARGE: usize = 1 << 20;
 
-/// Names that other programs have for a field, and what to write here.
+/// Field names that other programs use, each with quotum's equivalent.
 const ELSEWHERE: [(&str, &str); 13] = [
     ("num_retries", "retries"),
     ("max_retries", "retries"),
@@ -34,7 +33,7 @@ const ELSEWHERE: [(&str, &str); 13] = [
     ("timeout", "timeouts: { first_byte: 60s, idle: 60s }"),
 ];
 
-/// Reads a text of quotum's own format. If the YAML library does not understand it, returns all mistakes.
+/// Deserializes a file in one of quotum's own formats. On failure, returns as many errors as can be found.
 pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Result<T, Vec<Problem>> {
     let options = yaml::options(text, DuplicateKeyPolicy::Error);
     let mut problems = Vec::new();
@@ -56,11 +55,10 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Re
             break;
         }
         if at.is_some_and(|at| foreign(&rest, at.line()).is_some()) {
-            // What follows is misread because of it.
+            // The rest of the file would be misparsed because of this line.
             break;
         }
-        // The library stops at the first mistake. So it gets the text again without that field, if the line is a
-        // field's.
+        // The parser stops at the first error. To find the next one, remove the invalid field and parse again.
         match at.and_then(|at| without(&rest, at)) {
             Some(shorter) => rest = shorter.into(),
             None => break,
@@ -80,8 +78,8 @@ fn problem(text: &str, name: &str, error: &Error, at: Option<Location>) -> Probl
     Problem { place, field, message, unreadable: false }
 }
 
-/// Returns what is wrong if this line or one beside it was copied from a page, or typed as in other formats. A value that runs
-/// into a tab is reported at its own line, before the tab's.
+/// Looks for copy-and-paste errors (non-breaking spaces, tabs, Markdown fences) on this line and its neighbors, and
+/// describes the one it finds. The next line is included because the parser reports a tab at the preceding value.
 pub(super) fn foreign(text: &str, line: u64) -> Option<String> {
     let last = usize::try_from(line).ok()?;
     let mut lines = text.lines().enumerate().take(last + 1).skip(last.saturating_sub(2)).collect::<Vec<_>>();
@@ -90,17 +88,18 @@ pub(super) fn foreign(text: &str, line: u64) -> Option<String> {
         let indent = &line[..line.len() - line.trim_start().len()];
         let what = match line {
             _ if line.contains(['\u{a0}', '\u{3000}', '\u{202f}']) => {
-                "holds a space that is none to YAML, as pages have them; type it anew"
+                "contains a non-breaking or wide space, often copied from a web page. Replace it with a normal \
+                 space"
             }
-            _ if indent.contains('\t') => "begins with a tab; write spaces",
-            _ if line.starts_with("```") => "is Markdown's and no YAML; take it out",
+            _ if indent.contains('\t') => "is indented with a tab. Use spaces",
+            _ if line.starts_with("```") => "is a Markdown code fence, not YAML. Remove it",
             _ => return None,
         };
         Some(format!("line {} {what}", number + 1))
     })
 }
 
-/// Returns a text without the field that begins on a line, and without its value.
+/// Returns the text with the field that starts on this line, and its value, blanked out.
 fn without(text: &str, at: Location) -> Option<String> {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     let first = usize::try_from(at.line()).ok()?.checked_sub(1)?;
@@ -124,39 +123,41 @@ fn without(text: &str, at: Location) -> Option<String> {
     Some(lines.join("\n"))
 }
 
-/// Returns a message of the YAML library in plainer words, with what to write.
+/// Rewrites a YAML parser message in plain words, with a suggested fix.
 pub(super) fn plain(message: &str, field: &str) -> String {
     let name = field.rsplit('.').next().unwrap_or(field);
     if message.starts_with("invalid i64") || message.starts_with("invalid u64") || message.starts_with("invalid f64") {
-        return "is no number; write its digits alone: 100000".into();
+        return "is not a number. Write only digits, such as 100000".into();
     }
     if message.starts_with("expected sequence start") {
-        return "is no list; write [ ... ], or its elements one a line behind dashes".into();
+        return "is not a list. Write [ ... ], or one item per line starting with a dash".into();
     }
     if message.starts_with("expected mapping start") {
         return match field {
-            "(the file)" => "begins with no field; write deployments: and below it what is served".into(),
-            _ => "has no fields; write { name: value }, or its fields one a line below it".into(),
+            "(the file)" => {
+                "is not a YAML mapping. Start the file with `deployments:` and list the deployments below it".into()
+            }
+            _ => "is not a mapping. Write { name: value }, or one field per line below it".into(),
         };
     }
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
-        return "is the end of a number with a comma; write its digits alone: 100000".into();
+        return "looks like part of a number with a comma. Write only digits, such as 100000".into();
     }
     if message.starts_with("duplicate mapping key") {
-        return "duplicate: it stands twice; keep one".into();
+        return "duplicate: this field appears twice. Remove one of them".into();
     }
     let Some((_, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
     let other = ELSEWHERE
         .iter()
         .find(|(other, right)| *other == name && known.contains(right.split(':').next().unwrap_or_default()));
     if let Some((_, right)) = other {
-        return format!("{message}; write {right}");
+        return format!("{message}. Write {right} instead");
     }
     let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_alike(known, name));
     alike.map_or_else(|| message.to_owned(), |known| format!("{message}; did you mean {known}?"))
 }
 
-/// Returns whether two names differ by one letter: another one, a missing one or an additional one.
+/// Returns whether two names differ by at most one substituted, missing or extra letter.
 pub(super) fn is_alike(one: &str, other: &str) -> bool {
     let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
     let same = short.bytes().zip(long.bytes()).take_while(|(one, other)| one == other).count();
@@ -168,7 +169,7 @@ pub(super) fn is_alike(one: &str, other: &str) -> bool {
         }
 }
 
-/// Returns a line about a deployment. It never holds a key, nor the query of the address.
+/// Returns a one-line summary of a deployment. It never includes an API key or the URL's query.
 pub(super) fn understood(deployment: &Deployment) -> String {
     let Deployment { id, model, upstream, upstream_model, quotas, access, api_key, .. } = deployment;
     let host = upstream.authority().map_or("", |authority| authority.as_str());
@@ -182,7 +183,7 @@ pub(super) fn understood(deployment: &Deployment) -> String {
         (Some(source), ..) => format!(", {source}"),
         (None, Some(_), _) => ", AWS access keys".to_owned(),
         (None, None, Some(_)) => String::new(),
-        (None, None, None) => ", no key".to_owned(),
+        (None, None, None) => ", no API key".to_owned(),
     };
     let output = deployment.counting.output;
     let weight = if deployment.is_output_weight_assumed {

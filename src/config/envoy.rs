@@ -1,6 +1,4 @@
-//! The settings of Envoy's rate limit service, as values.
-//!
-//! Must not know how they are written.
+//! Validated settings of the Envoy rate limit service.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,23 +13,23 @@ use super::rules::files::Selection;
 use super::secret_files::Pair;
 use super::{Listen, Tls};
 
-/// The service: where it listens, and what it answers.
+/// The service's listen addresses, rule sources and response options.
 #[derive(Clone, Debug)]
 pub struct Service {
-    /// Where Envoy asks, by gRPC.
+    /// The gRPC address that Envoy calls.
     pub grpc: Listen,
-    /// Where probes, and those who speak JSON, ask.
+    /// The HTTP address for health checks and JSON requests.
     pub http: Listen,
-    /// The folder with the rule files, or the one file.
+    /// The directory of rule files, or a single rule file.
     pub path: PathBuf,
     /// Whether several files may have rules for one domain.
     pub merges: bool,
     pub(crate) selection: Selection,
     /// The valid rules at the time the configuration was read.
     pub rules: Rules,
-    /// The control plane that has the rules, in the place of files.
+    /// The xDS control plane that supplies the rules instead of files.
     pub xds: Option<Xds>,
-    /// How Envoy's connections are secured, if they are.
+    /// TLS settings of the gRPC port, if TLS is enabled.
     pub secured: Option<Secured>,
     /// How long a connection to the gRPC port may last, if that is limited.
     pub connection_age: Option<ConnectionAge>,
@@ -40,11 +38,11 @@ pub struct Service {
     pub health: Health,
 }
 
-/// What the health check requires of the rules. It always requires that the pod is ready.
+/// The condition on the rules that the health check requires, in addition to the pod being ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
-    /// Nothing. Envoy Gateway uses the check as a liveness probe, and sends no rules while there is no policy.
+    /// No condition. Envoy Gateway uses the check as a liveness probe, and sends no rules while there is no policy.
     Always,
     /// The control plane has sent a snapshot, which may be empty.
     AfterFirstSnapshot,
@@ -52,17 +50,17 @@ pub enum Health {
     WithRules,
 }
 
-/// A control plane that tells the rules.
+/// An xDS control plane that supplies the rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Xds {
     pub server: Uri,
-    /// The name under which it has them.
+    /// The node id that identifies this service to the control plane.
     pub node: String,
-    /// What this side shows of itself there.
+    /// The client certificate and key for mutual TLS.
     pub pair: Option<Pair>,
-    /// The file of who vouches for the server; without it public authorities do.
+    /// The CA file used to verify the server. Without it, the public root CAs are used.
     pub authority: Option<PathBuf>,
-    /// The name in the server's certificate, if it is not that of its address.
+    /// The name expected in the server's certificate, if it differs from the host in `server`.
     pub name: Option<String>,
     pub client: XdsClient,
 }
@@ -84,7 +82,7 @@ impl Default for XdsClient {
     fn default() -> Self {
         let (initial, max) = (Duration::from_millis(500), Duration::from_secs(30));
         let backoff = Backoff { initial, max, factor: 2.0, jitter: false };
-        // 64 MiB hold about 100,000 rules.
+        // 64 MiB is enough for about 100,000 rules.
         Self { metadata: Vec::new(), headers: HeaderMap::new(), max_message: 64 << 20, backoff }
     }
 }
@@ -116,24 +114,24 @@ pub struct ConnectionAge {
 #[derive(Clone, Debug)]
 pub struct Secured {
     pub tls: Tls,
-    /// Who vouches for callers, if they must show a certificate.
+    /// The CAs used to verify client certificates. Empty if clients need no certificate.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// The name that their certificates must be valid for.
+    /// The name that client certificates must be valid for.
     pub client_name: Option<ServerName<'static>>,
 }
 
-/// How requests are charged and answered.
+/// Options for charging requests and building responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answers {
     /// The charging mode of each domain that has one of its own.
     pub charges: BTreeMap<String, Charge>,
     /// The charging mode of all other domains.
     pub default_charge: Charge,
-    /// The headers that name the limit, what is left of it, and the seconds until it is whole again.
+    /// The names of the response headers for the limit, the remaining quota and the seconds until it resets.
     pub headers: Option<[String; 3]>,
-    /// Whether an answer repeats the request, with the metadata of the rules that let it through.
+    /// Whether the response's dynamic metadata echoes the request, with the metadata of the rules that admitted it.
     pub metadata: bool,
-    /// Whether no request is refused.
+    /// Whether all requests are admitted, even those over a limit.
     pub shadow_mode: bool,
     /// Whether every rule is in quota mode.
     pub quota_mode: bool,

@@ -9,13 +9,13 @@ use serde_json::Value;
 
 use super::litellm::provider::{is_known, of_model};
 
-/// The key of the rule for models that have none of their own.
+/// The key of the default rule, for models that have no rule of their own.
 const ANY: &str = "*";
 
 /// LiteLLM's default for `max_fallbacks`.
 const DEFAULT_DEPTH: usize = 5;
 
-/// The longest chain. It bounds the work that a request's own rules can cause.
+/// Maximum chain length. It bounds the work that rules in a request body can cause.
 const MAX_CHAIN: usize = 64;
 
 /// The rules that select a model's fallbacks.
@@ -60,7 +60,8 @@ impl Fallbacks {
         (for_any.is_empty() || self.add_default(&Value::Array(for_any))) && is_complete
     }
 
-    /// Adds `default_fallbacks`, which take precedence over an earlier `*` rule. Returns as [`Self::set_rules`].
+    /// Adds `default_fallbacks`, which take precedence over an earlier `*` rule. Returns false if anything was left
+    /// out.
     pub(super) fn add_default(&mut self, targets: &Value) -> bool {
         self.add_rule(ANY, targets)
     }
@@ -96,7 +97,7 @@ impl Fallbacks {
     fn follow(&self, model: &str, depth: usize, chain: &mut Vec<String>) {
         let Some(depth) = depth.checked_sub(1) else { return };
         let rule_of = |model: &str| self.own_rule(model).or_else(|| self.own_rule(self.aliases.get(model)?));
-        // A fallback without a rule continues with that of the requested model.
+        // If a fallback has no rule of its own, continue with the rule of the requested model.
         let own = rule_of(model).or_else(|| rule_of(chain.first()?));
         for next in own.or_else(|| self.last_rule(|key| key == ANY)).unwrap_or_default() {
             if chain.len() <= MAX_CHAIN && !chain.contains(next) {

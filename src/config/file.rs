@@ -1,9 +1,8 @@
-//! The config file as it is written, before its values are checked.
+//! The raw config file: field names, unvalidated values and their locations. Validation happens in `check`.
 //!
-//! Knows the names of the fields, and where in the file each value is. Must not know which values are right or which
-//! fields are needed: that is `check`. The invariants it keeps: an unknown field is an error, so that a typing mistake
-//! never turns a limit off; and a section or field without a value, such as one whose lines are all commented out,
-//! counts as missing.
+//! Invariants:
+//! - An unknown field is an error, so that a typo never disables a limit.
+//! - A section or field without a value, such as one whose lines are all commented out, counts as missing.
 
 use std::collections::BTreeMap;
 
@@ -201,7 +200,7 @@ pub(super) struct Limit {
     pub(super) amount: Option<Spanned<i64>>,
     pub(super) window: Text,
     pub(super) kind: Option<Spanned<Tree>>,
-    /// Settings of the kind, which can also be written inside it.
+    /// Options of the window kind. They can also be nested inside `kind`.
     pub(super) parts: Option<Spanned<Tree>>,
     pub(super) burst: Option<Spanned<Tree>>,
     pub(super) time_zone: Option<Spanned<Tree>>,

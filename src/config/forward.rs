@@ -45,7 +45,7 @@ pub(crate) enum Egress<'a> {
     /// Without a proxy, for this reason.
     Direct(&'a str),
     Proxy(&'a ProxyServer),
-    /// Not at all, because of this problem with the proxy's variable.
+    /// Unreachable, because the proxy variable has this error.
     Blocked(&'a str),
 }
 
@@ -164,7 +164,7 @@ fn canonical(host: &str) -> String {
     host.parse::<IpAddr>().map_or_else(|_| host.to_ascii_lowercase(), |ip| ip.to_canonical().to_string())
 }
 
-/// Returns why a host means something else, or nothing, on the proxy's machine.
+/// Returns why a host must not be proxied: on the proxy's machine it would refer to something else, or to nothing.
 fn local(host: &str) -> Option<&'static str> {
     match host.parse::<IpAddr>() {
         Ok(ip) if ip.is_loopback() || ip.is_unspecified() => Some("loopback"),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scheme_selects_the_variable_and_lower_case_wins() {
+    fn scheme_selects_the_variable_and_lower_case_wins() {
         let variables = [("HTTPS_PROXY", "http://a:1"), ("https_proxy", "http://b:2"), ("ALL_PROXY", "http://c:3")];
         assert_eq!(egress(&variables, "https://h/"), "http://b:2 (https_proxy)");
         assert_eq!(egress(&variables, "http://h/"), "http://c:3 (ALL_PROXY)");
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn proxy_urls_may_be_written_in_the_usual_ways() {
+    fn common_proxy_url_forms_are_accepted() {
         for (written, url, authorization) in [
             ("proxy:3128", "http://proxy:3128/", None),
             (" proxy:3128/\n", "http://proxy:3128/", None),
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_proxy_blocks_requests_and_is_not_quoted() {
+    fn unusable_proxy_blocks_requests_and_is_not_quoted() {
         for written in [
             "socks5://u:secret@p:1080",
             "ftp://u:secret@p",
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn no_proxy_may_be_written_in_the_usual_ways() {
+    fn common_no_proxy_forms_are_accepted() {
         for (list, direct, proxied) in [
             ("corp.example", "corp.example a.b.CORP.example corp.example.", "mycorp.example corp.example.org"),
             (".corp.example", "corp.example a.corp.example", "mycorp.example"),

@@ -16,8 +16,8 @@ use super::{Checked, ConfigError, Environment, Flags, Problem, checked, environm
 const CONFIG_FIELDS: [&str; 8] =
     ["deployments", "litellm_config", "model_list", "rls", "proxy", "gossip", "admin", "node"];
 
-/// Checks a configuration, a callers file, a rule file or a directory of rule files, and returns the lines to print.
-/// If `offline`, no variable is read, and no file that a configuration names.
+/// Checks a configuration, a callers file, a rule file or a directory of rule files, and returns the lines to print. If
+/// `offline`, environment variables and files referenced by the configuration are not read.
 ///
 /// # Errors
 /// Lists every problem, including invalid rules that a pod would skip.
@@ -56,7 +56,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         }
     }
     let Checked { deployments, understood, remarks } = checked(config);
-    let by = if offline { " by its text" } else { "" };
+    let by = if offline { " (checked offline)" } else { "" };
     Ok([understood, remarks, named, vec![format!("{name}: fine{by}, {}", count(deployments, "deployment"))]].concat())
 }
 

@@ -1,9 +1,8 @@
-//! LiteLLM's `config.yaml`, read as it is.
+//! Reader for an unmodified LiteLLM `config.yaml`. docs/litellm-config.md lists the supported settings.
 //!
-//! Knows where LiteLLM's users write a deployment, its limits and its keys, and which of its
-//! providers speak an API that is passed on here. Must not know quotum's own file. The
-//! invariants it keeps: what is read means here what it means there, and what is not read is
-//! said, once a file: nothing is dropped in silence. docs/litellm-config.md is its table.
+//! Invariants:
+//! - A setting that is read has the same meaning as in LiteLLM.
+//! - A setting that is not read is reported, once per file. Nothing is dropped silently.
 
 mod azure;
 mod bedrock;
@@ -39,10 +38,10 @@ use super::{
     Counting, Deployment, Environment, Fallbacks, Problem, Profile, Reserve, Secret, TokenSource, Tokenizer, Unreported,
 };
 
-/// The outputs that anybody may mean.
+/// The valid range of `max_tokens`.
 const MAX_TOKENS: (f64, f64) = (1.0, i32::MAX as f64);
 
-/// What is understood of an entry, beside its limits.
+/// The supported `litellm_params` of an entry, besides its per-minute limits.
 const PARAMS: [&str; 29] = [
     "azure",
     "deployment_id",
@@ -75,18 +74,18 @@ const PARAMS: [&str; 29] = [
     "vertex_ai_location",
 ];
 
-/// What was read from a file.
+/// The result of reading a LiteLLM file.
 #[derive(Debug, Default)]
 pub(super) struct Read {
     pub(super) deployments: Vec<Deployment>,
-    /// The weight each one names.
+    /// The explicit routing weight of each deployment, if any.
     pub(super) weights: Vec<Option<u32>>,
     pub(super) credentials: Vec<Secret>,
-    /// What an operator should know about what was not read.
+    /// Warnings about entries and settings that were not applied.
     pub(super) remarks: Vec<String>,
-    /// Variables that are known only where it is served.
+    /// Settings that an offline check could not resolve.
     pub(super) unseen: Vec<String>,
-    /// What it includes, each with the stamp of what stood in it.
+    /// The included and referenced files, each with a hash of its content.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
     pub(super) problems: Vec<Problem>,
     /// The section `environment_variables`.
@@ -98,7 +97,7 @@ pub(super) struct Read {
     pub(super) network_warnings: Vec<String>,
 }
 
-/// Sections that stand in LiteLLM's file alone.
+/// Top-level sections that only a LiteLLM file has.
 const SECTIONS: [&str; 8] = [
     "model_list",
     "include",
@@ -110,9 +109,9 @@ const SECTIONS: [&str; 8] = [
     "guardrails",
 ];
 
-/// Returns whether a text is LiteLLM's file and not quotum's own, in YAML or in JSON.
+/// Returns whether a YAML or JSON text is a LiteLLM file rather than quotum's own.
 pub(super) fn is_one(text: &str) -> bool {
-    // Where the text is read, its outermost names decide; a text that is not is judged by its lines.
+    // Decide by the top-level keys. If the text does not parse, look at how its lines start.
     match include::parse(text, "") {
         Ok(tree) => {
             let file = Map::of(&tree);
@@ -123,7 +122,7 @@ pub(super) fn is_one(text: &str) -> bool {
     }
 }
 
-/// Says whether a line of a text starts with a field of this name.
+/// Returns whether any line starts with a field of this name.
 fn has_line(text: &str, name: &str) -> bool {
     text.lines().any(|line| {
         let line = line.trim_start_matches(['{', ' ']).trim_start_matches(['"', '\'']);
@@ -132,8 +131,7 @@ fn has_line(text: &str, name: &str) -> bool {
     })
 }
 
-/// Reads a file's text; without an environment by itself, with something usable in the place of
-/// every variable.
+/// Reads the text of a LiteLLM file. Without `env`, each variable is replaced by a valid placeholder.
 pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read {
     let is_offline = env.is_none();
     let whole = match include::whole(text, name, is_offline) {
@@ -186,18 +184,18 @@ impl<'a> Entry<'a> {
 struct Reader<'a> {
     /// The file that is being read.
     name: &'a str,
-    /// That of each entry.
+    /// The file that each `model_list` entry comes from.
     origins: &'a [String],
     env: Environment<'a>,
     is_offline: bool,
     file: &'a Map<'a>,
     read: Read,
-    /// Of the deployments so far, each with the last number that was put behind it.
+    /// The deployment ids in use, each with the last numeric suffix given to a duplicate of it.
     ids: BTreeMap<String, u32>,
     shared: Shared,
-    /// Where the tokens of providers stand.
+    /// The token source of each provider, from `quotum.tokens`.
     tokens: Vec<(String, TokenSource)>,
-    /// Whether requests that ask for guardrails are refused.
+    /// Whether requests that ask for guardrails are rejected.
     refuses_guardrails: bool,
     ignored: BTreeSet<String>,
     tls_files: TlsFiles,
@@ -211,7 +209,7 @@ impl<'a> Reader<'a> {
         let place =
             if at.line() == 0 { self.name.to_owned() } else { format!("{}:{}:{}", self.name, at.line(), at.column()) };
         let problem = Problem { place, field: field.into(), message: message.into(), unreadable: false };
-        // What holds for all entries is read with each of them.
+        // File-wide settings are read once per entry, so the same error can come up repeatedly.
         if !self.read.problems.contains(&problem) {
             self.read.problems.push(problem);
         }
@@ -256,25 +254,28 @@ impl<'a> Reader<'a> {
                 Err(Some(why)) => {
                     let model = whole.get("model_name").and_then(|name| text_of(&name.value));
                     let model = model.map_or_else(String::new, |model| format!("{model}: "));
-                    // Many entries of one provider often lack the same.
-                    let told = if last.as_ref() == Some(&why) { "the same" } else { &why };
+                    // Consecutive entries are often skipped for the same reason.
+                    let told = if last.as_ref() == Some(&why) { "same reason" } else { &why };
                     skipped.push(format!("{} ({model}{told})", entry.field("")));
                     last = Some(why);
                 }
-                // It is among the problems.
+                // The error is already in `problems`.
                 Err(None) => {}
             }
         }
         self.name = name;
         if file.list("model_list").is_empty() && self.is_offline && !self.read.unseen.is_empty() {
-            // They may stand in a file that was not opened.
+            // The models may be in an included file, which an offline check does not open.
         } else if file.list("model_list").is_empty() {
             let general = file.map("general_settings");
             let is_stored =
                 matches!(general.any("store_model_in_db").map(|is_so| &is_so.value), Some(Tree::Flag(true)));
             let message = match is_stored || general.get("database_url").is_some() {
-                true => "no model is listed; those in LiteLLM's database are not read, so write them here",
-                false => "no model is listed; list at least one",
+                true => {
+                    "no model is listed. quotum does not read models from LiteLLM's database, so list them in \
+                     this file"
+                }
+                false => "no model is listed. Add at least one",
             };
             self.problem(file.at, "model_list", message);
         } else if self.read.deployments.is_empty() && self.read.problems.is_empty() && !self.read.has_paused {
@@ -294,16 +295,20 @@ impl<'a> Reader<'a> {
         let ignored: Vec<String> = std::mem::take(&mut self.ignored).into_iter().collect();
         let remarks = [
             remark("models that are not served", skipped),
-            remark("models without a limit (name tpm or rpm)", unlimited),
-            remark("models that have Anthropic's API alone (/v1/messages)", one_api),
-            remark("models that LiteLLM asks at /v1/responses alone, and that are not translated here", answering),
+            remark("models without a limit (set tpm or rpm)", unlimited),
+            remark("models that support only Anthropic's API (/v1/messages)", one_api),
+            remark(
+                "models that LiteLLM calls through /v1/responses alone, and that are not translated here",
+                answering,
+            ),
             remark("settings that are not read", ignored),
         ];
         self.read.remarks = remarks.into_iter().flatten().collect();
     }
 
-    /// Returns the deployment of an entry, or one for each provider among whose models its own are; or why it is not
-    /// served. What is wrong with it is among the problems.
+    /// Returns an entry's deployments and routing weight. A wildcard entry can produce one deployment per provider.
+    ///
+    /// `Err(Some(reason))` means that the entry is skipped. `Err(None)` means that an error was added to `problems`.
     fn entry(&mut self, entry: &Entry<'a>) -> Result<(Vec<Deployment>, Option<u32>), Option<String>> {
         if let Some(why) = self.unset(entry) {
             return Err(Some(why));
@@ -347,7 +352,7 @@ impl<'a> Reader<'a> {
             return Err(None);
         }
         let id = id.unwrap_or_else(|| default_id(&model, &named, &way.base));
-        // What LiteLLM itself counts a deployment as whose name says nothing.
+        // As in LiteLLM, `base_model` identifies the model when the deployment's name does not.
         let tokenizer = match &base_model {
             Some(base) => Tokenizer::of_model(base.split_once('/').map_or(&**base, |(_, model)| model)),
             None => tokenizer_of(&way.upstream_model, &way.base),
@@ -378,7 +383,7 @@ impl<'a> Reader<'a> {
             provider: Profile::none(),
             stream_options: true,
             weight: 1,
-            // Those that name no order come after those that do.
+            // Entries without an `order` are tried after those with one.
             order: order.map_or(i32::MAX, |order| order as i32),
             failing,
         };
@@ -404,12 +409,13 @@ impl<'a> Reader<'a> {
             ..deployment.clone()
         });
         let others: Vec<Deployment> = others.collect();
-        // Weights may be fractions of one.
+        // LiteLLM weights may be fractions, so scale them to integers.
         let weight = weight.map(|weight| (weight * 1_000.0).round() as u32);
         Ok(([vec![deployment], others].concat(), weight))
     }
 
-    /// Returns which variable an entry names that is not set: LiteLLM serves the others without it, too.
+    /// Returns a reason to skip an entry that refers to an unset variable. Like LiteLLM, quotum still serves the
+    /// others.
     fn unset(&self, entry: &Entry<'a>) -> Option<String> {
         let written = entry.sections().into_iter().flat_map(Map::entries).map(|(name, _)| name);
         written.filter(|name| !self.is_offline && is_read(name)).find_map(|name| {
@@ -422,7 +428,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Returns why an entry gets none of the requests that have no tags.
+    /// Returns a reason to skip an entry if LiteLLM's tag filtering would send it no untagged requests.
     fn tagged(&self, entry: &Entry<'a>, model: &str) -> Option<String> {
         let file = *self.file;
         let filtered = entry.about.any("enable_tag_filtering");
@@ -436,10 +442,10 @@ impl<'a> Reader<'a> {
                 other.get("model_name").and_then(|name| text_of(&name.value)).as_deref() == Some(model)
                     && is_usual(other.map("litellm_params"))
             });
-        is_left_out.then(|| "is for requests with its tags, and tags are not read".to_owned())
+        is_left_out.then(|| "serves only tagged requests, and quotum does not support tag routing".to_owned())
     }
 
-    /// Returns why an entry is meant for another environment than this one.
+    /// Returns a reason to skip an entry whose `supported_environments` does not include `LITELLM_ENVIRONMENT`.
     fn elsewhere(&mut self, entry: &Entry<'a>) -> Option<String> {
         entry.about.get("supported_environments")?;
         let names = entry.about.list("supported_environments").iter().filter_map(|name| text_of(&name.value));
@@ -457,15 +463,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the id; entries that differ in nothing but their key are numbered, since no id
-    /// may be made from a secret.
+    /// Makes an id unique. Ids must not be derived from secrets, so entries that differ only in their API key get a
+    /// numeric suffix. A duplicate explicit id is an error.
     fn unique(&mut self, entry: &Entry<'a>, id: String) -> Result<String, Option<String>> {
         let Some(&last) = self.ids.get(&id) else {
             self.ids.insert(id.clone(), 1);
             return Ok(id);
         };
         if let Some(named) = entry.about.get("id") {
-            let message = format!("`{id}` is taken by an entry before; give each its own id");
+            let message = format!("`{id}` is already used by an earlier entry. Give each entry a unique id");
             self.problem(named.referenced, entry.field(".model_info.id"), message);
             return Err(None);
         }
@@ -475,8 +481,8 @@ impl<'a> Reader<'a> {
         Ok(numbered)
     }
 
-    /// Where one of a model's entries has a weight, the others are asked last, as there they
-    /// are never.
+    /// If any entry of a model has a weight, gives the others weight 0 so that they are tried last. LiteLLM never picks
+    /// them.
     fn spread_weights(&mut self) {
         let Read { deployments, weights, .. } = &mut self.read;
         let weighed = deployments.iter().zip(weights.iter()).filter(|(_, weight)| weight.is_some());
@@ -502,12 +508,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns a text, looked up where it says so. What it says is never repeated: it may be
-    /// a secret.
+    /// Returns a string value, with `os.environ/NAME` resolved. Errors never include the value, which may be a secret.
     fn text(&mut self, written: Option<&Spanned<Tree>>, field: &str) -> Option<String> {
         let written = written?;
         let Some(text) = text_of(&written.value) else {
-            self.problem(written.referenced, field, "is not a text");
+            self.problem(written.referenced, field, "is not a string");
             return None;
         };
         let Some(variable) = text.strip_prefix("os.environ/") else { return Some(text) };
@@ -517,13 +522,13 @@ impl<'a> Reader<'a> {
             return Some(stand_in(variable, field));
         }
         if found.is_none() {
-            let message = format!("the environment variable {variable} is not set; set it or name another one");
+            let message = format!("the environment variable {variable} is not set. Set it or name another one");
             self.problem(written.referenced, field, message);
         }
         found
     }
 
-    /// Returns a number, which may be quoted and have underscores, as Python's readers take it.
+    /// Returns a number within `range`. As in Python, it may be quoted and contain underscores.
     fn number(&mut self, written: Option<&Spanned<Tree>>, field: &str, range: (f64, f64)) -> Option<f64> {
         let unseen = self.read.unseen.len();
         let text = self.text(written, field)?;
@@ -540,7 +545,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns whether a parameter of an entry is read here.
+/// Returns whether quotum supports this parameter of an entry.
 fn is_read(name: &str) -> bool {
     limits::LIMITS.iter().any(|(limit, _)| *limit == name)
         || PARAMS.contains(&name)
@@ -548,7 +553,7 @@ fn is_read(name: &str) -> bool {
         || is_parameter(name)
 }
 
-/// Returns what could stand in a variable that is not known.
+/// Returns a valid placeholder for a variable that an offline check cannot read.
 fn stand_in(variable: &str, field: &str) -> String {
     match field.rsplit('.').next() {
         Some("api_base") => format!("https://variable.invalid/{variable}"),
@@ -559,18 +564,17 @@ fn stand_in(variable: &str, field: &str) -> String {
     }
 }
 
-/// Returns how a setting that is not read is named, with the reason where it has a counterpart
-/// that is.
+/// Returns the name of an ignored setting for the warning, with a hint if there is one.
 fn unread(section: &str, name: &str) -> String {
     match name {
         "stream_timeout" => {
-            format!("{section}.{name} (a timeout holds for whole answers and streams alike; use timeout)")
+            format!("{section}.{name} (use timeout, which applies to both streaming and non-streaming responses)")
         }
         "fallbacks" | "default_fallbacks" => format!("{section}.{name} (move it to router_settings)"),
         "store_model_in_db" => format!("{section}.{name} (models in LiteLLM's database are not served)"),
-        "enable_tag_filtering" => format!("{section}.{name} (every request counts as one without tags)"),
+        "enable_tag_filtering" => format!("{section}.{name} (every request is treated as untagged)"),
         "num_ctx" | "num_predict" | "num_gpu" | "num_thread" | "repeat_penalty" | "keep_alive" => {
-            format!("{section}.{name} (Ollama reads it at its own API alone; set it in the model)")
+            format!("{section}.{name} (only Ollama's native API accepts it; set it in the model)")
         }
         _ => format!("{section}.{name}"),
     }

@@ -1,7 +1,6 @@
-//! Finds the field that a line and column of a config file belong to.
+//! Lookup of the field at a given line and column of a config file.
 //!
-//! Knows where every name and every value of a text begins. Must not know what they mean. The invariant it keeps: it
-//! shows only plain names, so a secret in the wrong place is never part of a path.
+//! Invariant: a path contains only plain identifiers, so that a misplaced secret is never part of it.
 
 use std::fmt;
 
@@ -9,9 +8,9 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
-/// Returns the path of the field whose value, or with `is_name` whose name, begins at a place, such as
-/// `deployments[1].limits[0].window`. If none begins exactly there, returns the nearest one before it; `None` if the
-/// text is no YAML, or there is no field before the place.
+/// Returns the path, such as `deployments[1].limits[0].window`, of the field whose value starts at `at` (or whose name
+/// does, if `is_name`). If none starts exactly there, returns the nearest preceding field. Returns `None` if there is
+/// none, or if the text is not valid YAML.
 pub(super) fn field_at(text: &str, at: Location, is_name: bool) -> Option<String> {
     let mut options = super::yaml::options(text, DuplicateKeyPolicy::PassThrough);
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
@@ -28,7 +27,7 @@ struct Search {
 }
 
 impl Search {
-    /// Goes through the text in order, so that the last field that begins early enough is the nearest.
+    /// Visits fields in document order, so that the last one to start at or before `at` is the nearest.
     fn look(&mut self, node: &Node, path: &str) {
         match node {
             Node::Scalar => {}
@@ -64,7 +63,7 @@ impl Search {
     }
 }
 
-/// A YAML value of which only names and places are kept.
+/// A YAML value reduced to its field names and locations.
 enum Node {
     Scalar,
     List(Vec<Spanned<Node>>),

@@ -1,8 +1,8 @@
-//! The configuration: config file, environment and flags, joined into one [`Config`].
+//! Configuration loading: merges the config file, environment variables and flags into one [`Config`].
 //!
-//! Knows every setting, its default, and that a flag wins over a variable, and a variable over the file. Must not know
-//! what is done with the settings. The invariant it keeps: every [`Config`] can be served, and for a wrong one the
-//! error names file, line, field and what to write.
+//! Flags override variables, and variables override the file.
+//!
+//! Invariant: every [`Config`] can be served. Each error gives the file, line, field and a suggested fix.
 
 mod access;
 pub mod callers;
@@ -64,43 +64,43 @@ const PROXY_PORT: u16 = 4000;
 /// The default port of the admin endpoints.
 const ADMIN_PORT: u16 = 9090;
 
-/// Everything one pod needs to know.
+/// The complete configuration of one pod.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This pod's node name.
     pub node: String,
-    /// The folder for the state that the pod's next process goes on with.
+    /// The directory where state is persisted for a restarted process.
     pub state_dir: Option<PathBuf>,
-    /// By how much its clock may be ahead of the upstreams'.
+    /// How far this pod's clock may be ahead of the upstreams' clocks.
     pub clock_ahead: Option<Duration>,
     pub gossip: Gossip,
     pub proxy: Proxy,
     /// Where the admin endpoints listen.
     pub admin: Listen,
-    /// Envoy's rate limit service, if this pod answers as one.
+    /// Settings of the Envoy rate limit service, if it is enabled.
     pub rls: Option<envoy::Service>,
     /// The deployments; empty only if `embedded_stub` or `rls` is set, or if every LiteLLM entry has a limit of 0.
     pub deployments: Vec<Arc<Deployment>>,
     /// Whether the built-in stub upstream is served, because no deployment was configured.
     pub embedded_stub: bool,
-    /// What an operator should know although it is no mistake.
+    /// Warnings for the operator. They do not prevent startup.
     pub remarks: Vec<String>,
-    /// The files it was read from, each with a hash of its content ([`stamp_of`]).
+    /// The files that the configuration was read from, each with a hash of its content ([`stamp_of`]).
     pub(crate) files: Vec<(PathBuf, Option<u64>)>,
 }
 
-/// How this pod finds and trusts its peers.
+/// Settings for peer discovery and gossip authentication.
 #[derive(Clone, Debug)]
 pub struct Gossip {
     pub cluster: String,
     pub listen: Listen,
     pub advertise: Option<SocketAddr>,
     pub seeds: Seeds,
-    /// How the API server is asked for the pods, too; only on Kubernetes.
+    /// Settings for additional discovery through the Kubernetes API server.
     pub pods: Option<Pods>,
     pub interval: Duration,
     pub keys: KeyRing,
-    /// The file with the keys, which is read again when it changes.
+    /// The gossip key file, which is reloaded when it changes.
     pub key_file: Option<PathBuf>,
     pub insecure: bool,
     pub absent_for: Duration,
@@ -109,44 +109,44 @@ pub struct Gossip {
     pub first_window: FirstWindow,
 }
 
-/// An address to listen at.
+/// An address to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
     /// Every address of the machine: `[::]` dual-stack, `0.0.0.0` where that fails.
     Everywhere(u16),
-    /// Exactly this one.
+    /// One specific address.
     At(SocketAddr),
 }
 
-/// The proxy port, and the limits for its callers.
+/// Settings of the proxy port.
 #[derive(Clone, Debug)]
 pub struct Proxy {
     pub listen: Listen,
-    /// The credentials that callers may present. If there is none and no `callers_file`, callers need none.
+    /// The API keys that callers may use. If it is empty and there is no `callers_file`, no key is required.
     pub credentials: Vec<Secret>,
-    /// Those of them that are in LiteLLM's file. They are not read again.
+    /// The subset of `credentials` that comes from a LiteLLM file. These are not reloaded.
     pub fixed_credentials: Vec<Secret>,
-    /// The file with the others, which is read again when it changes.
+    /// The file with the other credentials, which is reloaded when it changes.
     pub credentials_file: Option<PathBuf>,
-    /// The callers that have credentials and limits of their own.
+    /// API keys with labels, and per-caller limits.
     pub callers: callers::Callers,
-    /// The file with them, which is read again when it changes.
+    /// The source of `callers`, which is reloaded when it changes.
     pub callers_file: Option<PathBuf>,
-    /// `None` if callers speak plain HTTP.
+    /// `None` for plain HTTP.
     pub tls: Option<Tls>,
     /// Certificate authorities for upstreams, in addition to the public ones.
     pub upstream_ca: Vec<CertificateDer<'static>>,
     /// Forward proxies, and the certificate authorities that the environment names.
     pub network: Network,
     pub max_body: usize,
-    /// The most bytes of all request bodies that are held at a time.
+    /// Maximum total size of the request bodies held in memory, in bytes.
     pub max_bodies: usize,
     pub bounds: Bounds,
-    /// The web pages whose scripts may ask, by origin; `*` stands for any.
+    /// The allowed CORS origins. `*` allows any.
     pub cors_origins: Vec<HeaderValue>,
-    /// Whether callers may use what cannot be charged, such as batches.
+    /// Whether callers may use endpoints that cannot be metered, such as batches.
     pub uncharged: bool,
-    /// How long new requests are still accepted after the signal to end.
+    /// How long new requests are still accepted after the shutdown signal.
     pub linger: Duration,
     /// How long requests in flight may take after that; `None` if there is no limit.
     pub drain: Option<Duration>,
@@ -155,34 +155,33 @@ pub struct Proxy {
 /// TLS on the proxy port.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// Where it stands; read again on change.
+    /// The certificate and key files, which are reloaded when they change.
     pub pair: secret_files::Pair,
     pub certified: Arc<CertifiedKey>,
 }
 
-/// The limits for callers' connections and requests.
+/// Size limits and timeouts for client connections and requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Connections at a time. One more is answered with 503 and closed.
+    /// Maximum number of open connections. Further connections get a 503 and are closed.
     pub connections: usize,
-    /// Requests at a time on one HTTP/2 connection.
+    /// Maximum number of concurrent requests on one HTTP/2 connection.
     pub streams: u32,
-    /// Headers of a request.
+    /// Maximum number of headers in a request.
     pub headers: usize,
-    /// Bytes of all of a request's headers, names and values.
+    /// Maximum total size of a request's header names and values.
     pub header_bytes: usize,
-    /// From accepting a connection to the end of the TLS handshake.
+    /// Timeout from accepting a connection to the end of the TLS handshake.
     pub handshake: Duration,
-    /// From accepting a connection, or from a request's first byte, to the end of its
-    /// head.
+    /// Timeout from accepting a connection, or from a request's first byte, to the end of the request headers.
     pub header: Duration,
-    /// From a request's head to the end of its body.
+    /// Timeout from the end of the request headers to the end of the body.
     pub body: Duration,
-    /// Between two pieces of a request's body.
+    /// Timeout between two chunks of a request body.
     pub body_idle: Duration,
-    /// How long a caller may leave an answer unread.
+    /// How long a caller may leave a response unread.
     pub unread: Duration,
-    /// How long a connection is kept without a request.
+    /// How long an idle connection is kept open.
     pub idle: Duration,
 }
 
@@ -199,7 +198,7 @@ impl Default for Bounds {
             body: seconds(300),
             body_idle: seconds(30),
             unread: seconds(120),
-            // Over the 60 s for which load balancers commonly keep theirs.
+            // Longer than the 60 s idle timeout that is common in load balancers.
             idle: seconds(75),
         }
     }
@@ -211,9 +210,9 @@ pub struct Deployment {
     pub id: String,
     /// The name callers use; several deployments may share it.
     pub model: String,
-    /// The name the upstream uses, if that is another.
+    /// The model name sent to the upstream, if it differs from `model`.
     pub upstream_model: Option<String>,
-    /// The base of the upstream's API, such as `https://example.invalid/v1`.
+    /// The base URL of the upstream's API, such as `https://example.invalid/v1`.
     pub upstream: axum::http::Uri,
     pub api_key: Option<Secret>,
     pub access: Arc<Access>,
@@ -226,38 +225,38 @@ pub struct Deployment {
     pub classes: Classes,
     pub mode: Mode,
     pub wait: Duration,
-    /// The longest wait in a burst.
+    /// How long a request may wait for quota during a burst.
     pub burst_wait: Duration,
     pub edge: Duration,
     pub reserve: Reserve,
     pub tokenizer: Tokenizer,
     pub default_max_tokens: u64,
     pub unreported: Unreported,
-    /// How much a prompt token counts that was read from the provider's cache; `None` is as much as any other.
+    /// The weight of a prompt token read from the provider's cache. `None` means full weight.
     pub cached_input: Option<Portion>,
-    /// What of a request counts against its provider's token limit.
+    /// Which of a request's tokens count against the provider's limit.
     pub counting: Counting,
     /// Whether the weight of output tokens depends on the model, and neither the model nor a weight is known.
     pub is_output_weight_assumed: bool,
-    /// Whose way to count it has.
+    /// The provider profile, which describes how the provider counts tokens.
     pub provider: &'static Profile,
-    /// Whether its streams are asked for their usage. That ends when the upstream refuses it.
+    /// Whether to add `stream_options` to request usage in streams. This stops if the upstream rejects the option.
     pub stream_options: bool,
-    /// How often it is asked first among those of its model and order.
+    /// The routing weight: how often it is tried first among deployments with the same model and order.
     pub weight: u32,
-    /// Those of a lower order are asked first.
+    /// Deployments with a lower order are tried first.
     pub order: i32,
     pub failing: Failing,
 }
 
 impl Deployment {
-    /// Returns the model whose per-caller limits a request is charged to, if it reaches this deployment as `asked`.
+    /// Returns the model name that per-caller limits are charged under, for a request that named the model `requested`.
     pub(crate) fn charged_model<'a>(&'a self, asked: &'a str) -> Cow<'a, str> {
         let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(asked));
         of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(asked).into(), Cow::from)
     }
 
-    /// Returns this deployment, which serves `model`, under another name. Both have one limit.
+    /// Returns a copy of this deployment of `model` that is served as `alias`. Both share one limit.
     fn under_alias(&self, alias: &str, model: &str) -> Self {
         let alias_of = Some(self.charged_model(model).into_owned());
         Self {
@@ -271,7 +270,7 @@ impl Deployment {
     }
 }
 
-/// Returns the limit of a deployment that has none: more requests than anybody can send.
+/// Returns the placeholder quota of an unlimited deployment, which is too large to ever be reached.
 fn no_limit() -> Quota {
     Quota::requests(Quota::MAX_AMOUNT).per_minute()
 }
@@ -293,28 +292,28 @@ impl Classes {
     }
 }
 
-/// What tells the class of a request.
+/// The source of a request's class.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ClassFrom {
-    /// The label `class` of its credential in the file of callers.
+    /// The `class` label of the request's API key in the callers file.
     #[default]
     Key,
-    /// This header, in requests with a gateway's credential.
+    /// This header, for requests that use a gateway's API key.
     Header(HeaderName),
 }
 
 /// Retries, cooldown and fallbacks. By default a request that may have been executed is never sent again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Failing {
-    /// How often a request is sent again that may have been executed.
+    /// Number of retries for a request that the upstream may already have executed.
     pub retries: u32,
-    /// The same after an answer with this status, if that number differs. No answer in time counts as 408.
+    /// Overrides `retries` for specific response statuses. A timeout counts as 408.
     pub retries_after: BTreeMap<u16, u32>,
-    /// How many failures within `cooldown` a deployment may have before it rests.
+    /// Number of failures allowed within `cooldown` before the deployment goes into cooldown.
     pub allowed: Option<u32>,
-    /// How long it rests.
+    /// How long a cooldown lasts.
     pub cooldown: Option<Duration>,
-    /// The models that are asked if this one fails, in this order.
+    /// The models to try, in order, if this one fails.
     pub fallbacks: Vec<String>,
 }
 
@@ -322,9 +321,9 @@ pub struct Failing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     pub connect: Duration,
-    /// From sending the request to the response's head.
+    /// From sending the request to receiving the response headers.
     pub first_byte: Duration,
-    /// Between two pieces of the response's body.
+    /// Between two chunks of the response body.
     pub idle: Duration,
     /// How long an idle HTTP/1 connection is reused, unless the upstream announces its own timeout.
     pub keep_alive: Duration,
@@ -333,14 +332,14 @@ pub struct Timeouts {
 impl Default for Timeouts {
     fn default() -> Self {
         let seconds = Duration::from_secs;
-        // As long as SDKs wait: a caller that is cut off asks again, and the upstream works twice.
+        // Matches the SDKs' timeout. With a shorter one, callers would retry and the upstream would do the work twice.
         let (first_byte, idle) = (seconds(600), seconds(600));
         // uvicorn, and therefore vLLM, closes idle connections after 5 s without announcing that.
         Self { connect: seconds(5), first_byte, idle, keep_alive: seconds(4) }
     }
 }
 
-/// The flags of `serve`, which win over everything else.
+/// The flags of `serve`, which override variables and the file.
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
     pub node: Option<String>,
@@ -351,7 +350,7 @@ pub struct Flags {
     pub gossip_key_file: Option<String>,
     pub admin_listen: Option<String>,
     pub proxy_listen: Option<String>,
-    /// Whether the command stands in the place of the reference's rate limit service, under its name.
+    /// Whether the command was started as `ratelimit`, as a drop-in replacement for envoyproxy/ratelimit.
     pub is_ratelimit: bool,
 }
 
@@ -377,7 +376,7 @@ impl Source {
     }
 }
 
-/// One mistake in the configuration, and what to do about it.
+/// One configuration error, with a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// Where it is: `quotum.yaml:12:5`, `environment`, or `flag`.
@@ -385,7 +384,7 @@ pub struct Problem {
     /// The field, as a path: `deployments[0].limits[1].amount`.
     pub field: String,
     pub message: String,
-    /// Whether the cause is a file that cannot be read: then the machine is wrong, and not the text.
+    /// Whether the cause is an unreadable file, which points to the environment rather than the configuration text.
     pub unreadable: bool,
 }
 
@@ -395,20 +394,19 @@ impl fmt::Display for Problem {
     }
 }
 
-/// All mistakes of a configuration that cannot be served. There is at least one.
+/// All errors of an invalid configuration. There is at least one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigError {
     pub problems: Vec<Problem>,
 }
 
 impl ConfigError {
-    /// Returns the exit code of the process: 69 if a file it names cannot be read and
-    /// nothing else is wrong, else 64.
+    /// Returns the process exit code: 69 if the only errors are unreadable files, otherwise 64.
     pub fn exit_code(&self) -> u8 {
         if self.problems.iter().all(|problem| problem.unreadable) { 69 } else { 64 }
     }
 
-    /// Returns where the mistakes are, without the values there: one may be a credential in the wrong field.
+    /// Returns the location and field of each error. Messages are omitted because they may quote a misplaced secret.
     pub fn places(&self) -> String {
         let places: Vec<String> =
             self.problems.iter().map(|problem| format!("{}: {}", problem.place, problem.field)).collect();
@@ -428,24 +426,24 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Returns the configuration of `serve`: the file that a flag or variable names, with variables and flags over it.
+/// Loads the configuration for `serve` from `path` or `QUOTUM_CONFIG`, then applies variables and flags.
 ///
 /// # Errors
-/// Names everything that is wrong. Nothing was started.
+/// Lists every error. Nothing has been started.
 pub fn load(path: Option<&Path>, env: Environment<'_>, flags: &Flags) -> Result<Config, ConfigError> {
     let from_env = env("QUOTUM_CONFIG");
     let path = path.or(from_env.as_deref().map(Path::new));
     let Some(path) = path else {
         return check::check(file::File::default(), None, "defaults", Some(env), flags);
     };
-    // Hashed before the file is read: if it changes in between, it is read once more, and no change is missed.
+    // Hash the file before reading it. A change in between then causes an extra reload instead of being missed.
     let own = (path.to_owned(), stamp_of(path));
     let mut config = parse(&text(path)?, &path.display().to_string(), env, flags)?;
     config.files.insert(0, own);
     Ok(config)
 }
 
-/// Returns the configuration that `text` describes, with environment and flags over it.
+/// Parses a configuration from `text`, then applies variables and flags.
 ///
 /// # Errors
 /// As [`load`].
@@ -458,13 +456,14 @@ pub fn parse(text: &str, name: &str, env: Environment<'_>, flags: &Flags) -> Res
 pub struct Checked {
     /// How many deployments it has.
     pub deployments: usize,
-    /// A line for each of them with its model, address, provider and limits; and one for each provider that counts otherwise.
+    /// Summary lines: one per deployment (model, URL, provider, limits), then suggested `provider` settings and proxy
+    /// use.
     pub understood: Vec<String>,
-    /// What an operator should know, including settings that could not be checked.
+    /// Warnings, including the settings that could not be checked.
     pub remarks: Vec<String>,
 }
 
-/// Checks a file on the machine that serves it, with its variables and files.
+/// Checks a file using this machine's environment variables and files.
 ///
 /// # Errors
 /// As [`load`].
@@ -481,13 +480,13 @@ fn checked(config: Config) -> Checked {
     Checked { deployments: config.deployments.len(), understood, remarks: config.remarks }
 }
 
-/// Checks a file away from the machine that serves it: no variable is looked up, and no file that it names is opened. A
-/// mistake that variables or files may still correct is not reported.
+/// Checks a file without reading environment variables or the files it refers to, so that it works on any machine.
+/// Errors that those could still fix are not reported.
 ///
 /// # Errors
-/// Names everything that is wrong wherever it is served.
+/// Lists every error that would occur on any machine.
 pub fn check_offline(path: &Path) -> Result<Checked, ConfigError> {
-    // This configuration has no keys and credentials, so it must not leave this function.
+    // This `Config` lacks its real keys and credentials, so it must not leave this function.
     understood(&text(path)?, &path.display().to_string(), None, &Flags::default()).map(checked)
 }
 
@@ -510,9 +509,9 @@ fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flag
     }
     let file: file::File = diagnostics::parse(text, name).map_err(|problems| ConfigError { problems })?;
     if file.deployments.is_empty() && file.litellm_config.is_none() && file.rls.is_none() {
-        // The stub is only for starts without a file. If a file has lost its deployments, callers must not get made-up
-        // text.
-        let message = "no deployment is listed; list at least one, or leave out --config to serve the built-in stub";
+        // The stub is only for running without a file. If a file has lost its deployments, callers must not get fake
+        // responses.
+        let message = "no deployment is listed. Add at least one, or omit --config to serve the built-in stub";
         let problem =
             Problem { place: name.to_owned(), field: "deployments".into(), message: message.into(), unreadable: false };
         return Err(ConfigError { problems: vec![problem] });
@@ -530,10 +529,10 @@ pub(crate) fn read_rules(files: &[(PathBuf, Vec<u8>)], merges: bool) -> Result<r
     if reports.is_empty() { Ok(rules) } else { Err(reports.iter().map(|report| report.details()).collect()) }
 }
 
-/// Returns what stands in the file of callers.
+/// Parses the contents of a callers file.
 ///
 /// # Errors
-/// Names everything that is wrong in it, by line.
+/// Lists every error with its line.
 pub(crate) fn read_callers(path: &Path, bytes: &[u8]) -> Result<callers::Callers, secret_files::FileError> {
     check::callers::read(path, bytes)
 }

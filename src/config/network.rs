@@ -75,7 +75,7 @@ pub struct UpstreamTls {
     pub(crate) authorities: Option<Authorities>,
     /// The client certificate.
     pub(crate) client: Option<Arc<CertifiedKey>>,
-    /// The files of a LiteLLM configuration that could not be used. They do not stop the start, but fail a reload.
+    /// Errors for unusable files in a LiteLLM configuration. They do not prevent startup, but they fail a reload.
     pub(crate) errors: Vec<FileError>,
 }
 

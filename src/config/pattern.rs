@@ -1,7 +1,6 @@
-//! Model names with wildcards, as LiteLLM routes them.
+//! Wildcard model names, matched as in LiteLLM.
 //!
-//! Knows which names a pattern matches, and what the upstream calls such a model. Must not know which deployment serves
-//! it. The invariant it keeps: a name leads to the model that LiteLLM would ask for, or matches nothing.
+//! Invariant: a name either maps to the same upstream model as in LiteLLM, or does not match.
 
 use super::litellm::provider::{of_model, provider_of};
 
@@ -12,13 +11,13 @@ pub struct Wildcard {
     name: String,
     /// The pattern for the upstream's names, with the same wildcards, such as `*`.
     upstream: String,
-    /// The provider whose models are meant, if only a model's own name tells its provider.
+    /// Restricts matches to this provider's models. Set when the provider must be inferred from the model name.
     provider: Option<String>,
 }
 
 impl Wildcard {
-    /// Returns a pattern; `None` if the upstream's name has fewer wildcards, so that it would not tell the models
-    /// apart.
+    /// Creates a pattern. Returns `None` if `name` has no wildcard, or if `upstream` has some but fewer than `name`, so
+    /// that different models would map to the same name.
     pub fn new(name: &str, upstream: &str, provider: Option<&str>) -> Option<Self> {
         let asked = name.matches('*').count();
         let sent = upstream.matches('*').count();
@@ -26,7 +25,7 @@ impl Wildcard {
         is_clear.then(|| Self { name: name.into(), upstream: upstream.into(), provider: provider.map(Into::into) })
     }
 
-    /// Returns the upstream's name for a model that a caller asks for; `None` if the pattern does not match.
+    /// Returns the upstream model name for a requested name, or `None` if the pattern does not match.
     pub fn upstream_model(&self, asked: &str) -> Option<String> {
         self.named(asked).or_else(|| self.named(&with_provider(asked)?))
     }
@@ -42,7 +41,7 @@ impl Wildcard {
         (provider == *meant).then_some(model)
     }
 
-    /// Returns one name for all the names that lead to the same upstream model as `asked`.
+    /// Returns the canonical form shared by all names that map to the same upstream model as `requested`.
     pub(crate) fn canonical(&self, asked: &str) -> Option<String> {
         if self.provider.is_some() {
             return self.upstream_model(asked);
@@ -81,7 +80,7 @@ impl Wildcard {
     }
 }
 
-/// Returns the first pattern that matches a model's name, or else the name with its provider's in front.
+/// Returns the first pattern that matches a model name. If none does, tries again with the provider prefix added.
 pub(crate) fn find<'a, T>(patterns: &'a [(Wildcard, T)], asked: &str) -> Option<&'a (Wildcard, T)> {
     first(patterns, asked).or_else(|| first(patterns, &with_provider(asked)?))
 }
@@ -90,19 +89,19 @@ fn first<'a, T>(patterns: &'a [(Wildcard, T)], asked: &str) -> Option<&'a (Wildc
     patterns.iter().find(|(wildcard, _)| wildcard.named(asked).is_some())
 }
 
-/// Returns a model's name with its provider's in front, such as `openai/gpt-4o`, if the name tells the provider.
+/// Adds the provider prefix to a model name, as in `openai/gpt-4o`, if the provider can be inferred.
 fn with_provider(name: &str) -> Option<String> {
     of_model(name).map(|provider| format!("{provider}/{name}"))
 }
 
-/// Returns the text at each wildcard. The first one takes as much as possible.
+/// Returns the text matched by each wildcard. Matching is greedy from the left.
 fn segments<'a>(pattern: &str, name: &'a str) -> Option<Vec<&'a str>> {
     let mut parts = pattern.split('*');
     let first = parts.next()?;
     let rest = name.strip_prefix(first)?;
     let mut end = rest.len();
     let mut found = Vec::new();
-    // From the end, so that each part is found as late as the parts after it allow.
+    // Search from the end, so that each literal part matches as late as possible.
     for part in parts.rev() {
         let at = rest[..end].rfind(part)?;
         found.push((at, part.len()));
@@ -126,9 +125,9 @@ fn segments<'a>(pattern: &str, name: &'a str) -> Option<Vec<&'a str>> {
 mod tests {
     use super::*;
 
-    /// Each as LiteLLM 1.113.5's PatternMatchRouter answers.
+    /// The expected names come from the `PatternMatchRouter` of LiteLLM 1.113.5.
     #[test]
-    fn names_lead_to_the_models_that_litellm_asks_for() {
+    fn upstream_names_match_litellm() {
         for (pattern, upstream, asked, expected) in [
             ("openai/*", "*", "openai/gpt-4o", Some("gpt-4o")),
             ("openai/*", "*", "gpt-4o", Some("gpt-4o")),
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_pattern_is_the_more_specific() {
+    fn longer_pattern_is_more_specific() {
         let of = |name: &str| Wildcard::new(name, name, None).unwrap().specificity();
         assert_eq!(of("gpt-*"), (9, 4));
         assert!(of("openai/gpt-*") > of("openai/*") && of("openai/*") > of("*"));

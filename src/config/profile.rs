@@ -1,7 +1,6 @@
-//! Which provider's way to count would fit a deployment that names none.
+//! Suggestions in `check-config` for deployments that should set `provider`, based on their upstream host.
 //!
-//! Knows the addresses of providers, and what their profiles change. Must not know how a request is metered. The invariant it
-//! keeps: nothing is told of a deployment that says itself how it counts.
+//! Invariant: nothing is suggested for a deployment that already configures how tokens are counted.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +8,10 @@ use super::Deployment;
 use crate::Quota;
 use crate::layer::parts::{Counted, Counting, Profile};
 
-/// How many deployments are named in a line about a profile.
+/// Maximum number of deployments listed in one suggestion.
 const NAMED: usize = 3;
 
-/// Returns the profile of a deployment's upstream, if that counts otherwise than the deployment does.
+/// Returns the profile that matches the upstream's host, if the deployment has limits and uses default counting.
 fn fitting(deployment: &Deployment) -> Option<&'static Profile> {
     let host = deployment.upstream.host()?.to_ascii_lowercase();
 
@@ -23,30 +22,32 @@ fn fitting(deployment: &Deployment) -> Option<&'static Profile> {
         .find(|profile| is_limited && !counts_by_itself && profile.hosts.iter().any(|known| is_at(&host, known)))
 }
 
-/// Says whether a host is a known one, below it, or begins with it.
+/// Returns whether `host` equals `known`, is a subdomain of it, or has it as its first label.
 fn is_at(host: &str, known: &str) -> bool {
     let rest = host.strip_suffix(known);
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.')) || host.split('.').next() == Some(known)
 }
 
-/// Says what a profile changes.
+/// Describes the effects of a profile.
 fn changes(profile: &Profile, output: u64) -> String {
     let counts = match profile.counting.counted {
         Counted::Used => None,
-        Counted::Held => Some("a request's cap is reserved until it has ended"),
-        Counted::Asked => Some("a request counts its prompt and its cap, whatever it uses"),
-        Counted::Larger => Some("a request counts the larger of its prompt and its cap, whatever it uses"),
+        Counted::Held => Some("max_tokens is reserved until the request ends"),
+        Counted::Asked => Some("a request is charged its prompt plus max_tokens, regardless of actual usage"),
+        Counted::Larger => {
+            Some("a request is charged the larger of its prompt and max_tokens, regardless of actual usage")
+        }
     };
     let refills = profile.refills.then_some("limits without a `kind` refill continuously");
     let cached = profile.cached_input.map(|_| "tokens read from the cache are free");
-    let output = (output > 1).then(|| format!("a token of output counts {output}"));
+    let output = (output > 1).then(|| format!("output tokens count {output}x"));
     let paired =
         profile.pairs_buckets().then_some("per-minute limits without a `kind` are also enforced as token buckets");
     let changes = [refills, paired, counts, cached].into_iter().flatten().map(str::to_owned);
     changes.chain(output).collect::<Vec<_>>().join("; ")
 }
 
-/// Returns a line for each provider whose profile would fit deployments that name none.
+/// Returns one suggestion for each profile that matches deployments without a `provider`.
 pub(super) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<String> {
     let mut missing: BTreeMap<_, (&Profile, Vec<&str>)> = BTreeMap::new();
     for deployment in deployments {
@@ -65,7 +66,10 @@ pub(super) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> 
             true => format!("model_info: {{ quotum: {{ provider: {name} }} }}"),
             false => format!("provider: {name}"),
         };
-        format!("  `{field}` would count as the provider does, at {ids}{more}: {}", changes(profile, output))
+        format!(
+            "  hint: set `{field}` on {ids}{more} to count usage as the provider does: {}",
+            changes(profile, output)
+        )
     });
     lines.collect()
 }

@@ -25,7 +25,7 @@ pub enum Support {
         consequence: &'static str,
         is_irrelevant: fn(Environment<'_>) -> bool,
     },
-    /// It stops the start.
+    /// It prevents startup.
     Refused {
         message: &'static str,
     },

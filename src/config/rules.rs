@@ -1,7 +1,6 @@
-//! The rules of Envoy's rate limit service: which limit a descriptor has.
+//! The rule tree of the Envoy rate limit service, and lookup of a descriptor's limit as in envoyproxy/ratelimit.
 //!
-//! Knows how the reference service finds a rule. Must not know how rules are written or a limit is held. The invariant it
-//! keeps: a rule that could never be found is not taken in.
+//! Invariant: a rule that could never match is rejected.
 
 pub(crate) mod files;
 pub(crate) mod merge;
@@ -28,11 +27,11 @@ struct Values {
     any: Option<Rule>,
 }
 
-/// What holds for an entry that was found.
+/// The rule for one descriptor entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rule {
     pub limit: Option<Limit>,
-    /// All values that its wildcard matches have one count.
+    /// Whether all values that match its wildcard share one counter.
     pub is_shared: bool,
     /// Metrics name the values of the request instead of those of the rule.
     pub detailed_metric: bool,
@@ -40,12 +39,12 @@ pub struct Rule {
     pub value_to_metric: bool,
     /// The rules for the next entry.
     pub next: Level,
-    /// The rule is invalid and has no earlier version. It only leads to its valid children.
+    /// Set if the rule is invalid and has no earlier version. It exists only to hold its valid children.
     pub(crate) is_placeholder: bool,
 }
 
 impl Rule {
-    /// Returns why this rule could never be found or never apply.
+    /// Returns an error if this rule could never match or never apply.
     fn check(&self, key: &str, value: &str) -> Result<(), &'static str> {
         if key.is_empty() {
             return Err("has no key");
@@ -70,23 +69,23 @@ pub struct Limit {
     /// `None`: unlimited.
     pub rate: Option<Rate>,
     pub name: String,
-    /// The names of rules that do not count in requests where this one was found.
+    /// The names of rules that are ignored when a request also matches this one.
     pub replaces: Vec<String>,
-    /// It counts and never refuses.
+    /// Whether hits are counted but never rejected.
     pub shadow_mode: bool,
-    /// A request is refused by such rules only if all of them refuse.
+    /// Whether the rule is in quota mode. Such rules reject a request only if all of them are over their limit.
     pub quota_mode: bool,
     pub metadata: Map<String, Value>,
 }
 
-/// So many hits in each window.
+/// The number of hits allowed per window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
     pub hits: u32,
     pub per: Period,
 }
 
-/// A window of Envoy's rate limits; each starts at a multiple of its length since 1970. The numbers are the protocol's.
+/// The window length of an Envoy rate limit. Windows are aligned to the Unix epoch. The numbers are the protocol's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Period {
     Second = 1,
@@ -95,10 +94,10 @@ pub enum Period {
     Day = 4,
 }
 
-/// What can be written for a window.
+/// The supported units, for error messages.
 pub const UNITS: &str = "second, minute, hour or day";
 
-/// What the protocol calls its windows, by number.
+/// The protocol's unit names, indexed by number.
 const NAMES: [&str; 8] = ["unknown", "second", "minute", "hour", "day", "month", "year", "week"];
 
 impl Period {
@@ -112,7 +111,7 @@ impl Period {
         })
     }
 
-    /// Returns the protocol's number for a window with this name, also for those that are not held.
+    /// Returns the protocol's number for a unit name, even if the unit is unsupported.
     pub fn number_of(name: &str) -> Option<i32> {
         NAMES.iter().position(|known| known.eq_ignore_ascii_case(name)).map(|number| number as i32)
     }
@@ -120,16 +119,16 @@ impl Period {
     /// Returns the window with this number.
     ///
     /// # Errors
-    /// Says that there is none, or that it is too long.
+    /// If the unit is unknown or longer than a day.
     pub fn numbered(number: i32) -> Result<Self, String> {
         let held = Self::ALL.into_iter().find(|period| *period as i32 == number);
         held.ok_or_else(|| match number {
-            5..=7 => format!("a limit per {} is not held: write {UNITS}", NAMES[number as usize]),
-            _ => format!("is no unit: write {UNITS}"),
+            5..=7 => format!("a limit per {} is not supported. Use {UNITS}", NAMES[number as usize]),
+            _ => format!("is not a known unit. Use {UNITS}"),
         })
     }
 
-    /// Returns how long it is.
+    /// Returns the window length.
     pub const fn length(self) -> Duration {
         Duration::from_secs(match self {
             Self::Second => 1,
@@ -145,16 +144,16 @@ impl Period {
     }
 }
 
-/// What was found for a descriptor.
+/// The result of looking up a descriptor.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Found<'a> {
     pub limit: &'a Limit,
-    /// The wildcard of each entry whose values have one count, by the entry's place.
+    /// The index and wildcard of each descriptor entry whose values share one counter.
     pub shared: Vec<(usize, &'a str)>,
 }
 
 impl Rules {
-    /// Returns the limit of a descriptor; `None` if it has none. A rule counts only if it is that of the last entry.
+    /// Returns a descriptor's limit, if any. Only the rule that matches the last entry can supply the limit.
     pub fn find<'a>(&'a self, domain: &str, entries: &[(&str, &str)]) -> Option<Found<'a>> {
         let mut level = self.0.get(domain)?;
         let mut shared = Vec::new();
@@ -171,14 +170,14 @@ impl Rules {
 }
 
 impl Level {
-    /// Returns the rule for an entry, after the value that the rule was written with: empty if it is for any value.
+    /// Returns the value as written in the matching rule (empty if it matches any value), and the rule.
     pub(crate) fn rule_for<'a>(&'a self, key: &str, value: &'a str) -> Option<(&'a str, &'a Rule)> {
         let values = self.0.get(key)?;
         let (wildcard, rule) = values.find(value)?;
         Some((wildcard.unwrap_or_else(|| if values.exact.contains_key(value) { value } else { "" }), rule))
     }
 
-    /// Adds the rule for a key and a value that have none yet. An empty value stands for any.
+    /// Adds a rule for a key and value that have none yet. An empty value matches any.
     fn insert(&mut self, key: &str, value: &str, rule: Rule) {
         let values = self.0.entry(key.into()).or_default();
         match value {
@@ -219,7 +218,7 @@ impl Values {
     }
 }
 
-/// Returns whether a value is of a pattern in which each `*` stands for any text, also for none.
+/// Returns whether a value matches a pattern in which `*` matches any text, including the empty string.
 fn matches(pattern: &str, value: &str) -> bool {
     let mut parts: Vec<&str> = pattern.split('*').collect();
     let (Some(last), first) = (parts.pop(), parts.first().copied().unwrap_or_default()) else { return false };
@@ -244,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exact_value_comes_first_then_wildcards_in_order_then_any() {
+    fn exact_value_beats_wildcards_in_order_then_any() {
         let mut level = Level::default();
         for (value, hits) in [("", 1), ("a*", 2), ("ab*", 3), ("ab", 4), ("*x*y", 5)] {
             level.insert("k", value, rule(hits));
@@ -256,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_takes_no_character_twice() {
+    fn wildcard_parts_do_not_overlap() {
         let cases = [("ab*ba", "aba", false), ("ab*ba", "abba", true), ("*", "", true), ("a*b*c", "a-b-c", true)];
         for (pattern, value, is_so) in cases {
             assert_eq!(matches(pattern, value), is_so, "{pattern} {value}");
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_counts_only_at_the_last_entry() {
+    fn only_the_last_entry_supplies_the_limit() {
         let mut inner = Level::default();
         inner.insert("b", "", rule(2));
         let (mut shared, mut level) = (rule(1), Level::default());

@@ -1,7 +1,6 @@
-//! The small values of the config file: durations, sizes, addresses and secrets.
+//! Scalar values of the config file: durations, sizes, addresses and secrets.
 //!
-//! Knows how each is written. Must not know to which field it belongs. The invariant it keeps: a value is either
-//! understood exactly or refused with an example, and a secret never shows itself.
+//! Invariants: a value is either parsed exactly or rejected with an example, and a secret is never printed.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -21,7 +20,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// Returns the text. Only for the place that sends it.
+    /// Returns the secret text. Call this only where the secret is sent.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -39,11 +38,11 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
-/// What Python puts around a name.
+/// The characters around a variable name in Python, as in `os.environ["NAME"]`.
 const QUOTES: [char; 4] = ['"', '\'', ']', ')'];
 
-/// Returns what is wrong with a key that seems to name a variable in another program's way. Nothing would look it up,
-/// and it would be sent as it is.
+/// Returns an error message if a value looks like a variable reference in another program's syntax, such as `${NAME}`.
+/// quotum would not expand it, and would send it literally.
 pub(crate) fn placeholder(key: &str) -> Option<String> {
     let brackets = [("${", "}"), ("{{", "}}"), ("%", "%"), ("$env:", ""), ("$", ""), ("env/", ""), ("env:", "")];
     let name = brackets.into_iter().find_map(|(start, end)| key.strip_prefix(start)?.strip_suffix(end));
@@ -54,10 +53,10 @@ pub(crate) fn placeholder(key: &str) -> Option<String> {
     })?;
     let name = name.trim().trim_start_matches("env.").split([':', '-']).next().unwrap_or_default();
     let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    is_name.then(|| format!("would be sent as it stands; to read a variable write os.environ/{name}"))
+    is_name.then(|| format!("would be sent literally. To read an environment variable, write os.environ/{name}"))
 }
 
-/// Returns the number of bytes that `text` writes: `512`, `512KiB`, `32MiB` or `1GiB`.
+/// Parses a size in bytes: `512`, `512KiB`, `32MiB` or `1GiB`.
 pub fn size(text: &str) -> Result<usize, String> {
     let (number, unit) = split(text).ok_or_else(|| no_size(text))?;
     let shift = match unit {
@@ -68,16 +67,17 @@ pub fn size(text: &str) -> Result<usize, String> {
         _ => return Err(no_size(text)),
     };
     let bytes = number.checked_mul(1 << shift).and_then(|bytes| usize::try_from(bytes).ok());
-    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| format!("`{text}` is not a size that can be held"))
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| format!("`{text}` is zero or too large"))
 }
 
 fn no_size(text: &str) -> String {
-    format!("`{text}` is not a size; write a whole number and a unit: 512KiB, 32MiB or 1GiB")
+    format!("`{text}` is not a size. Write a whole number and a unit, such as 512KiB, 32MiB or 1GiB")
 }
 
-/// Returns the address that `text` writes: an IP and a port.
+/// Parses an IP address with a port.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| format!("`{text}` is not an address; write an IP and a port: 10.0.0.7:7946 or [::]:7946"))
+    text.parse()
+        .map_err(|_| format!("`{text}` is not an address. Write an IP and a port, such as 10.0.0.7:7946 or [::]:7946"))
 }
 
 #[cfg(test)]
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_does_not_show_itself() {
+    fn secret_is_redacted_in_debug_output() {
         assert_eq!(format!("{:?}", Some(Secret::new("sk-1"))), "Some(Secret(..))");
     }
 }

@@ -1,8 +1,6 @@
-//! The files that the configuration names: credentials, certificates, keys, authorities.
+//! Parsers for the files that the configuration refers to: credentials, certificates, private keys and CAs.
 //!
-//! Knows how they are written, and whether a key belongs to a certificate. Must not know what uses them, or when they
-//! are read again. The invariant it keeps: everything that it returns can be used, and an error names the file and
-//! never shows what is in it.
+//! Invariant: every returned value is usable, and an error names the file but never shows its contents.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -16,8 +14,8 @@ use rustls::{CertificateError, InconsistentKeys};
 use super::Secret;
 pub(crate) use crate::pod::file::{FileError, keys, read, text};
 
-/// Returns a hash of a file's content, which is comparable only within this process; `None` if the file cannot be read,
-/// or only once, as a pipe.
+/// Returns a hash of a file's content, comparable only within this process. Returns `None` if the file is unreadable or
+/// is not a regular file (a pipe can be read only once).
 pub(crate) fn stamp_of(path: &Path) -> Option<u64> {
     static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     if std::fs::metadata(path).is_ok_and(|about| !about.is_file()) {
@@ -32,7 +30,7 @@ pub(crate) fn is_webpki(error: &rustls::Error, expected: &webpki::Error) -> bool
     other.0.downcast_ref() == Some(expected)
 }
 
-/// The files of a certificate chain, the server's own first, and of its key.
+/// The paths of a certificate chain (leaf first) and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
     pub(crate) certificate: PathBuf,
@@ -51,15 +49,14 @@ impl Pair {
     /// Returns the chain with its key, ready to sign.
     ///
     /// # Errors
-    /// If one of them holds nothing that can be used, or the key is another
-    /// certificate's.
+    /// If either file is unusable, or the key does not match the certificate.
     pub(crate) fn parse(&self, [certificate, key]: &[Vec<u8>; 2]) -> Result<Arc<CertifiedKey>, FileError> {
         let chain = certificates(&self.certificate, certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
             pem::Error::NoItemsFound => {
-                FileError::unusable(&self.key, "holds no private key in PEM; an encrypted one cannot be used")
+                FileError::unusable(&self.key, "holds no private key in PEM format. Encrypted keys are not supported")
             }
-            _ => FileError::unusable(&self.key, "is not PEM"),
+            _ => FileError::unusable(&self.key, "is not valid PEM"),
         })?;
         let provider = rustls::crypto::ring::default_provider();
         let certified = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
@@ -68,9 +65,9 @@ impl Pair {
                 FileError::unusable(&self.key, why)
             }
             rustls::Error::InvalidCertificate(why) => {
-                FileError::unusable(&self.certificate, format!("holds a certificate that cannot be used: {why}"))
+                FileError::unusable(&self.certificate, format!("contains an invalid certificate: {why}"))
             }
-            _ => FileError::unusable(&self.key, "holds a private key of a kind that cannot be used"),
+            _ => FileError::unusable(&self.key, "contains an unsupported type of private key"),
         })?;
         Ok(Arc::new(certified))
     }
@@ -99,37 +96,39 @@ pub(crate) fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateD
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
     match certificates {
-        Ok(certificates) if certificates.is_empty() => Err(FileError::unusable(path, "holds no certificate in PEM")),
+        Ok(certificates) if certificates.is_empty() => {
+            Err(FileError::unusable(path, "holds no certificate in PEM format"))
+        }
         Ok(certificates) => Ok(certificates),
-        Err(_) => Err(FileError::unusable(path, "is not PEM")),
+        Err(_) => Err(FileError::unusable(path, "is not valid PEM")),
     }
 }
 
-/// Returns the authorities of a file, at least one.
+/// Returns the CA certificates in a file.
 ///
 /// # Errors
-/// If there is none, or one of them cannot be an authority.
+/// If there is none, or one of them cannot be used as a trust anchor.
 pub(crate) fn authorities(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let found = certificates(path, bytes)?;
     let mut store = rustls::RootCertStore::empty();
     for (i, certificate) in found.iter().enumerate() {
         store.add(certificate.clone()).map_err(|error| {
-            FileError::unusable(path, format!("holds a certificate that cannot be used, the {}. one: {error}", i + 1))
+            FileError::unusable(path, format!("contains an invalid certificate at position {}: {error}", i + 1))
         })?;
     }
     Ok(found)
 }
 
-/// Returns the credentials of a file, which has one on each line and at least one.
+/// Returns the credentials in a file, one per line.
 ///
 /// # Errors
-/// If there is none, or it is not text.
+/// If there is none, or the file is not text.
 pub(crate) fn credentials(path: &Path, bytes: &[u8]) -> Result<Vec<Secret>, FileError> {
     let text = text(path, bytes.to_vec())?;
     let lines = text.split(['\n', '\r']).map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let credentials: Vec<Secret> = lines.map(Secret::new).collect();
     if credentials.is_empty() {
-        return Err(FileError::unusable(path, "holds no credential; write one a line"));
+        return Err(FileError::unusable(path, "holds no credential. Write one per line"));
     }
     Ok(credentials)
 }

@@ -1,7 +1,6 @@
-//! One setting as it was written, and what is wrong with it.
+//! Parsing of individual settings and collection of their errors. Flags override variables, which override the file.
 //!
-//! Knows where a setting stands, and that a flag wins over a variable, and a variable over the file. Must not know what a
-//! setting is for. The invariant it keeps: every mistake is noted and checking goes on, so that one run shows all of them.
+//! Invariant: validation continues after an error, so that one run reports all of them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::pod::settings;
 /// The longest name of a node or a cluster, in bytes.
 const MAX_NAME: usize = Slot::MAX_NODE;
 
-/// A setting as it was written: its text, its place in the file or `flag` or `environment`, and its field.
+/// An unparsed setting: its text, its source (a file location, `flag` or `environment`) and its field name.
 #[derive(Clone)]
 pub(super) struct Setting {
     pub(super) text: String,
@@ -30,13 +29,12 @@ pub(super) struct Setting {
 
 pub(super) struct Check<'a> {
     name: &'a str,
-    /// `None` if only the text is checked, away from the machine that serves: then neither variables nor files can be
-    /// read.
+    /// `None` in an offline check, which reads neither environment variables nor other files.
     pub(super) env: Option<Environment<'a>>,
-    /// The settings that could not be checked for this reason.
+    /// The settings that an offline check had to skip.
     pub(super) unseen: Vec<String>,
     pub(super) problems: Vec<Problem>,
-    /// Warnings, which do not stop the start.
+    /// Warnings, which do not prevent startup.
     pub(super) remarks: Vec<String>,
     pub(super) tls_files: TlsFiles,
     /// The files whose change reloads the configuration.
@@ -66,7 +64,7 @@ impl Check<'_> {
         self.env?(name)
     }
 
-    /// Returns whether a setting names a file or variable that cannot be read here, and notes it in `unseen`.
+    /// Returns whether this is an offline check. If so, records the setting in `unchecked`.
     pub(super) fn is_unseen(&mut self, field: &str, names: &str) -> bool {
         if self.is_offline() {
             self.unseen.push(format!("{field} ({names})"));
@@ -92,7 +90,7 @@ impl Check<'_> {
         });
     }
 
-    /// Returns the setting that wins: the flag's, else the variable's, else the file's.
+    /// Returns the setting from the flag, or else the variable, or else the file.
     pub(super) fn pick(
         &self,
         flag: &Option<String>,
@@ -114,7 +112,7 @@ impl Check<'_> {
         Setting { place: self.place(text.referenced), text: text.value, field: field.into() }
     }
 
-    /// Parses a setting. Returns `None` if there is none, or if it is wrong, which is noted.
+    /// Parses a setting. Returns `None` if it is absent or invalid, and records the error if it is invalid.
     pub(super) fn parsed<T>(
         &mut self,
         setting: Option<Setting>,
@@ -124,7 +122,7 @@ impl Check<'_> {
         parse(&setting.text).map_err(|message| self.wrong(&setting, message)).ok()
     }
 
-    /// Returns a duration of the file, which must be in `range`.
+    /// Parses a duration from the file, which must be in `range`.
     pub(super) fn duration(
         &mut self,
         text: Text,
@@ -141,7 +139,7 @@ impl Check<'_> {
         self.parsed(setting, |text| settings::duration_within(text, range))
     }
 
-    /// Returns a weight or an order: a number from `least` to a million.
+    /// Validates a weight or an order: an integer from `min` to 1,000,000.
     pub(super) fn small<T: TryFrom<i64>>(
         &mut self,
         written: Option<&Spanned<i64>>,
@@ -167,15 +165,15 @@ impl Check<'_> {
         self.parsed(setting, |text| address(text).map(Listen::At))
     }
 
-    /// Notes a mistake if a field is missing. `what` tells the operator what to write.
+    /// Records an error if a field is missing. `hint` completes the sentence "Write ...".
     pub(super) fn required<T>(&mut self, written: Option<T>, at: Location, field: &str, what: &str) -> Option<T> {
         if written.is_none() {
-            self.problem(at, field, format!("is missing; write {what}"));
+            self.problem(at, field, format!("is missing. Write {what}"));
         }
         written
     }
 
-    /// Returns the keys of a key file. No message repeats its text.
+    /// Reads a gossip key file. Error messages never include its contents.
     pub(super) fn keys(&mut self, setting: &Setting) -> Option<KeyRing> {
         if self.is_unseen(&setting.field, &setting.text) {
             return None;
@@ -191,7 +189,7 @@ impl Check<'_> {
         self.usable(setting, text)
     }
 
-    /// Returns the content of a file that a setting names. If the file is wrong, that is noted as a mistake of the
+    /// Returns the result of reading the file that a setting refers to. A failure is recorded as an error of that
     /// setting.
     pub(super) fn usable<T>(&mut self, setting: &Setting, found: Result<T, FileError>) -> Option<T> {
         found
@@ -207,10 +205,10 @@ impl Check<'_> {
     }
 }
 
-/// Reads the name of a node, a cluster or a model.
+/// Validates the name of a node, a cluster or a model.
 pub(super) fn name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.len() > MAX_NAME || text.chars().any(char::is_control) {
-        return Err(format!("a name is 1 to {MAX_NAME} bytes without control characters"));
+        return Err(format!("a name must be 1 to {MAX_NAME} bytes long and contain no control characters"));
     }
     Ok(text.to_owned())
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::Problem;
 use super::secret_files::FileError;
 
-/// The most problems of one file that a summary lists.
+/// Maximum number of problems that a summary lists for one file.
 const MAX_PROBLEMS: usize = 5;
 
 /// A part of a problem's message, and the cause to show for it. The first match wins.
@@ -18,21 +18,21 @@ const CAUSES: [(&str, &str); 20] = [
     ("Permission denied", "permission denied"),
     ("cannot be read", "the file cannot be read"),
     ("Is a directory", "the file is a directory"),
-    ("save it as UTF-8", "the file is not UTF-8"),
+    (" it as UTF-8", "the file is not UTF-8"),
     ("no deployment is listed", "no deployment is listed"),
     ("is too large", "the file is too large"),
     ("lists more than 100,000 keys", "more than 100,000 keys"),
-    ("is no SHA-256", "not a SHA-256 hash"),
-    ("is no number", "not a number"),
-    ("is no list", "not a list"),
-    ("has no fields", "not a mapping"),
+    ("is not a SHA-256", "not a SHA-256 hash"),
+    ("is not a number. Write only", "not a number"),
+    ("is not a list. Write [", "not a list"),
+    ("is not a mapping. Write { name", "not a mapping"),
     ("is missing", "missing"),
     ("is not set", "the environment variable is not set"),
     ("is not one of", "not one of the allowed values"),
     ("must lie between", "out of range"),
     ("must last", "out of range"),
-    ("stands twice", "duplicate"),
-    ("nobody is asked for a credential", "reachable from other machines without a credential"),
+    ("appears twice", "duplicate"),
+    ("no credential is required", "reachable from other machines without a credential"),
 ];
 
 /// Returns one line for each problem, without any value from the file.

@@ -1,7 +1,7 @@
-//! A value of the config file that may be a text or a map: `mode: strict`, or `mode: { elastic: { beta: 0.05 } }`.
+//! An untyped YAML value with locations, for fields with several forms: `mode: strict` or
+//! `mode: { elastic: { beta: 0.05 } }`.
 //!
-//! Knows how to keep a value and its place. Must not know which values are right. The invariant it keeps: every form of
-//! a value is accepted here, so that the check of its field can say what to write.
+//! Invariant: any value is accepted here, so that the field's own validation can suggest a fix.
 
 use std::fmt;
 
@@ -21,7 +21,7 @@ pub(crate) enum Tree {
 }
 
 impl Tree {
-    /// Returns whether this is a yes, a no or nothing, which neither text nor a map can be read from.
+    /// Returns whether this is a boolean or null.
     pub(crate) fn is_other(&self) -> bool {
         matches!(self, Self::Flag(_) | Self::Nothing)
     }
@@ -32,7 +32,7 @@ pub(super) fn json_of(tree: &Tree) -> serde_json::Value {
     use serde_json::Value;
     match tree {
         Tree::Text(text) => Value::from(text.as_str()),
-        // A count stays one: `64.0` is no number of tokens.
+        // Keep whole numbers as integers: `64.0` is not a valid token count.
         Tree::Number(number) if number.fract() == 0.0 && number.abs() < 1e15 => Value::from(*number as i64),
         Tree::Number(number) => Value::from(*number),
         Tree::Flag(is_so) => Value::from(*is_so),

@@ -2,7 +2,7 @@
 
 use serde_saphyr::{DuplicateKeyPolicy, Options};
 
-/// The largest file, in bytes.
+/// Maximum file size, in bytes.
 const MAX_BYTES: usize = 64 << 20;
 
 /// How many values a file may have after its aliases are expanded, in addition to one for each of its bytes.

@@ -28,7 +28,7 @@ const GOOGLE: [&str; 1] = ["credentials"];
 
 type Settings = BTreeMap<String, String>;
 
-/// Returns the deployment's access with the configured authentication. No message repeats a value.
+/// Returns the deployment's `Access` with the configured authentication. Error messages never include a value.
 pub(super) fn access(
     check: &mut Check<'_>,
     written: Option<Spanned<Tree>>,
@@ -78,7 +78,9 @@ fn apply(
             access.token = Some(TokenSource::command(value).ok_or(problem)?);
             return Ok(());
         }
-        ("api_key", _) => return Err("has no settings for api_key. Write api_key beside auth".into()),
+        ("api_key", _) => {
+            return Err("api_key takes no settings here. Set the deployment's own api_key field instead".into());
+        }
         _ => return Err("is not one of: api_key, aws, azure, google, token_file, token_command".into()),
     };
     let mut settings = settings(check, method, value, known)?;
@@ -114,7 +116,7 @@ fn settings(check: &Check<'_>, method: &str, value: &Tree, known: &[&str]) -> Re
         let text = match &value.value {
             Tree::Nothing => continue,
             Tree::Text(text) if !text.trim().is_empty() => text.trim(),
-            _ => return Err(format!("{method}.{name} is empty or not a text. Write its value in quotes")),
+            _ => return Err(format!("{method}.{name} is empty or not a string. Put its value in quotes")),
         };
         let text = match (text.strip_prefix("os.environ/"), check.env) {
             (Some(_), None) => continue,

@@ -1,7 +1,6 @@
-//! The file of callers: who has which credential, and what each of them may use.
+//! Parser for the callers file, which lists API keys and per-caller limits.
 //!
-//! Knows how it is written. Must not know how a limit is held. The invariant it keeps: of a credential it has the
-//! hash alone, and no message repeats a value of the file that could be one.
+//! Invariant: only the hash of an API key is stored, and no message includes a value that could be a key.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,10 +28,10 @@ struct Written {
     keys: Option<WrittenKeys>,
 }
 
-/// The most keys in a file. A limit also tracks this many callers in each window.
+/// Maximum number of keys in a file. A limit also tracks this many callers in each window.
 const MAX_KEYS: usize = 100_000;
 
-/// A list of at most [`MAX_KEYS`] keys. Parsing stops at the first one too many.
+/// A list of at most [`MAX_KEYS`] keys. Parsing stops as soon as there are more.
 #[derive(Debug, Default)]
 struct WrittenKeys(Vec<Spanned<WrittenKey>>);
 
@@ -80,10 +79,10 @@ struct WrittenKey {
     gateway: BTreeMap<String, Spanned<String>>,
 }
 
-/// Returns what stands in the file.
+/// Parses the contents of a callers file.
 ///
 /// # Errors
-/// Names everything that is wrong in it, by line.
+/// Lists every error with its line.
 pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
     let text = secret_files::text(path, bytes.to_vec())?;
     let callers = parse(&text, &path.display().to_string()).map_err(|problems| summary::invalid(path, &problems))?;
@@ -121,7 +120,7 @@ fn callers(check: &mut Check<'_>, written: Written) -> Callers {
         let field = format!("keys[{i}]");
         let Some((hash, known)) = key_of(check, key.value, at, &field) else { continue };
         if keys.insert(hash, Arc::new(known)).is_some() {
-            check.problem(at, field, "its sha256 stands twice; keep one");
+            check.problem(at, field, "its sha256 appears twice in the file. Remove one of the entries");
         }
     }
     let mut templates: Vec<Template> = Vec::new();
@@ -130,18 +129,22 @@ fn callers(check: &mut Check<'_>, written: Written) -> Callers {
         let field = format!("callers[{i}]");
         let quotas = quotas(check, template.value.limits, at, &field);
         let path = format!("{field}.each");
-        let each =
-            check.required(template.value.each, at, &path, "whose limits they are: key, user, team or [user, model]");
+        let each = check.required(
+            template.value.each,
+            at,
+            &path,
+            "the label to limit by: key, user, team, or a list such as [user, model]",
+        );
         let Some(each) = each else { continue };
         let at = each.referenced;
         let Some(mut named) = names(each.value) else {
-            check.problem(at, path, "is no label; write key, user, team, or several in brackets: [user, model]");
+            check.problem(at, path, "is not a label. Write key, user, team, or a list such as [user, model]");
             continue;
         };
         named.sort();
         named.dedup();
         if templates.iter().any(|template| template.labels == named) {
-            check.problem(at, path, "stands twice; write its limits into one list");
+            check.problem(at, path, "appears twice. Merge the limits of both rules into one list");
         } else {
             templates.push(Template { labels: named, quotas });
         }
@@ -149,7 +152,7 @@ fn callers(check: &mut Check<'_>, written: Written) -> Callers {
     Callers { templates, keys }
 }
 
-/// Returns the labels that are written as one name or a list of them.
+/// Parses one label name or a list of them.
 fn names(written: Tree) -> Option<Vec<String>> {
     match written {
         Tree::Text(name) if !name.is_empty() => Some(vec![name]),
@@ -166,12 +169,16 @@ fn names(written: Tree) -> Option<Vec<String>> {
 
 fn key_of(check: &mut Check<'_>, written: WrittenKey, at: Location, field: &str) -> Option<(KeyHash, Known)> {
     let path = format!("{field}.sha256");
-    let hash = check.required(written.sha256, at, &path, "what `printf %s KEY | sha256sum` prints");
+    let hash = check.required(written.sha256, at, &path, "the output of `printf %s KEY | sha256sum`");
     let hash = hash.and_then(|hash| {
         let parsed = hash_of(&hash.value);
         if parsed.is_none() {
-            // Not what stands there: it may be the key itself.
-            check.problem(hash.referenced, path, "is no SHA-256; write what `printf %s KEY | sha256sum` prints");
+            // Do not quote the value: it may be the key itself.
+            check.problem(
+                hash.referenced,
+                path,
+                "is not a SHA-256 hash. Write the output of `printf %s KEY | sha256sum`",
+            );
         }
         parsed
     });
@@ -183,12 +190,12 @@ fn key_of(check: &mut Check<'_>, written: WrittenKey, at: Location, field: &str)
     for (label, header) in written.gateway {
         match header.value.parse() {
             Ok(name) => drop(headers.insert(label, name)),
-            Err(_) => check.problem(header.referenced, format!("{field}.gateway.{label}"), "is no name of a header"),
+            Err(_) => check.problem(header.referenced, format!("is not a valid header name"), "is no name of a header"),
         }
     }
     for reserved in [KEY, MODEL] {
         if labels.contains_key(reserved) || headers.contains_key(reserved) {
-            check.problem(at, field, format!("`{reserved}` is known of every request; give the label another name"));
+            check.problem(at, field, format!("`{reserved}` is a built-in label. Choose another name"));
         }
     }
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
@@ -212,7 +219,7 @@ fn quotas(
 }
 
 fn hash_of(text: &str) -> Option<KeyHash> {
-    // As sha256sum prints it, with the name of its input, and as LiteLLM keeps its keys.
+    // Accept both LiteLLM's plain hex digits and the output of sha256sum, which appends ` -`.
     let digits = text.trim().trim_end_matches('-').trim();
     let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
     if digits.len() != 64 || !digits.is_ascii() {
@@ -236,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_the_limits_of_each_are_read() {
+    fn keys_and_per_caller_limits_are_parsed() {
         let text = format!(
             "callers:\n  - each: [user, model]\n    limits: [{{ unit: tokens, amount: 20000, window: 60s }}]\n\
              keys:\n  - {{ sha256: '{HASH}  -', user: alice, labels: {{ tier: gold }} }}\n\
@@ -252,10 +259,10 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line_and_no_key() {
+    fn errors_give_the_line_and_never_the_key() {
         let limit = |window: &str| format!("[{{ unit: tokens, amount: 9, window: {window} }}]");
         for (text, said) in [
-            ("keys:\n  - sha256: sk-secret".to_owned(), "callers.yaml:2:13: keys[0].sha256: is no SHA-256"),
+            ("keys:\n  - sha256: sk-secret".to_owned(), "callers.yaml:2:13: keys[0].sha256: is not a SHA-256"),
             ("keys:\n  - sk-secret: alice".to_owned(), "callers.yaml:2:5: keys[0]: unknown field, expected"),
             (
                 format!("callers:\n  - {{ each: key, limits: {} }}", limit("25h")),

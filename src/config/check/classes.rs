@@ -1,4 +1,4 @@
-//! Checks the classes of callers that share a deployment's limit.
+//! Validation of the caller classes that share a deployment's limit.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::ledger::{DEFAULT_CLASS, MAX_CLASSES};
 use crate::pod::terms;
 use crate::quota::Guarantee;
 
-/// What stands before the name of a header that tells the class.
+/// The prefix in `class_from: header NAME`.
 const HEADER: &str = "header ";
 
 pub(super) fn classes(
@@ -27,7 +27,7 @@ pub(super) fn classes(
     let from = check.parsed(from, |text| match text.strip_prefix(HEADER) {
         Some(header) => match header.trim().parse() {
             Ok(header) => Ok(ClassFrom::Header(header)),
-            Err(_) => Err(format!("`{header}` is no name of a header")),
+            Err(_) => Err(format!("`{header}` is not a valid header name")),
         },
         None if text == "key" => Ok(ClassFrom::Key),
         None => Err(format!("`{text}` is not one of: key, header NAME")),
@@ -56,8 +56,10 @@ pub(super) fn classes(
         check.problem(at, &path, message);
     }
     if known.iter().filter(|(class, _)| class != DEFAULT_CLASS).count() > MAX_CLASSES {
-        let message =
-            format!("there can be {MAX_CLASSES} besides `{DEFAULT_CLASS}`; put callers with equal parts into one");
+        let message = format!(
+            "has too many classes: at most {MAX_CLASSES} are allowed besides `{DEFAULT_CLASS}`. Merge \
+                 classes that have the same weight"
+        );
         check.problem(at, path, message);
     }
     Classes { weights: known, from: from.unwrap_or_default(), guarantees }

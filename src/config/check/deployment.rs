@@ -1,7 +1,6 @@
-//! Checks deployments and their limits.
+//! Validation of deployments and their limits.
 //!
-//! Knows what the settings of a deployment may be. Must not know how requests are metered. The invariant it keeps: no
-//! two deployments have the same id, and those that share a limit agree on it.
+//! Invariant: deployment ids are unique, and deployments that share a limit configure it identically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -20,13 +19,13 @@ use crate::config::tree::{Tree, json_of, locate};
 use crate::config::{Classes, Deployment, Reserve, Secret, Timeouts, Tokenizer, Unreported, file, no_limit};
 use crate::pod::{terms, zone};
 
-/// The largest output cap that may be written. Every model's is far lower.
+/// Upper bound for `default_max_tokens`, far above any model's maximum.
 const MAX_TOKENS: i64 = i32::MAX as i64;
 
-/// The weight of the deployment with the largest limit, where weights follow from limits.
+/// The routing weight of the deployment with the largest limit, when weights are derived from limits.
 const USUAL_WEIGHT: u32 = 100;
 
-/// Returns the deployments, and the weights that were written for them.
+/// Returns the deployments, and the explicit routing weight of each, if any.
 pub(super) fn deployments(
     check: &mut Check<'_>,
     written: Vec<Spanned<file::Deployment>>,
@@ -47,7 +46,10 @@ pub(super) fn deployments(
             check.problem(
                 id_at,
                 format!("deployments[{i}].id"),
-                format!("`{}` is taken by the deployment at {first}; give each its own id", deployment.id),
+                format!(
+                    "`{}` is already used by the deployment at {first}. Give each deployment a unique id",
+                    deployment.id
+                ),
             );
         }
         let (limits, mode) = shared.differences(&deployment);
@@ -62,13 +64,13 @@ pub(super) fn deployments(
     (all, weights)
 }
 
-/// Limits that deployments may share. Each is kept as the first deployment has it.
+/// The limits seen so far, by limit id, each as configured by the first deployment that uses it.
 #[derive(Debug, Default)]
 pub(in crate::config) struct Shared(BTreeMap<String, (String, Vec<Quota>, Mode, Classes)>);
 
 impl Shared {
-    /// Compares a deployment with the first one that has its limit. Returns what is wrong with its limits, and with its
-    /// mode.
+    /// Compares a deployment with the first one that has the same limit id. Returns an error message if their limits or
+    /// classes differ, and another if their modes differ.
     pub(in crate::config) fn differences(&mut self, deployment: &Deployment) -> (Option<String>, Option<String>) {
         let mut quotas = deployment.quotas.clone();
         quotas.retain(|quota| !is_paired_bucket(*quota, deployment.quotas.iter().copied()));
@@ -79,26 +81,34 @@ impl Shared {
             .entry(limit.clone())
             .or_insert_with(|| (deployment.id.clone(), quotas.clone(), deployment.mode, deployment.classes.clone()));
         let limits = (*shared != quotas).then(|| {
-            format!("shares the limit `{limit}` with deployment `{sharer}` but names other limits; make them equal")
+            format!(
+                "shares the limit `{limit}` with deployment `{sharer}` but has different limits. Use the same \
+                 limits in both"
+            )
         });
         let limits = limits.or_else(|| {
             (classes.weights != deployment.classes.weights || classes.guarantees != deployment.classes.guarantees).then(
                 || {
                     format!(
-                        "shares the limit `{limit}` with deployment `{sharer}` but not its `classes`; make them equal"
+                        "shares the limit `{limit}` with deployment `{sharer}` but has different `classes`. Use \
+                         the same classes in both"
                     )
                 },
             )
         });
         let mode = (*mode != deployment.mode).then(|| {
-            format!("shares the limit `{limit}` with deployment `{sharer}`, which is {mode}; make them equal")
+            format!(
+                "shares the limit `{limit}` with deployment `{sharer}`, whose mode is {mode}. Use the same mode \
+                 in both"
+            )
         });
         (limits, mode)
     }
 }
 
-/// Gives a paired bucket to all deployments that share its limit, including those that name no provider. If the `edge`
-/// of one of them is too long for the bucket, none has it.
+/// Adds a paired bucket (a token bucket that the provider enforces alongside a per-minute limit) to every deployment
+/// that shares the limit, even those without a `provider`. If any of them has an `edge` that is too long for the
+/// bucket, removes it from all.
 pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
     let limit = |deployment: &Deployment| deployment.limit_id.as_ref().unwrap_or(&deployment.id).clone();
     let mut limits: BTreeMap<String, (BTreeSet<Quota>, Duration)> = BTreeMap::new();
@@ -115,8 +125,8 @@ pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
     }
 }
 
-/// Sets the weights that are not written. If another deployment of the same model and order has a weight, the others
-/// have 1. If none has one, weights follow from the limits, so that all limits are used up equally.
+/// Fills in missing routing weights for each group of deployments with the same model and order. If any member has an
+/// explicit weight, the others get 1. Otherwise weights are proportional to the limits, so that all fill up evenly.
 pub(in crate::config) fn weigh(all: &mut [Deployment], written: &[Option<u32>]) {
     let mut groups: BTreeMap<(&str, i32), Vec<usize>> = BTreeMap::new();
     for (place, deployment) in all.iter().enumerate() {
@@ -139,7 +149,7 @@ pub(in crate::config) fn weigh(all: &mut [Deployment], written: &[Option<u32>]) 
     all.iter_mut().zip(weights).for_each(|(deployment, weight)| deployment.weight = weight);
 }
 
-/// Returns how many units a second the strictest limit of a unit lets through.
+/// Returns the rate per second allowed by the deployment's strictest limit on `unit`.
 fn rate(deployment: &Deployment, unit: Unit) -> Option<f64> {
     let of_unit = deployment.quotas.iter().filter(|quota| quota.unit() == unit);
     of_unit.map(|quota| quota.amount() as f64 / quota.window().duration().as_secs_f64()).min_by(f64::total_cmp)
@@ -153,13 +163,13 @@ pub(in crate::config) fn deployment(
 ) -> Option<Deployment> {
     let failing = super::failover::failing(check, &mut written, field);
     let path = format!("{field}.model");
-    let model = check.required(written.model, at, &path, "the name callers use, such as gpt-4o");
+    let model = check.required(written.model, at, &path, "the model name that callers use, such as gpt-4o");
     let model = model.map(|model| check.written(model, path));
     let model = check.parsed(model, name);
     let path = format!("{field}.upstream");
     let upstream_at = written.upstream.as_ref().map_or(at, |upstream| upstream.referenced);
     let upstream =
-        check.required(written.upstream, at, &path, "the base of its API, such as https://example.invalid/v1");
+        check.required(written.upstream, at, &path, "the API's base URL, such as https://example.invalid/v1");
     let upstream = upstream.map(|upstream| check.written(upstream, path));
     let upstream = check.parsed(upstream, upstream_base);
     let upstream_model = written.upstream_model.map(|model| check.written(model, format!("{field}.upstream_model")));
@@ -193,8 +203,8 @@ pub(in crate::config) fn deployment(
     let mode = mode(check, written.mode, field);
     let bucket = quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
     if let Some(at) = mode_at.filter(|_| bucket && matches!(mode, Mode::Sum { .. })) {
-        let message =
-            "`sum` keeps no rights over, so it cannot have `bucket` windows; use strict or elastic, or another kind";
+        let message = "`sum` cannot be used with `bucket` limits, because it does not carry unused quota over. Use strict \
+             or elastic mode, or another kind of window";
         check.problem(at, format!("{field}.mode"), message);
     }
     let ms = Duration::from_millis;
@@ -234,8 +244,7 @@ pub(in crate::config) fn deployment(
     if let Some(at) = tokenizer_at.filter(|_| tokenizer.is_some_and(|named| named != Tokenizer::Bytes))
         && !Tokenizer::IS_BUILT_IN
     {
-        let message = "this quotum was built without its tokenizer; write `bytes` or build it with the feature \
-                       `tokenizer`";
+        let message = "this build of quotum has no tokenizer. Use `bytes`, or build with the `tokenizer` feature";
         check.problem(at, format!("{field}.tokenizer"), message);
     }
     let unreported = check.choice(
@@ -257,8 +266,8 @@ pub(in crate::config) fn deployment(
         let portion = Portion::new(weight.value);
         if portion.is_err() && weight.value != 1.0 {
             let message = format!(
-                "{} is not a weight; write a number from 0 (tokens read from the cache are free) to 1 (they count like \
-                 others), such as 0.1",
+                "{} is not a weight. Write a number from 0 (cached tokens are free) to 1 (they count in full), \
+                 such as 0.1",
                 weight.value
             );
             check.problem(weight.referenced, format!("{field}.weights.cached_input"), message);
@@ -270,7 +279,7 @@ pub(in crate::config) fn deployment(
     let counting = Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting };
     const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
     if let Some(end) = upstream.as_ref().and_then(|base| ENDPOINTS.iter().find(|end| base.path().ends_with(**end))) {
-        let message = format!("is the address of one endpoint; `upstream` is what stands before `{end}`");
+        let message = format!("must be a base URL, not the URL of one endpoint. Remove `{end}` from the end");
         check.problem(upstream_at, format!("{field}.upstream"), message);
     }
     let order = check.small(written.order.as_ref(), &format!("{field}.order"), -1_000_000).unwrap_or(1);
@@ -308,18 +317,18 @@ pub(in crate::config) fn deployment(
     })
 }
 
-/// Returns the tokenizer of a model by the name that its upstream has for it. On Azure that name is chosen by its owner
-/// and tells nothing.
+/// Returns the tokenizer for an upstream model name. On Azure the user chooses that name, so it does not identify the
+/// model and bytes are counted instead.
 pub(in crate::config) fn tokenizer_of(upstream_model: &str, upstream: &Uri) -> Tokenizer {
     let is_azure = upstream.host().is_some_and(|host| host.to_ascii_lowercase().ends_with(".azure.com"))
         || upstream.path().contains("/openai/deployments/");
     if is_azure { Tokenizer::Bytes } else { Tokenizer::of_model(upstream_model) }
 }
 
-/// Returns the id of a deployment that was given none.
+/// Returns the default id of a deployment.
 ///
-/// Every pod derives the same id from the same configuration. No secret is part of it, so the query of the address is
-/// left out: it may hold one.
+/// Every pod derives the same id from the same configuration. The URL's query is left out because it may contain a
+/// secret.
 pub(in crate::config) fn default_id(model: &str, upstream_model: &str, upstream: &Uri) -> String {
     let base = format!(
         "{}://{}{}",
@@ -332,21 +341,21 @@ pub(in crate::config) fn default_id(model: &str, upstream_model: &str, upstream:
 }
 
 pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
-    // The text may hold a credential, so no message repeats it.
-    let refusal = "is not the base of an API; write it like https://example.invalid/v1";
+    // The URL may contain a credential, so no message includes it.
+    let refusal = "is not a valid base URL. Write it like https://example.invalid/v1";
     if text.contains("${") || text.contains("{{") {
-        return Err("holds a variable that nobody looks up; write its value there".into());
+        return Err("contains a variable reference, which is not expanded. Write the value itself".into());
     }
     let uri: Uri = text.parse().map_err(|_| refusal.to_owned())?;
     let authority = uri.authority().ok_or(refusal)?;
     if authority.as_str().contains('@') {
-        return Err("must not carry a user or password; use api_key".into());
+        return Err("must not contain a user name or password. Use api_key instead".into());
     }
     if authority.port_u16().is_none() && authority.as_str().ends_with(|c: char| c.is_ascii_digit() || c == ':') {
-        // The parser accepts any digits as a port, and with a wrong one the client would use the default port.
+        // `Uri` accepts any digits as a port, and the client would fall back to the default port for an invalid one.
         let host = authority.as_str().strip_prefix(authority.host()).unwrap_or_default();
         if !host.is_empty() {
-            return Err("has no port of that number; write one between 1 and 65535".into());
+            return Err("has an invalid port. Use a port between 1 and 65535".into());
         }
     }
     if text.contains('#') {
@@ -354,7 +363,7 @@ pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
     }
     match uri.scheme_str() {
         Some("http" | "https") => Ok(uri),
-        _ => Err(format!("{refusal}; only http and https are spoken")),
+        _ => Err(format!("{refusal}. Only http and https are supported")),
     }
 }
 
@@ -366,7 +375,7 @@ fn api_key(check: &mut Check<'_>, key: &Spanned<Secret>, field: &str) -> Option<
         Some(variable) => match check.variable(variable) {
             Some(value) => Secret::new(value),
             None => {
-                let message = format!("the environment variable {variable} is not set; set it or name another one");
+                let message = format!("the environment variable {variable} is not set. Set it or name another one");
                 check.problem(key.referenced, field, message);
                 return None;
             }
@@ -374,7 +383,7 @@ fn api_key(check: &mut Check<'_>, key: &Spanned<Secret>, field: &str) -> Option<
         None => key.value.clone(),
     };
     if secret.reveal().is_empty() || HeaderValue::from_str(secret.reveal()).is_err() {
-        check.problem(key.referenced, field, "is empty or holds characters that a header cannot carry");
+        check.problem(key.referenced, field, "is empty or contains characters that are not allowed in a header");
         return None;
     }
     if let Some(message) = placeholder(secret.reveal()) {
@@ -432,7 +441,7 @@ pub(in crate::config) fn quotas(
     quotas_and_buckets(check, written, at, field, profile).0
 }
 
-/// Returns the limits that are written, and the buckets that their provider pairs with them.
+/// Returns the configured limits, and the token buckets that the provider enforces alongside them.
 fn quotas_and_buckets(
     check: &mut Check<'_>,
     written: Option<Spanned<Vec<Spanned<file::Limit>>>>,
@@ -447,7 +456,7 @@ fn quotas_and_buckets(
         return Default::default();
     };
     if written.value.is_empty() {
-        check.problem(written.referenced, path, format!("is empty; name {EXAMPLE}"));
+        check.problem(written.referenced, path, format!("is empty. Write {EXAMPLE}"));
     }
     let mut quotas: Vec<Quota> = Vec::new();
     let mut buckets = Vec::new();
@@ -458,13 +467,14 @@ fn quotas_and_buckets(
         let Some(quota) = quota(check, limit.value, at, &field, profile) else { continue };
         buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !is_kind_named));
         if quotas.iter().any(|other| same_window(*other, quota)) {
-            let message = format!("a limit of {} for this window is already named; keep one", quota.unit());
+            let message =
+                format!("duplicates an earlier limit on {} with the same window. Remove one of them", quota.unit());
             check.problem(at, field, message);
         } else {
             quotas.push(quota);
         }
     }
-    quotas.shrink_to_fit(); // It is kept, and there may be ten thousand.
+    quotas.shrink_to_fit(); // Long-lived, and there may be 10,000 of these vectors.
     buckets.retain(|bucket| !quotas.iter().any(|quota| same_window(*quota, *bucket)));
     (quotas, buckets)
 }
@@ -473,15 +483,15 @@ fn names_kind(limit: &file::Limit) -> bool {
     limit.kind.is_some() || limit.parts.is_some() || limit.burst.is_some() || limit.time_zone.is_some()
 }
 
-/// Returns whether two limits have the same unit and window. A fixed and a sliding minute may be meant together, but
-/// not two fixed ones.
+/// Returns whether two limits have the same unit, window length and kind. A fixed and a sliding minute can be combined,
+/// but two fixed minutes cannot.
 fn same_window(one: Quota, other: Quota) -> bool {
     one.unit() == other.unit()
         && one.window() == other.window()
         && discriminant(&one.kind()) == discriminant(&other.kind())
 }
 
-/// Reads a limit. One that names no kind has its provider's.
+/// Parses one limit. Without a `kind`, it gets the provider's default kind.
 fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str, profile: &Profile) -> Option<Quota> {
     let names_kind = names_kind(&written);
     let names: Vec<&str> = Unit::ALL.iter().map(|unit| unit.name()).collect();
@@ -492,12 +502,12 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
         Unit::from_name(text).ok_or_else(|| format!("`{text}` is not one of: {}", names.join(", ")))
     });
     let path = format!("{field}.amount");
-    let amount = check.required(written.amount, at, &path, "how many units a window lets through, at least 1");
+    let amount = check.required(written.amount, at, &path, "the number of units allowed per window, at least 1");
     let amount_at = amount.as_ref().map_or(at, |amount| amount.referenced);
     let amount = amount.and_then(|amount| {
         let positive = u64::try_from(amount.value).ok().filter(|amount| *amount > 0);
         if positive.is_none() {
-            let message = format!("{} would let nothing through; a limit is at least 1", amount.value);
+            let message = format!("{} would let nothing through. A limit must be at least 1", amount.value);
             check.problem(amount_at, path, message);
         }
         positive
@@ -516,10 +526,10 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
             check.parsed(Some(window), duration)
         }
         (None, Some(WindowKind::Day { .. })) => Some(WindowLength::DAY.duration()),
-        // The kind is wrong, so it is not known whether it needs a window.
+        // The kind is invalid, so we cannot tell whether a window is required.
         (None, None) => None,
         (None, Some(_)) => {
-            check.problem(at, path, "is missing; write how long a window is, such as 60s");
+            check.problem(at, path, "is missing. Write the window length, such as 60s");
             None
         }
     };

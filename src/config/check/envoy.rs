@@ -1,6 +1,6 @@
-//! Checks the settings of Envoy's rate limit service.
+//! Validation of the settings for the Envoy rate limit service.
 //!
-//! It reads the variables of envoyproxy/ratelimit, so that quotum can replace it. `config::ratelimit` lists them all.
+//! quotum reads the variables of envoyproxy/ratelimit so that it can replace it. `config::ratelimit` lists them all.
 
 use std::path::{Path, PathBuf};
 
@@ -21,7 +21,7 @@ const GRPC_PORT: u16 = 8_081;
 const HTTP_PORT: u16 = 8_080;
 
 impl Check<'_> {
-    /// Returns the service's settings; `is_asked` if it is wanted without a section in the file.
+    /// Returns the service's settings, or `None` if it is disabled. `is_ratelimit` enables it without an `rls` section.
     pub(super) fn envoy(&mut self, file: Option<file::Rls>, is_asked: bool) -> Option<Service> {
         let file = file.or_else(|| is_asked.then(file::Rls::default))?;
         self.report_unsupported(is_asked);
@@ -36,7 +36,7 @@ impl Check<'_> {
         let rules = if xds.is_some() || self.is_unseen("rls.rules", &path.display().to_string()) {
             Rules::default()
         } else {
-            // No problem with the rules stops the start. The pod reports them when it loads the rules.
+            // Invalid rules never prevent startup. The pod reports them when it loads the rules.
             rules::load(&path, selection, merges).map(|(rules, _)| rules).unwrap_or_default()
         };
         let mut charges = std::collections::BTreeMap::new();
@@ -86,13 +86,13 @@ impl Check<'_> {
         }
     }
 
-    /// Returns the control plane that has the rules, if they are not in files.
+    /// Returns the settings of the xDS control plane, or `None` if the rules come from files.
     fn xds(&mut self) -> Option<Xds> {
         let kind =
             self.variable("CONFIG_TYPE").filter(|kind| !kind.is_empty() && !kind.eq_ignore_ascii_case("FILE"))?;
         if !kind.eq_ignore_ascii_case("GRPC_XDS_SOTW") {
             let setting = Setting { text: kind, place: "environment".into(), field: "CONFIG_TYPE".into() };
-            self.wrong(&setting, "is neither FILE nor GRPC_XDS_SOTW");
+            self.wrong(&setting, "must be FILE or GRPC_XDS_SOTW");
             return None;
         }
         let is_secured = self.is_set("CONFIG_GRPC_XDS_SERVER_USE_TLS");
@@ -103,7 +103,7 @@ impl Check<'_> {
         });
         let scheme = if is_secured { "https" } else { "http" };
         let Ok(server) = format!("{scheme}://{}", at.text.trim_start_matches("dns:///")).parse::<Uri>() else {
-            self.wrong(&at, "is no address; write it like envoy-gateway:18001");
+            self.wrong(&at, "is not a valid address. Write it like envoy-gateway:18001");
             return None;
         };
         let tls = |check: &mut Self, name| if is_secured { check.named(name) } else { None };
@@ -114,7 +114,8 @@ impl Check<'_> {
             [Some(alone), None] | [None, Some(alone)] => {
                 self.wrong(
                     &alone,
-                    "is one half; set CONFIG_GRPC_XDS_CLIENT_TLS_CERT and CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
+                    "a client certificate needs two files. Set CONFIG_GRPC_XDS_CLIENT_TLS_CERT and \
+                     CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
                 );
                 None
             }
@@ -129,7 +130,7 @@ impl Check<'_> {
         Some(Xds { server, node, pair, authority, name, client: self.xds_client() })
     }
 
-    /// Returns how Envoy's connections are secured, if they are.
+    /// Returns the TLS settings of the gRPC port, if TLS is enabled.
     fn secured(&mut self) -> Option<Secured> {
         let uses_tls = self.is_set("GRPC_SERVER_USE_TLS");
         let client_name = self.client_name(uses_tls && self.reference_value("GRPC_CLIENT_TLS_CACERT").is_some());
@@ -142,7 +143,7 @@ impl Check<'_> {
             self.problem(
                 Location::UNKNOWN,
                 "GRPC_SERVER_USE_TLS",
-                "needs GRPC_SERVER_TLS_CERT and GRPC_SERVER_TLS_KEY, too",
+                "requires both GRPC_SERVER_TLS_CERT and GRPC_SERVER_TLS_KEY. Set them",
             );
             return None;
         };
@@ -159,13 +160,13 @@ impl Check<'_> {
         self.variable(name).unwrap_or_else(|| usual.into())
     }
 
-    /// Returns what a variable of the reference service says, if it says anything.
+    /// Returns an environment variable as a setting, unless it is unset or empty.
     fn named(&mut self, name: &str) -> Option<Setting> {
         let text = self.variable(name).filter(|text| !text.is_empty())?;
         Some(Setting { text, place: "environment".into(), field: name.into() })
     }
 
-    /// Returns an address of which the reference service has the host and the port in a variable each.
+    /// Returns a listen address from envoyproxy/ratelimit's host and port variables, or else from the file.
     fn reference_address(&mut self, [host, port]: [&str; 2], file: Text, field: &str, usual: u16) -> Listen {
         let number = self.reference_value(port);
         let setting = match (self.variable(host), &number) {
@@ -180,7 +181,7 @@ impl Check<'_> {
         self.listen(setting).unwrap_or(Listen::Everywhere(usual))
     }
 
-    /// Returns which rule files are read. `is_runtime`: the RUNTIME_ variables name the directory.
+    /// Returns which rule files to read. `is_runtime` is true if the directory comes from the `RUNTIME_*` variables.
     pub(in crate::config) fn selection(&mut self, is_runtime: bool) -> Selection {
         let [ignores_dotfiles, watches_root] = ["RUNTIME_IGNOREDOTFILES", "RUNTIME_WATCH_ROOT"]
             .map(|name| self.tuning(name, "true or false", ratelimit::boolean));
@@ -198,11 +199,11 @@ impl Check<'_> {
         ])
     }
 
-    /// Returns whether a variable says yes, in any of the ways that Go understands.
+    /// Returns whether a variable is true, in any spelling that Go accepts.
     pub(in crate::config) fn is_set(&mut self, name: &str) -> bool {
         let Some(text) = self.reference_value(name) else { return false };
         ratelimit::boolean(&text).unwrap_or_else(|| {
-            self.problem(Location::UNKNOWN, name, format!("`{text}` is neither true nor false"));
+            self.problem(Location::UNKNOWN, name, format!("`{text}` is not a boolean. Write true or false"));
             false
         })
     }

@@ -10,7 +10,7 @@ use serde_saphyr::Spanned;
 use crate::config::setting::{Check, Setting, name};
 use crate::config::{Deployment, Failing, file};
 
-/// The most retries and allowed failures.
+/// Upper bound for retry and failure counts.
 const MAX_COUNT: u32 = 1_000;
 
 /// Returns the retry and cooldown settings of a deployment.
@@ -83,8 +83,8 @@ impl ModelNames {
         names
     }
 
-    /// Sets the fallbacks and appends a deployment for each alias. `is_complete` is false if a LiteLLM file could not be
-    /// read, so that a fallback may name one of its models.
+    /// Sets the fallbacks and appends a deployment for each alias. `is_complete` is false if a LiteLLM file could not
+    /// be read. Unknown fallbacks are then accepted, since they may be models from that file.
     pub(super) fn apply(mut self, check: &mut Check<'_>, all: &mut Vec<Deployment>, is_complete: bool) {
         self.models.extend(all.iter().filter(|one| one.access.wildcard.is_none()).map(|one| one.model.clone()));
         let aliases = self.valid_aliases(check);
@@ -114,7 +114,13 @@ impl ModelNames {
         let ids: BTreeSet<&str> = all.iter().map(|one| one.id.as_str()).collect();
         for taken in added.iter().filter(|one| ids.contains(one.id.as_str())) {
             if let Some((alias, _)) = self.aliases.iter().find(|(alias, _)| alias.text == taken.model) {
-                check.wrong(alias, format!("needs the id `{}`, which a deployment has. Change that id", taken.id));
+                check.wrong(
+                    alias,
+                    format!(
+                        "needs the id `{}`, which another deployment already uses. Change that deployment's id",
+                        taken.id
+                    ),
+                );
             }
         }
         all.extend(added);

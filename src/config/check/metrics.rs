@@ -12,7 +12,7 @@ use super::{Check, address_of};
 use crate::config::metrics::{Export, Metrics, RESPONSE_TIME, RULE_COUNTERS};
 use crate::config::{Listen, secret_files};
 
-/// The fields of a mapping that the standard mapping uses, or that change no sample.
+/// The mapping fields that the standard mapping file uses, or that do not affect any sample.
 const PLAIN_FIELDS: [&str; 9] =
     ["match", "match_type", "match_metric_type", "name", "labels", "timer_type", "observer_type", "scale", "help"];
 
@@ -55,7 +55,7 @@ impl Check<'_> {
     }
 }
 
-/// Returns the endpoint at an address, which may be that of the admin port.
+/// Returns the Prometheus endpoint for `address`, which may overlap the admin port.
 fn export(address: &str, path: String, admin: Listen, warnings: &mut Vec<String>) -> Option<Export> {
     let Some(listen) = go_address(address) else {
         warnings.push(format!(
@@ -76,11 +76,11 @@ fn export(address: &str, path: String, admin: Listen, warnings: &mut Vec<String>
              Choose another port."
         ));
     }
-    // Values must not be readable from more addresses than the operator named.
+    // Descriptor values must not be exposed on more addresses than the operator configured.
     (own_is_everywhere || !admin_is_everywhere).then_some(Export { listen: None, path })
 }
 
-/// Reads an address as Go's `net.Listen` does: the host may be missing, or a name.
+/// Parses an address like Go's `net.Listen`: the host may be omitted or be a name.
 fn go_address(text: &str) -> Option<Listen> {
     if let Some(port) = text.strip_prefix(':') {
         return port.parse().ok().map(Listen::Everywhere);
@@ -89,7 +89,7 @@ fn go_address(text: &str) -> Option<Listen> {
     Some(if at.ip().is_unspecified() { Listen::Everywhere(at.port()) } else { Listen::At(at) })
 }
 
-/// Returns the scale that a statsd_exporter mapping file gives response times. Nothing else in it is applied.
+/// Returns the response time scale from a statsd_exporter mapping file. Nothing else in the file is applied.
 fn mapped_scale(path: &Path, warnings: &mut Vec<String>) -> Option<f64> {
     let mut warn = |problem: String| {
         warnings.push(format!("PROMETHEUS_MAPPER_YAML: {problem}. Metrics have their standard names and labels."));

@@ -15,10 +15,11 @@ use crate::config::{Environment, Secret, file};
 use crate::pod::settings;
 
 impl Check<'_> {
-    /// Returns the settings of all upstreams, and warnings about them.
+    /// Returns the network settings shared by all upstreams, and warnings about them.
     ///
-    /// `overrides` are LiteLLM's `environment_variables`, and `is_direct` is its switch for the proxy variables.
-    /// Variables that other programs read too cause warnings, not errors: they may not be meant for this one.
+    /// `overrides` are LiteLLM's `environment_variables`, and `is_direct` is true if the LiteLLM file disables the
+    /// proxy variables. Invalid variables that other programs also read cause warnings, not errors, because they may
+    /// not be meant for quotum.
     pub(super) fn network(
         &mut self,
         written: file::Text,
@@ -53,7 +54,11 @@ impl Check<'_> {
         let at = written.referenced;
         let file::UpstreamTls { ca, certificate, key } = written.value;
         if key.is_some() && certificate.is_none() {
-            self.problem(at, format!("{field}.tls.certificate"), "is missing; write the certificate of this key");
+            self.problem(
+                at,
+                format!("{field}.tls.certificate"),
+                "is missing. Write the path of the certificate for this key",
+            );
         }
         if (ca.is_some() || certificate.is_some()) && upstream.is_some_and(|uri| uri.scheme_str() == Some("http")) {
             self.problem(at, format!("{field}.tls"), "has no effect on an http upstream. Use https, or remove it.");

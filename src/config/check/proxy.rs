@@ -1,8 +1,6 @@
-//! Checks the settings of the proxy port.
+//! Validation of the proxy port's settings: authentication, TLS, and limits on connections and requests.
 //!
-//! Knows what guards the port, and the limits for callers' connections and requests. Must not know how they are
-//! enforced. The invariant it keeps: a port that other machines can reach asks for credentials, unless the file says
-//! that it is meant to be open.
+//! Invariant: a port that other machines can reach requires credentials, unless `proxy.open` is set.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -48,8 +46,8 @@ impl Check<'_> {
         {
             self.wrong(
                 &whole,
-                "others can reach this address, and nobody is asked for a credential; set proxy.credentials_file, \
-                 or proxy.open: true if that is meant",
+                "other machines can reach this address, but no credential is required. Set \
+                 proxy.credentials_file, or set proxy.open: true to allow unauthenticated access",
             );
         }
         let tls = file.tls.and_then(|tls| self.tls(tls));
@@ -74,7 +72,9 @@ impl Check<'_> {
         let max_bodies = file.max_bodies.map(|text| self.written(text, "proxy.max_bodies"));
         let max_bodies = self.parsed(max_bodies, |text| match size(text)? {
             bytes if bytes >= max_body => Ok(bytes),
-            _ => Err(format!("`{text}` is less than the {max_body} bytes of proxy.max_body, which must fit in")),
+            _ => Err(format!(
+                "`{text}` is less than the {max_body} bytes of proxy.max_body. Make it at least that large"
+            )),
         });
         let hour = Duration::from_secs(3_600);
         let linger = self.pick(&None, "", "QUOTUM_LINGER", file.linger, "proxy.linger");
@@ -113,7 +113,7 @@ impl Check<'_> {
         }
     }
 
-    /// Returns the web pages that may ask, in the form that browsers send.
+    /// Returns the allowed CORS origins, in the form that browsers send.
     fn origins(&mut self, written: Vec<Spanned<String>>) -> Vec<HeaderValue> {
         let settings = written.into_iter().enumerate();
         let settings =
@@ -155,7 +155,7 @@ impl Check<'_> {
         self.pair(&certificate, &key)
     }
 
-    /// Returns a certificate with its key.
+    /// Loads a certificate and its private key.
     pub(super) fn pair(&mut self, certificate: &Setting, key: &Setting) -> Option<Tls> {
         let pair = Pair { certificate: (&certificate.text).into(), key: (&key.text).into() };
         let chain = secret_files::read(&pair.certificate).and_then(|bytes| {
@@ -187,10 +187,12 @@ impl Check<'_> {
     }
 }
 
-/// Returns a web page's origin in the form that browsers send, which has no path and not even a slash.
+/// Parses a CORS origin in the form that browsers send: no path and no trailing slash.
 fn origin(text: &str) -> Result<HeaderValue, String> {
     let uri: Option<Uri> = text.parse().ok();
     let is_origin = uri.is_some_and(|uri| uri.scheme().is_some() && !text.ends_with('/') && uri.path() == "/");
     let value = HeaderValue::from_str(text).ok().filter(|_| is_origin || text == "*");
-    value.ok_or_else(|| format!("`{text}` is no origin; write it like https://chat.example.invalid, or `*` for any"))
+    value.ok_or_else(|| {
+        format!("`{text}` is not a valid origin. Write it like https://chat.example.invalid, or `*` to allow any")
+    })
 }

@@ -1,7 +1,7 @@
-//! Warnings about envoyproxy/ratelimit's variables, and the variables that tune its connections.
+//! Warnings about envoyproxy/ratelimit's variables, and parsing of the variables that tune its connections.
 //!
-//! An invalid value stops the start only if ignoring it would weaken security or cut the service off. No message
-//! repeats a value, because some are secrets.
+//! An invalid value prevents startup only if ignoring it would weaken security or make the service unreachable.
+//! Messages never include a value, because some are secrets.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use crate::layer::parts::parse_go_duration;
 const DURATION: &str = "a duration such as 500ms or 1h30m";
 
 impl Check<'_> {
-    /// Reports the variables that are set and not supported. `is_ratelimit`: the command runs under that name.
+    /// Reports variables that are set but unsupported. `is_ratelimit` is true if the command was started as
+    /// `ratelimit`.
     pub(super) fn report_unsupported(&mut self, is_ratelimit: bool) {
         let Some(env) = self.env else { return };
         for group in VARIABLES {
@@ -106,7 +107,8 @@ impl Check<'_> {
     fn backoff(&mut self, default: Backoff) -> Backoff {
         let initial = self.interval("XDS_CLIENT_BACKOFF_INITIAL_INTERVAL").unwrap_or(default.initial);
         let max = self.interval("XDS_CLIENT_BACKOFF_MAX_INTERVAL").unwrap_or(default.max.max(initial));
-        // Despite its name, the reference uses it as the multiplier, and never goes below the initial interval.
+        // Despite its name, envoyproxy/ratelimit uses this as the multiplier, and never goes below the initial
+        // interval.
         let number = |text: &str| text.parse::<f64>().ok().filter(|number| number.is_finite());
         let factor = self.tuning("XDS_CLIENT_BACKOFF_RANDOM_FACTOR", "a number", number);
         let factor = factor.filter(|factor| *factor > 0.0).map_or(default.factor, |factor| factor.max(1.0));
@@ -114,7 +116,7 @@ impl Check<'_> {
         Backoff { initial: initial.min(max), max, factor, jitter: jitter.unwrap_or(default.jitter) }
     }
 
-    /// Returns a duration. Zero means the default, as it does for the reference's libraries.
+    /// Parses a duration variable. Zero selects the default, as in envoyproxy/ratelimit's libraries.
     fn interval(&mut self, name: &str) -> Option<Duration> {
         let parse = |text: &str| match text.strip_prefix('+').unwrap_or(text) {
             "0" => Some(Duration::ZERO),
@@ -123,7 +125,7 @@ impl Check<'_> {
         self.tuning(name, DURATION, parse).filter(|interval| !interval.is_zero())
     }
 
-    /// Parses a variable that the service can do without. An invalid value causes a warning.
+    /// Parses an optional tuning variable. An invalid value causes a warning and is ignored.
     pub(super) fn tuning<T>(&mut self, name: &str, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
         let parsed = parse(&self.reference_value(name)?);
         if parsed.is_none() {

@@ -1,7 +1,7 @@
-//! Parser for the rule files of Envoy's rate limit service.
+//! Parser for the rule files of the Envoy rate limit service.
 //!
-//! It accepts what the reference service accepts. A file is first read as an untyped tree, so that a wrong type or an
-//! unknown field is a problem of one rule only. No message quotes a value, because it may be an API key.
+//! It accepts the same files as envoyproxy/ratelimit. A file is first read as an untyped tree, so that a wrong type or
+//! an unknown field affects only one rule. No message quotes a value, because it may be an API key.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ const WHOLE_FILE: &str = "(the file)";
 
 type Node = Spanned<Tree>;
 
-/// Returns the valid rules in a directory or file, and what was not applied.
+/// Returns the valid rules in a directory or file, and reports on anything that was not applied.
 ///
 /// # Errors
 /// If `path` itself cannot be read.
@@ -42,7 +42,7 @@ pub(crate) fn load(path: &Path, selection: Selection, merges: bool) -> Result<(R
     Ok(read(files::read(path, selection)?, merges))
 }
 
-/// Returns the valid rules in these files, and what was not applied.
+/// Returns the valid rules in these files, and reports on anything that was not applied.
 pub(crate) fn read(files: Vec<RuleFile>, merges: bool) -> (Rules, Vec<Report>) {
     let (loaded, reports) = Loaded::default().merge(files.into_iter().map(parse).collect(), merges);
     (loaded.rules, reports)
@@ -129,7 +129,7 @@ impl<'a> Fields<'a> {
         if self.path.is_empty() { name.into() } else { format!("{}.{name}", self.path) }
     }
 
-    /// Returns the misspelled name under which a field was written, if it is absent under its own.
+    /// Returns the likely misspelling of field `name`, if the mapping has one and lacks the field itself.
     fn misspelling(&self, name: &str) -> Option<&'a str> {
         let mut names = self.entries.iter().map(|(other, _)| other.as_str());
         names.find(|other| *other != name && resembles(other, name)).filter(|_| self.get(name).is_none())
@@ -207,7 +207,7 @@ impl Parser<'_> {
                 self.warn(at, &fields.path(name), "has no effect at this level. Check its indentation");
             } else if unknown < 3 {
                 unknown += 1;
-                // Any other name may be a value that lost its field.
+                // Quote an unknown name only if it resembles a known one. Otherwise it may be a misplaced secret.
                 match known.iter().find(|known| resembles(name, known)) {
                     Some(known) => {
                         self.problem(at, &fields.path(name), format!("unknown field; did you mean {known}?"))

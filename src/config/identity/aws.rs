@@ -79,7 +79,7 @@ impl AwsIdentity {
         }
     }
 
-    /// Returns the role that STS is asked for last, if STS is used.
+    /// Returns the last role that is assumed through STS, if STS is used.
     pub(in crate::config) fn final_role(&self) -> Option<&str> {
         match (&self.role, &self.source) {
             (Some(role), _) | (None, AwsSource::WebIdentity { role, .. }) => Some(&role.arn),
@@ -153,7 +153,7 @@ pub(in crate::config) fn resolve(settings: &Settings, env: Environment<'_>) -> R
 
 enum Keys {
     Complete(AwsKeys),
-    /// Half a key pair is a mistake, and must not select another identity.
+    /// Only one of the two keys is set. This is an error, and must not fall through to another identity.
     Partial,
     Absent,
 }
@@ -172,7 +172,7 @@ fn keys(settings: &Settings, env: Environment<'_>) -> Result<Keys, String> {
         _ => return Ok(Keys::Partial),
     };
     if session.iter().chain([&id]).any(|key| HeaderValue::from_str(key).is_err()) {
-        return Err("its AWS keys hold characters that a header cannot carry".into());
+        return Err("its AWS keys contain characters that are not allowed in a header".into());
     }
     let region = settings.region.clone();
     Ok(Keys::Complete(AwsKeys { id, secret: Secret::new(secret), session: session.map(Secret::new), region }))

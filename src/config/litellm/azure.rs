@@ -1,17 +1,15 @@
-//! Azure's addresses, as LiteLLM makes them of what its users write.
-//!
-//! Knows versions, deployments and endpoints. Must not know where they are written.
+//! Construction of Azure URLs from `api_base`, model and API version, following LiteLLM's rules.
 
 use super::provider;
 use crate::config::access::azure_responses;
 
-/// The version of an entry that names none.
+/// The default API version.
 const USUAL_VERSION: &str = "2025-02-01-preview";
 
-/// What stands before a deployment's name to say how its model is asked, and is no part of it.
+/// Routing prefixes that LiteLLM strips from a deployment name.
 const SERIES: [&str; 3] = ["o_series/", "gpt5_series/", "responses/"];
 
-/// The address of a deployment, and that of its `/responses`.
+/// A deployment's model name, its base URL, and the base URL for `/responses`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Address {
     pub(super) model: String,
@@ -19,18 +17,18 @@ pub(super) struct Address {
     pub(super) responses: String,
 }
 
-/// Returns whether a base is that of the API without versions.
+/// Returns whether a base URL points to Azure's unversioned `/openai/v1` API.
 pub(super) fn is_v1(base: &str) -> bool {
     base.trim_end_matches('/').ends_with("/openai/v1")
 }
 
-/// Returns whether this is how Azure names its versions: a day, or a word.
+/// Returns whether the text looks like an Azure API version: a date, `v1`, `preview` or `latest`.
 pub(super) fn is_version(text: &str) -> bool {
     let shape: String = text.chars().take(10).map(|one| if one.is_ascii_digit() { '0' } else { one }).collect();
     ["v1", "preview", "latest"].contains(&text) || (shape == "0000-00-00" && text.starts_with("20"))
 }
 
-/// Returns what of an address stands before a segment of its path; a host may begin like one.
+/// Returns the part of a URL before a path segment. The host is skipped, because it may start with the same text.
 pub(super) fn before<'a>(base: &'a str, segment: &str) -> &'a str {
     let host = base.find("://").map_or(0, |end| end + 3);
     let path = base[host..].find('/').map_or(base.len(), |end| host + end);
@@ -39,13 +37,13 @@ pub(super) fn before<'a>(base: &'a str, segment: &str) -> &'a str {
     found.map_or(base, |(at, _)| &base[..path + at])
 }
 
-/// Returns the address of a model at a base: the resource's, or whatever the portal shows.
+/// Returns the URLs of a model. `base` may be the resource's URL, or any longer URL copied from the Azure portal.
 pub(super) fn address(base: &str, model: &str, version: Option<&str>) -> Address {
     let model = SERIES.iter().find_map(|series| model.strip_prefix(series)).unwrap_or(model);
     let base = base.split('?').next().unwrap_or(base).trim_end_matches('/');
     let usual = if is_v1(base) { "v1" } else { USUAL_VERSION };
     let version = match model.contains('*') && RESOURCES.iter().any(|host| base.contains(host)) {
-        // Only there is a model named in the request alone, as those of a pattern must be.
+        // Wildcard models can only be named in the request body, which needs the v1 API.
         true => "v1",
         false => version.unwrap_or(usual),
     };
@@ -63,19 +61,20 @@ pub(super) fn address(base: &str, model: &str, version: Option<&str>) -> Address
     Address { model: model.to_owned(), base, responses }
 }
 
-/// The hosts of Azure's resources: those that have OpenAI's API below `/openai`, and the newer ones with `/models`.
+/// Host suffixes of Azure resources. `RESOURCES` serve OpenAI's API under `/openai`, and the newer `FOUNDRY` serves
+/// `/models`.
 const RESOURCES: [&str; 2] = [".openai.azure.com", ".cognitiveservices.azure.com"];
 const FOUNDRY: &str = ".services.ai.azure.com";
 
-/// The hosts of endpoints that have one model and no deployments.
+/// Host suffixes of endpoints that serve a single model and have no deployments.
 const ENDPOINTS: [&str; 2] = [".models.ai.azure.com", ".inference.ai.azure.com"];
 
-/// How names of Mistral's and Cohere's models begin.
+/// Name prefixes of Mistral and Cohere models.
 const OTHERS: [&str; 8] =
     ["mistral-", "ministral-", "magistral-", "codestral-", "devstral-", "pixtral-", "command-r", "command-a"];
 
-/// Returns whether a model is asked at the base that is written: at an endpoint of its own, and where it is another
-/// maker's (`mistral-large-latest`) and the base no resource of Azure's.
+/// Returns whether a model is called at `base` unchanged. This applies to single-model endpoints, and to third-party
+/// models (`mistral-large-latest`) when `base` is not an Azure resource.
 pub(super) fn is_endpoint(base: &str, model: &str) -> bool {
     let has = |hosts: &[&str]| hosts.iter().any(|host| base.contains(host));
     let version = model.rsplit('-').next().unwrap_or_default();
@@ -84,14 +83,15 @@ pub(super) fn is_endpoint(base: &str, model: &str) -> bool {
     has(&ENDPOINTS) || (is_others && !has(&RESOURCES) && !has(&[FOUNDRY]))
 }
 
-/// Returns whether a model of the catalogue is asked as a deployment of OpenAI's: at all but the newer resources.
+/// Returns whether a catalogue model is called as an Azure OpenAI deployment. This applies to OpenAI models, except on
+/// Foundry resources and projects.
 pub(super) fn is_deployment(base: &str, model: &str) -> bool {
     let is_newer = base.contains(FOUNDRY) && !base.contains("/openai/deployments");
     let model = model.split_once('/').map_or(model, |(_, model)| model);
     !is_newer && !base.contains("/api/projects/") && provider::of_model(model) == Some("openai")
 }
 
-/// Returns the address of a model of Azure's catalogue.
+/// Returns the URLs of a model from Azure's model catalogue.
 pub(super) fn catalogue(base: &str, model: &str, version: Option<&str>) -> Address {
     let model = ["responses/", "model_router/"].iter().find_map(|route| model.strip_prefix(route)).unwrap_or(model);
     let (base, query) = base.split_once('?').unwrap_or((base, ""));
@@ -121,9 +121,9 @@ pub(super) fn catalogue(base: &str, model: &str, version: Option<&str>) -> Addre
 mod tests {
     use super::*;
 
-    /// Each as LiteLLM 1.113.5 was seen to ask.
+    /// The expected URLs were observed from LiteLLM 1.113.5.
     #[test]
-    fn every_form_leads_where_litellm_asks() {
+    fn deployment_urls_match_litellm() {
         let of = |base: &str, model: &str, version: Option<&str>| {
             let Address { model, base, responses } = address(base, model, version);
             [model, base.replace("https://h.invalid", ""), responses.replace("https://h.invalid", "")]
@@ -160,9 +160,9 @@ mod tests {
         }
     }
 
-    /// Each as LiteLLM 1.113.5 was seen to ask.
+    /// The expected URLs were observed from LiteLLM 1.113.5.
     #[test]
-    fn the_catalogue_has_an_address_for_each_kind_of_resource() {
+    fn catalogue_urls_match_litellm() {
         let (foundry, openai) = ("https://x.services.ai.azure.com", "https://x.openai.azure.com");
         let portal = format!("{foundry}/models/chat/completions?api-version=2024-05-01-preview");
         let project = format!("{foundry}/api/projects/p");

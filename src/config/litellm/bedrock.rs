@@ -1,17 +1,15 @@
-//! Bedrock's addresses, as LiteLLM makes them of what its users write.
-//!
-//! Knows regions, and which models are had by an API that is spoken here. Must not know where they are written.
+//! Construction of Bedrock URLs from region and model name, following LiteLLM's rules.
 
-/// What stands before a model's name to say how LiteLLM asks it, and is no part of it.
+/// Routing prefixes that LiteLLM strips from a model name.
 const ROUTES: [&str; 5] = ["converse/", "converse_like/", "invoke/", "openai/", "chat_completions/"];
 
-/// Whose models have which of the APIs: OpenAI's, or Anthropic's. All others have Bedrock's own alone.
+/// The API path (Anthropic's or OpenAI's) for each vendor's models. Other vendors support only Bedrock's native API.
 const APIS: [(&str, &str); 3] = [("anthropic", "/anthropic/v1"), ("openai", "/openai/v1"), ("xai", "/openai/v1")];
 
-/// What people copy with an endpoint.
+/// API paths that users often copy along with an endpoint URL.
 const ENDS: [&str; 2] = ["/openai/v1", "/anthropic/v1"];
 
-/// Returns a model's name, and the region that is written before it.
+/// Splits a model into its name and its optional region prefix.
 pub(super) fn model(written: &str) -> (&str, Option<&str>) {
     let model = ROUTES.iter().find_map(|route| written.strip_prefix(route)).unwrap_or(written);
     match model.split_once('/') {
@@ -22,10 +20,10 @@ pub(super) fn model(written: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Returns the path at which a model is asked: `eu.anthropic.claude-sonnet-4-5-20250929-v1:0`; none for those that have
-/// no API that is spoken here.
+/// Returns the API path for a model such as `eu.anthropic.claude-sonnet-4-5-20250929-v1:0`, or `None` if it supports
+/// only Bedrock's native API.
 pub(super) fn path(model: &str) -> Option<&'static str> {
-    // The first part may be an area. The long name of a resource is none to these APIs.
+    // The vendor may follow a geographic prefix such as `eu`. These APIs do not accept ARNs.
     let mut vendors = model.split('.').take(if model.starts_with("arn:") { 0 } else { 2 });
     vendors.find_map(|vendor| APIS.into_iter().find(|(known, _)| *known == vendor)).map(|(_, path)| path)
 }
@@ -36,7 +34,7 @@ pub(super) fn endpoint(region: &str) -> String {
     format!("https://bedrock-runtime.{region}.{domain}")
 }
 
-/// Returns the base of a path at an endpoint that somebody wrote.
+/// Appends an API path to a configured endpoint, replacing the one that it may already end with.
 pub(super) fn base(endpoint: &str, path: &str) -> String {
     let endpoint = endpoint.trim_end_matches('/');
     format!("{}{path}", ENDS.iter().find_map(|end| endpoint.strip_suffix(end)).unwrap_or(endpoint))
@@ -46,9 +44,9 @@ pub(super) fn base(endpoint: &str, path: &str) -> String {
 mod tests {
     use super::*;
 
-    /// As AWS's table of models and their APIs has it.
+    /// The expected paths follow AWS's table of models and their APIs.
     #[test]
-    fn a_model_is_asked_by_an_api_that_it_has() {
+    fn model_uses_an_api_that_it_supports() {
         for (written, name, region, expected) in [
             ("converse/openai.gpt-oss-120b-1:0", "openai.gpt-oss-120b-1:0", None, Some("/openai/v1")),
             ("global.xai.grok-4.6", "global.xai.grok-4.6", None, Some("/openai/v1")),

@@ -1,7 +1,6 @@
-//! Where LiteLLM would send an entry's requests, with which key and which headers.
+//! Resolution of an entry's upstream URL, API key and headers, in LiteLLM's order of precedence.
 //!
-//! Knows in which order LiteLLM believes the places where each may stand. Must not know limits. The invariant it keeps:
-//! requests go where LiteLLM would send them, or the entry is not served and the reason is named.
+//! Invariant: requests go where LiteLLM would send them. Otherwise the entry is skipped and the reason is reported.
 
 use axum::http::{HeaderName, HeaderValue, Uri};
 use serde_saphyr::Spanned;
@@ -16,7 +15,7 @@ use crate::config::pattern::Wildcard;
 use crate::config::scalar::placeholder;
 use crate::config::tree::Tree;
 
-/// Parameters that change where a request goes, or as whom, and are not read: what they stand beside is not served.
+/// Unsupported parameters that change a request's destination or identity. An entry that has one is skipped.
 const ELSEWHERE: [&str; 20] = [
     "use_litellm_proxy",
     "mock_response",
@@ -40,18 +39,17 @@ const ELSEWHERE: [&str; 20] = [
     "token_exchange_endpoint",
 ];
 
-/// Parameters by which LiteLLM changes or checks prompts before it sends them.
+/// Parameters that make LiteLLM modify or check prompts before sending them.
 const PROMPTS: [&str; 5] = ["guardrails", "guardrailConfig", "prompt_id", "litellm_system_prompt", "vector_store_ids"];
 
-/// The parameters that LiteLLM takes from `default_litellm_params` first, and from the entry and its credential after
-/// that.
+/// Parameters for which `default_litellm_params` takes precedence over the entry and its credential.
 const DEFAULTS_FIRST: [&str; 7] =
     ["api_base", "base_url", "api_key", "api_version", "organization", "headers", "extra_headers"];
 
-/// Parameters by which an entry of Azure's signs in without a key.
+/// Parameters that make an Azure entry authenticate with Entra ID instead of an API key.
 const ENTRA: [&str; 4] = ["azure_ad_token", "tenant_id", "client_id", "azure_username"];
 
-/// How a model's provider is reached.
+/// An entry's resolved upstream: base URL, model name and credentials.
 pub(super) struct Way {
     pub(super) base: Uri,
     pub(super) upstream_model: String,
@@ -59,28 +57,28 @@ pub(super) struct Way {
     pub(super) access: Access,
 }
 
-/// An address that was found, and what belongs to it.
+/// A provider's resolved URLs, and the places to look for its credentials.
 struct Found {
     base: String,
-    /// Whether nobody is served there without a key.
+    /// Whether this URL requires an API key.
     needs_key: bool,
     responses: Option<String>,
     model: String,
-    /// Settings, and then variables, that hold the key if the entry names none.
+    /// The settings, then the variables, to check for an API key if the entry has none.
     settings: Vec<String>,
     variables: Vec<&'static str>,
-    /// What signs requests if there is no key.
+    /// AWS credentials that sign requests if there is no API key.
     aws: Option<aws::Credentials>,
 }
 
 impl<'a> Entry<'a> {
-    /// Returns what LiteLLM takes for a parameter.
+    /// Returns the value that LiteLLM would use for a parameter.
     pub(super) fn param(&self, name: &str) -> Option<&'a Spanned<Tree>> {
         let sections = match DEFAULTS_FIRST.contains(&name) {
             true => [self.defaults, self.params, self.credential],
             false => [self.params, self.credential, self.defaults],
         };
-        // An empty text is as good as none.
+        // An empty string counts as unset.
         let mut values = sections.into_iter().filter_map(|section| section.get(name));
         values.find(|value| text_of(&value.value).as_deref() != Some(""))
     }
@@ -91,12 +89,13 @@ impl<'a> Entry<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Returns the way of an entry, and further ones of a pattern that other providers' models have, too.
+    /// Returns an entry's upstreams. There are several if its wildcard covers the models of several providers.
     pub(super) fn ways(&mut self, entry: &Entry<'a>, model: &str, named: &str) -> Result<Vec<Way>, Option<String>> {
         if !model.contains('*') {
             if named.contains('*') {
                 return Err(Some(format!(
-                    "its model `{named}` is a wildcard, and its name is none; write one of them"
+                    "its model `{named}` is a wildcard, but its model_name is not. Use a wildcard in both or in \
+                     neither"
                 )));
             }
             return Ok(vec![self.way(entry, named)?]);
@@ -107,19 +106,25 @@ impl<'a> Reader<'a> {
             let full = provider.map(|provider| format!("{provider}/{named}"));
             let mut way = self.way(entry, full.as_deref().unwrap_or(named))?;
             if way.base.to_string().contains('*') {
-                return Err(Some("the address holds the model's name; write one entry for each model".into()));
+                return Err(Some(
+                    "its URL contains the model name, so it cannot use a wildcard. Write one entry for each model"
+                        .into(),
+                ));
             }
             let upstream = if provider.is_some() { named } else { &way.upstream_model };
             way.access.wildcard = Wildcard::new(model, upstream, provider);
             if way.access.wildcard.is_none() {
-                return Err(Some(format!("`{model}` has more wildcards than its model `{named}`; give both as many")));
+                return Err(Some(format!(
+                    "`{model}` has more wildcards than its model `{named}`. Use the same number in both"
+                )));
             }
             ways.push(way);
         }
         Ok(ways)
     }
 
-    /// Returns the way of an entry, or why it is not known or not spoken; what is wrong is among the problems.
+    /// Resolves an entry's upstream. `Err(Some(reason))` skips the entry, and `Err(None)` means that an error was
+    /// recorded.
     fn way(&mut self, entry: &Entry<'a>, named: &str) -> Result<Way, Option<String>> {
         if let Some(why) = self.unknown_way(entry) {
             return Err(Some(why));
@@ -127,7 +132,7 @@ impl<'a> Reader<'a> {
         let aliased =
             self.file.map("litellm_settings").map("model_alias_map").get(named).and_then(|to| text_of(&to.value));
         let named = aliased.as_deref().unwrap_or(named);
-        // Where both stand, LiteLLM asks the first.
+        // If both are set, LiteLLM uses `base_url`.
         let written = entry.param("base_url").or_else(|| entry.param("api_base"));
         let written = self.text(written, &entry.field(".litellm_params.api_base")).map(|base| base.trim().to_owned());
         let written = written.filter(|base| !base.is_empty());
@@ -135,17 +140,16 @@ impl<'a> Reader<'a> {
             return Err(Some(format!("its api_base {message}")));
         }
         let custom = self.text(entry.param("custom_llm_provider"), &entry.field(".litellm_params.custom_llm_provider"));
-        // Older files name Azure and a deployment of its this way.
+        // Older files select Azure with `deployment_id` or `azure: true`.
         let deployment = self.text(entry.param("deployment_id"), &entry.field(".litellm_params.deployment_id"));
         let is_azure = entry.params.any("azure").is_some_and(|is_so| matches!(is_so.value, Tree::Flag(true)));
         let custom = if is_azure || deployment.is_some() { Some("azure".to_owned()) } else { custom };
         let asked = provider::provider_of(custom.as_deref(), named, written.as_deref());
         let (provider, model) = asked.map_err(|why| {
-            // What a variable holds is not for logs, even if it should be a name.
+            // Keep a variable's value out of the logs, even if it should only be a model name.
             let said = entry.param("model").and_then(|model| text_of(&model.value));
             let variable = said.as_deref().and_then(|said| said.strip_prefix("os.environ/"));
-            let of_variable =
-                |variable| format!("{variable} names no provider that is known; set it to PROVIDER/MODEL");
+            let of_variable = |variable| format!("{variable} names no known provider. Set it to PROVIDER/MODEL");
             variable.map(of_variable).or(why)
         })?;
         let model = deployment.unwrap_or(model);
@@ -171,15 +175,15 @@ impl<'a> Reader<'a> {
                 self.note_unused_identity(entry, &access);
                 Ok(Way { base, upstream_model: found.model, api_key, access })
             }
-            // An address of Azure's holds the model's name, too.
+            // Azure URLs contain the model name, so a placeholder such as `<your-deployment>` makes them invalid.
             _ if named.contains(['<', '>']) => {
-                Err(Some(format!("its model `{named}` stands for a name; write the one that the portal shows")))
+                Err(Some(format!("its model `{named}` is a placeholder. Use the name that the portal shows")))
             }
             (Err(message), _) | (_, Err(message)) => Err(Some(format!("its api_base {message}"))),
         }
     }
 
-    /// Returns the values of the credential that an entry names; of none, nothing.
+    /// Returns the values of the `credential_list` item that an entry refers to, or an empty map.
     pub(super) fn named_credential(&self, params: Map<'a>) -> Map<'a> {
         let name = params.get("litellm_credential_name").and_then(|name| text_of(&name.value));
         let found = self.file.list("credential_list").iter().map(Map::of).find(|credential| {
@@ -188,15 +192,15 @@ impl<'a> Reader<'a> {
         found.map_or(Map { at: params.at, entries: &[] }, |found| found.map("credential_values"))
     }
 
-    /// Returns why it is not known where LiteLLM would send an entry's requests.
+    /// Returns a reason to skip an entry if quotum cannot send its requests the way LiteLLM would.
     fn unknown_way(&self, entry: &Entry<'a>) -> Option<String> {
         if let Some(name) = entry.params.get("litellm_credential_name")
             && entry.credential.entries.is_empty()
         {
             let name = text_of(&name.value).unwrap_or_default();
             return Some(format!(
-                "its credential `{name}` is not in the file's credential_list; write it there, or api_base and api_key \
-                 into the entry"
+                "its credential `{name}` is not in the file's credential_list. Add it there, or set api_base and \
+                 api_key in the entry"
             ));
         }
         let name = entry.sections().into_iter().flat_map(Map::entries).find_map(|(name, value)| match &value.value {
@@ -208,13 +212,17 @@ impl<'a> Reader<'a> {
             || (self.env)("USE_LITELLM_PROXY").is_some_and(|is_so| is_so.eq_ignore_ascii_case("true"));
         let name = name.or(is_proxied.then_some("use_litellm_proxy"))?;
         Some(match name {
-            "mock_response" => "LiteLLM answers it itself, with its `mock_response`".to_owned(),
-            _ if PROMPTS.contains(&name) => format!("LiteLLM changes or checks its prompts by its `{name}`"),
-            _ => format!("`{name}` leads its requests elsewhere, and is not read"),
+            "mock_response" => "it has a `mock_response`, which quotum does not support".to_owned(),
+            _ if PROMPTS.contains(&name) => {
+                format!("LiteLLM modifies or checks its prompts with `{name}`, which quotum does not support")
+            }
+            _ => {
+                format!("`{name}` changes how its requests are routed or authenticated, and quotum does not support it")
+            }
         })
     }
 
-    /// Returns what `litellm_settings` says for all entries under the first of these names.
+    /// Returns the first of these `litellm_settings` that is set. They apply to all entries.
     fn for_all(&mut self, names: &[String]) -> Option<String> {
         let section = self.file.map("litellm_settings");
         let name = names.iter().find(|name| section.get(name).is_some())?;
@@ -225,39 +233,41 @@ impl<'a> Reader<'a> {
         names.iter().find_map(|name| (self.env)(name).filter(|value| !value.is_empty()))
     }
 
-    /// Returns a provider's own address, or what to write.
+    /// Returns a provider's default URL, or a message that says what to configure.
     pub(super) fn public(&self, provider: &provider::Provider) -> Result<String, String> {
         let Some(base) = provider.base else {
-            return Err(format!("names no api_base; write the one of its {} API", provider.name));
+            return Err(format!("has no api_base. Set it to the base URL of its {} API", provider.name));
         };
         let Some(start) = base.find('$') else { return Ok(base.to_owned()) };
         let variable = base[start + 1..].split('/').next().unwrap_or_default();
         let value = self.variable(&[variable]).or_else(|| self.is_offline.then(|| variable.to_owned()));
-        let value = value.ok_or_else(|| format!("names no api_base; write it, or set {variable}"))?;
+        let value = value.ok_or_else(|| format!("has no api_base. Add one, or set {variable}"))?;
         Ok(base.replace(&base[start..=start + variable.len()], &value))
     }
 
-    /// A provider of the table.
+    /// Resolves a provider that is listed in providers.txt.
     fn listed(&mut self, name: &str, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
         let Some(provider) = provider::named(name) else {
-            return Err(Some(format!("{name} has another API, or another way to sign in")));
+            return Err(Some(format!(
+                "the provider {name} uses an API or authentication method that quotum does not support"
+            )));
         };
         let base = written.or_else(|| if provider.for_all { self.for_all(&["api_base".into()]) } else { None });
         let base = base.or_else(|| self.variable(&provider.bases));
         let needs_key = base.is_none();
         let base = match base {
             Some(base) if name == "gemini" && base.contains("//aiplatform.googleapis.com") => {
-                let why = "its api_base has Google's own API alone; leave api_base out, with a key of AI Studio";
+                let why = "its api_base serves only Google's native API. Remove api_base and use an AI Studio key";
                 return Err(Some(why.into()));
             }
             Some(base) if name == "gemini" && base.contains("/models/") => {
-                let why = "its api_base is that of a model in Google's own API; write what has OpenAI's, as in \
-                           https://HOST/v1beta/openai";
+                let why = "its api_base is a model URL of Google's native API. Use an OpenAI-compatible URL, such as \
+                     https://HOST/v1beta/openai";
                 return Err(Some(why.into()));
             }
             Some(base) => {
                 let base = provider::without_endpoint(&base);
-                // Cloudflare's own API stands beside OpenAI's.
+                // Cloudflare's native API is at `/ai/run`, and its OpenAI-compatible API at `/ai/v1`.
                 match base.strip_suffix("/ai/run") {
                     Some(account) => format!("{account}/ai/v1"),
                     None => format!("{}{}", base.strip_suffix(provider.end).unwrap_or(base), provider.end),
@@ -266,11 +276,16 @@ impl<'a> Reader<'a> {
             None => self.public(&provider).map_err(Some)?,
         };
         if name == "huggingface" && model.matches('/').count() > 1 {
-            return Err(Some("names who runs the model before it; write huggingface/ORGANIZATION/MODEL:WHO".into()));
+            return Err(Some(
+                "its model starts with the inference provider. Write huggingface/ORGANIZATION/MODEL:PROVIDER".into(),
+            ));
         }
         let short = provider.model.split('/').next().unwrap_or_default();
         if model.contains('*') && !short.is_empty() {
-            return Err(Some(format!("{name} has long and short names of a model; write one entry for each model")));
+            return Err(Some(format!(
+                "{name} has both long and short model names, so it cannot use a wildcard. Write one entry for \
+                 each model"
+            )));
         }
         let model = model.strip_prefix("responses/").unwrap_or(model);
         let model = if model.starts_with(short) { model.to_owned() } else { format!("{}{model}", provider.model) };
@@ -283,7 +298,7 @@ impl<'a> Reader<'a> {
             .or_else(|| self.for_all(&["api_base".into()]))
             .or_else(|| self.variable(&["AZURE_API_BASE", "AZURE_OPENAI_ENDPOINT"]));
         let Some(base) = base else {
-            return Err(Some("names no api_base; write https://NAME.openai.azure.com".into()));
+            return Err(Some("has no api_base. Set it to https://NAME.openai.azure.com".into()));
         };
         let version = self.text(entry.param("api_version"), &entry.field(".litellm_params.api_version"));
         let version = version.or_else(|| self.for_all(&["api_version".into()]));
@@ -291,7 +306,7 @@ impl<'a> Reader<'a> {
             version.or_else(|| if azure::is_v1(&base) { None } else { self.variable(&["AZURE_API_VERSION"]) });
         if let Some(wrong) = version.as_deref().filter(|version| !self.is_offline && !azure::is_version(version)) {
             return Err(Some(format!(
-                "its api_version `{wrong}` is none of Azure's; write one like 2024-10-21, or v1"
+                "its api_version `{wrong}` is not an Azure API version. Write a date such as 2024-10-21, or v1"
             )));
         }
         let azure::Address { model, base, responses } = azure::address(&base, model, version.as_deref());
@@ -301,14 +316,18 @@ impl<'a> Reader<'a> {
         Ok(Found { base, needs_key: true, responses, model, settings, variables, aws: None })
     }
 
-    /// Azure's catalogue of models.
+    /// Resolves a model from Azure's model catalogue.
     fn azure_ai(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
         let base = written.or_else(|| self.variable(&["AZURE_AI_API_BASE"]));
         let Some(base) = base else {
-            return Err(Some("names no api_base; write https://NAME.services.ai.azure.com".into()));
+            return Err(Some("has no api_base. Set it to https://NAME.services.ai.azure.com".into()));
         };
         if model.contains('*') {
-            return Err(Some("Claude has another address there than others; write one entry for each model".into()));
+            return Err(Some(
+                "azure_ai serves Claude at a different URL than other models, so it cannot use a wildcard. Write \
+                 one entry for each model"
+                    .into(),
+            ));
         }
         if azure::is_deployment(&base, model) {
             let mut found = self.azure(entry, model, Some(base))?;
@@ -323,14 +342,16 @@ impl<'a> Reader<'a> {
         Ok(Found { base, needs_key: true, responses, model, settings, variables, aws: None })
     }
 
-    /// Bedrock's endpoint for OpenAI's and Anthropic's API.
+    /// Resolves Bedrock's OpenAI-compatible or Anthropic-compatible endpoint.
     fn bedrock(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
         let (model, before) = bedrock::model(model);
         let Some(path) = bedrock::path(model) else {
-            return Err(Some(format!("Bedrock serves `{model}` by its own API alone")));
+            return Err(Some(format!(
+                "Bedrock serves `{model}` only through its native API, which quotum does not support"
+            )));
         };
         if entry.param("model_id").is_some() {
-            return Err(Some("its model_id is known to Bedrock's own API alone; leave it out".into()));
+            return Err(Some("its model_id works only with Bedrock's native API. Remove it".into()));
         }
         let [region, endpoint] = ["aws_region_name", "aws_bedrock_runtime_endpoint"]
             .map(|name| self.text(entry.param(name), &entry.field(&format!(".litellm_params.{name}"))));
@@ -354,7 +375,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Vertex's endpoint for OpenAI's API, which has Google's own models and some of others, or for Anthropic's.
+    /// Resolves Vertex AI's OpenAI-compatible endpoint (Gemini and some third-party models), or its Anthropic endpoint.
     fn vertex(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
         let (model, path) = match model {
             _ if model.starts_with("gemini-") && !model.contains("embedding") => {
@@ -362,7 +383,7 @@ impl<'a> Reader<'a> {
             }
             _ if model.ends_with("-maas") && model.contains('/') => (model.to_owned(), "/endpoints/openapi"),
             _ if model.starts_with("claude-") => (model.to_owned(), CLAUDE_ON_VERTEX),
-            _ => return Err(Some(format!("Vertex serves `{model}` by another API than OpenAI's"))),
+            _ => return Err(Some(format!("Vertex serves `{model}` through an API that quotum does not support"))),
         };
         let settings = self.file.map("litellm_settings");
         let [project, location] = ["project", "location"].map(|name| {
@@ -373,7 +394,7 @@ impl<'a> Reader<'a> {
         let settings = Vec::new();
         let variables = Vec::new();
         if let Some(base) = written {
-            // The address of the model itself, as people write it for an area that LiteLLM does not know.
+            // Accept a full model URL, which users write for locations that LiteLLM does not know.
             if let Some((place, asked)) = base.split_once("/publishers/")
                 && place.contains("/locations/")
                 && let Some((publisher, asked)) = asked.split_once("/models/")
@@ -387,14 +408,14 @@ impl<'a> Reader<'a> {
                 return Ok(Found { base, needs_key: false, responses: None, model, settings, variables, aws: None });
             }
             let why = match (base.contains("//generativelanguage.googleapis.com"), &location) {
-                (true, _) => "its api_base is that of AI Studio; write gemini/ before its model, and no api_base",
-                (false, None) => "its api_base is of Google's own API; leave it out, and name vertex_location",
-                (false, Some(_)) => "its api_base is of Google's own API; leave it out",
+                (true, _) => "its api_base belongs to AI Studio. Prefix the model with gemini/ and remove api_base",
+                (false, None) => "its api_base points to Google's native API. Remove it and set vertex_location",
+                (false, Some(_)) => "its api_base points to Google's native API. Remove it",
             };
             return Err(Some(why.into()));
         }
         let project = project.or_else(|| self.variable(&["VERTEXAI_PROJECT"]));
-        let Some(project) = project else { return Err(Some("names no vertex_project".into())) };
+        let Some(project) = project else { return Err(Some("has no vertex_project".into())) };
         let location = location.or_else(|| self.variable(&["VERTEXAI_LOCATION", "VERTEX_LOCATION"]));
         let location = location.unwrap_or_else(|| "us-central1".into());
         let host = match location.as_str() {
@@ -406,7 +427,7 @@ impl<'a> Reader<'a> {
         Ok(Found { base, needs_key: false, responses: None, model, settings, variables, aws: None })
     }
 
-    /// Returns the key, of an entry that may have one.
+    /// Returns the entry's API key, if any. If it uses a token source instead, stores that in `access`.
     fn sign(
         &mut self,
         entry: &Entry<'a>,
@@ -423,7 +444,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let mut key = self.text(written, &field);
-        // An entry that signs in by itself gets no key that was meant for others.
+        // An entry with its own Entra ID settings must not inherit a shared API key.
         let signs_in = provider.starts_with("azure") && ENTRA.iter().any(|name| entry.param(name).is_some());
         if written.is_none() && !signs_in {
             let settings = self.for_all(&found.settings);
@@ -445,20 +466,20 @@ impl<'a> Reader<'a> {
             access.is_token = key.is_some();
         }
         let Some(key) = key.map(|key| key.trim().to_owned()) else {
-            // Its own headers may hold one.
+            // The entry's custom headers may contain the key.
             let needs_one = found.needs_key && found.base.starts_with("https://") && access.headers.is_empty();
             return match found.variables.first().filter(|_| needs_one && !self.is_offline) {
                 Some(variable) if provider.starts_with("azure") => {
-                    Err(Some(format!("has no key; write api_key, or set {variable}. {}", identity::AZURE_ADVICE)))
+                    Err(Some(format!("has no key. Add api_key, or set {variable}. {}", identity::AZURE_ADVICE)))
                 }
-                Some(variable) => Err(Some(format!("has no key; write api_key, or set {variable}"))),
+                Some(variable) => Err(Some(format!("has no key. Add api_key, or set {variable}"))),
                 None => Ok(None),
             };
         };
-        // AWS reads its keys in one place, whichever API is asked.
+        // Bedrock expects its API key as a bearer token, for either API.
         access.is_token |= provider == "bedrock";
         if key.is_empty() || HeaderValue::from_str(&key).is_err() {
-            return Err(Some("its api_key is empty or holds characters that a header cannot carry".into()));
+            return Err(Some("its api_key is empty or contains characters that are not allowed in a header".into()));
         }
         if let Some(message) = placeholder(&key) {
             return Err(Some(format!("its api_key {message}")));
@@ -466,7 +487,7 @@ impl<'a> Reader<'a> {
         Ok(Some(Secret::new(key)))
     }
 
-    /// Returns the headers and parameters that every request of an entry gets.
+    /// Returns the headers and default parameters to add to each of an entry's requests.
     fn access(&mut self, entry: &Entry<'a>, provider: &str) -> Result<Access, Option<String>> {
         let settings = self.file.map("litellm_settings");
         let mut headers = Vec::new();
@@ -485,19 +506,19 @@ impl<'a> Reader<'a> {
         }
         let mut access = Access::default();
         for (name, value) in headers {
-            // A credential may have its scheme before it.
+            // Skip an authorization scheme such as `Bearer`.
             if let Some(message) = placeholder(value.rsplit(' ').next().unwrap_or_default()) {
                 return Err(Some(format!("its header {name} {message}")));
             }
             let (Ok(header), Ok(mut value)) = (HeaderName::try_from(&name), HeaderValue::from_str(value.trim())) else {
-                return Err(Some(format!("its header {name} holds what no header can carry")));
+                return Err(Some(format!("its header {name} contains characters that are not allowed in a header")));
             };
             value.set_sensitive(true);
             access.headers.push((header, value));
         }
         let bodies = entry.sections().map(|section| section.map("extra_body"));
         if provider.starts_with("ollama") && bodies.iter().any(|body| body.any("options").is_some()) {
-            let why = "Ollama reads them at its own API alone; set them in the model";
+            let why = "only Ollama's native API accepts them; set them in the model";
             self.ignored.insert(format!("litellm_params.extra_body.options ({why})"));
         }
         let own = entry.sections().into_iter().flat_map(Map::entries).filter(|(name, _)| is_parameter(name));
@@ -514,11 +535,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns why LiteLLM gives an entry to nobody, or to nobody without a team.
+/// Returns a reason to skip an entry that LiteLLM blocks or restricts to certain teams.
 pub(super) fn withheld(entry: &Entry<'_>) -> Option<String> {
     if matches!(entry.about.any("blocked").map(|blocked| &blocked.value), Some(Tree::Flag(true))) {
-        return Some("is paused by its model_info.blocked".to_owned());
+        return Some("is disabled by model_info.blocked".to_owned());
     }
     let is_kept = entry.about.get("team_id").is_some() || !entry.about.list("access_windows").is_empty();
-    is_kept.then(|| "is kept for a team by its model_info, and callers have none here".to_owned())
+    is_kept.then(|| "is restricted to a team by its model_info, and quotum does not support LiteLLM teams".to_owned())
 }

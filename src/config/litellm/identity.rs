@@ -25,7 +25,7 @@ pub(super) fn is_param(name: &str) -> bool {
 }
 
 impl<'a> Reader<'a> {
-    /// Lists the entry's identity parameters that had no effect among the settings that are not read.
+    /// Reports the entry's identity parameters that had no effect as ignored settings.
     pub(super) fn note_unused_identity(&mut self, entry: &Entry<'a>, access: &Access) {
         let is_used = |name: &str| match &access.token {
             Some(TokenSource::Aws(identity)) if name == "aws_external_id" => identity.role.is_some(),
@@ -40,10 +40,10 @@ impl<'a> Reader<'a> {
         self.ignored.extend(unused.into_iter().map(|name| unread("litellm_params", name)));
     }
 
-    /// Returns a parameter, or else its variable. An unset `os.environ/NAME` excludes only this entry.
+    /// Returns a parameter, or else the variable `fallback`. An unset `os.environ/NAME` skips only this entry.
     fn identity_param(&mut self, entry: &Entry<'a>, name: &str, fallback: &str) -> Result<Option<String>, String> {
         let Some(written) = entry.param(name) else { return Ok(variable(self.env, &[fallback])) };
-        let text = text_of(&written.value).ok_or_else(|| format!("its {name} is not a text"))?;
+        let text = text_of(&written.value).ok_or_else(|| format!("its {name} is not a string"))?;
         let Some(named) = text.strip_prefix("os.environ/") else { return Ok(Some(text.trim().to_owned())) };
         match variable(self.env, &[named]) {
             None if self.is_offline => {
@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns what signs an entry's requests, or `None` if only the machine that serves it can know.
+    /// Returns the AWS credentials that sign an entry's requests, or `None` if an offline check cannot determine them.
     pub(super) fn aws_credentials(
         &mut self,
         entry: &Entry<'a>,
@@ -107,10 +107,12 @@ impl<'a> Reader<'a> {
             }
         }
         match aws::resolve(&settings, self.env)? {
-            None if !self.is_offline => Err("has no key; write aws_access_key_id and aws_secret_access_key (or set \
-                 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY), or set AWS_BEARER_TOKEN_BEDROCK. On EKS, give the pod \
-                 a role with IRSA or Pod Identity"
-                .into()),
+            None if !self.is_offline => {
+                Err("has no key. Add aws_access_key_id and aws_secret_access_key (or set AWS_ACCESS_KEY_ID and \
+                 AWS_SECRET_ACCESS_KEY), or set AWS_BEARER_TOKEN_BEDROCK. On EKS, give the pod a role with IRSA \
+                 or Pod Identity"
+                    .into())
+            }
             credentials => Ok(credentials),
         }
     }

@@ -1,12 +1,10 @@
-//! What of LiteLLM's file is not read.
-//!
-//! Knows the names of all settings that have a meaning here. Must not know what they mean.
+//! Detection of LiteLLM settings that quotum ignores, so that they can be reported.
 
 use super::section::Map;
 use super::{Entry, Reader, identity, is_read, limits, own, provider, retries, unread};
 
-/// The fields of `model_info` that affect routing, limits or access in LiteLLM, or look as if they did, and are not read.
-/// That section also takes any description of a model, so other names are not reported.
+/// Ignored `model_info` fields that affect routing, limits or access in LiteLLM, or appear to. Other names are not
+/// reported, because that section also accepts arbitrary descriptions of a model.
 const UNREAD_MODEL_FIELDS: [&str; 23] = [
     "access_groups",
     "allow_fail_open",
@@ -39,7 +37,7 @@ fn is_provider_key(name: &str) -> bool {
 }
 
 impl<'a> Reader<'a> {
-    /// Notes what of an entry is not read.
+    /// Records the ignored settings of an entry.
     pub(super) fn note_ignored(&mut self, entry: &Entry<'a>) {
         for (name, _) in entry.whole.entries() {
             let is_limit = limits::LIMITS.iter().any(|(limit, _)| *limit == name);
@@ -57,7 +55,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Notes which other settings are not read.
+    /// Records the ignored settings outside `model_list`.
     pub(super) fn note_settings(&mut self) {
         const READ: [(&str, &[&str]); 4] = [
             (

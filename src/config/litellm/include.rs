@@ -1,7 +1,6 @@
-//! The files that a configuration of LiteLLM's includes, made one with it.
+//! Merging of the files listed in a LiteLLM `include` section.
 //!
-//! Knows where they are looked for, and how LiteLLM joins them: lists grow, and of everything else the included file's
-//! holds. Must not know what any section means.
+//! As in LiteLLM, lists are concatenated, and any other section is replaced by the included file's.
 
 use std::path::{Path, PathBuf};
 
@@ -13,21 +12,21 @@ use crate::config::tree::Tree;
 use crate::config::yaml;
 use crate::config::{Problem, secret_files, stamp_of};
 
-/// The most files that one configuration may be made of.
+/// Maximum number of files in one configuration.
 const MOST: usize = 100;
 
-/// A configuration, and from which file each entry of its `model_list` comes.
+/// A merged configuration, and the file that each `model_list` entry comes from.
 #[derive(Debug)]
 pub(super) struct Whole {
     pub(super) tree: Spanned<Tree>,
     pub(super) origins: Vec<String>,
-    /// Files that were not opened.
+    /// Included files that an offline check did not open.
     pub(super) unseen: Vec<String>,
-    /// Those that were, each with the stamp of what stood in it.
+    /// Included files that were read, each with a hash of its content.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
 }
 
-/// Returns a text's tree. Of a section that stands twice the last holds, as there.
+/// Parses YAML into a tree. As in LiteLLM, the last of two duplicate keys wins.
 pub(super) fn parse(text: &str, name: &str) -> Result<Spanned<Tree>, Problem> {
     let options = yaml::options(text, DuplicateKeyPolicy::LastWins);
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
@@ -38,7 +37,7 @@ pub(super) fn parse(text: &str, name: &str) -> Result<Spanned<Tree>, Problem> {
     })
 }
 
-/// Returns a configuration with all that it includes; without opening a file, if `is_offline`.
+/// Returns a configuration merged with all the files it includes. If `is_offline`, no file is opened.
 pub(super) fn whole(text: &str, name: &str, is_offline: bool) -> Result<Whole, Problem> {
     let mut tree = parse(text, name)?;
     let root = PathBuf::from(name);
@@ -52,7 +51,7 @@ pub(super) fn whole(text: &str, name: &str, is_offline: bool) -> Result<Whole, P
             unseen.push(format!("include ({entry})"));
             continue;
         }
-        // Older files mean the folder of the outermost one.
+        // Paths are relative to the including file, or in older configurations to the root file.
         let path = declared_in.with_file_name(&entry);
         let path = if path.exists() { path } else { root.with_file_name(&entry) };
         if known.contains(&path) {
@@ -80,7 +79,7 @@ fn unusable(place: String, message: String, unreadable: bool) -> Problem {
     Problem { place, field: "include".into(), message, unreadable }
 }
 
-/// Returns what a file includes, in which file and where that stands.
+/// Returns each include of a file as its path, the including file, and its location there.
 fn entries(tree: &Spanned<Tree>, file: &Path) -> Result<Vec<(String, PathBuf, String)>, Problem> {
     let Some(include) = Map::of(tree).get("include") else { return Ok(Vec::new()) };
     let list: Option<Vec<_>> = Map::of(tree)
@@ -89,7 +88,7 @@ fn entries(tree: &Spanned<Tree>, file: &Path) -> Result<Vec<(String, PathBuf, St
         .map(|entry| Some((text_of(&entry.value)?, file.into(), place(file, entry.referenced))))
         .collect();
     list.filter(|list| !list.is_empty()).ok_or_else(|| {
-        let message = "is no list of files; write include: [models.yaml]".to_owned();
+        let message = "is not a list of files. Write include: [models.yaml]".to_owned();
         Problem { place: place(file, include.referenced), field: "include".into(), message, unreadable: false }
     })
 }
@@ -107,7 +106,7 @@ fn join(tree: &mut Spanned<Tree>, included: Spanned<Tree>) {
     }
 }
 
-/// Returns a place as messages name it.
+/// Formats a location as `file:line:column`.
 fn place(file: &Path, at: Location) -> String {
     format!("{}:{}:{}", file.display(), at.line(), at.column())
 }

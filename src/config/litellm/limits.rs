@@ -1,6 +1,4 @@
-//! The limits of LiteLLM's file: per minute, and per day.
-//!
-//! Knows their names, and where each may stand. Must not know what is limited.
+//! Per-minute and per-day limits in a LiteLLM file.
 
 use std::time::Duration;
 
@@ -13,15 +11,15 @@ use crate::config::zone;
 use crate::ledger::{WindowKind, WindowLength, Zone};
 use crate::{Quota, Unit};
 
-/// The limits of a deployment: LiteLLM's names, all of them per minute.
+/// LiteLLM's names for a deployment's per-minute limits.
 pub(super) const LIMITS: [(&str, Unit); 4] =
     [("tpm", Unit::Tokens), ("rpm", Unit::Requests), ("itpm", Unit::InputTokens), ("otpm", Unit::OutputTokens)];
 
-/// The limits that are per day. LiteLLM looks for them among an entry's parameters alone.
+/// The per-day limits. LiteLLM reads them only from an entry's `litellm_params`.
 const DAILY: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
 
 impl<'a> Entry<'a> {
-    /// A limit may stand in three places; LiteLLM believes them in this order.
+    /// Returns a limit and the section that sets it. The three sections are checked in LiteLLM's order of precedence.
     pub(super) fn limit(&self, name: &str) -> Option<(&'static str, &'a Spanned<Tree>)> {
         let places =
             [("", self.whole.get(name)), (".litellm_params", self.param(name)), (".model_info", self.about.get(name))];
@@ -52,18 +50,18 @@ impl<'a> Reader<'a> {
         if quotas.is_empty() { vec![no_limit()] } else { quotas }
     }
 
-    /// Returns an entry's limits per day. All of a day's may be used at its start, as there.
+    /// Returns an entry's per-day limits. As in LiteLLM, the whole amount is available from the start of the day.
     pub(super) fn daily(&mut self, entry: &Entry<'a>) -> Vec<Quota> {
         let field = |name: &str| entry.field(&format!(".litellm_params.{name}"));
         let written = entry.param("daily_reset_time");
         let reset = self.text(written, &field("daily_reset_time")).unwrap_or_else(|| "00:00".into());
-        // Where a day begins at 08:00 UTC, clocks are eight hours behind.
+        // A day that starts at 08:00 UTC is a day in the time zone UTC-8.
         let Some(zone) = zone::offset(&format!("-{reset}")).and_then(|seconds| Zone::offset(seconds).ok()) else {
             let at = written.map_or(entry.params.at, |written| written.referenced);
             self.problem(
                 at,
                 field("daily_reset_time"),
-                format!("`{reset}` is not a time in UTC; write it like '08:00'"),
+                format!("`{reset}` is not a time in UTC. Write it like '08:00'"),
             );
             return Vec::new();
         };

@@ -1,7 +1,6 @@
-//! The names that callers may use: patterns, aliases, and those that only fallbacks mention.
+//! Resolution of model names in a LiteLLM file: wildcards, aliases, and names that appear only in fallbacks.
 //!
-//! Knows which deployments a name means in LiteLLM. Must not know how a request finds them. The invariant it keeps: under
-//! whichever name a deployment is asked, it has one limit.
+//! Invariant: a deployment has one limit, whichever name is used to call it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,8 +15,8 @@ use crate::config::pattern::{self, Wildcard};
 use crate::config::tree::Tree;
 
 impl<'a> Reader<'a> {
-    /// Returns the providers among whose models those of a pattern are, where each model's own name says whose it is:
-    /// `*` and `gpt-*`; none where the pattern says it.
+    /// Returns the providers covered by a wildcard that names no provider, such as `*` or `gpt-*`. Returns an empty
+    /// list if the entry specifies its provider.
     pub(super) fn providers_meant(&self, entry: &Entry<'a>, named: &str) -> Result<Vec<&'static str>, Option<String>> {
         let base = entry.param("base_url").or_else(|| entry.param("api_base")).and_then(|base| text_of(&base.value));
         let is_told = named.contains('/')
@@ -41,7 +40,10 @@ impl<'a> Reader<'a> {
             }
         }
         if found.is_empty() {
-            return Err(Some("`*` means every provider whose key is set, and none is; set OPENAI_API_KEY".into()));
+            return Err(Some(
+                "`*` covers every provider whose API key is set, but none is set. Set one, such as OPENAI_API_KEY"
+                    .into(),
+            ));
         }
         Ok(found.into_iter().map(|provider| provider.name).collect())
     }
@@ -59,7 +61,7 @@ impl<'a> Reader<'a> {
         aliases.map(with_model).collect()
     }
 
-    /// Serves aliases, and what fallbacks mention, by their names.
+    /// Adds deployments for aliases and for the names that fallbacks refer to.
     pub(super) fn names(&mut self) {
         let aliases = self.file.map("router_settings").map("model_group_alias");
         let fallbacks = Arc::clone(&self.fallbacks);
@@ -77,7 +79,7 @@ impl<'a> Reader<'a> {
                 self.ignored.insert(format!("router_settings.model_group_alias.{alias} (its model is not served)"));
             }
         }
-        // An alias wins over a model of its name.
+        // An alias replaces a model with the same name.
         let all = self.read.deployments.iter().enumerate();
         let hidden: Vec<bool> = all.map(|(i, one)| i < named && aliases.any(&one.model).is_some()).collect();
         let mut kept = hidden.iter();
@@ -140,8 +142,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Serves the deployments of a model under another name, or by its name what only a pattern matches; returns whether
-    /// there are any.
+    /// Serves the deployments of model `name` under `alias`. If only a wildcard matches `name`, its deployments are
+    /// used. Returns whether any were found.
     fn by_name(&mut self, alias: &str, name: &str) -> bool {
         let all = &self.read.deployments;
 
@@ -172,7 +174,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Says whether a deployment is served by this name, and not by a pattern.
+/// Returns whether a deployment has exactly this model name, not a wildcard.
 fn is_named(one: &Deployment, name: &str) -> bool {
     one.access.wildcard.is_none() && one.model == name
 }

@@ -1,6 +1,6 @@
 //! LiteLLM's settings for TLS and forward proxies.
 //!
-//! A setting that cannot be applied causes a warning, and certificates are verified all the same.
+//! A setting that cannot be applied causes a warning. Certificates are always verified.
 
 use std::sync::Arc;
 

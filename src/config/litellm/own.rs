@@ -1,7 +1,6 @@
-//! `quotum`: the section of LiteLLM's file that LiteLLM does not read.
+//! The `quotum` section of a LiteLLM file, which LiteLLM ignores.
 //!
-//! Knows what is said there: which protection is dropped on purpose, and where tokens stand. Must not know who is asked
-//! with them.
+//! `without` lists the protections that the operator agrees to run without, and `tokens` configures token sources.
 
 use serde_saphyr::Spanned;
 
@@ -10,9 +9,9 @@ use super::{Reader, provider};
 use crate::config::TokenSource;
 use crate::config::tree::Tree;
 
-const TOKEN: &str = "write { command: gcloud auth print-access-token } or { file: /run/token }";
+const TOKEN: &str = "Write { command: gcloud auth print-access-token } or { file: /run/token }";
 
-/// LiteLLM's callbacks that check or change prompts and answers, from before there were `guardrails`.
+/// LiteLLM callbacks that check or modify prompts and responses. They predate the `guardrails` section.
 const GUARDS: [&str; 12] = [
     "presidio",
     "hide_secrets",
@@ -28,40 +27,40 @@ const GUARDS: [&str; 12] = [
     "blocked_user_check",
 ];
 
-/// The sections that check prompts and answers.
+/// The sections that configure checks on prompts and responses.
 pub(super) const GUARDED_BY: [&str; 3] = ["guardrails", "policies", "policy_attachments"];
 
-/// What in `general_settings` decides who may ask, and what is missing without it.
+/// The access controls in `general_settings`, each with a description of the check that quotum does not perform.
 const CALLERS: [(&str, &str); 5] = [
-    ("custom_auth", "callers are not checked by it"),
-    ("enable_jwt_auth", "callers' tokens are not checked"),
-    ("enable_oauth2_auth", "callers' tokens are not checked"),
-    ("enable_oauth2_proxy_auth", "callers' headers are not checked"),
-    ("allowed_ips", "callers' addresses are not checked"),
+    ("custom_auth", "quotum does not run custom authentication"),
+    ("enable_jwt_auth", "quotum does not check callers' JWTs"),
+    ("enable_oauth2_auth", "quotum does not check callers' OAuth2 tokens"),
+    ("enable_oauth2_proxy_auth", "quotum does not check callers' OAuth2 proxy headers"),
+    ("allowed_ips", "quotum does not check callers' IP addresses"),
 ];
 
 impl<'a> Reader<'a> {
-    /// Reads the section, and refuses what it does not know.
+    /// Reads the `quotum` section. Unknown fields are errors.
     pub(super) fn own_section(&mut self) {
         let own = self.file.map("quotum");
         for (name, value) in own.entries() {
             if !["without", "tokens"].contains(&name) {
-                self.problem(value.referenced, format!("quotum.{name}"), "is unknown; there are without and tokens");
+                self.problem(
+                    value.referenced,
+                    format!("quotum.{name}"),
+                    "is not a known setting. Use `without` or `tokens`",
+                );
             }
         }
         for (name, value) in own.map("tokens").entries() {
             let field = format!("quotum.tokens.{name}");
             if !provider::is_known(name) {
-                self.problem(
-                    value.referenced,
-                    field,
-                    "is no provider that is served; write vertex_ai, azure or bedrock",
-                );
+                self.problem(value.referenced, field, "is not a supported provider. Use vertex_ai, azure or bedrock");
                 continue;
             }
             match self.token_source(value, &field) {
                 Some(source) => self.tokens.push((name.to_owned(), source)),
-                None => self.problem(value.referenced, field, format!("is no place of a token; {TOKEN}")),
+                None => self.problem(value.referenced, field, format!("is not a token source. {TOKEN}")),
             }
         }
         self.protection();
@@ -76,15 +75,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns where the token of a provider stands: `azure_ai` is signed in to as `azure` is.
+    /// Returns the token source of a provider. Variants such as `azure_ai` fall back to the one for `azure`.
     pub(super) fn token(&self, provider: &str) -> Option<TokenSource> {
         let family = ["azure", "vertex_ai"].into_iter().find(|family| provider.starts_with(family));
         let mut names = [Some(provider), family].into_iter().flatten();
         names.find_map(|name| Some(self.tokens.iter().find(|(known, _)| known == name)?.1.clone()))
     }
 
-    /// Refuses a file whose callers LiteLLM would check, or whose prompts it would, unless somebody says in it that they
-    /// need not be. Guardrails that run only for requests which ask for them stop nothing but these requests.
+    /// Rejects a file with which LiteLLM would check callers or prompts, unless `quotum.without` waives that check.
+    /// Opt-in guardrails do not reject the file, only the requests that ask for them.
     fn protection(&mut self) {
         let file = *self.file;
         let general = file.map("general_settings");
@@ -93,7 +92,7 @@ impl<'a> Reader<'a> {
         let guards = guards.filter(|names| is_guard(names) || module.list("callbacks").iter().any(is_guard));
         let without = file.map("quotum").list("without").iter().filter_map(|name| text_of(&name.value));
         let without: Vec<String> = without.collect();
-        let unchecked = "prompts and answers are not checked";
+        let unchecked = "quotum does not run guardrails on prompts and responses";
         let mut found = vec![("guardrails", guards, "litellm_settings.callbacks".to_owned(), unchecked)];
         let sections = GUARDED_BY.map(|name| (file.any(name), name.to_owned()));
         let guardrails = sections.into_iter().chain([(module.any("guardrails"), "litellm_settings.guardrails".into())]);
@@ -111,7 +110,8 @@ impl<'a> Reader<'a> {
         for (what, value, field, effect) in found {
             if let Some(at) = value.filter(|value| protects(&value.value) && !without.iter().any(|name| name == what)) {
                 let message = format!(
-                    "{effect} here; keep LiteLLM in front, or write `quotum: {{ without: [{what}] }}` into the file if that is meant"
+                    "{effect}. Keep LiteLLM in front of quotum, or add `quotum: {{ without: [{what}] }}` to the \
+                     file to run without this check"
                 );
                 self.problem(at.referenced, field, message);
             }
@@ -119,12 +119,12 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// For which requests LiteLLM runs a guardrail. Of several the greatest counts.
+/// The requests for which LiteLLM runs a guardrail. For several guardrails, the greatest value applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Runs {
-    /// It looks at what is logged, and nothing is logged here.
+    /// The guardrail is off or applies only to logs, and quotum does not log prompts.
     Never,
-    /// For those that ask for it.
+    /// Only for requests that ask for it.
     IfAsked,
     Always,
 }
@@ -134,7 +134,7 @@ impl Runs {
     fn of(section: &str, written: &Tree) -> Self {
         match written {
             written if !protects(written) => Self::Never,
-            // A policy runs where it is attached, and else if a request names it.
+            // A policy runs only if a request names it. `policy_attachments` is checked separately.
             _ if section == "policies" => Self::IfAsked,
             Tree::List(guardrails) if section != "policy_attachments" => {
                 guardrails.iter().map(Self::of_one).max().unwrap_or(Self::Never)
@@ -147,7 +147,7 @@ impl Runs {
         let whole = Map::of(guardrail);
         let terms = match (whole.any("litellm_params"), whole.entries) {
             (Some(terms), _) => Map::of(terms),
-            // As they were written before: by name, each with its terms.
+            // The legacy format: `{ NAME: { settings } }`.
             (None, [(_, terms)]) => Map::of(terms),
             (None, _) => return Self::Always,
         };
@@ -156,7 +156,7 @@ impl Runs {
         if modes.peek().is_some() && modes.all(|mode| mode == "logging_only") {
             return Self::Never;
         }
-        // Without a mode LiteLLM runs it for every request. As they were written before there was none.
+        // Without a mode, LiteLLM runs it for every request. The legacy format has `callbacks` instead of a mode.
         let has_mode = ["mode", "callbacks"].into_iter().any(|name| terms.get(name).is_some());
         match terms.any("default_on").map(|is_so| &is_so.value) {
             None | Some(Tree::Nothing | Tree::Flag(false)) if has_mode => Self::IfAsked,
@@ -165,7 +165,7 @@ impl Runs {
     }
 }
 
-/// Says whether the value of a setting turns on a protection.
+/// Returns whether a setting's value enables a protection.
 fn protects(value: &Tree) -> bool {
     match value {
         Tree::Nothing | Tree::Flag(false) => false,
@@ -175,7 +175,7 @@ fn protects(value: &Tree) -> bool {
     }
 }
 
-/// Says whether this names a callback that checks prompts or answers.
+/// Returns whether this names a callback that checks prompts or responses.
 fn is_guard(name: &Spanned<Tree>) -> bool {
     text_of(&name.value).is_some_and(|name| GUARDS.contains(&&*name))
 }

@@ -1,25 +1,25 @@
-//! Whose API a model's name asks for.
+//! The provider table, and LiteLLM's rules for inferring a provider from a model name.
 //!
-//! Knows the table of providers, and how LiteLLM guesses one. Must not know what stands in a file. The invariant it
-//! keeps: a name that says no provider is sent to a public address only if it is one of that provider's models.
+//! Invariant: a model name without a provider prefix goes to a provider's public URL only if it is one of that
+//! provider's models.
 
-/// A provider whose API is spoken here: a line of the table.
+/// A supported provider: one line of providers.txt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Provider {
     pub(super) name: &'static str,
-    /// Its public address.
+    /// The default base URL.
     pub(super) base: Option<&'static str>,
-    /// The variables that hold a key.
+    /// The variables that may contain its API key.
     pub(super) keys: Vec<&'static str>,
-    /// The variables that hold another address.
+    /// The variables that may override the base URL.
     pub(super) bases: Vec<&'static str>,
-    /// What stands behind another address.
+    /// The path appended to a custom base URL.
     pub(super) end: &'static str,
-    /// What stands before a model's short name.
+    /// The prefix added to a short model name.
     pub(super) model: &'static str,
-    /// Whether the address for all entries holds for it.
+    /// Whether `litellm_settings.api_base` applies to this provider.
     pub(super) for_all: bool,
-    /// What in `litellm_settings` holds a key that comes before the variables.
+    /// The `litellm_settings` that may contain its API key. They take precedence over the variables.
     pub(super) settings: Vec<String>,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn named(name: &str) -> Option<Provider> {
     all().find(|provider| provider.name == name)
 }
 
-/// Returns the provider whose public address, or a path below it, a base is.
+/// Returns the provider whose default URL equals `base` or is a parent path of it.
 pub(super) fn at(base: &str) -> Option<Provider> {
     all().find(|provider| {
         let rest = provider.base.and_then(|own| base.strip_prefix(own));
@@ -57,16 +57,16 @@ pub(super) fn at(base: &str) -> Option<Provider> {
     })
 }
 
-/// What callers' SDKs put behind the base of an API, and people copy with it.
+/// Endpoint paths that SDKs append to a base URL, and that users often copy along with it.
 const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
 
-/// Returns the base of an API that somebody wrote.
+/// Strips a trailing endpoint path, such as `/chat/completions`, from a base URL.
 pub(super) fn without_endpoint(written: &str) -> &str {
     let base = written.trim_end_matches('/');
     ENDPOINTS.iter().find_map(|endpoint| base.strip_suffix(endpoint)).unwrap_or(base)
 }
 
-/// The families of OpenAI's models, and what follows a family's name in those of its members beside dates.
+/// OpenAI's model families. `MEMBERS` lists the words that may follow a family name, besides dates.
 const FAMILIES: [&str; 20] = [
     "gpt-3.5",
     "gpt-4",
@@ -121,10 +121,10 @@ const MEMBERS: [&str; 29] = [
     "terra",
 ];
 
-/// The makers whose names stand before their models' on Bedrock.
+/// The vendor prefixes of Bedrock model names.
 const ON_BEDROCK: [&str; 6] = ["ai21", "amazon", "anthropic", "cohere", "meta", "mistral"];
 
-/// Returns the provider of a model whose name says none.
+/// Infers the provider from a model name that has no provider prefix.
 pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
     let name = name.strip_prefix("ft:").map_or(name, |tuned| tuned.split(':').next().unwrap_or(tuned));
     if name.starts_with("claude-") {
@@ -133,7 +133,7 @@ pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
     if name.starts_with("gemini-") {
         return Some("vertex_ai");
     }
-    // An area may stand before the maker: `eu.anthropic.claude-sonnet-4-5-20250929-v1:0`.
+    // A geographic prefix may precede the vendor: `eu.anthropic.claude-sonnet-4-5-20250929-v1:0`.
     if name.contains('.') && name.split('.').take(2).any(|part| ON_BEDROCK.contains(&part)) {
         return Some("bedrock");
     }
@@ -148,7 +148,7 @@ pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
     is_openais.then_some("openai")
 }
 
-/// Returns the provider whose models a pattern without a provider means: `gpt-*`.
+/// Infers the provider from a wildcard that has no provider prefix, such as `gpt-*`.
 pub(super) fn of_pattern(pattern: &str) -> Option<&'static str> {
     let start = pattern.split('*').next().filter(|start| !start.is_empty())?;
     if "claude-".starts_with(start) || start.starts_with("claude-") {
@@ -157,13 +157,13 @@ pub(super) fn of_pattern(pattern: &str) -> Option<&'static str> {
     FAMILIES.iter().any(|family| family.starts_with(start) || start.starts_with(family)).then_some("openai")
 }
 
-/// Returns whether a name is that of a provider whose API is spoken here.
+/// Returns whether this is the name of a supported provider.
 pub(in crate::config) fn is_known(name: &str) -> bool {
     ["azure", "azure_text", "azure_ai", "bedrock", "vertex_ai", "vertex_ai_beta"].contains(&name)
         || named(name).is_some()
 }
 
-/// Returns the provider that a model's name, or its address, asks for, and the name without it.
+/// Returns the provider selected by `custom`, the model name or the base URL, and the model name without its prefix.
 pub(in crate::config) fn provider_of(
     custom: Option<&str>,
     named: &str,
@@ -180,18 +180,18 @@ pub(in crate::config) fn provider_of(
                 Some(provider) => (provider, named),
                 None if parts.is_some() => {
                     let (first, model) = parts.unwrap_or_default();
-                    // Without an address the key would go to OpenAI.
+                    // Without an api_base, the key would be sent to OpenAI.
                     let write = match base {
                         Some(_) => format!("openai/{named}"),
-                        None => format!("openai/{model} and its api_base"),
+                        None => format!("openai/{model} and set api_base"),
                     };
                     return Err(Some(format!(
-                        "{first} has another API, or is no provider that is known; if its API is OpenAI's, write {write}"
+                        "{first} is not a supported provider. If its API is OpenAI-compatible, write {write}"
                     )));
                 }
                 None => {
                     return Err(Some(format!(
-                        "`{named}` names no provider; write provider/{named}, such as openai/{named}"
+                        "`{named}` names no provider. Write provider/{named}, such as openai/{named}"
                     )));
                 }
             }

@@ -1,7 +1,6 @@
-//! What LiteLLM's file says of requests that fail: retries, cool-downs, fallbacks.
+//! Timeouts, retries, cooldowns and fallbacks in a LiteLLM file, in LiteLLM's order of precedence.
 //!
-//! Knows where LiteLLM looks for each, and in which order. Must not know what is done with them. The invariant it keeps:
-//! what stands nowhere in the file is not asked for, whatever LiteLLM's own default is.
+//! Invariant: retries, cooldowns and fallbacks apply only if the file sets them, whatever LiteLLM's defaults are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ pub(super) const SETTINGS: [&str; 3] = ["num_retries", "allowed_fails", "cooldow
 /// The settings that are read in `router_settings` and in `litellm_settings`.
 pub(super) const FALLBACKS: [&str; 3] = ["fallbacks", "default_fallbacks", "max_fallbacks"];
 
-/// What a policy of retries calls the failures after which a request may be sent again, and their statuses.
+/// The failure kinds of a retry policy, each with its HTTP statuses.
 const KINDS: [(&str, &[u16]); 5] = [
     ("TimeoutErrorRetries", &[408, 504]),
     ("RateLimitErrorRetries", &[429]),
@@ -27,11 +26,12 @@ const KINDS: [(&str, &[u16]); 5] = [
     ("DefaultRetries", &[]),
 ];
 
-/// The most retries and failures that anybody may mean.
+/// Upper bound for retry and failure counts.
 const MANY: f64 = 1_000.0;
 
 impl<'a> Reader<'a> {
-    /// LiteLLM's one timeout is that of its HTTP client: for each wait on the socket.
+    /// Returns an entry's timeouts. LiteLLM has a single timeout, which its HTTP client applies to each wait on the
+    /// socket.
     pub(super) fn timeouts(&mut self, entry: &Entry<'a>) -> Timeouts {
         let file = *self.file;
         let router = file.map("router_settings");
@@ -60,7 +60,7 @@ impl<'a> Reader<'a> {
         Duration::from_secs(seconds.into())
     }
 
-    /// Returns what becomes of an entry's requests that fail.
+    /// Returns an entry's retry, cooldown and fallback settings.
     pub(super) fn failing(&mut self, entry: &Entry<'_>, model: &str) -> Failing {
         let file = *self.file;
         let router = file.map("router_settings");
@@ -81,14 +81,14 @@ impl<'a> Reader<'a> {
             retries_after,
             allowed: allowed.map(|allowed| allowed as u32),
             cooldown: cooldown.map(Duration::from_secs_f64),
-            // Those of a pattern depend on the requested name. These are for names without a rule.
+            // A wildcard's fallbacks depend on the requested name. This chain is for names without a rule.
             fallbacks: self.fallbacks.chain(if model.contains('*') { "*" } else { model }),
         }
     }
 }
 
 impl<'a> Reader<'a> {
-    /// Returns how often a model's requests are sent again after each status, and after any other.
+    /// Returns a model's default number of retries, and the number for specific statuses.
     fn retry_policy(&mut self, model: &str) -> (Option<u32>, BTreeMap<u16, u32>) {
         let router = self.file.map("router_settings");
         let own = router.map("model_group_retry_policy").get(model).map(|own| ("model_group_retry_policy", own));
@@ -101,8 +101,9 @@ impl<'a> Reader<'a> {
             let field = format!("router_settings.{section}.{name}");
             let known = KINDS.iter().find(|(kind, _)| *kind == name);
             if known.is_none() {
-                self.ignored
-                    .insert(format!("{field} (such a request is not sent again, or goes to another deployment)"));
+                self.ignored.insert(format!(
+                    "{field} (such requests are either not retried or fail over to another deployment)"
+                ));
                 continue;
             }
             if matches!(value.value, Tree::Nothing) {
@@ -138,7 +139,7 @@ impl Reader<'_> {
             self.ignored.insert(format!("part of {field} (use a list of model names without other parameters)"));
         }
         for pattern in fallbacks.keys().filter(|key| key.contains('*')) {
-            self.ignored.insert(format!("the fallbacks of {pattern} (LiteLLM matches no pattern there except *)"));
+            self.ignored.insert(format!("the fallbacks of {pattern} (LiteLLM supports no wildcard there except *)"));
         }
         if let Some((field, written)) = find("max_fallbacks") {
             match self.scalar(written).and_then(|depth| depth.trim().parse().ok()) {

@@ -1,13 +1,11 @@
-//! The sections of LiteLLM's file, and how its values are written.
-//!
-//! Knows YAML's shapes. Must not know what any name means.
+//! Accessors for the mappings, lists and scalars of a LiteLLM file.
 
 use serde_saphyr::{Location, Spanned};
 
 use crate::config::tree::Tree;
 pub(super) use crate::config::tree::json_of;
 
-/// The entries of a map; of what is none, nothing.
+/// A view of a YAML mapping. It is empty if the value is not a mapping.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Map<'a> {
     pub(super) at: Location,
@@ -24,12 +22,12 @@ impl<'a> Map<'a> {
         self.entries.iter().map(|(name, value)| (name.as_str(), value))
     }
 
-    /// Returns what stands at a name, whatever it is.
+    /// Returns a field's value, of any type.
     pub(super) fn any(self, name: &str) -> Option<&'a Spanned<Tree>> {
         self.entries().find(|(other, _)| *other == name).map(|(_, value)| value)
     }
 
-    /// Returns what stands at a name, unless it is `null`, a yes or a no.
+    /// Returns a field's value, unless it is `null` or a boolean.
     pub(super) fn get(self, name: &str) -> Option<&'a Spanned<Tree>> {
         self.any(name).filter(|value| !value.value.is_other())
     }
@@ -46,7 +44,7 @@ impl<'a> Map<'a> {
     }
 }
 
-/// Returns a scalar as text: keys and numbers may be written with quotes or without.
+/// Returns a string or number as text, because keys and numbers may be written with or without quotes.
 pub(super) fn text_of(tree: &Tree) -> Option<String> {
     match tree {
         Tree::Text(text) => Some(text.clone()),

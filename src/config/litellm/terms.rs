@@ -1,5 +1,5 @@
-//! `model_info.quotum` and `priority_reservation` in a LiteLLM file. `pod::terms` reads them, and this adds their
-//! locations.
+//! `model_info.quotum` and `priority_reservation` in a LiteLLM file. `pod::terms` parses them, and this module adds
+//! file locations to its errors.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::config::{ClassFrom, Classes, Deployment};
 use crate::pod::terms::{Problem, Terms, class_weights};
 
 impl<'a> Reader<'a> {
-    /// Returns a deployment with the terms of its entry.
+    /// Applies an entry's `model_info.quotum` settings to its deployment.
     pub(super) fn with_terms(&mut self, entry: &Entry<'a>, known: Deployment, base_model: Option<&str>) -> Deployment {
         let Some(written) = entry.about.any("quotum") else { return known };
         let field = entry.field(".model_info.quotum");
@@ -100,8 +100,8 @@ impl<'a> Reader<'a> {
         Classes::default()
     }
 
-    /// Returns a value as JSON with each `os.environ/NAME` looked up, as LiteLLM passes it to the callback. A variable
-    /// that is unset or cannot be seen is `null`.
+    /// Returns a value as JSON with each `os.environ/NAME` resolved, as LiteLLM passes it to the callback. A variable
+    /// that is unset, or unavailable offline, becomes `null`.
     fn resolved(&mut self, written: &Spanned<Tree>, field: &str) -> Value {
         match &written.value {
             Tree::Map(entries) => entries

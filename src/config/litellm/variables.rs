@@ -6,8 +6,8 @@ use super::section::{Map, text_of};
 use crate::config::Environment;
 use crate::config::tree::Tree;
 
-/// Returns the variables that a file sets. A value `os.environ/NAME` is that of an earlier variable or of the
-/// environment. If there is none, the variable is not set.
+/// Returns the variables that a file sets. `os.environ/NAME` refers to an earlier variable or to the environment. If
+/// `NAME` is not found, the variable stays unset.
 pub(super) fn of(file: Map<'_>, env: Option<Environment<'_>>) -> BTreeMap<String, String> {
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     for (name, written) in file.map("environment_variables").entries() {

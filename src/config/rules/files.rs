@@ -14,10 +14,10 @@ use crate::config::secret_files::FileError;
 /// The link to the current contents of a Kubernetes volume.
 const VOLUME: &str = "..data";
 
-/// The largest file with a YAML extension, and the most bytes in all optional files together.
+/// Maximum size of a file with a YAML extension, and of all optional files together.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The largest file with any other name.
+/// Maximum size of any other file.
 const MAX_OTHER_BYTES: u64 = 4 << 20;
 
 /// After this many files and directories, no further subdirectory is entered.
@@ -25,12 +25,12 @@ const MAX_ENTRIES: usize = 10_000;
 
 const MAX_SCANS: usize = 10;
 
-/// Which files count besides those in the rules directory.
+/// Options that select which rule files are read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     /// Names that start with a dot are skipped.
     pub(crate) ignores_dotfiles: bool,
-    /// `config.yaml` and the like beside the directory `config` are read too, as the reference service does when it
+    /// Files such as `config.yaml` next to the directory `config` are also read, as envoyproxy/ratelimit does when it
     /// watches the root.
     pub(crate) has_siblings: bool,
 }

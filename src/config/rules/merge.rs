@@ -44,12 +44,12 @@ pub(crate) struct Entry {
     pub(crate) field: String,
     /// The rule without its children.
     pub(crate) rule: Rule,
-    /// `None` if they cannot be read, in which case those in force are kept.
+    /// `None` if the children cannot be parsed. The current children are then kept.
     pub(crate) children: Option<Vec<Entry>>,
     pub(crate) problems: Vec<Problem>,
 }
 
-/// What a [`Report`] is about.
+/// The scope of a [`Report`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Something that was ignored and needs no action.
@@ -108,7 +108,7 @@ struct Source {
 }
 
 impl Loaded {
-    /// Returns what is in force after an update to these documents, and what was not applied. Several documents may
+    /// Applies an update. Returns the new rules, and reports on anything that was not applied. Several documents may
     /// share a domain only if `merges`.
     pub(crate) fn merge(&self, documents: Vec<Document>, merges: bool) -> (Self, Vec<Report>) {
         let mut merge = Merge::default();

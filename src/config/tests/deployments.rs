@@ -1,4 +1,4 @@
-//! What a deployment may be, and its limits, modes and kinds of windows.
+//! Tests for deployments and their limits, modes and window kinds.
 
 use crate::ledger::{WindowKind, Zone};
 use crate::{Margin, Portion};
@@ -7,7 +7,7 @@ use super::*;
 use crate::layer::parts::Counted;
 
 #[test]
-fn a_base_whose_port_or_fragment_would_be_dropped_is_refused() {
+fn upstream_with_invalid_port_or_fragment_is_rejected() {
     for wrong in ["http://127.0.0.1:99999/v1", "http://h:/v1", "http://[::1]:70000/v1", "http://h/v1#x"] {
         let told = problems(&one_deployment("").replace("http://127.0.0.1:1/v1", wrong));
         assert!(told.contains("deployments[0].upstream: "), "{wrong}: {told}");
@@ -18,7 +18,7 @@ fn a_base_whose_port_or_fragment_would_be_dropped_is_refused() {
 }
 
 #[test]
-fn an_id_is_derived_from_the_base_without_its_query() {
+fn default_id_ignores_the_url_query() {
     let with = |query: &str| {
         let text = one_deployment("")
             .replace("    model: m\n", "")
@@ -31,14 +31,17 @@ fn an_id_is_derived_from_the_base_without_its_query() {
 }
 
 #[test]
-fn duplicate_ids_are_refused() {
+fn duplicate_ids_are_rejected() {
     let one = "  - { id: a, model: m, upstream: 'http://h/v1', limits: [{ unit: tokens, amount: 1, window: 1s }] }\n";
     let told = problems(&format!("deployments:\n{one}{one}"));
-    assert!(told.contains("deployments[1].id") && told.contains("is taken by the deployment at q.yaml:2:"), "{told}");
+    assert!(
+        told.contains("deployments[1].id") && told.contains("is already used by the deployment at q.yaml:2:"),
+        "{told}"
+    );
 }
 
 #[test]
-fn a_weight_or_an_order_that_cannot_be_is_refused() {
+fn out_of_range_weight_or_order_is_rejected() {
     for (wrong, least) in [("weight: -1", "0"), ("order: -1000001", "-1000000"), ("weight: 1000001", "0")] {
         let told = problems(&one_deployment(&format!("    {wrong}\n")));
         let range = format!("must lie between {least} and 1000000");
@@ -47,7 +50,7 @@ fn a_weight_or_an_order_that_cannot_be_is_refused() {
 }
 
 #[test]
-fn limits_of_zero_or_less_are_refused() {
+fn limits_of_zero_or_less_are_rejected() {
     for amount in ["0", "-5"] {
         let told = problems(&one_deployment("").replace("amount: 100", &format!("amount: {amount}")));
         assert!(told.contains("deployments[0].limits[0].amount") && told.contains("at least 1"), "{told}");
@@ -57,13 +60,13 @@ fn limits_of_zero_or_less_are_refused() {
 }
 
 #[test]
-fn two_limits_of_one_unit_and_window_are_refused() {
+fn duplicate_limits_are_rejected() {
     let told = problems(&one_deployment("      - { unit: tokens, amount: 5, window: 60s }\n"));
-    assert!(told.contains("limits[1]") && told.contains("already named"), "{told}");
+    assert!(told.contains("limits[1]") && told.contains("duplicates an earlier limit"), "{told}");
 }
 
 #[test]
-fn a_shared_limit_must_be_the_same_limit() {
+fn shared_limits_must_be_identical() {
     let one = |id: &str, amount: u64| {
         format!(
             "  - {{ id: {id}, model: m, upstream: 'http://h/v1', limit_id: shared, limits: [{{ unit: tokens, amount: {amount}, window: 1s }}] }}\n"
@@ -75,7 +78,7 @@ fn a_shared_limit_must_be_the_same_limit() {
 }
 
 #[test]
-fn deployments_that_share_a_limit_share_its_mode() {
+fn shared_limits_must_have_the_same_mode() {
     let one = |id: &str, mode: &str| {
         format!(
             "  - {{ id: {id}, model: m, upstream: 'http://h/v1', limit_id: s, mode: {mode}, limits: [{{ unit: tokens, amount: 5, window: 1s }}] }}\n"
@@ -89,7 +92,7 @@ fn deployments_that_share_a_limit_share_its_mode() {
 }
 
 #[test]
-fn a_wait_that_is_named_holds_in_bursts_too_in_both_kinds_of_files() {
+fn explicit_wait_also_applies_to_bursts_in_both_formats() {
     let litellm = |info: &str| {
         format!(
             "model_list: [{{ model_name: m, litellm_params: {{ model: openai/m, api_key: k, tpm: 9 }}, model_info: {{ {info} }} }}]"
@@ -110,13 +113,13 @@ fn a_wait_that_is_named_holds_in_bursts_too_in_both_kinds_of_files() {
 }
 
 #[test]
-fn an_edge_over_a_quarter_of_the_window_is_refused() {
+fn edge_over_a_quarter_of_the_window_is_rejected() {
     let told = problems(&one_deployment("    edge: 500ms\n").replace("window: 60s", "window: 1s"));
     assert!(told.contains("deployments[0].edge") && told.contains("250ms"), "{told}");
 }
 
 #[test]
-fn every_mode_is_understood_as_the_contract_writes_it() {
+fn every_mode_is_parsed() {
     let mode = |text: &str| read(&one_deployment(&format!("    mode: {text}\n"))).unwrap().deployments[0].mode;
     assert_eq!(read(&one_deployment("")).unwrap().deployments[0].mode, Mode::Strict);
     assert_eq!(mode("strict"), Mode::Strict);
@@ -134,7 +137,7 @@ fn every_mode_is_understood_as_the_contract_writes_it() {
 }
 
 #[test]
-fn a_mode_that_is_written_wrong_is_refused_with_what_would_be_right() {
+fn invalid_mode_is_rejected_with_an_example() {
     for (text, place, told) in [
         ("lax", "q.yaml:7:11: deployments[0].mode: `lax` is not one of: strict", "beta: 0.05"),
         ("elastic", "q.yaml:7:11: deployments[0].mode: `elastic` needs its beta", "{ elastic: { beta: 0.05 } }"),
@@ -171,15 +174,15 @@ fn a_mode_that_is_written_wrong_is_refused_with_what_would_be_right() {
 }
 
 #[test]
-fn a_bucket_has_no_sum() {
+fn sum_mode_rejects_buckets() {
     let text = one_deployment("    mode: { sum: { margin: auto } }\n")
         .replace("window: 60s", "window: 60s, kind: { bucket: { burst: 100 } }");
     let told = problems(&text);
-    assert!(told.contains("deployments[0].mode: `sum` keeps no rights over"), "{told}");
+    assert!(told.contains("deployments[0].mode: `sum` cannot be used with `bucket` limits"), "{told}");
 }
 
 #[test]
-fn every_kind_of_window_is_read_in_either_form() {
+fn window_kinds_are_parsed_in_both_forms() {
     let quota = Quota::tokens(100).per_minute();
     let berlin = Zone::parse_posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("valid");
     for (written, expected) in [
@@ -201,7 +204,7 @@ fn every_kind_of_window_is_read_in_either_form() {
 }
 
 #[test]
-fn a_kind_that_does_not_fit_is_told_where_and_why() {
+fn invalid_window_kind_gives_field_and_reason() {
     for (written, field, why) in [
         ("window: 60s, kind: rolling", "limits[0].kind", "use fixed, sliding"),
         ("window: 60s, kind: { sliding: { parts: 7 } }", "limits[0].kind", "do not divide"),
@@ -222,7 +225,7 @@ fn a_kind_that_does_not_fit_is_told_where_and_why() {
 }
 
 #[test]
-fn a_provider_decides_what_a_deployment_does_not_say() {
+fn provider_supplies_defaults() {
     let quota = |provider: &str, limit: &str| {
         let text = one_deployment(&format!("    provider: {provider}\n")).replace("window: 60s", limit);
         read(&text).unwrap().deployments[0].quotas[0].kind()
@@ -233,7 +236,7 @@ fn a_provider_decides_what_a_deployment_does_not_say() {
     assert_eq!(quota("openai", "window: 60s"), bucket(100));
     assert_eq!(quota("openai", "window: 60s, burst: 50, kind: bucket"), bucket(50));
     assert_eq!(quota("anthropic", "window: 60s, kind: fixed"), WindowKind::Fixed);
-    // It cannot refill in parts.
+    // This window is too short to refill gradually, so it stays fixed.
     assert_eq!(quota("openai", "window: 100ms"), WindowKind::Fixed);
     let deployment = |extra: &str| read(&one_deployment(extra)).unwrap().deployments[0].clone();
     let bedrock = deployment("    provider: bedrock\n");
@@ -249,16 +252,20 @@ fn a_provider_decides_what_a_deployment_does_not_say() {
 }
 
 #[test]
-fn a_check_names_the_provider_that_would_fit() {
+fn check_config_suggests_a_provider() {
     let missing = |at: &str, extra: &str| {
         let text = one_deployment(extra).replace("http://127.0.0.1:1", at);
         let config = read(&text).unwrap();
         profile::missing(config.deployments.iter().map(|deployment| &**deployment)).concat()
     };
     let told = missing("https://api.openai.com", "");
-    assert!(told.contains("`provider: openai`") && told.contains("at a: limits without a `kind` refill"), "{told}");
+    assert!(
+        told.contains("`provider: openai`")
+            && told.contains("on a to count usage as the provider does: limits without a `kind` refill"),
+        "{told}"
+    );
     assert!(missing("https://acme.openai.azure.com/openai", "").contains("provider: azure`"));
-    assert!(missing("https://bedrock-runtime.eu-west-1.amazonaws.com", "").contains("a token of output counts 5"));
+    assert!(missing("https://bedrock-runtime.eu-west-1.amazonaws.com", "").contains("output tokens count 5x"));
     for silent in ["https://api.openai.com.example.invalid", "https://myapi.openai.com", "http://127.0.0.1:1"] {
         assert_eq!(missing(silent, ""), "", "{silent}");
     }
@@ -266,7 +273,7 @@ fn a_check_names_the_provider_that_would_fit() {
 }
 
 #[test]
-fn classes_that_cannot_be_are_named() {
+fn invalid_classes_are_rejected() {
     let classes = |text: &str| one_deployment(&format!("    {text}\n"));
     let read_classes = read(&classes("classes: { prod: 7, default: 2 }\n    class_from: header X-Tier")).unwrap();
     let Classes { weights, from, .. } = &read_classes.deployments[0].classes;
@@ -290,7 +297,10 @@ fn classes_that_cannot_be_are_named() {
             "classes: the guaranteed shares add up to 100.5%",
         ),
         ("classes: { a: 1 }\n    class_from: user", "`user` is not one of: key, header NAME"),
-        (&format!("classes: {{ {} }}", nine.join(", ")), "deployments[0].classes: there can be 8 besides `default`"),
+        (
+            &format!("classes: {{ {} }}", nine.join(", ")),
+            "deployments[0].classes: has too many classes: at most 8 are allowed besides `default`",
+        ),
     ] {
         let told = problems(&classes(wrong));
         assert!(told.contains(why), "{told}");
@@ -302,10 +312,10 @@ fn classes_that_cannot_be_are_named() {
         )
     };
     let told = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: { guaranteed: 5% }")));
-    assert!(told.contains("but not its `classes`"), "{told}");
+    assert!(told.contains("but has different `classes`"), "{told}");
     let told = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: 2")));
     assert!(
-        told.contains("deployments[1].limits: shares the limit `l` with deployment `a` but not its `classes`"),
+        told.contains("deployments[1].limits: shares the limit `l` with deployment `a` but has different `classes`"),
         "{told}"
     );
 }

@@ -1,9 +1,9 @@
-//! How pods find and trust one another: seeds, addresses, keys, the API server.
+//! Tests for the gossip settings: seeds, addresses, keys and Kubernetes discovery.
 
 use super::*;
 
 #[test]
-fn a_static_list_must_be_whole() {
+fn static_list_must_include_this_pod() {
     let gossip = |rest: &str| format!("gossip: {{ insecure: true, {rest} }}\n{}", one_deployment(""));
     for not_one in ["seeds: ['192.0.2.7:7946']", "seeds: ['127.0.0.1:7946', '127.0.0.2:7946']"] {
         let told = problems(&gossip(not_one));
@@ -20,7 +20,7 @@ fn a_static_list_must_be_whole() {
 }
 
 #[test]
-fn a_pod_finds_its_own_entry_of_a_static_list() {
+fn pod_finds_its_own_entry_in_a_static_list() {
     let seeds = "seeds: ['192.0.2.7:7951', '127.0.0.1:7951', '127.0.0.1:7952']";
     for (listen, own) in [("'[::]:7951'", "127.0.0.1:7951"), ("'127.0.0.1:7952'", "127.0.0.1:7952")] {
         let text = format!("gossip: {{ insecure: true, {seeds}, listen: {listen} }}\n{}", one_deployment(""));
@@ -29,7 +29,7 @@ fn a_pod_finds_its_own_entry_of_a_static_list() {
 }
 
 #[test]
-fn a_pod_that_is_told_its_ip_alone_adds_its_own_port() {
+fn advertised_ip_gets_the_listening_port() {
     for (ip, listen, expected) in [
         ("10.0.0.7", "", "10.0.0.7:7946"),
         ("fd00::7", "", "[fd00::7]:7946"),
@@ -57,7 +57,7 @@ fn gossip_without_a_key_stays_on_loopback() {
 }
 
 #[test]
-fn the_api_server_is_asked_inside_kubernetes_only() {
+fn api_server_discovery_requires_kubernetes() {
     let name = "gossip: { insecure: true, seeds: ['quotum-headless:7946'], pods: 'app=quotum' }\n";
     let inside = |name: &str| match name {
         "KUBERNETES_SERVICE_HOST" => Some("10.96.0.1".to_owned()),
@@ -68,12 +68,12 @@ fn the_api_server_is_asked_inside_kubernetes_only() {
     let read = |text: &str| parse(&format!("{text}{}", one_deployment("")), "q.yaml", &inside, &Flags::default());
     let pods = read(name).unwrap().gossip.pods.unwrap();
     assert_eq!((pods.api.as_str(), pods.namespace.as_str()), ("https://10.96.0.1:443", "prod"));
-    // Their labels are enough. Then there is a fleet, which needs a key.
+    // A label selector works without seeds. The pod then has peers, so it needs a gossip key.
     let alone = name.replace("seeds: ['quotum-headless:7946'], ", "");
     assert!(read(&alone).unwrap().gossip.pods.is_some());
     assert!(read(&alone.replace("insecure: true, ", "")).unwrap_err().to_string().contains("gossip.key_file"));
     for (from, to, told) in [
-        ("quotum-headless:7946", "10.0.0.1:7946", "a static list names every pod"),
+        ("quotum-headless:7946", "10.0.0.1:7946", "cannot be combined with a static list"),
         ("app=quotum", "quotum", "`quotum` is no label selector"),
         ("app=quotum", "app=quotum, b=c", "is no label selector"),
     ] {

@@ -1,4 +1,4 @@
-//! How a mistake is told: with its file, line and field, what to write instead, and no secret.
+//! Tests for error messages: they give the file, line, field and a fix, and never reveal a secret.
 
 use super::*;
 
@@ -10,27 +10,27 @@ fn every_problem_names_file_line_and_field() {
 }
 
 #[test]
-fn an_unknown_field_is_an_error_with_its_line() {
+fn unknown_field_is_an_error_with_its_line() {
     let told = problems(&one_deployment("    limit: 5\n"));
     assert!(told.starts_with("q.yaml:7:") && told.contains("limit"), "{told}");
 }
 
 #[test]
-fn a_wrong_type_names_line_and_field() {
+fn wrong_type_gives_line_and_field() {
     let told = problems(&one_deployment("    default_max_tokens: many\n"));
     assert!(told.starts_with("q.yaml:7:") && told.contains("default_max_tokens"), "{told}");
 }
 
 #[test]
-fn of_several_fields_in_a_line_the_wrong_one_is_named() {
+fn error_names_the_right_field_within_a_line() {
     let told = problems(&one_deployment("").replace("100", "1e3"));
     assert!(told.starts_with("q.yaml:6:33: deployments[0].limits[0].amount: "), "{told}");
 }
 
 #[test]
-fn a_field_that_is_missing_is_the_one_that_is_named() {
+fn missing_field_is_named() {
     for (line, field, why) in [
-        ("    model: m\n", "q.yaml:2:5: deployments[0].model: is missing", "the name callers use"),
+        ("    model: m\n", "q.yaml:2:5: deployments[0].model: is missing", "the model name that callers use"),
         ("    upstream: http://127.0.0.1:1/v1\n", "q.yaml:2:5: deployments[0].upstream: is missing", "https://"),
         (
             "    limits:\n      - { unit: tokens, amount: 100, window: 60s }\n",
@@ -50,7 +50,7 @@ fn a_field_that_is_missing_is_the_one_that_is_named() {
 }
 
 #[test]
-fn several_missing_fields_are_told_at_once() {
+fn all_missing_fields_are_reported() {
     let told = problems("deployments:\n  - id: a\n    limits: [{}]\n");
     let fields: Vec<&str> = told.lines().map(|line| line.split(": ").nth(1).unwrap()).collect();
     let (model, upstream) = ("deployments[0].model", "deployments[0].upstream");
@@ -59,7 +59,7 @@ fn several_missing_fields_are_told_at_once() {
 }
 
 #[test]
-fn a_field_is_named_with_its_whole_path() {
+fn error_gives_the_full_field_path() {
     let two = format!("{}  - {{ id: b, model: m, upstream: 'http://h/v1', limits: [ {{", one_deployment(""));
     for (text, place) in [
         ("foo: 1\n".to_owned(), "q.yaml:1:1: foo: unknown field"),
@@ -78,35 +78,35 @@ fn a_field_is_named_with_its_whole_path() {
         assert!(told.contains(place), "{told}");
         assert_eq!(told.lines().count(), 1, "{told}");
     }
-    // What is no name may be a secret in the wrong place.
+    // A key that is not a plain identifier may be a misplaced secret.
     let told = read("node: { 'sk-secret 1': { a: 1 } }\n").unwrap_err().places();
     assert_eq!(told, "q.yaml:1:9: node");
     assert!(problems("node: {\n").starts_with("q.yaml:"));
 }
 
 #[test]
-fn several_typing_mistakes_are_told_at_once_with_what_to_write() {
+fn all_typos_are_reported_with_suggestions() {
     let text = "deployment: []\ngossip:\n  cluste: a\nadmin:\n  listen: [1]\ndeployments:\n  - model: m\n    tpm: 5\n";
     let told = problems(text);
     for (field, advice) in [("deployment", "did you mean deployments?"), ("gossip.cluste", "did you mean cluster?")] {
         assert!(told.lines().any(|line| line.contains(&format!(" {field}: ")) && line.contains(advice)), "{told}");
     }
     let told = problems(&one_deployment("    tpm: 5\n"));
-    assert!(told.contains("write limits: [{ unit: tokens"), "{told}");
+    assert!(told.contains("Write limits: [{ unit: tokens"), "{told}");
     let told = problems(&one_deployment("").replace("/v1", "/v1/chat/completions"));
-    assert!(told.contains("`upstream` is what stands before `/chat/completions`"), "{told}");
+    assert!(told.contains("Remove `/chat/completions` from the end"), "{told}");
 }
 
 #[test]
-fn what_people_write_by_habit_is_told_in_one_plain_line() {
+fn common_syntax_errors_get_one_plain_message() {
     for (text, told) in [
         (
             one_deployment("").replace("amount: 100", "amount: 100,000"),
-            "q.yaml:6:37: deployments[0].limits[0].000: is the end of a number with a comma; write its digits alone: 100000",
+            "q.yaml:6:37: deployments[0].limits[0].000: looks like part of a number with a comma. Write only digits, such as 100000",
         ),
-        (one_deployment("").replace("    upstream", "\tupstream"), "begins with a tab; write spaces"),
-        (format!("```yaml\n{}```\n", one_deployment("")), "line 1 is Markdown's and no YAML; take it out"),
-        ("- a\n".into(), "begins with no field; write deployments: and below it what is served"),
+        (one_deployment("").replace("    upstream", "\tupstream"), "is indented with a tab. Use spaces"),
+        (format!("```yaml\n{}```\n", one_deployment("")), "line 1 is a Markdown code fence, not YAML. Remove it"),
+        ("- a\n".into(), "is not a YAML mapping. Start the file with `deployments:`"),
     ] {
         let problems = problems(&text);
         assert!(problems.contains(told) && problems.lines().count() == 1, "{problems}");
@@ -114,7 +114,7 @@ fn what_people_write_by_habit_is_told_in_one_plain_line() {
 }
 
 #[test]
-fn a_file_that_can_be_read_only_once_is_read_once() {
+fn config_can_be_read_from_a_pipe() {
     let (output, mut input) = std::io::pipe().unwrap();
     std::io::Write::write_all(&mut input, one_deployment("").as_bytes()).unwrap();
     drop(input);
@@ -123,13 +123,13 @@ fn a_file_that_can_be_read_only_once_is_read_once() {
 }
 
 #[test]
-fn a_missing_variable_is_named() {
+fn missing_variable_is_named() {
     let told = problems(&one_deployment("    api_key: os.environ/NO_SUCH_KEY\n"));
     assert!(told.contains("deployments[0].api_key") && told.contains("NO_SUCH_KEY"), "{told}");
 }
 
 #[test]
-fn no_problem_shows_a_secret() {
+fn errors_never_show_secrets() {
     let told = problems(
         &one_deployment("    api_key: sk-secret\n    wait: soon\n").replace("http://", "http://user:sk-pass@"),
     );
@@ -137,7 +137,7 @@ fn no_problem_shows_a_secret() {
 }
 
 #[test]
-fn an_unreadable_key_file_is_the_machines_fault() {
+fn unreadable_key_file_exits_with_69() {
     let text = format!("gossip: {{ key_file: /nonexistent/key }}\n{}", one_deployment(""));
     let error = read(&text).unwrap_err();
     assert_eq!(error.exit_code(), 69);
@@ -145,7 +145,7 @@ fn an_unreadable_key_file_is_the_machines_fault() {
 }
 
 #[test]
-fn a_key_file_that_is_no_text_is_a_bad_file() {
+fn binary_key_file_exits_with_64() {
     let path = std::env::temp_dir().join(format!("quotum-key-{}", std::process::id()));
     std::fs::write(&path, [0xff, 0xfe, 0x00]).unwrap();
     let text = format!("gossip: {{ key_file: {} }}\n{}", path.display(), one_deployment(""));
@@ -157,7 +157,7 @@ fn a_key_file_that_is_no_text_is_a_bad_file() {
 }
 
 #[test]
-fn a_file_in_another_encoding_is_told_its_cause() {
+fn wrong_encoding_is_explained() {
     let path = std::env::temp_dir().join(format!("quotum-encoding-{}.yaml", std::process::id()));
     let told = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();
@@ -174,12 +174,14 @@ fn a_file_in_another_encoding_is_told_its_cause() {
 }
 
 #[test]
-fn a_clock_that_is_ahead_by_no_duration_is_told_where_it_was_said() {
+fn invalid_clock_ahead_names_its_source() {
     for (wrong, why) in [("soon", "is not a duration"), ("3s", "2s")] {
         let told = problems(&format!("node: {{ clock_ahead: {wrong} }}\n{}", one_deployment("")));
         assert!(told.starts_with("q.yaml:1:") && told.contains("node.clock_ahead") && told.contains(why), "{told}");
         let env = |name: &str| (name == "QUOTUM_CLOCK_AHEAD").then(|| wrong.to_owned());
-        let told = parse(&one_deployment(""), "q.yaml", &env, &Flags::default()).expect_err("wrong").to_string();
+        let told = parse(&one_deployment(""), "q.yaml", &env, &Flags::default())
+            .expect_err("the value should be rejected")
+            .to_string();
         assert!(told.contains("QUOTUM_CLOCK_AHEAD") && told.contains(why), "{told}");
     }
 }

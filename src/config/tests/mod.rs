@@ -1,4 +1,4 @@
-//! What a config file may say, and what its author is told otherwise.
+//! Tests for parsing and validating config files.
 
 mod deployments;
 mod envoy;
@@ -20,7 +20,7 @@ fn read(text: &str) -> Result<Config, ConfigError> {
 
 /// Returns the problems as lines.
 fn problems(text: &str) -> String {
-    read(text).expect_err("the text is wrong").to_string()
+    read(text).expect_err("the file should be rejected").to_string()
 }
 
 fn one_deployment(extra: &str) -> String {
@@ -66,7 +66,7 @@ deployments:
 "#;
 
 #[test]
-fn the_full_set_is_understood() {
+fn full_config_is_parsed() {
     let env = |name: &str| (name == "AZURE_KEY").then(|| "sk-azure".to_owned());
     let config = parse(FULL, "q.yaml", &env, &Flags::default()).unwrap();
     assert_eq!(config.node, "pod-a");
@@ -89,7 +89,7 @@ fn without_a_file_the_stub_is_served_on_loopback() {
 }
 
 #[test]
-fn a_file_without_deployments_is_not_answered_with_the_stub() {
+fn file_without_deployments_does_not_serve_the_stub() {
     for text in ["", "proxy: { listen: '127.0.0.1:0' }\n", "deployments: []\n"] {
         let told = problems(text);
         assert!(told.contains("deployments"), "{told}");
@@ -97,7 +97,7 @@ fn a_file_without_deployments_is_not_answered_with_the_stub() {
 }
 
 #[test]
-fn a_flag_wins_over_the_environment_and_the_environment_over_the_file() {
+fn flags_override_variables_and_variables_override_the_file() {
     let env = |name: &str| match name {
         "QUOTUM_NODE" => Some("from-env".to_owned()),
         "QUOTUM_CLUSTER" => Some("from-env".to_owned()),
@@ -113,7 +113,7 @@ fn a_flag_wins_over_the_environment_and_the_environment_over_the_file() {
 }
 
 #[test]
-fn a_section_without_lines_has_its_defaults() {
+fn empty_section_uses_defaults() {
     let usual = format!("{:?}", read(&one_deployment("")).unwrap());
     let emptied = "node:\ngossip:\n  # seeds: [a]\nproxy:\n  tls:\n  timeouts:\n  open:\n  max_body:\nadmin: null\n";
     let text = format!("{emptied}{}", one_deployment("    timeouts:\n    weights: ~\n    mode:\n    order:\n"));
@@ -125,14 +125,14 @@ fn a_section_without_lines_has_its_defaults() {
 }
 
 #[test]
-fn an_open_door_must_be_meant() {
+fn unauthenticated_public_port_requires_open() {
     let told = problems(&format!("proxy: {{ listen: '0.0.0.0:4000' }}\n{}", one_deployment("")));
     assert!(told.contains("proxy.listen") && told.contains("proxy.open: true"), "{told}");
     assert!(read(&format!("proxy: {{ listen: '0.0.0.0:4000', open: true }}\n{}", one_deployment(""))).is_ok());
 }
 
 #[test]
-fn how_long_ending_may_take_is_set_by_file_and_environment() {
+fn linger_and_drain_come_from_file_and_environment() {
     let config = read(&one_deployment("")).unwrap();
     assert_eq!((config.proxy.linger, config.proxy.drain), (Duration::ZERO, None));
     let text = format!("proxy: {{ linger: 5s, drain: 10s }}\n{}", one_deployment(""));
@@ -145,14 +145,14 @@ fn how_long_ending_may_take_is_set_by_file_and_environment() {
 }
 
 #[test]
-fn whatever_stands_in_a_file_is_understood_or_refused_with_a_place() {
+fn fuzz_corpus_parses_or_fails_with_a_location() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/config");
     let mut paths: Vec<_> = std::fs::read_dir(&corpus).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(paths.len() >= 10);
     for path in paths {
         let text = String::from_utf8_lossy(&std::fs::read(&path).unwrap()).into_owned();
-        // The whole of it, and beginnings of it: a file that is being written.
+        // Try the whole file, and prefixes of it, as if it were still being written.
         for end in (0..=text.len()).rev().step_by(11).filter(|end| text.is_char_boundary(*end)) {
             match read(&text[..end]) {
                 Ok(config) => assert!(!config.deployments.is_empty(), "{}", path.display()),
@@ -163,9 +163,9 @@ fn whatever_stands_in_a_file_is_understood_or_refused_with_a_place() {
 }
 
 #[test]
-fn every_flag_wins_over_its_variable_and_every_variable_over_the_file() {
+fn precedence_holds_for_every_flag() {
     type Set = fn(&mut Flags, Option<String>);
-    // No name, no address, no seed, and no file that could be read.
+    // Invalid as a name, an address, a seed and a file path.
     const WRONG: &str = "/none/\u{1}";
     let flags: [(Set, &str, &str, &str); 8] = [
         (|flags, text| flags.node = text, "QUOTUM_NODE", "--node", "node.name"),

@@ -1,8 +1,8 @@
-//! Checking a file away from the pod that it is for: `quotum check-config --offline`.
+//! Tests for `quotum check-config --offline`.
 
 use super::*;
 
-/// Returns what `quotum check-config --offline` says of a text: remarks, or problems.
+/// Returns the warnings or errors of `quotum check-config --offline` for a text.
 fn by_itself(text: &str) -> Result<Vec<String>, String> {
     let path = std::env::temp_dir().join(format!("quotum-offline-{}-{:x}", std::process::id(), text.as_ptr() as usize));
     std::fs::write(&path, text).unwrap();
@@ -14,7 +14,7 @@ fn by_itself(text: &str) -> Result<Vec<String>, String> {
 }
 
 #[test]
-fn a_file_is_checked_away_from_its_pod_without_variables_and_files() {
+fn offline_check_skips_variables_and_files() {
     let text = format!(
         "gossip: {{ seeds: ['quotum-headless:7946'], pods: 'app=quotum', key_file: /none/key }}\n\
          proxy: {{ listen: '[::]:4000', credentials_file: /none/credentials, upstream_ca: /none/ca, \
@@ -26,7 +26,7 @@ fn a_file_is_checked_away_from_its_pod_without_variables_and_files() {
     let remarks = by_itself(&text).unwrap();
     assert_eq!(remarks.len(), 1);
     for unseen in [
-        "q.yaml: not looked at: ",
+        "q.yaml: not checked offline: ",
         "gossip.key_file (/none/key)",
         "proxy.credentials_file (/none/credentials)",
         "proxy.upstream_ca (/none/ca)",
@@ -37,7 +37,7 @@ fn a_file_is_checked_away_from_its_pod_without_variables_and_files() {
     ] {
         assert!(remarks[0].contains(unseen), "{unseen}: {}", remarks[0]);
     }
-    // What the pod's environment adds is not missed: its own address, the key file, the seeds.
+    // Settings that the pod's environment may supply are not required: its own address, the key file and the seeds.
     for gossip in ["seeds: ['10.0.0.1:7946', '10.0.0.2:7946']", "seeds: ['a:7946']", "pods: 'app=quotum'"] {
         assert_eq!(by_itself(&format!("gossip: {{ {gossip} }}\n{}", one_deployment(""))), Ok(Vec::new()), "{gossip}");
     }
@@ -45,14 +45,14 @@ fn a_file_is_checked_away_from_its_pod_without_variables_and_files() {
 }
 
 #[test]
-fn what_is_wrong_wherever_it_is_served_is_wrong_away_from_its_pod() {
+fn offline_check_reports_errors_in_the_text() {
     for (text, told) in [
         (
             "gossip: { pods: 'app=quotum', seeds: ['10.0.0.1:7946'] }\n".to_owned(),
-            "gossip.pods: a static list names every pod",
+            "gossip.pods: cannot be combined with a static list",
         ),
         ("gossip: { advertise: '10.0.0.3:1', seeds: ['10.0.0.1:7946'] }\n".into(), "is not in it"),
-        ("proxy: { listen: '[::]:4000' }\n".into(), "proxy.listen: others can reach this address"),
+        ("proxy: { listen: '[::]:4000' }\n".into(), "proxy.listen: other machines can reach this address"),
         ("proxy: { tls: { key: /none/key } }\n".into(), "proxy.tls: needs both files"),
         ("gossip: { interval: soon, key_file: /none/key }\n".into(), "gossip.interval: `soon` is not a duration"),
     ] {

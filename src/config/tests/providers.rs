@@ -35,7 +35,7 @@ fn check_config_prints_bedrocks_output_weight() {
         (litellm(&opaque, &format!("base_model: bedrock/anthropic.claude-sonnet-5, {bedrock}")), "10x"),
     ] {
         let config = read(&text).unwrap();
-        // The weight is no part of the quota, so pods with different weights share the limit.
+        // The weight is not part of the quota, so pods with different weights still share the limit.
         assert_eq!(config.deployments[0].quotas, [Quota::tokens(1_000).per_minute()]);
         let line = checked(config).understood.remove(0);
         assert!(line.contains(&format!(", output tokens count {expected} [")), "{line}");
@@ -45,10 +45,10 @@ fn check_config_prints_bedrocks_output_weight() {
 }
 
 #[test]
-fn the_suggested_profile_has_the_models_weight() {
+fn suggested_profile_has_the_models_output_weight() {
     let text = own("LIMITS, upstream_model: anthropic.claude-opus-4-8").replace("//h", "//bedrock-runtime.example");
     let lines = checked(read(&text).unwrap()).understood.concat();
-    assert!(lines.contains("a token of output counts 15"), "{lines}");
+    assert!(lines.contains("output tokens count 15x"), "{lines}");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn weights_in_litellms_file_are_applied_or_reported() {
 }
 
 #[test]
-fn azure_pairs_a_bucket_with_each_minute_that_names_no_kind() {
+fn azure_adds_a_bucket_to_per_minute_limits_without_a_kind() {
     let fixed = Quota::tokens(1_000).per_minute();
     let paired = [fixed, fixed.bucket(1_000)];
     let limit = |limit: &str| own(&format!("provider: azure, limits: [{{ unit: tokens, {limit} }}]"));

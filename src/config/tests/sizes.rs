@@ -49,7 +49,7 @@ fn aliases_that_expand_without_bound_are_rejected_in_plain_words() {
 }
 
 #[test]
-fn a_callers_file_has_at_most_100_000_keys() {
+fn callers_file_has_at_most_100_000_keys() {
     // Reaching the last key shows that the parser's own limits allow 100,000.
     let error = callers(&format!("keys:\n{}", keys(100_001, ""))).unwrap_err();
     assert!(error.contains("lists more than 100,000 keys"), "{error}");

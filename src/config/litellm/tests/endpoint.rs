@@ -1,11 +1,11 @@
-//! Where an entry of a LiteLLM file is asked, with which key and headers, or why it is not served.
+//! Tests for resolving a LiteLLM entry's URL, API key and headers, and for the reasons why entries are skipped.
 
 use std::sync::Arc;
 
 use super::*;
 use crate::config::AwsKeys;
 
-/// Where a request would go: base, key, and why an entry is not served.
+/// Returns the entry's base URL and API key, or the reason why it is skipped.
 fn way_of(params: &str, rest: &str) -> Result<(String, Option<String>), String> {
     let text = format!("model_list:\n  - {{ model_name: m, litellm_params: {{ {params} }} }}\n{rest}");
     let config = read(&text).map_err(|error| error.to_string())?;
@@ -14,7 +14,7 @@ fn way_of(params: &str, rest: &str) -> Result<(String, Option<String>), String> 
 }
 
 #[test]
-fn an_address_is_found_wherever_litellm_finds_it() {
+fn base_url_follows_litellm_precedence() {
     let list = "credential_list: [{ credential_name: inside, credential_values: { api_base: 'http://c.invalid/v1', api_key: k-c } }]\n";
     let named = "model: openai/m, litellm_credential_name: inside";
     let defaults = "router_settings: { default_litellm_params: { api_base: 'http://d.invalid/v1', api_key: k-d } }\n";
@@ -42,65 +42,76 @@ fn an_address_is_found_wherever_litellm_finds_it() {
 }
 
 #[test]
-fn what_a_variable_holds_is_not_shown_where_it_names_no_provider() {
+fn variable_value_is_hidden_when_provider_is_unknown() {
     let text = "model_list: [{ model_name: m, litellm_params: { model: os.environ/MODEL } }]";
     for held in ["secret-m", "secret/m"] {
         let env = |name: &str| (name == "MODEL").then(|| held.to_owned());
         let said = parse(text, "litellm.yaml", &env, &Flags::default()).unwrap_err().to_string();
-        assert!(said.contains("MODEL names no provider that is known") && !said.contains("secret"), "{said}");
+        assert!(said.contains("MODEL names no known provider") && !said.contains("secret"), "{said}");
     }
 }
 
-/// A public address would be a guess, and would be sent prompts that are not meant for it.
+/// Falling back to the provider's public URL would send it prompts that are not meant for it.
 #[test]
-fn who_says_more_of_the_way_than_is_read_is_not_served() {
+fn entry_with_unsupported_routing_is_skipped() {
     for (params, why) in [
         (
             "model: openai/m, litellm_credential_name: other",
             "its credential `other` is not in the file's credential_list",
         ),
-        ("model: openai/m, use_litellm_proxy: true", "`use_litellm_proxy` leads its requests elsewhere"),
-        ("model: openai/m, mock_response: hello", "LiteLLM answers it itself"),
-        ("model: groq/m", "has no key; write api_key, or set GROQ_API_KEY"),
-        ("model: azure/d, api_base: 'https://h.invalid'", "has no key; write api_key, or set AZURE_OPENAI_API_KEY"),
-        ("model: qwen/q, api_base: 'https://h.invalid', api_key: k", "if its API is OpenAI's, write openai/qwen/q"),
-        ("model: zhipu/glm, api_key: k", "if its API is OpenAI's, write openai/glm and its api_base"),
+        ("model: openai/m, use_litellm_proxy: true", "`use_litellm_proxy` changes how its requests are routed"),
+        ("model: openai/m, mock_response: hello", "it has a `mock_response`"),
+        ("model: groq/m", "has no key. Add api_key, or set GROQ_API_KEY"),
+        ("model: azure/d, api_base: 'https://h.invalid'", "has no key. Add api_key, or set AZURE_OPENAI_API_KEY"),
+        (
+            "model: qwen/q, api_base: 'https://h.invalid', api_key: k",
+            "If its API is OpenAI-compatible, write openai/qwen/q",
+        ),
+        ("model: zhipu/glm, api_key: k", "If its API is OpenAI-compatible, write openai/glm and set api_base"),
         (
             "model: gemini/g, api_key: k, api_base: 'http://h.invalid/v1beta/models/g'",
-            "is that of a model in Google's own API; write what has OpenAI's",
+            "is a model URL of Google's native API. Use an OpenAI-compatible URL",
         ),
-        ("model: cloudflare/m, api_key: k", "names no api_base; write it, or set CLOUDFLARE_ACCOUNT_ID"),
+        ("model: cloudflare/m, api_key: k", "has no api_base. Add one, or set CLOUDFLARE_ACCOUNT_ID"),
         (
             "model: bedrock/us.amazon.nova-pro-v1:0, api_key: k",
-            "Bedrock serves `us.amazon.nova-pro-v1:0` by its own API",
+            "Bedrock serves `us.amazon.nova-pro-v1:0` only through its native API",
         ),
         (
             "model: gemini/g, api_key: k, api_base: 'https://aiplatform.googleapis.com/v1/publishers/google'",
-            "has Google's own API alone; leave api_base out",
+            "serves only Google's native API. Remove api_base",
         ),
-        ("model: hosted_vllm/m", "names no api_base"),
+        ("model: hosted_vllm/m", "has no api_base"),
         (
             "model: bedrock/anthropic.claude-x, api_key: k, guardrailConfig: { guardrailIdentifier: g }",
-            "changes or checks its prompts by its `guardrailConfig`",
+            "modifies or checks its prompts with `guardrailConfig`",
         ),
-        ("model: bedrock/anthropic.claude-x, api_key: k, model_id: 'arn:aws:bedrock:x'", "its model_id is known to"),
-        ("model: openai/m, guardrails: [pii]", "changes or checks its prompts by its `guardrails`"),
-        ("model: azure/d, api_base: 'https://h.invalid', api_version: 21.10.2024", "api_version `21.10.2024` is none"),
+        (
+            "model: bedrock/anthropic.claude-x, api_key: k, model_id: 'arn:aws:bedrock:x'",
+            "its model_id works only with",
+        ),
+        ("model: openai/m, guardrails: [pii]", "modifies or checks its prompts with `guardrails`"),
+        (
+            "model: azure/d, api_base: 'https://h.invalid', api_version: 21.10.2024",
+            "api_version `21.10.2024` is not an Azure",
+        ),
         ("model: gpt-4-internal", "names no provider"),
         ("model: gpt-oss-120b", "names no provider"),
         ("model: azure/d, api_base: 'https://h.invalid', client_id: c, azure_username: u", "signs in with Entra"),
-        ("model: vertex_ai/mistral-large, vertex_project: p", "by another API than OpenAI's"),
-        ("model: vertex_ai/claude-sonnet-4-5", "names no vertex_project"),
+        ("model: vertex_ai/mistral-large, vertex_project: p", "through an API that quotum does not support"),
+        ("model: vertex_ai/claude-sonnet-4-5", "has no vertex_project"),
         (
             "model: vertex_ai/gemini-2.5-flash, api_key: k, api_base: 'https://generativelanguage.googleapis.com/'",
-            "write gemini/ before its model, and no api_base",
+            "Prefix the model with gemini/ and remove api_base",
         ),
     ] {
         let told = way_of(params, "").expect_err(params);
         assert!(told.contains("no entry can be served: model_list[0]") && told.contains(why), "{told}");
     }
     let all = "litellm_settings: { use_litellm_proxy: true }\n";
-    assert!(way_of("model: openai/m", all).unwrap_err().contains("`use_litellm_proxy` leads its requests elsewhere"));
+    assert!(
+        way_of("model: openai/m", all).unwrap_err().contains("`use_litellm_proxy` changes how its requests are routed")
+    );
     let env = |name: &str| (name == "AZURE_API_KEY").then(|| "k-other".to_owned());
     for (signs_in, key) in [("azure_ad_token: t", Some("t")), ("tenant_id: t", None)] {
         let azure = "model: azure/d, api_base: 'https://h.invalid'";
@@ -115,7 +126,7 @@ fn who_says_more_of_the_way_than_is_read_is_not_served() {
 }
 
 #[test]
-fn every_provider_of_the_table_is_reached_at_its_own_address() {
+fn every_provider_uses_its_default_url() {
     for provider in provider::all() {
         let Some(base) = provider.base else { continue };
         let text =
@@ -158,7 +169,7 @@ fn every_provider_of_the_table_is_reached_at_its_own_address() {
             "model: azure/mistral-prod, api_key: k, api_base: 'https://h.invalid', api_version: 2024-10-21",
             "https://h.invalid/openai/deployments/mistral-prod?api-version=2024-10-21",
         ),
-        // A host that begins like a path.
+        // The host starts with `/models`, like the path.
         (
             "model: azure_ai/m, api_key: k, api_base: 'https://models-x.services.ai.azure.com/models'",
             "https://models-x.services.ai.azure.com/models",
@@ -184,7 +195,7 @@ fn every_provider_of_the_table_is_reached_at_its_own_address() {
             "model: azure_ai/gpt-4.1, api_key: k, api_base: 'https://x.openai.azure.com', api_version: 2024-10-21",
             "https://x.openai.azure.com/openai/deployments/gpt-4.1?api-version=2024-10-21",
         ),
-        // Without a provider in its name the address says whose model it is.
+        // The model has no provider prefix, so the URL determines the provider.
         ("model: qwen/qwen3, api_base: 'https://api.groq.com/openai/v1'", "https://api.groq.com/openai/v1"),
     ] {
         assert_eq!(way_of(params, "").unwrap().0, base, "{params}");
@@ -192,7 +203,7 @@ fn every_provider_of_the_table_is_reached_at_its_own_address() {
 }
 
 #[test]
-fn headers_and_parameters_of_an_entry_go_with_its_requests() {
+fn entry_headers_and_parameters_are_added_to_requests() {
     let params = "      organization: org-1\n      extra_headers: { x-tenant: os.environ/MASTER }\n      temperature: 0.5\n      max_tokens: 64\n      extra_body: { top_k: 3, custom: { a: [1] } }\n";
     let config = read(&one(params)).unwrap();
     let deployment = &config.deployments[0];
@@ -212,7 +223,7 @@ fn headers_and_parameters_of_an_entry_go_with_its_requests() {
 }
 
 #[test]
-fn bedrock_is_asked_with_signatures_where_there_is_no_key_of_its_own() {
+fn bedrock_signs_requests_when_it_has_no_api_key() {
     let read = |params: &str, variables: &[(&str, &str)]| {
         let env = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
         let entry = format!("{{ model_name: m, litellm_params: {{ model: bedrock/anthropic.claude-x{params} }} }}");
@@ -230,16 +241,20 @@ fn bedrock_is_asked_with_signatures_where_there_is_no_key_of_its_own() {
     };
     let there = [("AWS_ACCESS_KEY_ID", "E"), ("AWS_SECRET_ACCESS_KEY", "es"), ("AWS_SESSION_TOKEN", "et")];
     let written = ", aws_access_key_id: A, aws_secret_access_key: s, aws_region_name: eu-west-1";
-    assert_eq!(read(written, &there), keys("A", "s", None, "eu-west-1"), "a session belongs to its keys");
+    assert_eq!(
+        read(written, &there),
+        keys("A", "s", None, "eu-west-1"),
+        "the environment's session token must not be used with the entry's keys"
+    );
     assert_eq!(read("", &there), keys("E", "es", Some("et"), "us-west-2"));
     let bearer = [("AWS_BEARER_TOKEN_BEDROCK", "b")];
-    assert_eq!(read(written, &bearer), Ok((None, Some("b".into()))), "as LiteLLM has it");
+    assert_eq!(read(written, &bearer), Ok((None, Some("b".into()))), "a bearer token takes precedence, as in LiteLLM");
     for (params, why) in [
         (
             "",
             "aws_secret_access_key (or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY), or set AWS_BEARER_TOKEN_BEDROCK",
         ),
-        (", aws_access_key_id: A", "has no key; write aws_access_key_id"),
+        (", aws_access_key_id: A", "has no key. Add aws_access_key_id"),
         (
             ", aws_access_key_id: A, aws_secret_access_key: s, aws_role_name: r",
             "signs in to AWS with its `aws_role_name`",
@@ -251,7 +266,7 @@ fn bedrock_is_asked_with_signatures_where_there_is_no_key_of_its_own() {
 }
 
 #[test]
-fn an_address_of_a_model_on_vertex_says_where_and_which_it_is() {
+fn vertex_model_url_sets_location_and_model() {
     for (publisher, end, model) in
         [("google", "endpoints/openapi", "google/x"), ("anthropic", "publishers/anthropic/models", "x")]
     {
@@ -267,7 +282,7 @@ fn an_address_of_a_model_on_vertex_says_where_and_which_it_is() {
 }
 
 #[test]
-fn vertex_is_signed_in_to_with_the_credentials_that_litellm_would_use() {
+fn vertex_credentials_follow_litellm_precedence() {
     let google = |credentials: Option<&str>| Some(TokenSource::Google(credentials.map(Secret::new)));
     for (params, rest, source) in [
         ("", "", google(None)),
@@ -284,7 +299,7 @@ fn vertex_is_signed_in_to_with_the_credentials_that_litellm_would_use() {
 }
 
 #[test]
-fn a_token_takes_the_place_of_a_key() {
+fn token_source_replaces_api_key() {
     let tokens = "quotum: { tokens: { vertex_ai: { command: [gcloud, token] }, azure: { file: /run/t }, bedrock: { command: b } } }\n";
     let vertex = |place: &str| format!("model: vertex_ai/gemini-3-pro, vertex_project: p{place}");
     let command = |words: &[&str]| Some(TokenSource::Command(words.iter().map(|word| (*word).to_owned()).collect()));
@@ -340,10 +355,10 @@ fn a_token_takes_the_place_of_a_key() {
         assert_eq!(deployment.api_key.is_some(), source.is_none());
     }
     for (wrong, told) in [
-        ("{ token: {} }", "quotum.token: is unknown; there are without and tokens"),
-        ("{ tokens: { azure: /run/t } }", "quotum.tokens.azure: is no place of a token; write { command:"),
-        ("{ tokens: { azure: { file: a, command: b } } }", "is no place of a token"),
-        ("{ tokens: { vertex: { file: a } } }", "quotum.tokens.vertex: is no provider"),
+        ("{ token: {} }", "quotum.token: is not a known setting. Use `without` or `tokens`"),
+        ("{ tokens: { azure: /run/t } }", "quotum.tokens.azure: is not a token source. Write { command:"),
+        ("{ tokens: { azure: { file: a, command: b } } }", "is not a token source"),
+        ("{ tokens: { vertex: { file: a } } }", "quotum.tokens.vertex: is not a supported provider"),
     ] {
         let said = problems(&format!("{}quotum: {wrong}\n", one("")));
         assert!(said.contains(told), "{wrong}: {said}");
@@ -351,24 +366,27 @@ fn a_token_takes_the_place_of_a_key() {
 }
 
 #[test]
-fn what_would_be_sent_as_it_stands_is_refused() {
+fn unexpanded_placeholders_are_rejected() {
     for (written, told) in [
-        ("api_base: 'https://h.invalid/accounts/${ACCOUNT}/v1'", "its api_base holds a variable that nobody looks up"),
-        ("api_base: $API_BASE", "its api_base would be sent as it stands"),
-        ("extra_headers: { x-team: '${TEAM}' }", "its header x-team would be sent as it stands"),
+        (
+            "api_base: 'https://h.invalid/accounts/${ACCOUNT}/v1'",
+            "its api_base contains a variable reference, which is not expanded",
+        ),
+        ("api_base: $API_BASE", "its api_base would be sent literally"),
+        ("extra_headers: { x-team: '${TEAM}' }", "its header x-team would be sent literally"),
         ("headers: { authorization: 'Bearer $TOKEN' }", "write os.environ/TOKEN"),
-        ("api_key: \"k\\u0007\"", "its api_key is empty or holds characters"),
+        ("api_key: \"k\\u0007\"", "its api_key is empty or contains characters"),
     ] {
         let wrong = one(&format!("      {written}\n"));
         assert!(problems(&wrong).contains(told), "{}", problems(&wrong));
-        // It costs the others nothing.
+        // The other entries are still served.
         let both = format!("{wrong}  - {{ model_name: other, litellm_params: {{ model: openai/gpt }} }}\n");
         let config = read(&both).unwrap();
         assert_eq!(config.deployments.len(), 1);
         assert!(config.remarks[0].contains(&format!("model_list[0] (m: {}", told.split("write").next().unwrap())));
     }
     let azure = "model: azure/<your-deployment>, api_base: 'https://h.invalid', api_key: k";
-    assert!(way_of(azure, "").unwrap_err().contains("`azure/<your-deployment>` stands for a name"));
+    assert!(way_of(azure, "").unwrap_err().contains("`azure/<your-deployment>` is a placeholder"));
     let spaced = "model: openai/m, api_base: 'https://h.invalid/v1 ', api_key: \"k\\n\"";
     assert_eq!(way_of(spaced, ""), Ok(("https://h.invalid/v1".to_owned(), Some("k".to_owned()))));
     for key in [
@@ -385,7 +403,7 @@ fn what_would_be_sent_as_it_stands_is_refused() {
 }
 
 #[test]
-fn patterns_are_served_where_the_names_of_their_models_lead() {
+fn wildcards_resolve_to_their_providers() {
     let entry = |name: &str, params: &str| {
         format!("  - {{ model_name: '{name}', litellm_params: {{ {params} }}, model_info: {{ id: i }} }}\n")
     };
@@ -394,7 +412,10 @@ fn patterns_are_served_where_the_names_of_their_models_lead() {
         let env = |name: &str| keys.contains(&name).then(|| format!("k-{name}"));
         let text = format!("model_list:\n{}", entry(name, params));
         let config = parse(&text, "litellm.yaml", &env, &Flags::default()).map_err(|error| error.to_string())?;
-        assert!(config.deployments[1..].iter().all(|one| one.limit_id.as_deref() == Some("i")), "one limit");
+        assert!(
+            config.deployments[1..].iter().all(|one| one.limit_id.as_deref() == Some("i")),
+            "the deployments must share one limit"
+        );
         let one = |one: &Arc<Deployment>| format!("{} {}", one.id, one.upstream);
         Ok::<_, String>(config.deployments.iter().map(one).collect::<Vec<_>>())
     };
@@ -426,13 +447,9 @@ fn patterns_are_served_where_the_names_of_their_models_lead() {
         assert_eq!(served(name, params).unwrap(), expected, "{name} {params}");
     }
     for (name, params, why) in [
-        ("m", "model: 'openai/*'", "its model `openai/*` is a wildcard, and its name is none"),
+        ("m", "model: 'openai/*'", "its model `openai/*` is a wildcard, but its model_name is not"),
         ("a/*/*", "model: 'openai/*'", "has more wildcards than its model"),
-        (
-            "azure/*",
-            "model: 'azure/*', api_key: k, api_base: 'https://h.invalid'",
-            "the address holds the model's name",
-        ),
+        ("azure/*", "model: 'azure/*', api_key: k, api_base: 'https://h.invalid'", "its URL contains the model name"),
         ("mine-*", "model: 'mine-*'", "names no provider"),
     ] {
         let told = served(name, params).unwrap_err();

@@ -1,4 +1,4 @@
-//! LiteLLM's files as people write them, and what becomes of each line.
+//! Tests for reading realistic LiteLLM files.
 
 use super::super::{Config, ConfigError, Flags, parse};
 use super::limits::no_limit;
@@ -23,10 +23,10 @@ fn read(text: &str) -> Result<Config, ConfigError> {
 }
 
 fn problems(text: &str) -> String {
-    read(text).expect_err("the text is wrong").to_string()
+    read(text).expect_err("the file should be rejected").to_string()
 }
 
-/// One entry with these parameters.
+/// Returns a file with one entry that has these parameters.
 fn one(params: &str) -> String {
     format!("model_list:\n  - model_name: m\n    litellm_params:\n      model: openai/gpt\n{params}")
 }
@@ -35,8 +35,7 @@ fn units(deployment: &Deployment) -> Vec<(Unit, u64)> {
     deployment.quotas.iter().map(|quota| (quota.unit(), quota.amount())).collect()
 }
 
-/// A gateway of a middling company: two regions, a fallback, embeddings, and what else stands
-/// in such a file.
+/// A typical gateway configuration: two regions, a fallback, embeddings and various other settings.
 const GATEWAY: &str = r#"
 model_list:
   - model_name: chat-large
@@ -92,16 +91,16 @@ general_settings:
 "#;
 
 #[test]
-fn models_that_litellm_asks_at_responses_alone_are_named() {
+fn responses_only_models_are_reported() {
     let entry = "{ model_name: m, litellm_params: { model: openai/responses/gpt-4o, api_key: k, tpm: 9 } }";
     let config = read(&format!("model_list: [{entry}]")).unwrap();
-    let why = "models that LiteLLM asks at /v1/responses alone, and that are not translated here: m";
+    let why = "models that LiteLLM calls through /v1/responses alone, and that are not translated here: m";
     assert_eq!(config.remarks, [format!("litellm.yaml: {why}")]);
     assert_eq!(config.deployments[0].upstream_model.as_deref(), Some("gpt-4o"));
 }
 
 #[test]
-fn a_file_as_it_is_becomes_deployments() {
+fn unmodified_file_becomes_deployments() {
     let config = read(GATEWAY).unwrap();
     let found = |model: &str, upstream_model: Option<&str>, base: &str| {
         let deployments = config.deployments.iter();
@@ -129,24 +128,24 @@ fn a_file_as_it_is_becomes_deployments() {
     assert_eq!((units(&embed), embed.order), (vec![(Unit::Requests, 3_000)], i32::MAX));
     assert_eq!(embed.api_key.as_ref().map(Secret::reveal), Some("sk-openai"), "LiteLLM's default variable");
     found("local", Some("meta/llama"), "http://vllm.example.invalid:8000/v1");
-    // Under its alias a deployment has the same limits, not further ones.
+    // An alias shares the limit of its deployment.
     let alias = found("gpt-4", Some("chat-large-eastus"), azure);
     assert_eq!(alias.limit_id.as_deref(), Some("chat-large-eastus"));
     assert_eq!(config.deployments.len(), 8);
     assert_eq!(config.proxy.credentials, [Secret::new("sk-master")]);
-    // Guarded by the master key, it listens where LiteLLM does.
+    // With a master key, it listens on all addresses, like LiteLLM.
     assert_eq!(config.proxy.listen, super::super::Listen::Everywhere(4_000));
 }
 
 #[test]
-fn what_is_not_read_is_said_once_and_without_its_value() {
+fn ignored_settings_are_reported_once_without_values() {
     let config = read(GATEWAY).unwrap();
     let [skipped, ignored] = &config.remarks[..] else { panic!("{:#?}", config.remarks) };
     assert!(
         skipped.starts_with("litellm.yaml: models that are not served: model_list[5] (sonnet-bedrock: "),
         "{skipped}"
     );
-    assert!(skipped.contains("has no key; write aws_access_key_id"), "{skipped}");
+    assert!(skipped.contains("has no key. Add aws_access_key_id"), "{skipped}");
     for name in [
         "litellm_params.stream_timeout",
         "litellm_params.max_retries",
@@ -162,18 +161,18 @@ fn what_is_not_read_is_said_once_and_without_its_value() {
     }
 }
 
-/// As the quick start of LiteLLM's documentation goes: one line a model, nothing else.
+/// A minimal file, as in LiteLLM's quick start.
 #[test]
-fn a_file_without_limits_is_served_without_limits_and_says_so() {
+fn file_without_limits_is_served_with_a_warning() {
     let text = "model_list:\n  - model_name: small\n    litellm_params:\n      model: gpt-4o-mini\n  - {model_name: fake, litellm_params: {model: openai/fake, api_key: k, api_base: http://h.invalid/}}\n";
     let config = read(text).unwrap();
     assert_eq!(config.deployments[1].upstream, "http://h.invalid".parse::<Uri>().unwrap());
     assert!(config.deployments.iter().all(|deployment| deployment.quotas == [no_limit()]));
-    assert_eq!(config.remarks, ["litellm.yaml: models without a limit (name tpm or rpm): small, fake"]);
+    assert_eq!(config.remarks, ["litellm.yaml: models without a limit (set tpm or rpm): small, fake"]);
 }
 
 #[test]
-fn limits_are_believed_in_litellms_order() {
+fn limits_follow_litellm_precedence() {
     let text = "model_list:\n  - model_name: m\n    tpm: 3\n    litellm_params: { model: openai/gpt, tpm: 2, rpm: 5 }\n    model_info: { tpm: 1, rpm: 4, itpm: 6 }\n";
     let config = read(text).unwrap();
     assert_eq!(units(&config.deployments[0]), [(Unit::Tokens, 3), (Unit::Requests, 5), (Unit::InputTokens, 6)]);
@@ -184,7 +183,7 @@ fn limits_are_believed_in_litellms_order() {
 }
 
 #[test]
-fn limits_per_day_begin_when_the_file_says() {
+fn daily_limits_reset_at_daily_reset_time() {
     let days = |params: &str| {
         let config = read(&one(&format!("      rpd: 50\n{params}"))).unwrap();
         config.deployments[0]
@@ -203,13 +202,13 @@ fn limits_per_day_begin_when_the_file_says() {
     );
     let told = problems(&one("      rpd: 50\n      daily_reset_time: noon\n"));
     assert!(
-        told.contains("litellm_params.daily_reset_time: `noon` is not a time in UTC; write it like '08:00'"),
+        told.contains("litellm_params.daily_reset_time: `noon` is not a time in UTC. Write it like '08:00'"),
         "{told}"
     );
 }
 
 #[test]
-fn an_entry_that_callers_do_not_get_there_is_not_served() {
+fn blocked_and_team_entries_are_skipped() {
     let listed = |about: &str| {
         let first = one(&format!("    model_info: {{ {about} }}\n"));
         let config = read(&format!("{first}  - {{ model_name: other, litellm_params: {{ model: openai/gpt }} }}\n"));
@@ -217,9 +216,12 @@ fn an_entry_that_callers_do_not_get_there_is_not_served() {
         (config.deployments.len(), config.remarks[0].clone())
     };
     for (about, why) in [
-        ("blocked: true", "(m: is paused by its model_info.blocked)"),
-        ("team_id: t", "(m: is kept for a team"),
-        ("access_windows: [{ start: '09:00', end: '17:00', timezone: UTC, team_ids: [t] }]", "(m: is kept for a team"),
+        ("blocked: true", "(m: is disabled by model_info.blocked)"),
+        ("team_id: t", "(m: is restricted to a team"),
+        (
+            "access_windows: [{ start: '09:00', end: '17:00', timezone: UTC, team_ids: [t] }]",
+            "(m: is restricted to a team",
+        ),
     ] {
         let (served, remark) = listed(about);
         assert!(served == 1 && remark.contains(why), "{about}: {remark}");
@@ -230,7 +232,7 @@ fn an_entry_that_callers_do_not_get_there_is_not_served() {
 }
 
 #[test]
-fn weights_may_be_fractions_and_those_without_are_asked_last() {
+fn weights_may_be_fractions_and_unweighted_entries_come_last() {
     let entry =
         |weight: &str| format!("  - model_name: m\n    litellm_params: {{ model: openai/gpt, rpm: 5, {weight} }}\n");
     let text = format!("model_list:\n{}{}{}", entry("weight: 0.9"), entry("weight: 0.1"), entry(""));
@@ -238,13 +240,13 @@ fn weights_may_be_fractions_and_those_without_are_asked_last() {
         read(text).unwrap().deployments.iter().map(|deployment| deployment.weight).collect()
     };
     assert_eq!(weights(&text), [900, 100, 0]);
-    // Without any, the limits weigh, as LiteLLM's own rpm and tpm do.
+    // Without explicit weights, the limits act as weights, as rpm and tpm do in LiteLLM.
     let entry = |rpm: u32| format!("  - model_name: m\n    litellm_params: {{ model: openai/gpt, rpm: {rpm} }}\n");
     assert_eq!(weights(&format!("model_list:\n{}{}", entry(900), entry(300))), [100, 33]);
 }
 
 #[test]
-fn an_id_holds_no_secret_and_is_nobody_elses() {
+fn ids_are_unique_and_independent_of_secrets() {
     let entry = |key: &str| {
         format!(
             "  - model_name: m\n    litellm_params: {{ model: openai/gpt, api_key: {key}, api_base: 'https://h.invalid/v1?sig={key}' }}\n"
@@ -258,11 +260,14 @@ fn an_id_holds_no_secret_and_is_nobody_elses() {
     assert_eq!(ids(format!("model_list:\n{}", entry("k3"))), both[..1]);
     let named = "  - { model_name: m, litellm_params: { model: gpt-4 }, model_info: { id: 7 } }\n";
     let told = problems(&format!("model_list:\n{named}{named}"));
-    assert!(told.contains("litellm.yaml:3:") && told.contains("model_list[1].model_info.id: `7` is taken"), "{told}");
+    assert!(
+        told.contains("litellm.yaml:3:") && told.contains("model_list[1].model_info.id: `7` is already used"),
+        "{told}"
+    );
 }
 
 #[test]
-fn the_keep_alive_timeout_comes_from_the_environment_or_is_reported() {
+fn keep_alive_timeout_is_read_from_the_environment_or_reported() {
     for (value, seconds, is_reported) in [("50", 50, false), ("", 4, false), ("long", 4, true)] {
         let text = format!("{}environment_variables: {{ AIOHTTP_KEEPALIVE_TIMEOUT: '{value}' }}\n", one(""));
         let config = read(&text).unwrap();
@@ -272,16 +277,17 @@ fn the_keep_alive_timeout_comes_from_the_environment_or_is_reported() {
 }
 
 #[test]
-fn a_timeout_of_streams_alone_is_named_with_its_reason() {
+fn stream_timeout_is_reported_with_a_hint() {
     let text =
         format!("{}router_settings: {{ stream_timeout: 20 }}\n", one("      timeout: 300\n      stream_timeout: 30\n"));
     let config = read(&text).unwrap();
-    // A whole answer may take as long as it did there.
+    // A non-streaming response may take as long as it could with LiteLLM.
     let Timeouts { first_byte, idle, .. } = config.deployments[0].timeouts;
     assert_eq!((first_byte, idle), (Duration::from_secs(300), Duration::from_secs(300)));
     for place in ["litellm_params", "router_settings"] {
-        let named =
-            format!("{place}.stream_timeout (a timeout holds for whole answers and streams alike; use timeout)");
+        let named = format!(
+            "{place}.stream_timeout (use timeout, which applies to both streaming and non-streaming responses)"
+        );
         assert!(config.remarks.iter().any(|remark| remark.contains(&named)), "{:?}", config.remarks);
     }
 }
@@ -292,9 +298,9 @@ fn variables_come_from_the_file_first() {
     assert_eq!(read(&text).unwrap().deployments[0].api_key.as_ref().map(Secret::reveal), Some("sk-file"));
 }
 
-/// Files list more providers than have a key here.
+/// Files often list more providers than the environment has keys for.
 #[test]
-fn an_entry_whose_variable_is_not_set_is_named_and_the_others_are_served() {
+fn entry_with_unset_variable_is_skipped_and_others_are_served() {
     let unset = one("      api_key: os.environ/NO_SUCH_KEY\n");
     let why = "model_list[0] (m: its api_key is in the environment variable NO_SUCH_KEY, which is not set)";
     assert!(problems(&unset).contains(&format!("no entry can be served: {why}")), "{}", problems(&unset));
@@ -303,7 +309,7 @@ fn an_entry_whose_variable_is_not_set_is_named_and_the_others_are_served() {
     );
     let config = read(&format!("{two}  - {{ model_name: other, litellm_params: {{ model: openai/gpt }} }}\n")).unwrap();
     assert_eq!(config.deployments.len(), 1);
-    assert!(config.remarks[0].contains(&format!("{why}, model_list[1] (next: the same)")), "{:?}", config.remarks);
+    assert!(config.remarks[0].contains(&format!("{why}, model_list[1] (next: same reason)")), "{:?}", config.remarks);
     for (written, name) in [
         ("api_base: os.environ/EMPTY", "api_base"),
         ("extra_headers: { x-team: os.environ/NO_SUCH_KEY }", "extra_headers"),
@@ -314,11 +320,14 @@ fn an_entry_whose_variable_is_not_set_is_named_and_the_others_are_served() {
         assert!(told.contains(&format!("its {name} is in the environment variable")), "{told}");
     }
     let guarded = format!("{}general_settings: {{ master_key: os.environ/NO_SUCH_KEY }}\n", one(""));
-    assert!(problems(&guarded).contains("general_settings.master_key: the environment variable"), "who may ask?");
+    assert!(
+        problems(&guarded).contains("general_settings.master_key: the environment variable"),
+        "an unset master key must be an error"
+    );
 }
 
 #[test]
-fn without_tags_a_request_goes_where_litellm_sends_it() {
+fn tag_filtering_serves_only_default_entries() {
     let entry =
         |tag: &str| format!("  - {{ model_name: m, litellm_params: {{ model: openai/{tag}, tags: [{tag}] }} }}\n");
     let listed = |tags: &[&str], filtered: bool| {
@@ -333,37 +342,37 @@ fn without_tags_a_request_goes_where_litellm_sends_it() {
 }
 
 #[test]
-fn models_in_a_database_are_not_forgotten_in_silence() {
+fn database_models_are_reported() {
     let told = problems("model_list: []\ngeneral_settings: { store_model_in_db: true }\n");
-    assert!(told.contains("those in LiteLLM's database are not read, so write them here"), "{told}");
+    assert!(told.contains("does not read models from LiteLLM's database, so list them in this file"), "{told}");
     let config = read(&format!("{}general_settings: {{ store_model_in_db: true }}\n", one(""))).unwrap();
     let remark = config.remarks.last().unwrap();
     assert!(remark.contains("store_model_in_db (models in LiteLLM's database are not served)"), "{remark}");
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_line_and_field() {
+fn errors_give_line_and_field() {
     for (text, told) in [
         (
             one("      rpm: many\n"),
             "litellm.yaml:5:12: model_list[0].litellm_params.rpm: `many` is not a number between 1",
         ),
-        (one("      tpm: [1]\n"), "model_list[0].litellm_params.tpm: is not a text"),
+        (one("      tpm: [1]\n"), "model_list[0].litellm_params.tpm: is not a string"),
         (one("      timeout: -5\n"), "model_list[0].litellm_params.timeout: `-5` is not a number"),
         (one("      weight: heavy\n"), "model_list[0].litellm_params.weight"),
-        (one("      api_base: nonsense\n"), "model_list[0] (m: its api_base is not the base of an API"),
-        (one("      api_base: https://user:sk-pass@h.invalid\n"), "must not carry a user or password"),
+        (one("      api_base: nonsense\n"), "model_list[0] (m: its api_base is not a valid base URL"),
+        (one("      api_base: https://user:sk-pass@h.invalid\n"), "must not contain a user name or password"),
         (one("    model_info: { id: [] }\n"), "model_list[0].model_info.id"),
         ("model_list:\n  - litellm_params: { model: gpt-4 }\n".into(), "model_list[0].model_name: is missing"),
         ("model_list:\n  - model_name: m\n".into(), "model_list[0].litellm_params.model: is missing"),
         ("model_list: []\n".into(), "model_list: no model is listed"),
         (
             "model_list:\n  - { model_name: m, litellm_params: { model: vertex_ai/gemini } }\n".into(),
-            "no entry can be served: model_list[0] (m: Vertex serves `gemini` by another API",
+            "no entry can be served: model_list[0] (m: Vertex serves `gemini` through an API",
         ),
         ("model_list:\n  - { model_name: m, litellm_params: { model: llama } }\n".into(), "names no provider"),
         ("model_list: {\n".into(), "litellm.yaml:"),
-        ("model_list:\n  - model_name:\u{a0}m\n    litellm_params: {}\n".into(), "line 2 holds a space that is none"),
+        ("model_list:\n  - model_name:\u{a0}m\n    litellm_params: {}\n".into(), "line 2 contains a non-breaking"),
     ] {
         let error = read(&text).expect_err(&text);
         assert_eq!(error.exit_code(), 64);
@@ -373,7 +382,7 @@ fn what_is_wrong_is_named_with_its_line_and_field() {
 }
 
 #[test]
-fn our_own_file_may_name_it_and_list_more() {
+fn own_file_can_reference_a_litellm_file_and_add_deployments() {
     let path = std::env::temp_dir().join(format!("quotum-litellm-{}.yaml", std::process::id()));
     std::fs::write(&path, one("      rpm: 5\n    model_info: { id: theirs }\n")).unwrap();
     let own = |id: &str| {
@@ -390,13 +399,16 @@ fn our_own_file_may_name_it_and_list_more() {
     let gone = read(&own("ours")).unwrap_err();
     let ids: Vec<&str> = config.deployments.iter().map(|deployment| deployment.id.as_str()).collect();
     assert_eq!(ids, ["ours", "theirs"]);
-    assert!(told.contains("litellm.yaml:1:17: litellm_config: its deployment `theirs` is listed here, too"), "{told}");
+    assert!(
+        told.contains("litellm.yaml:1:17: litellm_config: its deployment `theirs` is also listed in this file"),
+        "{told}"
+    );
     assert!(inside.starts_with(&format!("{}:5:12: model_list[0].litellm_params.rpm", path.display())), "{inside}");
     assert!(gone.to_string().contains("cannot be read") && gone.exit_code() == 69, "{gone}");
 }
 
 #[test]
-fn an_alias_wins_over_a_model_of_its_name() {
+fn alias_replaces_model_with_the_same_name() {
     let entry =
         |model: &str| format!("  - {{ model_name: {model}, litellm_params: {{ model: openai/{model}, rpm: 5 }} }}\n");
     let text =
@@ -407,7 +419,7 @@ fn an_alias_wins_over_a_model_of_its_name() {
 }
 
 #[test]
-fn an_entry_is_served_where_its_environment_is() {
+fn supported_environments_selects_entries() {
     let entry = |name: &str| {
         format!(
             "  - {{ model_name: {name}, litellm_params: {{ model: openai/{name}, api_key: k }}, model_info: {{ supported_environments: [{name}] }} }}\n"
@@ -427,7 +439,7 @@ fn an_entry_is_served_where_its_environment_is() {
 }
 
 #[test]
-fn a_master_key_may_stand_in_the_environment() {
+fn master_key_can_come_from_the_environment() {
     let env = |name: &str| (name == "LITELLM_MASTER_KEY").then(|| "sk-env".to_owned());
     let entry = one("      api_key: k\n");
     for (rest, expected) in [
@@ -441,20 +453,26 @@ fn a_master_key_may_stand_in_the_environment() {
 }
 
 #[test]
-fn protection_is_dropped_only_where_somebody_says_so() {
+fn protections_must_be_waived_explicitly() {
     let guarded = format!(
         "{}guardrails: [{{ guardrail_name: pii, litellm_params: {{ mode: pre_call, default_on: true }} }}]\n\
          general_settings: {{ custom_auth: a.b }}\n",
         one("")
     );
     let told = problems(&guarded);
-    assert!(told.contains("guardrails: prompts and answers are not checked here"), "{told}");
-    assert!(told.contains("general_settings.custom_auth: callers are not checked by it here"), "{told}");
+    assert!(told.contains("guardrails: quotum does not run guardrails on prompts and responses"), "{told}");
+    assert!(told.contains("general_settings.custom_auth: quotum does not run custom authentication"), "{told}");
     assert!(read(&format!("{guarded}quotum: {{ without: [guardrails, custom_auth] }}\n")).is_ok());
     for (section, field) in [
-        ("litellm_settings: { callbacks: [prometheus, presidio] }", "litellm_settings.callbacks: prompts"),
-        ("litellm_settings: { callbacks: hide_secrets }", "litellm_settings.callbacks: prompts"),
-        ("general_settings: { allowed_ips: [10.0.0.1] }", "general_settings.allowed_ips: callers' addresses"),
+        (
+            "litellm_settings: { callbacks: [prometheus, presidio] }",
+            "litellm_settings.callbacks: quotum does not run guardrails",
+        ),
+        ("litellm_settings: { callbacks: hide_secrets }", "litellm_settings.callbacks: quotum does not run guardrails"),
+        (
+            "general_settings: { allowed_ips: [10.0.0.1] }",
+            "general_settings.allowed_ips: quotum does not check callers' IP addresses",
+        ),
     ] {
         let told = problems(&format!("{}{section}\n", one("")));
         assert!(told.contains(field), "{told}");
@@ -463,7 +481,7 @@ fn protection_is_dropped_only_where_somebody_says_so() {
 }
 
 #[test]
-fn entries_that_share_a_limit_agree_on_it() {
+fn entries_that_share_a_limit_must_agree() {
     let entry = |name: &str, tpm: u32, terms: &str| {
         format!(
             "  - {{ model_name: {name}, litellm_params: {{ model: openai/{name}, tpm: {tpm} }}, model_info: {{ quotum: {{ limit_id: s{terms} }} }} }}\n"
@@ -478,7 +496,7 @@ fn entries_that_share_a_limit_agree_on_it() {
 }
 
 #[test]
-fn a_file_may_include_others_and_be_written_in_json() {
+fn includes_and_json_are_supported() {
     let folder = std::env::temp_dir().join(format!("quotum-include-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("models.yaml"), format!("\u{feff}{}", one("      rpm: many\n"))).unwrap();
@@ -492,13 +510,16 @@ fn a_file_may_include_others_and_be_written_in_json() {
     std::fs::remove_dir_all(&folder).unwrap();
     assert!(told.contains("models.yaml:5:12: model_list[0].litellm_params.rpm"), "{told}");
     assert_eq!(config.unwrap().deployments.len(), 1);
-    assert!(included(text).unwrap_err().to_string().contains("config.yaml:1:11: include: "), "it is gone");
+    assert!(
+        included(text).unwrap_err().to_string().contains("config.yaml:1:11: include: "),
+        "a missing include must be an error"
+    );
     let json = r#"{"model_list": [{"model_name": "m", "litellm_params": {"model": "openai/gpt"}}]}"#;
     assert_eq!(read(json).unwrap().deployments.len(), 1);
 }
 
 #[test]
-fn a_guardrail_that_runs_if_asked_for_refuses_only_who_asks() {
+fn opt_in_guardrail_rejects_only_requests_that_ask_for_it() {
     let terms = |terms: &str| format!("guardrails: [{{ guardrail_name: pii, litellm_params: {{ {terms} }} }}]");
     let refuses = |section: &str| {
         let deployments = read(&format!("{}{section}\n", one(""))).ok()?.deployments;
@@ -510,7 +531,7 @@ fn a_guardrail_that_runs_if_asked_for_refuses_only_who_asks() {
         (terms("mode: pre_call, default_on: true"), None),
         (terms("guardrail: presidio"), None),
         (terms("mode: pre_call, default_on: os.environ/ON"), None),
-        // It looks at what is logged, and nothing is.
+        // This guardrail applies only to logs, and quotum does not log prompts.
         (terms("mode: logging_only, default_on: true"), Some(false)),
         ("guardrails: [{ guardrail_name: pii }]".into(), None),
         ("guardrails: []".into(), Some(false)),
@@ -525,7 +546,7 @@ fn a_guardrail_that_runs_if_asked_for_refuses_only_who_asks() {
 }
 
 #[test]
-fn parts_that_are_reserved_for_priorities_are_classes_of_callers() {
+fn priority_reservations_become_classes() {
     let file = |settings: &str| format!("{}litellm_settings: {settings}\n", one("      rpm: 100\n"));
     let weights = |settings: &str| {
         let config = read(&file(settings)).unwrap();

@@ -1,9 +1,9 @@
-//! The terms of an entry, in `model_info.quotum`.
+//! Tests for an entry's `model_info.quotum` settings.
 
 use super::*;
 
 #[test]
-fn terms_are_those_of_the_callback() {
+fn settings_match_the_python_callback() {
     let terms = "kind: sliding, reserve: learned, mode: observe, wait: 0.5, default_max_tokens: 100, limit_id: shared";
     let config = read(&one(&format!("      tpm: 5000\n    model_info: {{ quotum: {{ {terms} }} }}\n"))).unwrap();
     let deployment = &config.deployments[0];
@@ -20,7 +20,7 @@ fn terms_are_those_of_the_callback() {
 }
 
 #[test]
-fn an_entry_counts_as_its_provider_does_if_it_says_so() {
+fn provider_setting_selects_the_counting_profile() {
     let entry = |terms: &str| {
         one(&format!("      tpm: 50000\n      api_key: k\n    model_info: {{ quotum: {{ {terms} }} }}\n"))
     };
@@ -41,12 +41,12 @@ fn an_entry_counts_as_its_provider_does_if_it_says_so() {
         let config = read(&entry(terms)).unwrap();
         profile::missing(config.deployments.iter().map(|deployment| &**deployment)).concat()
     };
-    assert!(told("").contains("`model_info: { quotum: { provider: openai } }` would count"), "{}", told(""));
+    assert!(told("").contains("set `model_info: { quotum: { provider: openai } }` on"), "{}", told(""));
     assert_eq!(told("provider: openai"), "");
 }
 
 #[test]
-fn no_term_is_ignored() {
+fn invalid_settings_are_errors() {
     for (terms, told) in [
         ("{ kinds: sliding }", "kinds: is no term"),
         ("{ mode: strict, beta: 0.1 }", "beta: belongs into its mode; write mode: { elastic: { beta: 0.05 } }"),
@@ -69,7 +69,7 @@ fn no_term_is_ignored() {
     for nothing in ["", "{}", "{ kind: null }"] {
         assert!(read(&one(&format!("    model_info: {{ quotum: {nothing} }}\n"))).is_ok(), "{nothing}");
     }
-    // Terms hold for every limit, wherever its amount stands.
+    // The settings apply to every limit, even one whose amount comes from a variable.
     let text = one(
         "      api_key: k\n      tpm: os.environ/TPM\n      rpm: 60\n    model_info: { quotum: { kind: sliding } }\n",
     );
@@ -81,7 +81,7 @@ fn no_term_is_ignored() {
 }
 
 #[test]
-fn a_term_in_an_unset_variable_has_its_default_and_is_reported() {
+fn unset_variable_uses_the_default_and_is_reported() {
     let config = read(&one("      tpm: 5000\n    model_info: { quotum: { limit_id: os.environ/UNSET } }\n")).unwrap();
     assert_eq!(config.deployments[0].limit_id, None);
     let remarks = config.remarks.concat();
