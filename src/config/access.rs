@@ -75,7 +75,7 @@ pub struct Access {
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The base URL for `/responses`, if it differs from the deployment's.
     pub responses: Option<Uri>,
-    /// The Azure deployment name from the upstream URL. Requests to the `responses` URL send it as the model.
+    /// The Azure deployment name from the upstream URL. It is sent as `model` to endpoints whose URL lacks it.
     pub deployment: Option<String>,
     /// Default values for parameters that a request does not set, as name and JSON text.
     pub parameters: Vec<(String, String)>,

@@ -56,8 +56,8 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         }
     }
     let Checked { deployments, understood, remarks } = checked(config);
-    let by = if offline { " (checked offline)" } else { "" };
-    Ok([understood, remarks, named, vec![format!("{name}: fine{by}, {}", count(deployments, "deployment"))]].concat())
+    let note = if offline { " (checked offline)" } else { "" };
+    Ok([understood, remarks, named, vec![format!("{name}: fine{note}, {}", count(deployments, "deployment"))]].concat())
 }
 
 /// Returns the top-level field names. For invalid YAML, returns what precedes the colon in each unindented line.

@@ -190,7 +190,9 @@ fn key_of(check: &mut Check<'_>, written: WrittenKey, at: Location, field: &str)
     for (label, header) in written.gateway {
         match header.value.parse() {
             Ok(name) => drop(headers.insert(label, name)),
-            Err(_) => check.problem(header.referenced, format!("is not a valid header name"), "is no name of a header"),
+            Err(_) => {
+                check.problem(header.referenced, format!("{field}.gateway.{label}"), "is not a valid header name")
+            }
         }
     }
     for reserved in [KEY, MODEL] {
