@@ -1,7 +1,6 @@
-//! What the pod tells its operator: the names of all metrics, and its status.
+//! A pod's Prometheus metrics and status.
 //!
-//! Knows every metric's name, unit and labels. Must not know who reads them. The invariant it keeps: labels are ids,
-//! addresses and reasons, and no credential or prompt text ever gets here.
+//! Invariant: labels contain only ids, addresses and reasons, never credentials or prompt text.
 
 mod callers;
 mod classes;
@@ -35,18 +34,18 @@ use crate::layer::Observer;
 use crate::layer::parts::is_paired_bucket;
 use crate::{Claim, Status, Unit};
 
-/// One in four decisions is timed.
+/// The latency of one in this many decisions is recorded.
 const DECISION_SAMPLE: u64 = 4;
 
-/// How many timed decisions are remembered.
+/// Number of latency samples retained.
 const DECISIONS: usize = 4_096;
 
-/// What a pod measures itself. The other metrics are read from the limiter when they are asked for.
+/// The metrics that a pod records itself. The others are read from the limiter at scrape time.
 #[derive(Debug)]
 pub struct Telemetry {
     waits: Histogram,
     estimate_errors: Family<Labels, Histogram, fn() -> Histogram>,
-    /// Two of `estimate_errors`: for reservations that were larger than the usage, and for smaller ones.
+    /// The two series of `estimate_errors`, cached: reservations larger than the actual usage, and smaller.
     over: Histogram,
     under: Histogram,
     unreported: Family<Labels, Counter>,
@@ -57,7 +56,7 @@ pub struct Telemetry {
     ignored_names: Counter,
     late: Counter,
     answered: Family<Answered, Counter>,
-    /// Requests that were not sent because the upstream wants none or cannot be reached, by deployment and reason.
+    /// Requests rejected because the upstream is paused or unreachable, by deployment and reason.
     refused: Mutex<BTreeMap<(String, &'static str), u64>>,
     decisions: AtomicU64,
     decision_ns: Mutex<Vec<u64>>,
@@ -71,18 +70,18 @@ pub struct Telemetry {
     history: History,
 }
 
-/// What gossip has carried since the start in one of its two ways.
+/// Gossip traffic since startup on one channel: direct messages or chitchat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// The label: `"direct"` or `"chitchat"`.
     pub way: &'static str,
     /// Datagrams sent.
     pub sent: u64,
-    /// Their bytes, without IP and UDP headers.
+    /// Bytes sent, without IP and UDP headers.
     pub sent_bytes: u64,
-    /// Datagrams received whose seal was good.
+    /// Datagrams received that passed authentication.
     pub received: u64,
-    /// Their bytes, without IP and UDP headers.
+    /// Bytes of those datagrams, without IP and UDP headers.
     pub received_bytes: u64,
 }
 
@@ -91,7 +90,7 @@ impl Default for Telemetry {
         let reloads = Family::<Labels, Counter>::default();
         let estimate_errors: Family<_, _, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new([0.0, 0.1, 0.25, 0.5, 0.75, 0.9, 1.0, 2.0, 10.0]));
-        // These series exist from the start, because Prometheus sees no increase if a series begins with 1.
+        // Create these series at 0, because Prometheus detects no increase in a series that first appears with 1.
         for result in ["changed", "refused"] {
             drop(reloads.get_or_create(&labels(&[("result", result)])));
         }
@@ -128,23 +127,23 @@ impl Default for Telemetry {
 }
 
 impl Telemetry {
-    /// Returns telemetry without measurements.
+    /// Creates telemetry with all counters at zero.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Notes how long an admitted or refused request was parked.
+    /// Records how long a request was queued before it was admitted or rejected.
     pub fn waited(&self, wait: Duration) {
         self.waits.observe(wait.as_secs_f64());
     }
 
-    /// Notes a request that was not sent although no limit refused it.
+    /// Counts a request that was rejected for a reason other than a limit, such as a paused upstream.
     pub fn refused(&self, deployment: &str, why: &'static str) {
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         *refused.entry((deployment.to_owned(), why)).or_default() += 1;
     }
 
-    /// Notes that the configuration was read again, and what came of it: `changed`, or `refused`.
+    /// Counts a configuration reload. `result` is `changed` or `refused`.
     pub fn reloaded(&self, result: &'static str) {
         self.reloads.get_or_create(&labels(&[("result", result)])).inc();
     }
@@ -159,29 +158,29 @@ impl Telemetry {
         &self.credential_states
     }
 
-    /// Notes what gossip has carried since the start. If this is never called, these metrics are missing.
+    /// Sets the gossip traffic totals. These metrics have no series until this is called.
     pub fn carried(&self, traffic: Vec<Traffic>) {
         *self.traffic.lock().unwrap_or_else(PoisonError::into_inner) = traffic;
     }
 
-    /// Notes how many hits were to be given back since the start, and were charged to nobody.
+    /// Sets the total number of hits that Envoy refunded but that matched no charge on any pod.
     pub fn unplaced(&self, hits: u64) {
         self.unplaced.store(hits, Ordering::Relaxed);
     }
 
-    /// Notes whether pods are found in a less reliable way than configured. If this is never called, as in a pod that
-    /// is alone, the metric is missing.
+    /// Sets whether peer discovery is using its fallback. The metric is absent until this is called, as in a pod
+    /// without peers.
     pub fn fell_back(&self, fallback: bool) {
         *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) = Some(fallback);
     }
 
-    /// Notes a request that was refused before any limit was asked: `connections` if there were too many connections,
-    /// `headers` if its head was too large.
+    /// Counts a request rejected before any limit was checked. `why` is `connections` (too many connections) or
+    /// `headers` (headers too large).
     pub fn turned_away(&self, why: &'static str) {
         self.turned_away.get_or_create(&labels(&[("reason", why)])).inc();
     }
 
-    /// Notes a request that names its caller in a header, which only a gateway may do.
+    /// Counts a request whose caller identity header was ignored, because only a gateway may set it.
     pub fn ignored_name(&self) {
         self.ignored_names.inc();
     }
@@ -191,32 +190,32 @@ impl Telemetry {
         self.late.inc();
     }
 
-    /// Notes what became of a request that an upstream got: a word from the table in docs/operating.md.
+    /// Counts a request sent to an upstream. docs/metrics.md lists the values of `outcome`.
     pub fn answered(&self, deployment: &str, outcome: &'static str) {
         self.answers(deployment, outcome).inc();
     }
 
-    /// Returns the counter of these, to be kept where they are many.
+    /// Returns the counter that [`Telemetry::answered`] increments, so that hot paths can cache it.
     pub(crate) fn answers(&self, deployment: &str, outcome: &'static str) -> Counter {
         self.answered.get_or_create(&Answered { deployment: deployment.to_owned(), outcome }).clone()
     }
 
-    /// Returns the upstreams that fail now.
+    /// Returns the upstreams that are currently failing.
     pub fn failing(&self) -> &FailingUpstreams {
         &self.failing
     }
 
-    /// Takes what the classes of callers have that share a limit, by its name.
+    /// Sets the state of each limit's caller classes, by limit id.
     pub fn shared(&self, classes: Vec<(String, Vec<Class>)>) {
         *self.classes.lock().unwrap_or_else(PoisonError::into_inner) = classes;
     }
 
-    /// Takes what is known of the limits of upstreams, by the name of the limit here.
+    /// Sets the learned upstream limits, by limit id.
     pub fn learned(&self, learned: BTreeMap<String, Vec<LearnedLimit>>) {
         *self.learned.lock().unwrap_or_else(PoisonError::into_inner) = learned;
     }
 
-    /// Returns callers with limits of their own, and what they did.
+    /// Returns the usage statistics for per-caller limits.
     pub fn callers(&self) -> &BusyCallers {
         &self.callers
     }
@@ -226,7 +225,7 @@ impl Telemetry {
         &self.history
     }
 
-    /// Notes how long a decision took that needed no wait.
+    /// Records the latency of an admission decision that did not have to wait.
     pub fn decided(&self, took: Duration) {
         let number = self.decisions.fetch_add(1, Ordering::Relaxed);
         if !number.is_multiple_of(DECISION_SAMPLE) {
@@ -241,7 +240,7 @@ impl Telemetry {
         }
     }
 
-    /// Returns p50, p99 and number of the timed decisions, in nanoseconds.
+    /// Returns the p50 and p99 of decision latency in nanoseconds, and the number of samples.
     pub fn decisions(&self) -> Decisions {
         let mut ns = self.decision_ns.lock().unwrap_or_else(PoisonError::into_inner).clone();
         ns.sort_unstable();
@@ -249,8 +248,8 @@ impl Telemetry {
         Decisions { p50, p99, samples: ns.len() }
     }
 
-    /// Returns every metric as OpenMetrics text, which every Prometheus since 2.5 asks for. [`classic`] turns it into
-    /// the older format.
+    /// Renders all metrics as OpenMetrics text, which Prometheus has accepted since 2.5. [`classic`] converts it to the
+    /// older format.
     pub fn render(
         &self,
         status: &Status,
@@ -258,31 +257,41 @@ impl Telemetry {
         rejected: &BTreeMap<&'static str, u64>,
     ) -> String {
         let mut registry = Registry::with_prefix("quotum");
-        registry.register("wait_seconds", "Time requests were parked before they were decided", self.waits.clone());
-        let help = "|reserved - used| / reserved of settled requests: over, or under what they used";
+        registry.register(
+            "wait_seconds",
+            "Time that requests were queued for quota before being admitted or rejected",
+            self.waits.clone(),
+        );
+        let help = "Relative error of token estimates, |reserved - used| / reserved, by whether the estimate was over \
+             or under";
         registry.register("estimate_error", help, self.estimate_errors.clone());
         registry.register(
             "unreported",
-            "Answers without usage that can be believed: none given, a lie, or unreadable",
+            "Responses whose token usage was missing, implausible or unreadable",
             self.unreported.clone(),
         );
-        registry.register("config_reloads", "Times the configuration was read again", self.reloads.clone());
+        registry.register("config_reloads", "Configuration reloads, by result", self.reloads.clone());
         rejected_files(&mut registry, &self.reload_states);
         failing_credentials(&mut registry, &self.credential_states);
-        let help = "Connections over max_connections and requests with too large a head, refused before any limit";
+        let help = "Connections over max_connections and requests with oversized headers, rejected before any limit was \
+             checked";
         registry.register("callers_turned_away", help, self.turned_away.clone());
-        let help = "Requests that name their caller in a header, without the credential of a gateway that may do so";
+        let help = "Requests whose caller identity header was ignored because they lacked a gateway credential";
         registry.register("caller_names_ignored", help, self.ignored_names.clone());
         let help = "Times a request reserved again because its window ended before it could be sent";
         registry.register("late_requests", help, self.late.clone());
-        let help = "Requests that an upstream got, by what became of them";
+        let help = "Requests sent to an upstream, by outcome";
         registry.register("upstream_responses", help, self.answered.clone());
         let refused = limits(&mut registry, status);
         for ((deployment, reason), count) in self.refused.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             refused.get_or_create(&labels(&[("deployment", deployment), ("reason", reason)])).inc_by(*count);
         }
         let paused = Seconds::default();
-        registry.register("upstream_paused_seconds", "How long the upstream still wants no requests", paused.clone());
+        registry.register(
+            "upstream_paused_seconds",
+            "Time left in a pause that the upstream requested",
+            paused.clone(),
+        );
         for (limit, left) in pauses {
             paused.get_or_create(&labels(&[("deployment", limit)])).set(left.as_secs_f64());
         }
@@ -291,15 +300,20 @@ impl Telemetry {
         classes(&mut registry, &self.classes.lock().unwrap_or_else(PoisonError::into_inner));
         let unplaced: Counter = Counter::default();
         unplaced.inc_by(self.unplaced.load(Ordering::Relaxed));
-        registry.register("refunds_unplaced", "Hits that Envoy gave back and that no pod was charged", unplaced);
+        registry.register(
+            "refunds_unplaced",
+            "Hits that Envoy refunded but that matched no charge on any pod",
+            unplaced,
+        );
         peers(&mut registry, status);
         if let Some(fallback) = *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) {
-            let help = "1 while the pods are looked for in a lesser way than configured: no API server, only the name";
+            let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";
             let gauge: Gauge = Gauge::default();
             gauge.set(i64::from(fallback));
             registry.register("discovery_fallback", help, gauge);
         }
-        let frames = counters(&mut registry, "frames_rejected", "Datagrams that were dropped unread");
+        let frames =
+            counters(&mut registry, "frames_rejected", "Gossip datagrams dropped without being processed, by reason");
         for (reason, count) in rejected {
             frames.get_or_create(&labels(&[("reason", reason)])).inc_by(*count);
         }
@@ -311,14 +325,14 @@ impl Telemetry {
     }
 }
 
-/// Turns OpenMetrics text into Prometheus' older format, in which a counter is declared with `_total` in its name, and
-/// no line marks the end.
+/// Converts OpenMetrics text to Prometheus' classic format, which declares counters with their `_total` suffix and has
+/// no `# EOF` line.
 pub fn classic(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
     for line in openmetrics.lines().filter(|line| *line != "# EOF") {
         if let Some(of) = line.strip_prefix("# HELP ") {
-            // The next line says whether this metric is a counter.
+            // Hold the line back until the `# TYPE` line shows whether the name needs `_total`.
             help = Some(of);
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|of| of.split_once(' ')) {
             let total = if kind == "counter" { "_total" } else { "" };
@@ -337,7 +351,7 @@ pub fn classic(openmetrics: &str) -> String {
 impl Observer for Telemetry {
     fn estimated(&self, reserved: u64, used: u64) {
         if reserved > 0 {
-            // Two histograms, because OpenMetrics allows no negative values in a sum.
+            // Use one histogram per direction, because OpenMetrics does not allow negative observations in a sum.
             let way = if reserved < used { &self.under } else { &self.over };
             way.observe(reserved.abs_diff(used) as f64 / reserved as f64);
         }
@@ -358,7 +372,7 @@ impl Observer for Telemetry {
     }
 }
 
-/// The labels of `upstream_responses`. Every answer needs them, so making them is cheap.
+/// The labels of `upstream_responses`. A struct is cheaper to build than `Labels`, and every response needs one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Answered {
     deployment: String,
@@ -372,11 +386,11 @@ fn rejected_files(registry: &mut Registry, states: &ReloadStates) {
     let rejections = states.rejections();
     let any: Gauge = Gauge::default();
     any.set(i64::from(!rejections.is_empty()));
-    registry.register("config_refused", "1 while a configuration file is not in force because it cannot be used", any);
+    registry.register("config_refused", "1 while a configuration file is rejected as invalid or unreadable", any);
     let rules: Gauge = Gauge::default();
     rules.set(rejections.iter().map(|rejection| rejection.rules as i64).sum());
-    registry.register("rules_skipped", "Rate limit rules that are invalid and not in force as written", rules);
-    let files = gauges(registry, "file_refused", "1 for each file that is not in force because it cannot be used");
+    registry.register("rules_skipped", "Rate limit rules that were not applied because they are invalid", rules);
+    let files = gauges(registry, "file_refused", "1 for each file that is rejected as invalid or unreadable");
     for rejection in &rejections {
         files.get_or_create(&labels(&[("file", &rejection.file)])).set(1);
     }
@@ -412,27 +426,41 @@ fn limits(registry: &mut Registry, status: &Status) -> Family<Labels, Counter> {
     let limit = gauges(
         registry,
         "limit",
-        "Units of a window; of a slice where it is sliding, and in a bucket what can be full at once",
+        "Units (tokens or requests) allowed per window for all pods. For a sliding window, per slice. For a \
+         bucket, the most available at once",
     );
-    let used = gauges(registry, "used", "Units reserved and not refunded in the window, all replicas, as known here");
-    let margin = gauges(registry, "margin", "Units of the window that cannot be spent here now");
-    let spendable = gauges(registry, "spendable", "Units this replica may spend without asking anybody");
-    let unreachable = gauges(registry, "rights_unreachable", "Units held where nobody answers");
-    let bound = gauges(registry, "overshoot_bound", "Units a window can be reserved over its limit, at most");
-    let help = "Units a window is expected to be reserved over its limit, by what is known here; no promise";
+    let used = gauges(
+        registry,
+        "used",
+        "Units reserved and not refunded in the current window by all pods, as far as this pod knows",
+    );
+    let margin = gauges(
+        registry,
+        "margin",
+        "Units of the current window that this pod cannot spend right now, mostly because peers hold them",
+    );
+    let spendable = gauges(registry, "spendable", "Units that this pod can spend without requesting quota from a peer");
+    let unreachable = gauges(registry, "rights_unreachable", "Units of the current window held by unreachable pods");
+    let bound = gauges(
+        registry,
+        "overshoot_bound",
+        "Maximum number of units by which reservations can exceed the limit in the current window",
+    );
+    let help = "Estimated number of units by which reservations exceed the limit in the current window (not a bound)";
     let expected = gauges(registry, "overshoot_expected", help);
-    let admitted = counters(registry, "admitted", "Units reserved here");
-    let refunded = counters(registry, "refunded", "Units given back here");
-    let help = "Units spent here beyond the rights of their window, as far as the mode allows it";
+    let admitted = counters(registry, "admitted", "Units reserved by this pod");
+    let refunded = counters(registry, "refunded", "Units reserved and later refunded by this pod");
+    let help = "Units that this pod spent over the limit, within what the mode allows";
     let overshoot = counters(registry, "overshoot", help);
-    let help = "Units used beyond all rights left in their window, and beyond what the mode allows";
+    let help = "Units used that no pod had quota left to cover, beyond what the mode allows";
     let uncovered = counters(registry, "uncovered", help);
-    let refused = counters(registry, "refused", "Requests refused here");
-    let mismatch = gauges(registry, "config_mismatch", "1 for a peer that has another limit for the deployment");
+    let refused = counters(registry, "refused", "Requests rejected by this pod, by reason");
+    let mismatch =
+        gauges(registry, "config_mismatch", "1 for each peer that has a different limit configured for the deployment");
     for status in &status.limits {
         let name = status.name.as_str();
         for (standing, counts, over) in &status.quotas {
-            // It has the labels of its fixed limit, and would double the counters.
+            // Skip a bucket that is paired with a fixed window. It has the same labels and would double the counters.
             if is_paired_bucket(standing.quota, status.quotas.iter().map(|(other, ..)| other.quota)) {
                 continue;
             }
@@ -447,7 +475,7 @@ fn limits(registry: &mut Registry, status: &Status) -> Family<Labels, Counter> {
             refunded.get_or_create(&set).inc_by(counts.refunded);
             overshoot.get_or_create(&set).inc_by(counts.overshoot);
             uncovered.get_or_create(&set).inc_by(counts.uncovered);
-            // `observe` promises nothing, so it has no bound.
+            // `observe` mode has no overshoot bound.
             if let Some(over) = over {
                 bound.get_or_create(&set).set(gauge_value(over.bound));
                 expected.get_or_create(&set).set(gauge_value(over.expected));
@@ -469,10 +497,14 @@ fn limits(registry: &mut Registry, status: &Status) -> Family<Labels, Counter> {
 }
 
 fn traffic(registry: &mut Registry, traffic: &[Traffic]) {
-    let sent = counters(registry, "gossip_sent", "Datagrams of gossip sent");
-    let sent_bytes = counters(registry, "gossip_sent_bytes", "Their bytes, without IP and UDP headers");
-    let received = counters(registry, "gossip_received", "Datagrams of gossip received whose seal was good");
-    let received_bytes = counters(registry, "gossip_received_bytes", "Their bytes, without IP and UDP headers");
+    let sent = counters(registry, "gossip_sent", "Gossip datagrams sent");
+    let sent_bytes = counters(registry, "gossip_sent_bytes", "Bytes of gossip sent, without IP and UDP headers");
+    let received = counters(registry, "gossip_received", "Gossip datagrams received that passed authentication");
+    let received_bytes = counters(
+        registry,
+        "gossip_received_bytes",
+        "Bytes of authenticated gossip received, without IP and UDP headers",
+    );
     for way in traffic {
         let set = labels(&[("way", way.way)]);
         sent.get_or_create(&set).inc_by(way.sent);
@@ -482,10 +514,11 @@ fn traffic(registry: &mut Registry, traffic: &[Traffic]) {
     }
 }
 
-/// Of single callers there is no metric: there may be a million.
+/// Registers totals for each kind of caller. Individual callers get no series, because there may be a million.
 fn callers(registry: &mut Registry, callers: &[CallersStatus]) {
-    let requests = counters(registry, "caller_requests", "Requests of callers with limits of their own, by outcome");
-    let tokens = counters(registry, "caller_tokens", "Tokens that callers with limits of their own were charged");
+    let requests =
+        counters(registry, "caller_requests", "Requests subject to per-caller limits, by kind of caller and outcome");
+    let tokens = counters(registry, "caller_tokens", "Tokens charged to per-caller limits, by kind of caller");
     for kind in callers {
         for (outcome, count) in [("admitted", kind.total.requests), ("refused", kind.total.refused)] {
             requests.get_or_create(&labels(&[("each", &kind.each), ("outcome", outcome)])).inc_by(count);
@@ -494,12 +527,15 @@ fn callers(registry: &mut Registry, callers: &[CallersStatus]) {
     }
 }
 
-/// `limits`: the name of each limit, and its classes, which are few.
+/// Registers the limits learned from upstream responses. `learned` is keyed by limit id.
 fn upstream_limits(registry: &mut Registry, learned: &BTreeMap<String, Vec<LearnedLimit>>) {
     let limit =
-        gauges(registry, "upstream_limit", "Units that the upstream lets through in a minute, as its answers say");
-    let others =
-        gauges(registry, "upstream_used_by_others", "Units of these that others use, who are not of this fleet");
+        gauges(registry, "upstream_limit", "Units per minute that the upstream allows, as reported in its responses");
+    let others = gauges(
+        registry,
+        "upstream_used_by_others",
+        "Units per minute of the upstream's limit used by clients outside this fleet",
+    );
     for (name, learned) in learned.iter().flat_map(|(name, all)| all.iter().map(move |learned| (name, learned))) {
         let set = labels(&[("deployment", name), ("unit", &learned.unit)]);
         limit.get_or_create(&set).set(gauge_value(learned.limit));
@@ -511,13 +547,20 @@ fn classes(registry: &mut Registry, limits: &[(String, Vec<Class>)]) {
     if limits.is_empty() {
         return;
     }
-    let used =
-        gauges(registry, "class_used", "Units a class of callers has used in the window, all replicas, as known here");
-    let help = "Units of the window that a class of callers finds if it comes at the start";
+    let used = gauges(
+        registry,
+        "class_used",
+        "Units used by a caller class in the current window on all pods, as far as this pod knows",
+    );
+    let help = "Units held for a caller class at the start of the window (its class share)";
     let stake = gauges(registry, "class_stake", help);
-    let lent = gauges(registry, "class_lent_percent", "The part of that which others may use by now");
-    let waiting = gauges(registry, "class_waiting", "Requests of a class of callers that wait here");
-    let refused = counters(registry, "class_refused", "Requests of a class of callers that were refused here");
+    let lent = gauges(
+        registry,
+        "class_lent_percent",
+        "Percentage of a class's share that went unused and is lent to other classes",
+    );
+    let waiting = gauges(registry, "class_waiting", "Requests of a caller class currently queued on this pod");
+    let refused = counters(registry, "class_refused", "Requests of a caller class rejected by this pod");
     for (limit, class) in limits.iter().flat_map(|(limit, classes)| classes.iter().map(move |class| (limit, class))) {
         let set = labels(&[("deployment", limit), ("class", &class.name)]);
         waiting.get_or_create(&set).set(gauge_value(class.waiting as u64));
@@ -532,12 +575,16 @@ fn classes(registry: &mut Registry, limits: &[(String, Vec<Class>)]) {
 }
 
 fn peers(registry: &mut Registry, status: &Status) {
-    let count = gauges(registry, "peers", "Peers by whether they answer");
+    let count = gauges(registry, "peers", "Number of peers, by whether they are reachable");
     let staleness = Seconds::default();
-    registry.register("staleness_seconds", "Age of the latest news of a peer", staleness.clone());
+    registry.register("staleness_seconds", "Time since the last update from a peer", staleness.clone());
     let skew = Seconds::default();
-    registry.register("clock_skew_seconds", "A peer's clock minus ours", skew.clone());
-    let blocked = gauges(registry, "roster_blocked", "1 for a replica whose silence holds something up");
+    registry.register("clock_skew_seconds", "A peer's clock minus this pod's clock", skew.clone());
+    let blocked = gauges(
+        registry,
+        "roster_blocked",
+        "1 for each replica that keeps this pod from getting all or part of its share of the limits",
+    );
     for reachable in [true, false] {
         let among = status.peers.iter().filter(|peer| peer.reachable == reachable && peer.gone.is_none()).count();
         count
@@ -563,7 +610,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_estimates_are_counted_by_their_direction_and_never_negative() {
+    fn estimate_errors_are_split_by_direction() {
         let telemetry = Telemetry::new();
         telemetry.estimated(100, 75);
         telemetry.estimated(100, 100);

@@ -1,7 +1,6 @@
-//! Other processes of this program, which the commands `demo` and `dev` start.
+//! Child processes (pods and stub upstreams) for the `demo` and `dev` commands.
 //!
-//! Knows how to start them, where they listen and how to end them. Must not know what is asked of them. The invariant
-//! it keeps: a child ends when the value that stands for it is dropped, or when this process ends in any way.
+//! Invariant: a child exits when its [`Process`] is dropped or when this process exits, even by SIGKILL.
 
 use std::ffi::OsString;
 use std::fs;
@@ -15,38 +14,38 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
-/// How long a process may take until it says where it listens.
+/// Timeout for a child to print its listen addresses.
 const STARTS_WITHIN: Duration = Duration::from_secs(20);
 
-/// How often pods are started again because another process took one of their ports first.
+/// Number of attempts to start the pods, since another process can take a chosen port first.
 pub(crate) const TRIES: u32 = 5;
 
 /// The exit code of `serve` if a port is in use.
 const PORT_IN_USE: i32 = 69;
 
-/// Returns UDP ports that are free now. They are bound at the same time, so that they differ, and then closed.
+/// Returns UDP ports that are currently free. All are bound before any is closed, so that they are distinct.
 pub(crate) fn free_ports(count: u32) -> Result<Vec<u16>> {
     let sockets = (0..count).map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
     sockets.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
 }
 
 pub(crate) fn url(address: &Value) -> Result<String> {
-    Ok(format!("http://{}", address.as_str().context("a process did not say where it listens")?))
+    Ok(format!("http://{}", address.as_str().context("a child process did not print its listen address")?))
 }
 
-/// A process and where it listens.
+/// A running child process.
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) child: Child,
-    /// The line that it printed when it started.
+    /// The JSON line that it printed at startup, with its listen addresses.
     pub(crate) line: Value,
-    /// The child ends when this is closed. It is kept here because waiting for a child would close it.
+    /// The child exits when this pipe closes. It is stored separately because `Child::wait` would close it.
     _input: Option<ChildStdin>,
 }
 
 impl Process {
-    /// Starts this program with other arguments and variables, and waits for the line that it prints; `None` if a port
-    /// it needs is in use. Its log is a file in the folder, or without a folder goes where this process writes its own.
+    /// Runs this executable with the given arguments and environment, and waits for its startup line. Returns `None` if
+    /// a port that it needs is in use. The child logs to a file in `folder`, or to our stderr if there is no folder.
     pub(crate) async fn start(
         folder: Option<&Folder>,
         name: &str,
@@ -57,7 +56,7 @@ impl Process {
         let errors = log.as_ref().map_or(Ok(Stdio::inherit()), |log| fs::File::create(log).map(Stdio::from))?;
         let mut child = Command::new(std::env::current_exe()?)
             .args(arguments)
-            // Its standard input closes when this process ends in any way, also by SIGKILL.
+            // The child's stdin closes whenever this process exits, even by SIGKILL.
             .arg("--end-with-stdin")
             .env_clear()
             .envs(variables)
@@ -66,14 +65,15 @@ impl Process {
             .stderr(errors)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("{name} does not start"))?;
+            .with_context(|| format!("cannot start {name}"))?;
         let out = child.stdout.take().context("no standard output")?;
         let mut out = BufReader::new(out);
         let mut line = String::new();
         let read = tokio::time::timeout(STARTS_WITHIN, out.read_line(&mut line)).await;
         match read {
             Ok(Ok(length)) if length > 0 => {
-                let line = serde_json::from_str(&line).with_context(|| format!("{name} says where it listens"))?;
+                let line = serde_json::from_str(&line)
+                    .with_context(|| format!("the startup line of {name} is not valid JSON"))?;
                 Ok(Some(Self { _input: child.stdin.take(), child, line }))
             }
             Ok(_) => {
@@ -88,7 +88,7 @@ impl Process {
     }
 }
 
-/// Returns the last lines of a log, after a colon.
+/// Returns the last five lines of a log, prefixed with `: ` for appending to an error message.
 fn tail(log: Option<&Path>) -> String {
     let Some(log) = log else { return String::new() };
     let text = fs::read_to_string(log).unwrap_or_default();
@@ -104,16 +104,16 @@ pub(crate) struct Folder {
 
 impl Folder {
     pub(crate) fn new() -> Result<Self> {
-        let random = getrandom::u64().context("no randomness for a folder's name")?;
+        let random = getrandom::u64().context("cannot generate a random name for the temporary directory")?;
         let path = std::env::temp_dir().join(format!("quotum-{}-{random:016x}", std::process::id()));
-        fs::create_dir(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         Ok(Self { path })
     }
 }
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // An error is ignored: a folder that stays behind does no harm.
+        // Errors are ignored, because a leftover temporary directory is harmless.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

@@ -1,7 +1,4 @@
-//! A small HTTP client for this program's own commands: `status`, `forget`, `demo`.
-//!
-//! Knows plain HTTP on a trusted network. Must not know what is asked. The invariant it
-//! keeps: an answer is read whole and up to a bound.
+//! A minimal plain-HTTP client for the `status`, `forget`, `dev` and `demo` commands, for use on a trusted network.
 
 use std::time::Duration;
 
@@ -15,7 +12,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use serde::de::DeserializeOwned;
 
-/// The longest answer.
+/// Maximum size of a response body, in bytes.
 const MAX_ANSWER: usize = 256 << 20;
 
 /// The client; cheap to clone.
@@ -36,7 +33,7 @@ impl Client {
         Self(HyperClient::builder(TokioExecutor::new()).build(connector))
     }
 
-    /// Sends a request and returns the head of the answer.
+    /// Sends a request and returns as soon as the response headers arrive.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -49,28 +46,27 @@ impl Client {
         *request.uri_mut() = url.parse().with_context(|| format!("{url} is not a URL"))?;
         *request.headers_mut() = headers;
         request.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));
-        self.0.request(request).await.with_context(|| format!("{url} does not answer"))
+        self.0.request(request).await.with_context(|| format!("the request to {url} failed"))
     }
 
-    /// Sends a request and returns the whole answer.
+    /// Sends a request and reads the complete response body.
     pub(crate) async fn ask(&self, method: Method, url: &str, body: Bytes) -> Result<(StatusCode, Bytes)> {
         let response = self.send(method, url, HeaderMap::new(), body).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-        let body = body.map_err(|error| anyhow::anyhow!("{url} broke off its answer: {error}"))?;
+        let body = body.map_err(|error| anyhow::anyhow!("cannot read the response from {url}: {error}"))?;
         Ok((status, body.to_bytes()))
     }
 
-    /// Returns the body of a successful answer.
+    /// Sends a GET request and returns the body. A status other than 2xx is an error.
     pub(crate) async fn get(&self, url: &str) -> Result<Bytes> {
         let (status, body) = self.ask(Method::GET, url, Bytes::new()).await?;
-        anyhow::ensure!(status.is_success(), "{url} answers {status}");
+        anyhow::ensure!(status.is_success(), "{url} returned {status}");
         Ok(body)
     }
 
-    /// Returns what the JSON at a URL holds.
+    /// Sends a GET request and parses the body as JSON.
     pub(crate) async fn json<T: DeserializeOwned>(&self, url: &str) -> Result<T> {
-        serde_json::from_slice(&self.get(url).await?)
-            .with_context(|| format!("{url} does not answer with the JSON that is expected"))
+        serde_json::from_slice(&self.get(url).await?).with_context(|| format!("{url} did not return the expected JSON"))
     }
 }

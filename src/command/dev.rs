@@ -1,7 +1,6 @@
-//! Several pods on one machine, with one address before them: `quotum dev`.
+//! `quotum dev`: several pods on one machine behind a round-robin TCP load balancer.
 //!
-//! Knows how pods on this machine find one another, and which of them gets a connection. Must not know what callers
-//! ask. The invariant it keeps: a connection is refused only if no pod accepts it.
+//! Invariant: a connection fails only if no pod accepts it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -21,22 +20,22 @@ use crate::children::{Folder, Process, TRIES, free_ports, url};
 use crate::client::Client;
 use crate::{NO_PORT, complain, demo, print};
 
-/// How long pods may take until each has its share. That needs a few gossip rounds, which is far less.
+/// Timeout for every pod to get its share of the limits. That normally takes only a few gossip rounds.
 const SHARES_WITHIN: Duration = Duration::from_secs(15);
 
-/// Where `quotum status` looks without a flag.
+/// The default admin address of `quotum status`.
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
 
-/// What to run.
+/// Options of `quotum dev`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// How many pods.
+    /// Number of pods to start.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=32))]
     pods: u32,
-    /// The config file: quotum's own, or LiteLLM's.
-    #[arg(long, help = "The config file [default: the built-in stub upstream]")]
+    /// The config file, in quotum's or LiteLLM's format.
+    #[arg(long, help = "Config file, in quotum's or LiteLLM's format [default: use the built-in stub upstream]")]
     config: Option<PathBuf>,
-    /// The address before the pods: each connection goes to the next one.
+    /// Address of the load balancer, which distributes connections over the pods in round-robin order.
     #[arg(long, default_value = "127.0.0.1:4000")]
     listen: SocketAddr,
     /// Print the addresses as one JSON object.
@@ -52,16 +51,19 @@ struct Pod {
     process: Process,
 }
 
-/// Runs the pods until they are told to end.
+/// Runs the pods until SIGINT or SIGTERM.
 pub(crate) async fn run(options: Options) -> ExitCode {
     let listener = match bind_at(options.listen).await {
         Ok(listener) => listener,
         Err(error) => {
-            complain(format_args!("quotum: cannot listen at {}: {error}; give --listen another port", options.listen));
+            complain(format_args!(
+                "quotum: cannot listen on {}: {error}. Free the port, or give --listen another port.",
+                options.listen
+            ));
             return ExitCode::from(NO_PORT);
         }
     };
-    // Dropping the pods ends them.
+    // Dropping a pod kills its process.
     let mut living = JoinSet::new();
     let ended = tokio::select! {
         biased;
@@ -69,7 +71,7 @@ pub(crate) async fn run(options: Options) -> ExitCode {
         ended = serve(&options, listener, &mut living) => ended,
     };
     living.shutdown().await;
-    // Once all of them are gone, the next start finds the port where `quotum status` looks.
+    // Wait for all pods to exit, so that an immediate restart finds the default admin port free.
     while rustix::process::wait(WaitOptions::empty()).is_ok() {}
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -93,14 +95,14 @@ async fn serve(options: &Options, listener: TcpListener, living: &mut JoinSet<()
     balance(&listener, &proxies).await
 }
 
-/// Starts pods that know one another.
+/// Starts the pods as one cluster, retrying if a port was taken.
 async fn start(options: &Options, folder: &Folder) -> Result<Vec<Pod>> {
     for _ in 0..TRIES {
         if let Some(pods) = start_once(options, folder).await? {
             return Ok(pods);
         }
     }
-    bail!("{TRIES} times in a row somebody else took a port that had just been free");
+    bail!("other processes took the ports chosen for the pods {TRIES} times in a row. Try again.");
 }
 
 /// Starts the pods; `None` if a port was taken.
@@ -110,7 +112,7 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
     let mut pods = Vec::new();
     for (number, own) in gossip.iter().enumerate() {
         let name = format!("pod-{}", number + 1);
-        // The first pod gets the address where `quotum status` looks, unless another process has it.
+        // The first pod gets the default admin address of `quotum status`, unless it is in use.
         let admin =
             if number == 0 && TcpListener::bind(ADMIN).await.is_ok() { "127.0.0.1:9090" } else { "127.0.0.1:0" };
         let mut arguments =
@@ -119,8 +121,8 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
         if let Some(config) = &options.config {
             arguments.extend(["--config", config.to_str().context("the path of --config is not UTF-8")?]);
         }
-        // The pods need the keys of upstreams from the environment, but not the settings of a single pod. Each gets a
-        // folder of its own, because two pods cannot share their state.
+        // The pods inherit the environment for its upstream API keys, but not the `QUOTUM_*` variables, which configure
+        // a single pod. Each pod needs its own state directory.
         let mut variables: Vec<_> =
             std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"QUOTUM_")).collect();
         variables.push(("QUOTUM_STATE_DIR".into(), folder.path.join(&name).into()));
@@ -128,7 +130,7 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
             variables.push(("RUST_LOG".into(), "warn".into()));
         }
         let Some(process) = Process::start(None, &name, &arguments, variables).await? else { return Ok(None) };
-        let proxy = process.line["proxy"].as_str().context("it did not say where it listens")?.parse()?;
+        let proxy = process.line["proxy"].as_str().context("the pod did not print its proxy address")?.parse()?;
         let admin = url(&process.line["admin"])?;
         pods.push(Pod { name, proxy, admin, process });
     }
@@ -162,31 +164,31 @@ fn as_json(at: SocketAddr, pods: &[Pod]) -> String {
 
 fn as_text(at: SocketAddr, pods: &[Pod]) -> String {
     let count = pods.len();
-    let mut lines = vec![format!("{count} pods share the limits behind http://{at}/v1; Ctrl-C ends them")];
+    let mut lines = vec![format!("{count} pods share the limits behind http://{at}/v1. Press Ctrl-C to stop them.")];
     for pod in pods {
         let process = pod.process.child.id().unwrap_or_default();
-        lines.push(format!("  {}  http://{}/v1  process {process}  watch it at {}/", pod.name, pod.proxy, pod.admin));
+        lines.push(format!("  {}  http://{}/v1  pid {process}  admin page {}/", pod.name, pod.proxy, pod.admin));
     }
     lines.join("\n")
 }
 
-/// Reports when a pod has ended by itself or was killed. The others go on.
+/// Prints a message when a pod exits or is killed. The other pods keep running.
 async fn say_when_ended(mut pod: Pod) {
     if let Ok(status) = pod.process.child.wait().await {
-        complain(format_args!("{} has ended ({status}); the others go on", pod.name));
+        complain(format_args!("{} exited ({status}). The other pods keep running.", pod.name));
     }
 }
 
-/// Passes each connection to the next pod that accepts it.
+/// Forwards connections in round-robin order, skipping pods that do not accept them.
 async fn balance(listener: &TcpListener, proxies: &[SocketAddr]) -> Result<()> {
     for turn in 0.. {
-        let (mut caller, _) = listener.accept().await.context("no more connections can be taken")?;
+        let (mut caller, _) = listener.accept().await.context("cannot accept more connections")?;
         let order: Vec<SocketAddr> = (0..proxies.len()).map(|step| proxies[(turn + step) % proxies.len()]).collect();
         tokio::spawn(async move {
             for proxy in order {
                 if let Ok(mut pod) = TcpStream::connect(proxy).await {
                     let _ = (caller.set_nodelay(true), pod.set_nodelay(true));
-                    // An error is ignored, because connections end when either side closes them.
+                    // An error only means that one side closed the connection.
                     let _ = tokio::io::copy_bidirectional(&mut caller, &mut pod).await;
                     return;
                 }

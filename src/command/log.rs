@@ -1,7 +1,6 @@
-//! The log: lines for people on a terminal, else JSON.
+//! Logging setup: human-readable lines on a terminal, JSON otherwise.
 //!
-//! Knows where the log goes and how it is filtered. Must not know what is logged. The
-//! invariant it keeps: a log that cannot be written stops nothing.
+//! Invariant: a failure to write the log never stops the pod.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -11,10 +10,11 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::debug_fn;
 
-/// What is logged unless `RUST_LOG` says otherwise.
+/// The log filter used when `RUST_LOG` is not set.
 const USUAL: &str = "info,chitchat=warn";
 
-/// Standard error for JSON events, which `kubectl logs` shows on a terminal too. Each write is one whole event.
+/// Writes JSON events to stderr with control characters escaped, because `kubectl logs` prints them to a terminal. Each
+/// write is one complete event.
 struct JsonLog;
 
 impl Write for JsonLog {
@@ -28,24 +28,24 @@ impl Write for JsonLog {
     }
 }
 
-/// Starts logging to standard error: lines for people on a terminal, else JSON.
+/// Starts logging to stderr: human-readable lines on a terminal, JSON otherwise.
 ///
-/// With `is_ratelimit`, `LOG_LEVEL` and `LOG_FORMAT` replace the defaults. The configuration reports invalid values.
+/// If `is_ratelimit` is set, `LOG_LEVEL` and `LOG_FORMAT` override the defaults. Invalid values are ignored here and
+/// reported when the configuration is loaded.
 pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
     let variable = |name| environment(name).filter(|_| is_ratelimit);
     let usual = variable("LOG_LEVEL").and_then(|level| ratelimit::log_filter(&level)).unwrap_or(USUAL);
     let is_terminal = io::stderr().is_terminal();
     let is_json = variable("LOG_FORMAT").and_then(|format| ratelimit::is_json_log(&format)).unwrap_or(!is_terminal);
     let read = filter.map(EnvFilter::try_new).transpose();
-    // A filter that cannot be read must not keep the pod from starting.
+    // An invalid filter must not prevent the pod from starting.
     let (filter, unread) = match read {
         Ok(filter) => (filter, None),
         Err(error) => (None, Some(error)),
     };
     let filter = filter.unwrap_or_else(|| EnvFilter::new(usual));
     let logs = tracing_subscriber::fmt().with_env_filter(filter);
-    // Otherwise a log that cannot be written would be reported in the log, which panics. A full disk must not stop a
-    // pod.
+    // By default a failed log write is itself reported on stderr, which then panics. A full disk must not stop a pod.
     let logs = logs.log_internal_errors(false);
     let _ = if is_json {
         logs.json().flatten_event(true).with_writer(|| JsonLog).try_init()
@@ -55,6 +55,6 @@ pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
         logs.fmt_fields(fields.delimited(" ")).with_writer(io::stderr).try_init()
     };
     if let Some(error) = unread {
-        tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG cannot be read: this log is as without it, {usual}");
+        tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG is invalid; using the default filter {usual}");
     }
 }

@@ -1,7 +1,7 @@
-//! The `quotum` command.
+//! The `quotum` command: subcommands, flags and exit codes.
 //!
-//! Knows the commands, their flags and their exit codes. Must not know how any of them works. The invariant it keeps:
-//! standard output is for scripts, standard error is for people, and the exit code tells whose mistake it was.
+//! Invariant: results go to stdout and diagnostics to stderr, and the exit code distinguishes usage errors from
+//! failures of the environment.
 
 mod ask;
 mod children;
@@ -28,16 +28,16 @@ use quotum::config::Flags;
 use quotum::pod::terminal;
 use quotum::{config, server, stub};
 
-/// Bad usage or configuration.
+/// Exit code for invalid flags or configuration.
 const BAD_CONFIG: u8 = 64;
 
-/// A port is in use, or the address is not this machine's.
+/// Exit code for a port that is in use, or an address that does not belong to this machine.
 const NO_PORT: u8 = 69;
 
-/// One token budget for a whole fleet of LLM proxy pods, without a store.
+/// Enforces shared LLM token limits across a fleet of proxy pods, without a central store.
 #[derive(Debug, Parser)]
 #[command(name = "quotum", version = server::VERSION, arg_required_else_help = true, disable_help_subcommand = true)]
-#[command(after_help = "Three pods of your own in two minutes: quotum help quickstart")]
+#[command(after_help = "New to quotum? Run `quotum help quickstart` to try three pods on this machine.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -45,181 +45,206 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one pod: proxy, gossip and admin endpoints.
+    /// Run one pod: the proxy, gossip with its peers, and the admin endpoints.
     #[command(after_help = help::SERVE)]
     Serve(Serve),
-    /// Run the stub upstream alone.
+    /// Run a fake LLM provider (the stub upstream) for testing.
     #[command(after_help = help::STUB)]
     Stub(Stub),
-    /// Watch real pods hold one limit that they break when they are isolated.
+    /// Compare per-pod limits with quotum's shared limit, using real pods under overload.
     #[command(after_help = help::DEMO)]
     Demo(demo::Options),
-    /// Run several pods on this machine, with one address before them.
+    /// Run several pods on this machine behind one address.
     #[command(after_help = help::DEV)]
     Dev(dev::Options),
     /// Check a config file, a callers file, or Envoy rule files.
     #[command(after_help = help::CHECK_CONFIG)]
     CheckConfig {
-        /// The file, a directory of rule files, or `-` for standard input.
+        /// The file to check, a directory of rule files, or `-` for standard input.
         file: PathBuf,
-        /// Look at the text alone: no variable is looked up, and no file that it names is opened.
+        /// Check only the file's text, without reading environment variables or the files that it refers to.
         #[arg(long)]
         offline: bool,
     },
-    /// Show the cluster as one pod sees it.
+    /// Show limits, usage, peers and problems, as seen by one pod.
     #[command(after_help = help::ASK)]
     Status {
-        /// The pod's admin endpoints.
+        /// URL or host:port of the pod's admin port.
         #[arg(long, default_value = "http://127.0.0.1:9090")]
         admin: String,
-        /// Print the answer as it is.
+        /// Print the pod's /status response as JSON.
         #[arg(long)]
         json: bool,
-        /// Show it again every second.
+        /// Refresh every second.
         #[arg(long)]
         watch: bool,
     },
-    /// Print the help of a command, or a page of the manual.
+    /// Print the help for a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
-        /// A command, or one of: quickstart, configuration, litellm-config, cloud-identity, envoy, envoy-settings,
-        /// networks, operating, performance.
+        /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, providers,
+        /// litellm-config, cloud-identity, envoy, envoy-settings, networks, operating, metrics, troubleshooting,
+        /// performance.
         topic: Option<String>,
     },
-    /// Declare a replica dead that will not come back.
+    /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
     #[command(after_help = help::ASK)]
     Forget {
-        /// The replica's id, or an address on the list at which nobody answers.
+        /// The replica's id, or the address of an unreachable entry in the seed list.
         replica: String,
-        /// The pod's admin endpoints.
+        /// URL or host:port of the pod's admin port.
         #[arg(long, default_value = "http://127.0.0.1:9090")]
         admin: String,
     },
 }
 
-/// Pages of the manual that are part of the command, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 9] = [
+/// Manual pages embedded in the binary, because `docs/` is not installed with it.
+const PAGES: [(&str, &str); 16] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
+    ("how-it-works", include_str!("../../docs/how-it-works.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
+    ("cli", include_str!("../../docs/cli.md")),
+    ("http-api", include_str!("../../docs/http-api.md")),
+    ("caller-limits", include_str!("../../docs/caller-limits.md")),
+    ("providers", include_str!("../../docs/providers.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),
     ("cloud-identity", include_str!("../../docs/cloud-identity.md")),
     ("envoy", include_str!("../../docs/envoy.md")),
     ("envoy-settings", include_str!("../../docs/envoy-settings.md")),
     ("networks", include_str!("../../docs/networks.md")),
     ("operating", include_str!("../../docs/operating.md")),
+    ("metrics", include_str!("../../docs/metrics.md")),
+    ("troubleshooting", include_str!("../../docs/troubleshooting.md")),
     ("performance", include_str!("../../docs/performance.md")),
 ];
 
-/// The texts below the flags in `--help`.
+/// Text shown below the flags in `--help`.
 mod help {
     pub(crate) const SERVE: &str = "\
-A flag wins over its variable, and a variable over the file; an empty variable is none. Without a flag there are:
-  QUOTUM_LINGER        as proxy.linger in the file [default: 0s]
-  QUOTUM_DRAIN         as proxy.drain in the file [default: as long as they take]
-  QUOTUM_STATE_DIR     as node.state_dir in the file [default: a restart finds nothing]
-  QUOTUM_CLOCK_AHEAD   as node.clock_ahead in the file [default: each deployment's edge]
-  QUOTUM_FIRST_WINDOW  as gossip.first_window in the file [default: admit]
-  QUOTUM_ABSENT_FOR    as gossip.absent_for in the file [default: 5m]
-  QUOTUM_ON_SILENCE    as gossip.on_silence in the file [default: fair_share]
-  QUOTUM_PATIENCE      as gossip.patience in the file [default: 30s]
-  QUOTUM_PODS          as gossip.pods in the file [default: the API server is not asked]
-  QUOTUM_NAMESPACE     the namespace of these pods [default: the service account's]
-  QUOTUM_FORWARD_PROXY as proxy.forward_proxy in the file; none ignores HTTPS_PROXY and the like [default: environment]
-  RUST_LOG             what is logged [default: info,chitchat=warn]
+Flags override environment variables, which override the config file. An empty variable counts as unset.
 
-Exit codes: 0 drained and left; 64 bad flags or configuration; 69 a port is in use or a file that the configuration
-names cannot be read; 130 or 143 ended at once by a second signal; 1 anything else.
+These variables have no flag. The config field that each one sets is in parentheses.
+  QUOTUM_LINGER        How long to keep serving after SIGTERM (proxy.linger) [default: 0s]
+  QUOTUM_DRAIN         How long to wait for open requests at shutdown (proxy.drain) [default: no limit]
+  QUOTUM_STATE_DIR     Directory that preserves usage across restarts (node.state_dir) [default: none]
+  QUOTUM_CLOCK_AHEAD   How far the clock may be ahead of the provider's (node.clock_ahead) [default: each deployment's edge]
+  QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
+  QUOTUM_ABSENT_FOR    Time missing from DNS until a pod counts as dead (gossip.absent_for) [default: 5m]
+  QUOTUM_ON_SILENCE    What a new pod does if its peers do not reply (gossip.on_silence) [default: fair_share]
+  QUOTUM_PATIENCE      How long a new pod waits for them first (gossip.patience) [default: 30s]
+  QUOTUM_PODS          Label selector to find pods through the Kubernetes API (gossip.pods) [default: API not used]
+  QUOTUM_NAMESPACE     Kubernetes namespace of those pods [default: the service account's]
+  QUOTUM_FORWARD_PROXY Set to none to ignore HTTPS_PROXY and similar (proxy.forward_proxy) [default: environment]
+  RUST_LOG             Log filter [default: info,chitchat=warn]
 
-Every field of the file, with its default: quotum help configuration";
+Exit codes: 0 graceful shutdown; 64 invalid flags or configuration; 69 a port is in use, or a file that the
+configuration refers to cannot be read; 130 or 143 stopped immediately by a second signal; 1 any other error.
+
+For all config fields and their defaults, run `quotum help configuration`.";
 
     pub(crate) const STUB: &str =
-        "Exit codes: 0 told to end; 64 bad flags; 69 it cannot listen there; 1 anything else.";
+        "Exit codes: 0 stopped by a signal; 64 invalid flags; 69 cannot listen on the address; 1 any other error.";
 
-    pub(crate) const DEMO: &str = "Exit codes: 0 the joined pods held the limit and no request failed; 1 they went over; \
-2 requests failed, or it could not be run; 64 bad flags; 130 or 143 interrupted.";
+    pub(crate) const DEMO: &str = "\
+Exit codes: 0 quotum enforced the limit and no request failed; 1 the limit was exceeded with quotum; 2 requests
+failed, or the demo could not run; 64 invalid flags; 130 or 143 interrupted.";
 
     pub(crate) const DEV: &str = "\
-The pods share the file's limits. They read it again when it changes, and all end with this command.
+The pods share the limits in the config file and reload it when it changes. They all stop when this command exits.
 
-Exit codes: 0 told to end; 64 bad flags; 69 the address is in use; 1 the pods did not start.";
+Exit codes: 0 stopped by a signal; 64 invalid flags; 69 the address is in use; 1 the pods failed to start.";
 
     pub(crate) const CHECK_CONFIG: &str = "\
 The kind of file is detected from its top-level fields. A config file is checked together with the callers file and the
-rule files that it names, using this machine's variables and files. Away from the pods, use --offline.
+rule files that it refers to, using this machine's environment variables and files. Use --offline where those differ
+from the pods', for example in CI.
 
-Every problem is a line on standard error: file, line and column, field, what is wrong. An invalid rule fails the check,
-although a pod would skip it and start.
+Each problem is printed to standard error as one line with the file, line, column, field and cause. An invalid rule
+fails the check, although a pod would skip it and start.
 
-Exit codes: 0 fine; 64 bad flags or configuration; 69 a file that it names cannot be read and nothing else is wrong.";
+Exit codes: 0 valid; 64 invalid flags or configuration; 69 the only problem is a referenced file that cannot be read.";
 
-    pub(crate) const HELP: &str = "Exit codes: 0 printed; 64 there is no such command or page.";
+    pub(crate) const HELP: &str = "Exit codes: 0 success; 64 unknown command or page.";
 
-    pub(crate) const ASK: &str = "Exit codes: 0 done; 64 bad flags; 1 the pod does not answer, or says no.";
+    pub(crate) const ASK: &str =
+        "Exit codes: 0 success; 64 invalid flags; 1 the pod is unreachable or rejected the request.";
 }
 
-// The variables are read with the configuration, not by clap: an empty one counts as unset, and what is wrong with one is
-// told as the environment's fault. `tests/reference.rs` compares these texts with what is read.
+// The configuration loader reads these variables instead of clap, so that an empty variable counts as unset and errors
+// name the variable. `tests/reference.rs` checks this help text against the loader.
 #[derive(Debug, Args)]
 struct Serve {
-    #[arg(long, help = "The config file [env: QUOTUM_CONFIG] [default: the built-in stub upstream on loopback]")]
+    #[arg(
+        long,
+        help = "Config file, in quotum's or LiteLLM's format [env: QUOTUM_CONFIG] [default: use the built-in stub \
+         upstream on loopback]"
+    )]
     config: Option<PathBuf>,
-    #[arg(long, help = "This pod's node name [env: QUOTUM_NODE] [default: the host name]")]
+    #[arg(long, help = "Name of this pod, unique in the cluster [env: QUOTUM_NODE] [default: the host name]")]
     node: Option<String>,
-    #[arg(long, help = "The cluster's name [env: QUOTUM_CLUSTER] [default: quotum]")]
+    #[arg(long, help = "Name of the cluster to join [env: QUOTUM_CLUSTER] [default: quotum]")]
     cluster: Option<String>,
-    #[arg(long, help = "Where to listen for gossip, UDP [env: QUOTUM_GOSSIP_LISTEN] [default: [::]:7946]")]
+    #[arg(
+        long,
+        help = "UDP address to listen on for gossip between pods [env: QUOTUM_GOSSIP_LISTEN] [default: [::]:7946]"
+    )]
     gossip_listen: Option<String>,
     #[arg(
         long,
-        help = "The address peers send to [env: QUOTUM_GOSSIP_ADVERTISE] [default: the one that reaches the first seed]"
+        help = "Address at which other pods reach this pod [env: QUOTUM_GOSSIP_ADVERTISE] [default: the local \
+             address that routes to the first seed]"
     )]
     gossip_advertise: Option<String>,
     #[arg(
         long,
-        help = "Comma-separated host:port of every replica, or one headless name [env: QUOTUM_SEEDS] [default: alone]"
+        help = "Comma-separated host:port of every pod, or of one headless Service [env: QUOTUM_SEEDS] [default: \
+             run without peers]"
     )]
     seeds: Option<String>,
     #[arg(
         long,
-        help = "The file with the cluster's keys [env: QUOTUM_GOSSIP_KEY_FILE] [default: none, for loopback only]"
+        help = "File with the keys that encrypt gossip [env: QUOTUM_GOSSIP_KEY_FILE] [default: no keys, allowed \
+             only on loopback]"
     )]
     gossip_key_file: Option<String>,
     #[arg(
         long,
-        help = "Where the admin endpoints listen [env: QUOTUM_ADMIN_LISTEN] [default: [::]:9090, without a file 127.0.0.1:9090]"
+        help = "Listen address of the admin port [env: QUOTUM_ADMIN_LISTEN] [default: [::]:9090, or 127.0.0.1:9090 \
+             without a config file]"
     )]
     admin_listen: Option<String>,
     #[arg(
         long,
-        help = "Where the proxy listens [env: QUOTUM_PROXY_LISTEN] [default: [::]:4000, without credentials 127.0.0.1:4000]"
+        help = "Listen address of the proxy [env: QUOTUM_PROXY_LISTEN] [default: [::]:4000, or 127.0.0.1:4000 \
+             without credentials]"
     )]
     proxy_listen: Option<String>,
-    /// End when standard input does: for programs that start pods of their own.
+    /// Exit when stdin closes. For programs that run pods as child processes.
     #[arg(long, hide = true)]
     end_with_stdin: bool,
-    /// Answer as Envoy's rate limit service, also without a section in the file: what the name `ratelimit` stands for.
+    /// Run Envoy's rate limit service even if the config file has no section for it. Set when invoked as `ratelimit`.
     #[arg(long, hide = true)]
     is_ratelimit: bool,
-    /// The arguments that `ratelimit` was given, for a warning.
+    /// Arguments passed to `ratelimit`. They are ignored and logged in a warning.
     #[arg(long, hide = true)]
     ignored: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 struct Stub {
-    /// Where to listen.
+    /// Address to listen on.
     #[arg(long, default_value = "127.0.0.1:4010")]
     listen: SocketAddr,
-    /// From a request's last byte to the answer's first, in milliseconds.
+    /// Delay between the end of a request and the first byte of its response, in milliseconds.
     #[arg(long, default_value_t = 0)]
     first_byte_ms: u64,
-    /// From the answer's first byte to its last, in milliseconds.
+    /// Time from the first to the last byte of a response, in milliseconds.
     #[arg(long, default_value_t = 0)]
     body_ms: u64,
-    /// How many bytes of text count as one token.
+    /// Number of bytes of text that count as one token.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..))]
     bytes_per_token: u64,
-    /// End when standard input does: for programs that start stubs of their own.
+    /// Exit when stdin closes. For programs that run stubs as child processes.
     #[arg(long, hide = true)]
     end_with_stdin: bool,
 }
@@ -228,7 +253,7 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse_from(arguments(std::env::args_os().collect())) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are asked for; the rest is bad usage.
+            // clap also returns `--help` and `--version` as errors. Those exit with 0.
             let code = if error.use_stderr() { BAD_CONFIG } else { 0 };
             let _ = error.print();
             return ExitCode::from(code);
@@ -237,17 +262,17 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            complain(format_args!("quotum: the runtime does not start: {error}"));
+            complain(format_args!("quotum: cannot start the async runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };
     let code = runtime.block_on(run(cli.command));
-    // Tasks that still run are no longer needed.
+    // Do not wait for background tasks that are still running.
     runtime.shutdown_timeout(Duration::from_millis(100));
     code
 }
 
-/// Returns the arguments to parse, which depend on the command's name.
+/// Returns the arguments to parse, which differ if the binary is invoked as `ratelimit`.
 fn arguments(given: Vec<OsString>) -> Vec<OsString> {
     let command = Cli::command();
     ratelimit::arguments(given, &command.get_subcommands().map(clap::Command::get_name).collect::<Vec<_>>())
@@ -272,14 +297,14 @@ fn help(topic: Option<&str>) -> ExitCode {
     let page = PAGES.iter().find(|(name, _)| Some(*name) == topic).map(|(_, page)| (*page).to_owned());
     let text = page.or_else(|| match topic {
         None => Some(command.render_long_help().to_string()),
-        // With its full name in the line of its usage.
+        // `build` above makes the usage line show the full name, such as `quotum serve`.
         Some(topic) => Some(command.find_subcommand_mut(topic)?.render_long_help().to_string()),
     });
     match text {
         Some(text) => done(print(format_args!("{}", text.trim_end())).map_err(Into::into)),
         None => {
             let pages = PAGES.map(|(name, _)| name).join(", ");
-            complain(format_args!("quotum: there is no command and no page of that name; the pages are {pages}"));
+            complain(format_args!("quotum: unknown command or manual page. Available pages: {pages}"));
             ExitCode::from(BAD_CONFIG)
         }
     }
@@ -295,12 +320,12 @@ fn done(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// Prints a command's output. If its reader has gone, as in `quotum status | head -1`, that is no error.
+/// Prints a line to stdout. A closed pipe, as in `quotum status | head -1`, is not an error.
 fn print(text: std::fmt::Arguments<'_>) -> std::io::Result<()> {
     is_read("", text).map(drop)
 }
 
-/// Prints a control sequence and escaped text, and returns whether the output is still read.
+/// Prints a terminal control sequence followed by escaped text. Returns `false` if the pipe is closed.
 fn is_read(control: &'static str, text: std::fmt::Arguments<'_>) -> std::io::Result<bool> {
     let text = format!("{control}{}\n", terminal::lines(&text.to_string()));
     let mut out = std::io::stdout().lock();
@@ -311,18 +336,17 @@ fn is_read(control: &'static str, text: std::fmt::Arguments<'_>) -> std::io::Res
     }
 }
 
-/// Ends this process when its standard input closes. That happens when the process that started it has ended, even by
-/// SIGKILL.
+/// Exits this process when stdin closes, which happens when the parent process exits, even by SIGKILL.
 fn end_with_stdin() -> std::io::Result<()> {
     let waiting = std::thread::Builder::new().name("stdin".into()).spawn(|| {
-        // Nothing is ever written there. An input that cannot be read counts as closed.
+        // The parent never writes to the pipe. A read error counts as closed.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         std::process::exit(0);
     });
     waiting.map(drop)
 }
 
-/// Tells people what is wrong. If that cannot be written, the exit code still tells it.
+/// Prints a line to stderr. Write errors are ignored, because the exit code still reports the failure.
 fn complain(what: std::fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{}", terminal::lines(&what.to_string()));
 }
@@ -374,7 +398,9 @@ async fn serve_stub(options: Stub) -> ExitCode {
         Ok(listener) => done(serve_stub_at(options, listener).await),
         Err(error) => {
             let at = options.listen;
-            complain(format_args!("quotum: cannot listen at {at}: {error}; free the port or choose another one"));
+            complain(format_args!(
+                "quotum: cannot listen on {at}: {error}. Free the port, or choose another with --listen."
+            ));
             ExitCode::from(NO_PORT)
         }
     }
@@ -385,7 +411,7 @@ async fn serve_stub_at(options: Stub, listener: tokio::net::TcpListener) -> anyh
         end_with_stdin()?;
     }
     if let Err(error) = print(format_args!("{}", json!({"stub": listener.local_addr()?.to_string()}))) {
-        complain(format_args!("quotum: {error}; the stub serves all the same"));
+        complain(format_args!("quotum: {error}. The stub keeps running."));
     }
     let behaviour = stub::Behaviour {
         first_byte: Duration::from_millis(options.first_byte_ms),

@@ -1,10 +1,11 @@
-//! Arguments under the name `ratelimit`. envoyproxy/ratelimit ignores all arguments, and some manifests pass one.
+//! Argument handling when the binary is invoked as `ratelimit`, as a drop-in for envoyproxy/ratelimit. That program
+//! ignores all arguments, and some manifests pass one.
 
 use std::ffi::OsString;
 use std::path::Path;
 
-/// Returns the arguments to parse. Under the name `ratelimit` they start the rate limit service, unless the first is
-/// one of `commands` or asks for help or the version.
+/// Returns the arguments to parse. If the binary is invoked as `ratelimit`, they are replaced by arguments that start
+/// the rate limit service, unless the first is one of `commands` or a help or version flag.
 pub(crate) fn arguments(mut given: Vec<OsString>, commands: &[&str]) -> Vec<OsString> {
     let name = given.first().map(Path::new).and_then(Path::file_name);
     let is_known = |first: &OsString| commands.iter().chain(&["-h", "--help", "-V", "--version"]).any(|it| first == it);
@@ -17,7 +18,7 @@ pub(crate) fn arguments(mut given: Vec<OsString>, commands: &[&str]) -> Vec<OsSt
     given
 }
 
-/// Returns arguments for the log. The values of flags are left out, because they may be secrets.
+/// Returns the arguments for logging, with flag values redacted because they may be secrets.
 fn without_values(arguments: &[OsString]) -> Vec<String> {
     let mut follows_flag = false;
     let shown = arguments.iter().map(|argument| {

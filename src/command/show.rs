@@ -1,8 +1,6 @@
-//! A pod's status for people: `quotum status`.
+//! Human-readable output of `quotum status`: problems first, then the usage of each limit.
 //!
-//! Knows what people want to know first: how much of a limit is used, who shares it, what is wrong and what to do. Must
-//! not know how the status was fetched. The invariant it keeps: each problem is one line, which begins with what it is
-//! and ends with what to do.
+//! Each problem is one line that starts with the kind of problem and ends with the suggested action.
 
 use std::fmt::{Result, Write};
 use std::time::Duration;
@@ -13,10 +11,10 @@ use quotum::telemetry::{
 };
 use serde_json::Value;
 
-/// How many peers are named. Of the others only the number is shown.
+/// Maximum number of peers listed by name. The rest are only counted.
 const NAMED: usize = 12;
 
-/// Returns a status as lines.
+/// Formats a status as text.
 pub(crate) fn show(status: &PodStatus) -> String {
     let mut lines = String::new();
     // Writing to a string cannot fail.
@@ -36,13 +34,13 @@ fn escaped(status: &PodStatus) -> PodStatus {
     }
     let mut value = serde_json::to_value(status).unwrap_or_default();
     escape(&mut value);
-    // These are lists of lines, each of which is printed behind a prefix.
+    // These fields hold one problem per line, so their line breaks are kept. Each line is printed with a prefix.
     let [config_refused, credentials_failing] =
         [&status.config_refused, &status.credentials_failing].map(|text| text.as_deref().map(terminal::lines));
     PodStatus { config_refused, credentials_failing, ..serde_json::from_value(value).unwrap_or_default() }
 }
 
-/// Returns the label of figures that leave out the other pods. It is empty if there are none.
+/// Returns the suffix that marks a figure as covering only this pod. Empty if the pod has no peers.
 fn this_pod_only(status: &PodStatus) -> String {
     match status.peers.iter().filter(|peer| peer.gone_from_unix_ms.is_none()).count() {
         0 => String::new(),
@@ -64,15 +62,16 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
         for other in &limit.mismatches {
             let peer = status.peers.iter().find(|peer| peer.replica == other.peer);
             let who = peer.map_or(&other.peer, |peer| &peer.node);
-            writeln!(lines, "  {who} has another limit: {}; give all pods the same configuration", other.theirs)?;
+            writeln!(lines, "  {who} has another limit: {}. Give all pods the same configuration.", other.theirs)?;
         }
     }
     status.callers.iter().try_for_each(|kind| show_callers(kind, &only, lines))
 }
 
 fn show_callers(kind: &CallersStatus, only: &str, lines: &mut String) -> Result {
-    let (total, each) = if only.is_empty() { ("by this pod", "") } else { ("since its start", " on this pod") };
-    writeln!(lines, "\neach {}{only}: {} {total}", kind.each, did(&kind.total))?;
+    let (total, each) =
+        if only.is_empty() { ("since this pod started", "") } else { ("since it started", " on this pod") };
+    writeln!(lines, "\nper {}{only}: {} {total}", kind.each, did(&kind.total))?;
     for caller in &kind.busiest {
         writeln!(lines, "  {}: {}{each} in the last 10 to 20 minutes", caller.who, did(&caller.asked))?;
     }
@@ -81,18 +80,18 @@ fn show_callers(kind: &CallersStatus, only: &str, lines: &mut String) -> Result 
 
 fn did(asked: &Asked) -> String {
     let Asked { requests, tokens, refused } = *asked;
-    format!("{} requests, {} tokens, {} refused", grouped(requests), grouped(tokens), grouped(refused))
+    format!("{} requests, {} tokens, {} rejected", grouped(requests), grouped(tokens), grouped(refused))
 }
 
 fn condition(status: &PodStatus) -> String {
     match status {
-        _ if status.declared_gone => "was declared dead and takes no share: restart it".into(),
-        _ if status.leaving => "is leaving".into(),
-        _ if !status.ready => "is not ready: its first exchange with its peers is not done".into(),
+        _ if status.declared_gone => "was declared dead and gets no share of the limits. Restart it.".into(),
+        _ if status.leaving => "is shutting down".into(),
+        _ if !status.ready => "is not ready: waiting for the first exchange with its peers".into(),
         _ if status.has_share => "is ready".into(),
         _ => match status.joined_at_unix_ms {
-            Some(at) => format!("is ready, and has its share of windows that start from {} on", instant(at)),
-            None => "is ready, and has no share yet".into(),
+            Some(at) => format!("is ready, but only has a share of windows that start at or after {}", instant(at)),
+            None => "is ready, but has no share of the limits yet".into(),
         },
     }
 }
@@ -103,7 +102,7 @@ fn sharers(status: &PodStatus) -> String {
     live.sort_by(|one, other| one.node.cmp(&other.node));
     let named: Vec<String> = live.iter().take(NAMED).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
     match live.len() {
-        0 => "nobody".into(),
+        0 => "no reachable peers".into(),
         all if all > NAMED => format!("{} and {} more", named.join(", "), all - NAMED),
         _ => named.join(", "),
     }
@@ -111,13 +110,13 @@ fn sharers(status: &PodStatus) -> String {
 
 fn wrong(status: &PodStatus, lines: &mut String) -> Result {
     for other in &status.duplicate_node {
-        writeln!(lines, "node    {} is also the name of {other}: give each its own", status.node)?;
+        writeln!(lines, "duplicate name: replica {other} is also named {}. Give each pod a unique name.", status.node)?;
     }
     for block in &status.blocked {
         writeln!(lines, "blocked {}: {}; {}", block.who, block.why, block.resolve)?;
     }
     for silent in &status.silent {
-        writeln!(lines, "silent  {}, {}; {}", silent.who, silent.why, silent.resolve)?;
+        writeln!(lines, "unreachable {}: {}; {}", silent.who, silent.why, silent.resolve)?;
     }
     for upstream in &status.upstreams {
         writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
@@ -127,16 +126,16 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
     }
     if let Some(refused) = &status.config_refused {
         for problem in refused.lines() {
-            writeln!(lines, "config refused: {problem}")?;
+            writeln!(lines, "config rejected: {problem}")?;
         }
-        writeln!(lines, "  The last valid version, if there is one, stays in force.")?;
+        writeln!(lines, "  The last valid version, if there is one, stays in effect.")?;
         writeln!(lines, "  Fix the file, and the pod reloads it. The log and `quotum check-config` have the details.")?;
     }
     if let Some(fallback) = &status.discovery_fallback {
         let since = instant(fallback.since_unix_ms);
         writeln!(
             lines,
-            "discovery has fallen back since {since}: {}; {}; {}",
+            "discovery is degraded since {since}: {}; {}; {}",
             fallback.why, fallback.meanwhile, fallback.resolve
         )?;
     }
@@ -145,31 +144,33 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
 
 fn show_limit(limit: &Limit, all_answer: bool, only: &str, lines: &mut String) -> Result {
     let refused: u64 = limit.refused.values().sum();
-    let refused = if refused > 0 { format!("; {} refused by this pod", grouped(refused)) } else { String::new() };
-    let paused = limit.upstream_paused_ms.map(|left| format!("; its upstream wants no requests for {}", length(left)));
+    let refused =
+        if refused > 0 { format!("; {} requests rejected by this pod", grouped(refused)) } else { String::new() };
+    let paused =
+        limit.upstream_paused_ms.map(|left| format!("; the upstream asked to pause for another {}", length(left)));
     let mode = match limit.mode {
         ShownMode::Strict => "",
-        ShownMode::Observe => " (observed: nothing is refused)",
-        ShownMode::Elastic { .. } => " (elastic)",
-        ShownMode::Sum { .. } => " (sum)",
-        ShownMode::Other(_) => " (in a mode of another release)",
+        ShownMode::Observe => " (observe mode: requests are counted but never rejected)",
+        ShownMode::Elastic { .. } => " (elastic mode)",
+        ShownMode::Sum { .. } => " (sum mode)",
+        ShownMode::Other(_) => " (in a mode unknown to this version of quotum)",
     };
     writeln!(lines, "\n{}{mode}{refused}{}", limit.limit_id, paused.unwrap_or_default())?;
     for quota in &limit.quotas {
         show_quota(quota, all_answer, lines)?;
     }
     if let Some(percent) = limit.underused_percent {
-        let advice = "consider `reserve: learned` or a lower `max_tokens`";
-        writeln!(lines, "  limit is full of reservations, only {percent}% was used; {advice}")?;
+        let advice = "Consider `reserve: learned` or a lower `max_tokens`.";
+        writeln!(lines, "  reservations filled the limit, but only {percent}% was used. {advice}")?;
     }
     for learned in &limit.learned {
         let LearnedLimit { unit, limit, used_by_others } = learned;
         let others = if *used_by_others > 0 {
-            format!(", of which others use {}", grouped(*used_by_others))
+            format!(", of which clients outside this fleet use {}", grouped(*used_by_others))
         } else {
             String::new()
         };
-        writeln!(lines, "  its upstream lets {} {unit} a minute through{others}", grouped(*limit))?;
+        writeln!(lines, "  the upstream reports a limit of {} {unit} per minute{others}", grouped(*limit))?;
     }
     limit.classes.iter().try_for_each(|class| show_class(class, only, lines))?;
     for switch in &limit.switches {
@@ -185,7 +186,7 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
         let ClassQuota { unit, used, stake, lent_percent, guaranteed } = quota;
         write!(lines, " {} {} used", grouped(*used), unit.replace('_', " "))?;
         if *stake > 0 {
-            write!(lines, " of {} kept for it, {lent_percent} % of them lent", grouped(*stake))?;
+            write!(lines, " (class share {}, {lent_percent}% of it lent to other classes)", grouped(*stake))?;
         }
         if *guaranteed > 0 {
             write!(lines, ", {} guaranteed", grouped(*guaranteed))?;
@@ -193,21 +194,21 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
         write!(lines, ";")?;
     }
     let scope = if only.is_empty() { " by this pod" } else { only };
-    writeln!(lines, " {} wait, {} refused{scope}", class.waiting, grouped(class.refused_total))
+    writeln!(lines, " {} queued, {} rejected{scope}", class.waiting, grouped(class.refused_total))
 }
 
 fn show_quota(quota: &QuotaStatus, all_answer: bool, lines: &mut String) -> Result {
     let percent = u128::from(quota.used) * 100 / u128::from(quota.limit.max(1));
     let limit = grouped(quota.limit);
     let unit = quota.unit.replace('_', " ");
-    write!(lines, "  {percent} % of {limit} {unit} used, resets in {}", length(quota.resets_in_ms))?;
+    write!(lines, "  {percent}% of {limit} {unit} used, resets in {}", length(quota.resets_in_ms))?;
     write!(lines, " ({}", quota.quota)?;
     if quota.vested < quota.limit {
-        write!(lines, "; {} of it by now", grouped(quota.vested))?;
+        write!(lines, "; {} released so far", grouped(quota.vested))?;
     }
-    // If all pods answer, this is what they have used a moment ago and not yet reported.
+    // If all peers are reachable, this margin is only recent usage that they have not reported yet.
     if quota.margin_unreachable > 0 && !all_answer {
-        write!(lines, "; {} held by pods that do not answer", grouped(quota.margin_unreachable))?;
+        write!(lines, "; {} held by unreachable pods", grouped(quota.margin_unreachable))?;
     }
     writeln!(lines, ")")
 }
@@ -220,7 +221,7 @@ fn grouped(number: u64) -> String {
     parts.join(",")
 }
 
-/// Returns a length of time for people, in whole seconds from ten seconds on.
+/// Formats a duration in milliseconds, with a decimal only below 10 s.
 fn length(ms: u64) -> String {
     let seconds = Duration::from_millis(ms).as_secs();
     match seconds {
@@ -232,10 +233,10 @@ fn length(ms: u64) -> String {
     }
 }
 
-/// Returns an instant in universal time.
+/// Formats a Unix time in milliseconds as UTC.
 fn instant(unix_ms: u64) -> String {
     let at = i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    at.map_or_else(|| "no known time".into(), |at| at.strftime("%F %T UTC").to_string())
+    at.map_or_else(|| "an unknown time".into(), |at| at.strftime("%F %T UTC").to_string())
 }
 
 #[cfg(test)]
@@ -245,14 +246,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_says_who_else_has_the_node_name() {
+    fn status_reports_duplicate_node_name() {
         let duplicate_node = vec!["ab".to_owned()];
         let lines = show(&PodStatus { node: "pod-a".into(), duplicate_node, ..PodStatus::default() });
-        assert!(lines.contains("node    pod-a is also the name of ab: give each its own"), "{lines}");
+        assert!(
+            lines.contains("duplicate name: replica ab is also named pod-a. Give each pod a unique name."),
+            "{lines}"
+        );
     }
 
     #[test]
-    fn a_status_says_first_how_much_is_used_and_by_whom() {
+    fn status_shows_peers_and_usage() {
         let peer = |node: &str, reachable, gone_from_unix_ms| Peer {
             replica: format!("id of {node}"),
             node: node.into(),
@@ -290,19 +294,20 @@ mod tests {
             "pod-a (10.0.0.1:7946) is ready\n\
              shares its limits with pod-b (10.0.0.2:7946)\n\
              \n\
-             gpt-4o; 12 refused by this pod\n  \
-             73 % of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n  \
-             pod-b has another limit: 5 tokens per 60s; give all pods the same configuration"
+             gpt-4o; 12 requests rejected by this pod\n  \
+             73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n  \
+             pod-b has another limit: 5 tokens per 60s. Give all pods the same configuration."
         );
     }
 
     #[test]
-    fn a_status_says_what_each_class_has() {
+    fn status_shows_class_usage() {
         let part = ClassQuota { unit: "tokens".into(), used: 320_000, stake: 700_000, lent_percent: 12, guaranteed: 0 };
         let prod = Class { name: "prod".into(), weight: 7, waiting: 3, refused_total: 1_204, quotas: vec![part] };
         let limit = Limit { limit_id: "gpt".into(), classes: vec![prod], ..Limit::default() };
         let lines = show(&PodStatus { limits: vec![limit], ..PodStatus::default() });
-        let said = "prod (weight 7): 320,000 tokens used of 700,000 kept for it, 12 % of them lent; 3 wait, 1,204 refused by this pod";
+        let said = "prod (weight 7): 320,000 tokens used (class share 700,000, 12% of it lent to other classes); 3 \
+             queued, 1,204 rejected by this pod";
         assert!(lines.ends_with(said), "{lines}");
     }
 
@@ -312,13 +317,13 @@ mod tests {
             let limit = Limit { limit_id: "gpt".into(), underused_percent, ..Limit::default() };
             show(&PodStatus { limits: vec![limit], ..PodStatus::default() })
         };
-        let advice = "\n  limit is full of reservations, only 13% was used; \
-                      consider `reserve: learned` or a lower `max_tokens`";
+        let advice = "\n  reservations filled the limit, but only 13% was used. Consider `reserve: learned` or a lower \
+             `max_tokens`.";
         assert_eq!(shown(Some(13)), shown(None) + advice);
     }
 
     #[test]
-    fn figures_of_one_pod_of_several_say_so() {
+    fn per_pod_figures_are_labelled() {
         let asked = Asked { requests: 10, tokens: 1_000, refused: 0 };
         let busiest = vec![CallerStatus { who: "data".into(), asked }];
         let gone = Peer { gone_from_unix_ms: Some(5), ..Peer::default() };
@@ -329,9 +334,9 @@ mod tests {
             ..PodStatus::default()
         });
         for text in [
-            "0 wait, 0 refused (this pod only, 1 of 3)",
-            "each team (this pod only, 1 of 3): 10 requests",
-            "data: 10 requests, 1,000 tokens, 0 refused on this pod",
+            "0 queued, 0 rejected (this pod only, 1 of 3)",
+            "per team (this pod only, 1 of 3): 10 requests",
+            "data: 10 requests, 1,000 tokens, 0 rejected on this pod",
         ] {
             assert!(lines.contains(text), "{lines}");
         }
@@ -356,15 +361,15 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_who_is_busiest() {
+    fn status_lists_busiest_callers() {
         let asked = |requests, tokens, refused| Asked { requests, tokens, refused };
         let alice = CallerStatus { who: "alice".into(), asked: asked(31, 20_000, 12) };
         let users = CallersStatus { each: "user".into(), total: asked(1_204, 90_000, 73), busiest: vec![alice] };
         let lines = show(&PodStatus { callers: vec![users], ..PodStatus::default() });
         assert!(
             lines.ends_with(
-                "\neach user: 1,204 requests, 90,000 tokens, 73 refused by this pod\n  \
-                 alice: 31 requests, 20,000 tokens, 12 refused in the last 10 to 20 minutes"
+                "\nper user: 1,204 requests, 90,000 tokens, 73 rejected since this pod started\n  \
+                 alice: 31 requests, 20,000 tokens, 12 rejected in the last 10 to 20 minutes"
             ),
             "{lines}"
         );

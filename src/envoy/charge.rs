@@ -1,4 +1,4 @@
-//! Charging of one call's descriptors: all are reserved at once, then kept or released together.
+//! Charging of one call's descriptors: all are reserved concurrently, then charged or released together.
 
 use crate::config::envoy::Charge;
 use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Unit};
@@ -74,7 +74,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Returns whether usage is at most the limit. Envoy checks this, with zero hits, before a request that it charges later.
+/// Returns whether usage is at most the limit. Envoy makes this zero-hit check before a request whose real cost it
+/// reports afterwards.
 async fn is_within_limit(caller: &Caller) -> bool {
     match caller.acquire(claim(1)).await {
         Ok(_refunded) => true,

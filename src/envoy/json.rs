@@ -1,4 +1,4 @@
-//! The same messages as JSON, as Protocol Buffers write them.
+//! The protobuf JSON mapping of the rate limit messages, for the `/json` endpoint.
 
 use prost_types::value::Kind;
 use prost_types::{ListValue, Struct};
@@ -44,7 +44,7 @@ struct AskedLimit {
     unit: Name,
 }
 
-/// A number may be written as a text.
+/// An integer, which protobuf JSON also allows as a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Number {
@@ -67,7 +67,7 @@ impl Number {
     }
 }
 
-/// One of a few names, which may be written as its number.
+/// An enum value, given by name or by number.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Name {
@@ -81,7 +81,7 @@ impl Default for Name {
     }
 }
 
-/// Returns the request that is written; `None` if it is none.
+/// Parses a JSON rate limit request. Returns `None` if it is invalid.
 pub(super) fn read(text: &[u8]) -> Option<Request> {
     let asked: Asked = serde_json::from_slice(text).ok()?;
     let descriptors = asked.descriptors.into_iter().map(|descriptor| {
@@ -107,7 +107,7 @@ pub(super) fn read(text: &[u8]) -> Option<Request> {
     Some(Request { domain: asked.domain, descriptors: descriptors.collect::<Option<_>>()?, hits_addend })
 }
 
-/// Returns an answer as it is written. What has its usual value is left out.
+/// Converts a response to JSON. Fields with default values are omitted.
 pub(super) fn write(answer: &Answer) -> Value {
     let mut all = Map::from_iter([("overallCode".to_owned(), json!(code(answer.overall_code)))]);
     if !answer.statuses.is_empty() {
@@ -147,7 +147,7 @@ fn code(code: i32) -> &'static str {
     }
 }
 
-/// Returns JSON as Protocol Buffers carry it.
+/// Converts a JSON object to a `google.protobuf.Struct`.
 pub(super) fn to_struct(map: Map<String, Value>) -> Struct {
     Struct { fields: map.into_iter().map(|(name, value)| (name, to_value(value))).collect() }
 }

@@ -8,7 +8,7 @@ use crate::config::rules::Rules;
 use crate::config::rules::merge::{Document, Kind, Loaded, Report};
 use crate::telemetry::{ReloadState, Telemetry};
 
-/// The most problems of one file or snapshot that the status lists.
+/// Maximum number of problems that the status lists for one file or snapshot.
 const MAX_LINES: usize = 100;
 
 /// Where rules come from.
@@ -18,7 +18,7 @@ pub(crate) enum Provider {
     Xds,
 }
 
-/// The rules in force and their open problems.
+/// The active rules and their unresolved problems.
 pub(crate) struct Loader {
     telemetry: Arc<Telemetry>,
     state: Mutex<State>,
@@ -38,8 +38,8 @@ impl Loader {
         Self { telemetry, state: Mutex::default() }
     }
 
-    /// Merges the documents with the rules in force and passes the result to `apply`. Returns whether everything in
-    /// them was valid.
+    /// Merges the documents with the active rules and passes the result to `apply`. Returns whether the documents were
+    /// entirely valid.
     ///
     /// # Errors
     /// If `apply` fails, in which case nothing changes.

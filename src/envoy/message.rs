@@ -1,8 +1,8 @@
-//! The messages of `envoy.service.ratelimit.v3`, of gRPC's health check and of the control plane, with the numbers of their fields.
+//! Hand-written protobuf messages for `envoy.service.ratelimit.v3`, gRPC health checking and xDS.
 
 use prost_types::{Duration, Struct};
 
-/// Asks whether a request may pass.
+/// Envoy's `RateLimitRequest`, which asks whether to admit a request.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Request {
     #[prost(string, tag = "1")]
@@ -13,18 +13,18 @@ pub(super) struct Request {
     pub(super) hits_addend: u32,
 }
 
-/// What a limit is counted for.
+/// A list of key-value entries that selects a rule and identifies the counter to charge.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Descriptor {
     #[prost(message, repeated, tag = "1")]
     pub(super) entries: Vec<Entry>,
-    /// The limit to hold in the place of the rule's.
+    /// A limit that overrides the rule's.
     #[prost(message, optional, tag = "2")]
     pub(super) limit: Option<Override>,
-    /// `Some(0)` asks without a charge; without it the request's counts.
+    /// The number of hits to charge. `Some(0)` checks the limit without charging, and `None` uses the request's value.
     #[prost(message, optional, tag = "3")]
     pub(super) hits_addend: Option<u64>,
-    /// The hits are given back.
+    /// Whether the hits are refunded instead of charged.
     #[prost(bool, tag = "4")]
     pub(super) is_negative_hits: bool,
 }
@@ -65,7 +65,7 @@ pub(super) enum Code {
     OverLimit = 2,
 }
 
-/// How one descriptor stands.
+/// The result for one descriptor.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Status {
     #[prost(enumeration = "Code", tag = "1")]
@@ -96,7 +96,7 @@ pub(super) struct Header {
     pub(super) value: String,
 }
 
-/// Asks whether a service is healthy; the name is not looked at, because there is one.
+/// A gRPC health check request. The service name is ignored, because there is only one service.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct HealthRequest {
     #[prost(string, tag = "1")]
@@ -117,10 +117,10 @@ pub(super) enum Health {
     NotServing = 2,
 }
 
-/// Asks a control plane for its rules, and says what became of the last ones.
+/// An xDS request, which subscribes to rules and acknowledges (ACK) or rejects (NACK) the previous response.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct DiscoveryRequest {
-    /// The version of the rules in force.
+    /// The version of the rules last accepted.
     #[prost(string, tag = "1")]
     pub(super) version_info: String,
     #[prost(message, optional, tag = "2")]

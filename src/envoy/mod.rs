@@ -1,7 +1,6 @@
-//! Envoy's rate limit service, answered from the limits of callers: exact over all pods, without a store.
+//! Envoy's rate limit service, implemented with per-caller limits: exact across all pods, without a central store.
 //!
-//! Knows the protocol, and what each request costs. Must not know how a limit is held, or who listens. The invariant it
-//! keeps: a descriptor is charged in one account, whatever limit it comes with.
+//! Invariant: a descriptor is charged to the same account even if the amount of its limit differs between requests.
 
 mod backoff;
 mod charge;

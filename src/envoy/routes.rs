@@ -1,4 +1,4 @@
-//! Where the service is asked: by gRPC as Envoy does, and by JSON over HTTP.
+//! The service's endpoints: gRPC for Envoy, and JSON over HTTP.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use super::message::{Answer, Code, Health, HealthAnswer, HealthRequest};
 use super::metrics::Method;
 use super::service::Service;
 
-/// The largest request that is read.
+/// Maximum request size, in bytes.
 const MAX_REQUEST: usize = 1 << 20;
 
-/// Says whether the pod may be asked.
+/// Callback that returns whether health checks should pass.
 type IsHealthy = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Returns the gRPC service, with gRPC's health check.
+/// Returns the router for the gRPC rate limit service and the gRPC health check.
 pub(crate) fn grpc(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
     let checked = service.clone();
     Router::new()
@@ -33,7 +33,7 @@ pub(crate) fn grpc(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
             "/grpc.health.v1.Health/Check",
             post(move |request| answer_health(checked.clone(), is_healthy.clone(), request)),
         )
-        .fallback(|| async { tonic::Status::unimplemented("there is no such method").into_http::<Body>() })
+        .fallback(|| async { tonic::Status::unimplemented("unknown method").into_http::<Body>() })
 }
 
 async fn answer(service: Arc<Service>, request: Request) -> Response<Body> {
@@ -58,7 +58,7 @@ async fn answer_health(service: Arc<Service>, is_healthy: IsHealthy, request: Re
     Grpc::new(ProstCodec::<HealthAnswer, HealthRequest>::default()).unary(answer, request).await.map(Body::new)
 }
 
-/// Returns the same for those who speak JSON, and the health check for probes.
+/// Returns the router for the HTTP endpoints `/json` and `/healthcheck`.
 pub(crate) fn http(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
     let health = get(move || async move {
         if is_healthy() { (StatusCode::OK, "OK") } else { (StatusCode::INTERNAL_SERVER_ERROR, "") }
@@ -70,10 +70,10 @@ pub(crate) fn http(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
 
 async fn answer_json(service: &Service, request: Request) -> Response<Body> {
     let Ok(body) = to_bytes(request.into_body(), MAX_REQUEST).await else {
-        return told(StatusCode::PAYLOAD_TOO_LARGE, "text/plain", "The request has more than 1 MiB.\n".into());
+        return told(StatusCode::PAYLOAD_TOO_LARGE, "text/plain", "The request body is larger than 1 MiB.\n".into());
     };
     let Some(request) = json::read(&body) else {
-        let message = "Send a RateLimitRequest of envoy.service.ratelimit.v3 as JSON.\n";
+        let message = "Invalid request. Send a RateLimitRequest of envoy.service.ratelimit.v3 as JSON.\n";
         return told(StatusCode::BAD_REQUEST, "text/plain", message.into());
     };
     match service.answer(&request).await {

@@ -1,4 +1,4 @@
-//! One request to the service: which limits its descriptors have, what they are charged, and what is answered.
+//! Handling of one rate limit request: matching descriptors to limits, charging them and building the response.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -20,7 +20,8 @@ use crate::config::rules::{Found, Limit, Period, Rate, Rules};
 use crate::telemetry::{Asked, ReloadState, Telemetry};
 use crate::{Caller, Callers, CallersError, Limiter, Quota};
 
-/// Age of a call at which it stops waiting for the fleet's figures: half of Envoy's default timeout.
+/// Time from the start of a call after which it stops waiting for fleet-wide usage figures. Half of Envoy's default
+/// timeout.
 const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(10);
 
 /// The rate limit service of one pod.
@@ -36,35 +37,35 @@ pub(crate) struct Service {
     known: RwLock<Option<Arc<Known>>>,
 }
 
-/// The rules, and the accounts of each domain.
+/// The active rules, and the accounts of each domain.
 struct Known {
     rules: Rules,
     accounts: BTreeMap<String, Accounts>,
 }
 
-/// The accounts of a domain, for each window.
+/// The accounts of a domain, with one set for each period (second, minute, hour, day).
 type Accounts = [Callers; Period::ALL.len()];
 
-/// Why there is no answer. Envoy then does what its `failure_mode_deny` says.
+/// An error returned instead of a decision. Envoy then acts according to its `failure_mode_deny` setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unanswered {
-    #[error("there are no rules yet")]
+    #[error("no rate limit rules have been loaded yet")]
     NoRules,
     #[error("rate limit domain must not be empty")]
     NoDomain,
     #[error("rate limit descriptor list must not be empty")]
     NoDescriptors,
-    #[error("the limit of a descriptor cannot be held: its unit {0}")]
+    #[error("unsupported limit override in a descriptor: its unit {0}")]
     Unit(String),
 }
 
-/// The limit that a descriptor has, and the values that its account is named by.
+/// A descriptor's matched limit, and the values that identify its account.
 struct Limited<'a> {
     limit: Cow<'a, Limit>,
     values: Vec<String>,
 }
 
-/// A limit that is asked, and its account.
+/// A finite limit that applies to a descriptor, and the account to charge.
 struct Counted<'a> {
     limit: Cow<'a, Limit>,
     rate: Rate,
@@ -72,12 +73,12 @@ struct Counted<'a> {
 }
 
 impl Service {
-    /// Returns the service, which answers nothing until it has rules.
+    /// Creates the service. It returns an error for every request until rules are loaded.
     ///
     /// # Errors
-    /// If the limiter cannot hold such limits.
+    /// If the limiter cannot create the per-caller limits.
     pub(crate) fn new(limiter: Limiter, telemetry: Arc<Telemetry>, answers: Answers) -> Result<Self, CallersError> {
-        // From now on the ledger knows how long such windows are. Those of domains that come later are as long.
+        // Register all four window lengths with the ledger up front. Domains added later use the same lengths.
         accounts(&limiter, "")?;
         let xds_state = telemetry.reload_states().add();
         let loader = Loader::new(telemetry.clone());
@@ -107,10 +108,10 @@ impl Service {
         Self { metrics: Metrics::new(settings), ..self }
     }
 
-    /// Goes by these rules from now on. What was used of a limit stays used.
+    /// Replaces the active rules. Usage that was already counted is kept.
     ///
     /// # Errors
-    /// As [`Service::new`]; the rules of before stay.
+    /// Same as [`Service::new`]. The previous rules then stay active.
     pub(crate) fn replace(&self, rules: Rules) -> Result<(), CallersError> {
         let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), accounts(&self.limiter, domain)?)));
         let accounts = accounts.collect::<Result<_, CallersError>>()?;
@@ -133,10 +134,10 @@ impl Service {
         }
     }
 
-    /// Charges a request and says whether it may pass.
+    /// Charges a request and returns whether Envoy should admit it.
     ///
     /// # Errors
-    /// Why there is no answer; nothing was charged.
+    /// If the request is invalid or no rules are loaded. Nothing is charged then.
     pub(super) async fn answer(&self, request: &Request) -> Result<Answer, Unanswered> {
         self.decide(request).await.inspect_err(|_| self.metrics.count_error())
     }
@@ -223,7 +224,8 @@ impl Service {
         (fit, is_admitted)
     }
 
-    /// Returns whether the rules admit a request: every ordinary rule does, and at least one of those in quota mode.
+    /// Returns whether a request is admitted: every ordinary rule must pass, and at least one quota-mode rule if any
+    /// apply.
     fn admits(&self, counted: &[Option<Counted<'_>>], is_unlimited: &[bool], fit: &[bool]) -> bool {
         let mut any_quota_passes = None;
         for (place, counted) in counted.iter().enumerate().filter(|(place, _)| !is_unlimited[*place]) {
@@ -241,15 +243,15 @@ impl Service {
         self.answers.quota_mode || counted.is_some_and(|counted| counted.limit.quota_mode)
     }
 
-    /// Shows operators which descriptors ask most, and which are refused most. Their values are left out: one may be a
-    /// credential.
+    /// Records a descriptor's hits and rejections for the list of busiest callers. Only its keys are recorded, because
+    /// a value may be a credential.
     fn note(&self, domain: &str, descriptor: &Descriptor, hits: u64, fits: bool) {
         let who = descriptor.entries.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>().join(", ");
         let asked = Asked { requests: hits, tokens: 0, refused: u64::from(!fits) };
         self.telemetry.callers().note(domain, &who, asked);
     }
 
-    /// Returns the answer to the whole request.
+    /// Builds the response from the statuses of the descriptors.
     fn conclude(
         &self,
         request: &Request,
@@ -327,7 +329,7 @@ impl Known {
         Ok(Some(Limited { limit: Cow::Borrowed(limit), values }))
     }
 
-    /// Returns the account of a limit; `None` if it is unlimited.
+    /// Looks up the account for a matched limit. Returns `None` if the limit is unlimited.
     fn counted<'a>(&self, domain: &str, Limited { limit, values }: Limited<'a>) -> Option<Counted<'a>> {
         let rate = limit.rate?;
         let accounts = &self.accounts.get(domain)?[rate.per as usize - 1];
@@ -361,7 +363,7 @@ fn headers(names: &[String; 3], status: &Status) -> Vec<Header> {
     names.iter().cloned().zip(values).map(|(key, value)| Header { key, value }).collect()
 }
 
-/// Returns the request with the metadata of the rules that let it through.
+/// Builds the response's dynamic metadata: the request, plus the merged metadata of the rules that admitted it.
 fn metadata<'a>(request: &Request, passed: impl Iterator<Item = &'a Map<String, Value>>) -> Struct {
     let descriptors = request.descriptors.iter().map(|descriptor| {
         let entries = descriptor.entries.iter().map(|entry| format!("{}={}", entry.key, entry.value));
@@ -384,7 +386,7 @@ fn metadata<'a>(request: &Request, passed: impl Iterator<Item = &'a Map<String, 
     json::to_struct(all)
 }
 
-/// Adds what is not there yet, also inside of maps.
+/// Recursively merges `more` into `all`. Existing values take precedence.
 fn merge(all: &mut Map<String, Value>, more: &Map<String, Value>) {
     for (name, value) in more {
         match (all.get_mut(name), value) {

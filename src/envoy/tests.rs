@@ -1,4 +1,4 @@
-//! What the reference service answers, row by row (envoyproxy/ratelimit at f2fb157).
+//! Tests that the service responds like the reference implementation (envoyproxy/ratelimit at f2fb157).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use crate::config::rules::Rules;
 use crate::telemetry::Telemetry;
 use crate::{Clock, Limiter, Quota, Timestamp};
 
-/// Half past a minute.
+/// 30 s into a minute.
 const NOW: u64 = 1_800_000_030_000;
 
 const RULES: &str = "
@@ -79,7 +79,7 @@ impl Pod {
         (status, serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).into()))
     }
 
-    /// Asks for one descriptor after the other; returns for each whether it passed, and what was left.
+    /// Sends one request per descriptor, in order. Returns whether each was admitted, and the remaining limit.
     async fn each(&self, descriptors: &[Value]) -> Vec<(bool, u64)> {
         let mut all = Vec::new();
         for descriptor in descriptors {
@@ -103,7 +103,7 @@ impl Pod {
     }
 }
 
-/// A descriptor with one entry, and with more of its fields.
+/// Builds a descriptor with one entry and the extra fields in `more`.
 fn of(key: &str, value: &str, more: Value) -> Value {
     let mut descriptor = json!({ "entries": [{ "key": key, "value": value }] });
     descriptor.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -115,12 +115,12 @@ fn hits(hits: u64) -> Value {
 }
 
 #[tokio::test]
-async fn a_descriptor_costs_what_it_says_and_else_what_the_request_says() {
+async fn descriptor_hits_override_request_hits() {
     let pod = Pod::new(Answers::default());
     let tenant = |more| of("tenant", "t", more);
     let told = pod.each(&[tenant(hits(4)), tenant(json!({})), tenant(hits(0)), tenant(hits(5))]).await;
     assert_eq!(told, [(true, 6), (true, 5), (true, 5), (true, 0)]);
-    // At exactly the limit a look still passes, and beyond it none.
+    // A zero-hit check passes when usage is exactly at the limit, and fails once usage is above it.
     let told = pod.each(&[tenant(hits(0)), tenant(hits(1)), tenant(hits(0))]).await;
     assert_eq!(told, [(true, 0), (false, 0), (false, 0)]);
     let (_, answer) =
@@ -129,11 +129,11 @@ async fn a_descriptor_costs_what_it_says_and_else_what_the_request_says() {
     let status = json!({ "code": "OK", "currentLimit": limit, "limitRemaining": 3, "durationUntilReset": "30s" });
     assert_eq!(answer, json!({ "overallCode": "OK", "statuses": [status] }));
     pod.clock.0.store(30_000, Ordering::Relaxed);
-    assert_eq!(pod.each(&[tenant(hits(1))]).await, [(true, 9)], "another minute");
+    assert_eq!(pod.each(&[tenant(hits(1))]).await, [(true, 9)], "the limit resets in the next minute");
 }
 
 #[tokio::test]
-async fn what_is_over_is_charged_too_unless_it_is_an_estimate() {
+async fn rejected_hits_are_charged_except_in_reserve_mode() {
     for (charge, told) in [(Charge::Always, [(false, 0), (false, 0)]), (Charge::Reserve, [(false, 0), (true, 1)])] {
         let pod = Pod::new(Answers { charges: [("d".into(), charge)].into(), ..Answers::default() });
         let asked = [hits(8), hits(5), hits(1)].map(|hits| of("tenant", "t", hits));
@@ -219,23 +219,23 @@ async fn a_refund_never_gives_more_than_was_charged() {
 }
 
 #[tokio::test]
-async fn rules_are_found_as_in_the_reference_service() {
+async fn rule_matching_follows_reference_service() {
     let pod = Pod::new(Answers::default());
     let one = json!({});
-    // Without a rule it passes, and no limit is told.
+    // A descriptor without a rule is admitted, and its status has no limit.
     let (_, answer) = pod.ask(json!({ "domain": "d", "descriptors": [of("other", "x", one.clone())] })).await;
     assert_eq!(answer, json!({ "overallCode": "OK", "statuses": [{ "code": "OK" }] }));
     let (_, answer) = pod.ask(json!({ "domain": "other", "descriptors": [of("tenant", "x", hits(99))] })).await;
     assert_eq!(answer["overallCode"], "OK");
-    // One count for all values of a wildcard, or one for each.
+    // With `share_threshold`, all values that match a wildcard share one counter. Without it, each has its own.
     let told = pod.each(&[of("team", "a1", hits(3)), of("team", "a2", one.clone())]).await;
     assert_eq!(told, [(true, 0), (false, 0)]);
     let told = pod.each(&[of("team", "b1", hits(3)), of("team", "b2", one.clone())]).await;
     assert_eq!(told, [(true, 0), (true, 2)]);
-    // The last entry decides.
+    // The rule that matches the descriptor's last entry applies.
     let both = json!({ "entries": [{ "key": "tenant", "value": "t" }, { "key": "path", "value": "/" }] });
     assert_eq!(pod.each(&[both.clone(), both.clone(), both]).await, [(true, 1), (true, 0), (false, 0)]);
-    // A limit that comes with the descriptor holds in the place of the rule's.
+    // A limit override in the descriptor replaces the rule's limit.
     let own = |per: &str, amount: u32| json!({ "limit": { "requestsPerUnit": amount, "unit": per }, "hitsAddend": 3 });
     let told = pod.each(&[of("tenant", "o", own("MINUTE", 4)), of("other", "o", own("SECOND", 2))]).await;
     assert_eq!(told, [(true, 1), (false, 0)]);
@@ -245,7 +245,7 @@ async fn rules_are_found_as_in_the_reference_service() {
 }
 
 #[tokio::test]
-async fn several_descriptors_are_all_charged_and_rules_replace_others() {
+async fn all_descriptors_are_charged_and_replaces_applies() {
     let pod = Pod::new(Answers::default());
     let one = || json!({});
     let ask = |first: &'static str, second| json!({ "domain": "d", "descriptors": [of("tenant", first, one()), of("all", second, one())] });
@@ -253,8 +253,8 @@ async fn several_descriptors_are_all_charged_and_rules_replace_others() {
     assert_eq!(codes(&pod.ask(ask("t", "x")).await.1), ["OK", "OK"]);
     let (status, answer) = pod.ask(ask("t", "x")).await;
     assert_eq!((status, codes(&answer)), (429, ["OK".into(), "OVER_LIMIT".into()]));
-    assert_eq!(answer["statuses"][0]["limitRemaining"], 8, "charged although the other one refuses");
-    // The rule of `vip` replaces the one that is used up, and an unlimited one tells no limit.
+    assert_eq!(answer["statuses"][0]["limitRemaining"], 8, "charged although the other descriptor is over its limit");
+    // The `vip` rule replaces the exhausted `all` rule. An unlimited rule reports no limit.
     let (status, answer) = pod.ask(ask("vip", "x")).await;
     assert_eq!((status, &answer["statuses"][1]), (200, &json!({ "code": "OK" })));
     let (_, answer) = pod.ask(ask("free", "y")).await;
@@ -262,7 +262,7 @@ async fn several_descriptors_are_all_charged_and_rules_replace_others() {
 }
 
 #[tokio::test]
-async fn shadows_never_refuse_and_quotas_only_together() {
+async fn shadow_rules_never_reject_and_quota_rules_reject_together() {
     let pod = Pod::new(Answers::default());
     let one = || json!({});
     assert_eq!(pod.each(&[of("shadow", "x", one()), of("shadow", "x", one())]).await, [(true, 0), (true, 0)]);
@@ -272,21 +272,25 @@ async fn shadows_never_refuse_and_quotas_only_together() {
     };
     assert_eq!(pod.ask(ask(&["a"])).await.0, 200);
     let (status, answer) = pod.ask(ask(&["a", "b"])).await;
-    assert_eq!((status, &answer["statuses"][0]["code"]), (200, &json!("OVER_LIMIT")), "the other one has room");
+    assert_eq!(
+        (status, &answer["statuses"][0]["code"]),
+        (200, &json!("OVER_LIMIT")),
+        "the other quota rule has capacity"
+    );
     assert_eq!(pod.ask(ask(&["a", "b"])).await.0, 429);
     let pod = Pod::new(Answers { shadow_mode: true, ..Answers::default() });
     assert_eq!(pod.each(&[of("all", "x", one()), of("all", "x", one())]).await, [(true, 0), (true, 0)]);
 }
 
 #[tokio::test]
-async fn headers_and_metadata_are_added_where_they_are_asked_for() {
+async fn headers_and_metadata_are_added_when_enabled() {
     let headers = Some(["Limit", "Remaining", "Reset"].map(str::to_owned));
     let pod = Pod::new(Answers { headers, metadata: true, ..Answers::default() });
     let descriptors = [of("tenant", "t", json!({})), of("quota", "q", json!({}))];
     let (_, answer) = pod.ask(json!({ "domain": "d", "hitsAddend": 1, "descriptors": descriptors })).await;
     let header = |key: &str, value: &str| json!({ "key": key, "value": value });
     let expected = json!([header("Limit", "1"), header("Remaining", "0"), header("Reset", "30")]);
-    assert_eq!(answer["responseHeadersToAdd"], expected, "of the one with least left");
+    assert_eq!(answer["responseHeadersToAdd"], expected, "headers describe the descriptor with the least remaining");
     let shown = &answer["dynamicMetadata"];
     assert_eq!(shown["descriptors"], json!([{ "entries": ["tenant=t"] }, { "entries": ["quota=q"] }]));
     assert_eq!((&shown["domain"], &shown["hitsAddend"]), (&json!("d"), &json!(1.0)));
@@ -294,7 +298,7 @@ async fn headers_and_metadata_are_added_where_they_are_asked_for() {
 }
 
 #[tokio::test]
-async fn envoy_is_answered_by_grpc() {
+async fn grpc_requests_are_served() {
     let pod = Pod::new(Answers::default());
     let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
     let entry = Entry { key: "tenant".into(), value: "t".into() };
@@ -307,10 +311,10 @@ async fn envoy_is_answered_by_grpc() {
         left.push((answer.overall_code, answer.statuses[0].limit_remaining));
     }
     let (ok, over) = (Code::Ok.into(), Code::OverLimit.into());
-    assert_eq!(left, [(ok, 10), (ok, 1), (over, 0)], "nought is not the same as nothing");
+    assert_eq!(left, [(ok, 10), (ok, 1), (over, 0)], "an explicit 0 differs from an absent hits_addend");
     request.domain.clear();
     assert!(pod.call::<Answer>(path, &request).await.unwrap_err().contains("domain"));
     let health: HealthAnswer = pod.call("/grpc.health.v1.Health/Check", &request).await.unwrap();
     assert_eq!(health.status, 1);
-    assert!(pod.call::<Answer>("/other", &request).await.unwrap_err().contains("no%20such%20method"));
+    assert!(pod.call::<Answer>("/other", &request).await.unwrap_err().contains("unknown%20method"));
 }

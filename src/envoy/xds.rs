@@ -1,7 +1,7 @@
-//! Rules from a control plane, as Envoy Gateway has them: xDS, state of the world.
+//! State-of-the-world xDS client that receives rules from a control plane such as Envoy Gateway.
 //!
-//! A snapshot with invalid rules is applied without them and acknowledged, because a control plane resends a rejected
-//! snapshot at once.
+//! A snapshot with invalid rules is applied without them and acknowledged, because a control plane immediately resends
+//! a rejected snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,8 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 4;
 
-/// Goes by the rules of a control plane, for as long as the pod runs. `secure` is asked at every connection, as certificates change.
+/// Applies rule updates from a control plane, reconnecting forever. `secure` builds the TLS configuration and is called
+/// for every connection, because certificates rotate.
 pub(crate) async fn follow(
     service: Arc<Service>,
     from: Xds,
@@ -47,8 +48,8 @@ pub(crate) async fn follow(
 ) {
     let mut retries = 0;
     loop {
-        // Every stream requests the current snapshot. Envoy Gateway counts versions from 1 after each restart, so the
-        // last stream's version may now name other rules.
+        // Start each stream without a version, to get the current snapshot. Envoy Gateway restarts its versions at 1,
+        // so the previous stream's version may refer to different rules.
         let mut version = String::new();
         let ended = match secure().and_then(|tls| client(&from, tls)) {
             Ok(client) => session(&service, (&from, merges), client, &mut version).await.map_err(|why| why.to_string()),
@@ -59,8 +60,8 @@ pub(crate) async fn follow(
         }
         let pause = super::backoff::delay(&from.client.backoff, retries);
         retries = retries.saturating_add(1);
-        let why = ended.err().unwrap_or_else(|| "it ended the stream".into());
-        tracing::warn!(event = "xds_lost", server = %from.server, %why, ?pause, "the control plane is asked again; the rules stay");
+        let why = ended.err().unwrap_or_else(|| "the control plane closed the stream".into());
+        tracing::warn!(event = "xds_lost", server = %from.server, %why, ?pause, "no connection to the xDS control plane; keeping the current rules and retrying");
         tokio::time::sleep(pause).await;
     }
 }
@@ -91,7 +92,7 @@ fn client(from: &Xds, tls: ClientConfig) -> Result<Client<HttpsConnector<HttpCon
     Ok(builder.build(connector))
 }
 
-/// Takes rules until the stream ends. `version` is that of the rules in force.
+/// Runs one xDS stream, applying snapshots until it closes. Sets `version` to that of the last accepted snapshot.
 pub(super) async fn session<T>(
     service: &Service,
     (from, merges): (&Xds, bool),
@@ -122,7 +123,11 @@ where
         let taken = service.load(Provider::Xds, documents, merges).map_err(|error| error.to_string());
         let refusal = match taken {
             Ok(()) => {
-                tracing::info!(event = "rules_received", version = answer.version_info, "new rules are in force");
+                tracing::info!(
+                    event = "rules_received",
+                    version = answer.version_info,
+                    "applied new rules from the control plane"
+                );
                 service.xds_state.accept();
                 *version = answer.version_info;
                 None
@@ -132,7 +137,7 @@ where
                     event = "rules_refused",
                     version = answer.version_info,
                     why = message,
-                    "the old rules stay"
+                    "rejected the control plane's rules; keeping the previous ones"
                 );
                 let shown = format!("xds: version {:?} of the control plane's rules is invalid", answer.version_info);
                 service.xds_state.reject("xds", shown);
@@ -163,7 +168,8 @@ mod tests {
     use crate::telemetry::Telemetry;
     use crate::{Limiter, config::envoy::Answers};
 
-    /// Returns a control plane that gives one answer to each request, and ends the stream after the last. It says what it was asked.
+    /// Returns a fake control plane that sends one response per request and closes the stream after the last. It
+    /// forwards the requests it receives to the channel.
     fn control_plane(answers: Vec<DiscoveryAnswer>, heard: mpsc::UnboundedSender<DiscoveryRequest>) -> Router {
         let ask = move |request: Request| {
             let (answers, heard) = (answers.clone(), heard.clone());
@@ -261,7 +267,7 @@ mod tests {
         let mut truncated = resource("b", 2, 9);
         truncated.value.pop();
         let garbage = Any { type_url: RULES.into(), value: vec![0xff; 3] };
-        // The resources, the limits of the domains a and b, and the number of problems.
+        // Each case has the resources, the expected limits of domains a and b, and the expected number of problems.
         for (resources, limits, problems) in [
             (vec![resource("a", 2, 1), resource("b", 2, 2)], [Some(1), Some(2)], 0),
             (vec![resource("a", 2, 3), resource("b", 5, 4)], [Some(3), Some(2)], 1),

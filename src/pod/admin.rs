@@ -1,7 +1,6 @@
-//! The admin endpoints: is the pod alive, is it ready, what does it see.
+//! The admin endpoints: health probes, status, metrics, the admin page and `POST /forget`.
 //!
-//! Knows how a pod's status is written as JSON and as metrics. Must not know what the pod serves. The invariant it keeps:
-//! everybody who reaches the port may read, and only loopback and callers that the pod trusts may change something.
+//! Invariant: any client that reaches the port may read, but only loopback and trusted clients may change state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,46 +19,46 @@ use crate::layer::parts::refusal;
 use crate::telemetry::{self, Class, LearnedLimit, PodStatus, Telemetry, Traffic};
 use crate::{Handle, Limiter, Status};
 
-/// The largest body of a request to forget a replica.
+/// Maximum body size of `POST /forget`.
 const MAX_BODY: usize = 4 << 10;
 
-/// The content types of the two formats of metrics.
+/// Content types of the two metrics formats.
 pub(crate) const OPENMETRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 pub(crate) const CLASSIC_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// How often it is noted how much is used.
+/// Interval at which usage is sampled for the admin page's chart.
 const NOTE_USE: Duration = Duration::from_secs(5);
 
-/// What the page may load: its own styles and scripts, and answers of this pod.
+/// The admin page's Content Security Policy: inline styles and scripts, and requests to this pod only.
 const PAGE_MAY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
                         base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A pod, as its admin endpoints see it.
+/// The interface through which the admin endpoints access a pod.
 pub trait Shown: Send + Sync {
-    /// Returns the limiter with the deployments that are configured now.
+    /// Returns the limiter for the current configuration.
     fn limiter(&self) -> Limiter;
 
-    /// Returns the pod's part in a fleet; `None` if it is alone.
+    /// Returns the pod's cluster membership, or `None` if it runs without peers.
     fn cluster(&self) -> Option<Arc<Cluster>>;
 
-    /// Returns what the pod measures itself.
+    /// Returns the pod's metrics.
     fn telemetry(&self) -> &Telemetry;
 
-    /// Returns whether the pod ends and should get no more traffic.
+    /// Returns whether the pod is shutting down and should get no more traffic.
     fn is_draining(&self) -> bool {
         false
     }
 
-    /// Returns whether a request with these headers may change something even if it comes from another machine.
+    /// Returns whether these headers authorize a request that does not come from loopback.
     fn trusts(&self, _headers: &HeaderMap) -> bool {
         false
     }
 
-    /// Adds to the status what only this kind of pod knows.
+    /// Adds the status fields that are specific to this kind of pod.
     fn complete(&self, _status: &mut PodStatus) {}
 }
 
-/// Returns the endpoints of a pod.
+/// Returns the router for a pod's admin endpoints.
 pub fn router(pod: Arc<dyn Shown>) -> Router {
     Router::new()
         .route("/", get(page))
@@ -73,7 +72,7 @@ pub fn router(pod: Arc<dyn Shown>) -> Router {
         .with_state(pod)
 }
 
-/// Notes from time to time how much of each limit is used, for the page's chart of the last hour. Does not return.
+/// Periodically samples the usage of each limit, for the admin page's chart of the last hour. Never returns.
 pub async fn keep_history(pod: Arc<dyn Shown>) {
     let mut turns = tokio::time::interval(NOTE_USE);
     turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -86,13 +85,13 @@ pub async fn keep_history(pod: Arc<dyn Shown>) {
     }
 }
 
-/// Returns why the pod should get no traffic; `None` if it may.
+/// Returns why the pod is not ready for traffic, or `None` if it is ready.
 pub fn unready(pod: &dyn Shown) -> Option<&'static str> {
     let status = health(pod);
     if pod.is_draining() || status.leaving {
         Some("shutting down")
     } else if !status.ready {
-        Some("the first exchange with the other replicas is not done")
+        Some("waiting for the first exchange with the other pods")
     } else {
         None
     }
@@ -146,12 +145,12 @@ pub fn metrics(pod: &dyn Shown) -> String {
     telemetry.render(&limiter.status(), &pauses(&limiter), &rejected)
 }
 
-/// Returns the part of the status that probes ask for. It takes no longer where there are many limits.
+/// Returns the status without its limits, so that the cost of a health probe does not grow with their number.
 fn health(pod: &dyn Shown) -> Status {
     pod.limiter().with_ledger(|ledger, now| ledger.status_without_limits(now))
 }
 
-/// Returns for how long each limit's upstream still wants no requests; limits without such a pause are not in it.
+/// Returns the remaining upstream pause of each limit that has one, by limit id.
 fn pauses(limiter: &Limiter) -> BTreeMap<String, Duration> {
     let now = limiter.now();
     let paused = limiter.deployments().filter_map(|id| {
@@ -161,7 +160,7 @@ fn pauses(limiter: &Limiter) -> BTreeMap<String, Duration> {
     paused.collect()
 }
 
-/// Returns which deployments share each limit, by its name.
+/// Returns the deployments that share each limit, by limit id.
 fn sharers(limiter: &Limiter) -> BTreeMap<&str, Vec<&Handle>> {
     let mut sharers = BTreeMap::<&str, Vec<&Handle>>::new();
     for handle in limiter.deployments().filter_map(|id| limiter.get(id).ok()) {
@@ -170,7 +169,7 @@ fn sharers(limiter: &Limiter) -> BTreeMap<&str, Vec<&Handle>> {
     sharers
 }
 
-/// Returns the classes of callers that share the limit of a deployment, and what each has of it.
+/// Returns the caller classes of a deployment's limit, with their usage and shares.
 fn classes(limiter: &Limiter, deployment: &Handle) -> Vec<Class> {
     let mut classes: Vec<Class> = limiter.classes(deployment.deployment()).iter().map(Class::from).collect();
     for class in &mut classes {
@@ -206,13 +205,13 @@ async fn show_metrics(State(pod): State<Arc<dyn Shown>>, headers: HeaderMap) -> 
     text(StatusCode::OK, CLASSIC_TEXT, telemetry::classic(&metrics))
 }
 
-/// Returns whether a scraper asks for OpenMetrics instead of Prometheus' older format.
+/// Returns whether a scraper accepts OpenMetrics instead of Prometheus' classic text format.
 pub(crate) fn accepts_openmetrics(headers: &HeaderMap) -> bool {
     let mut accept = headers.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
     accept.any(|accept| accept.contains("application/openmetrics-text"))
 }
 
-/// Returns what gossip has carried, in each of its two ways.
+/// Returns the gossip traffic counters, split into direct messages and chitchat (membership) messages.
 fn traffic(stats: &ClusterStats) -> Vec<Traffic> {
     let chitchat = Traffic {
         way: "chitchat",
@@ -234,14 +233,14 @@ fn traffic(stats: &ClusterStats) -> Vec<Traffic> {
 async fn show_status(State(pod): State<Arc<dyn Shown>>, request: Request) -> Response<Body> {
     let mut status = status(&*pod);
     if !is_trusted(&*pod, &request) {
-        // Everybody else sees what each kind of callers did, and not who.
+        // Untrusted clients see the totals for each kind of caller, but not the names of individual callers.
         status.callers.iter_mut().for_each(|kind| kind.busiest.clear());
     }
-    let status = serde_json::to_string_pretty(&status).expect("it has text keys alone");
+    let status = serde_json::to_string_pretty(&status).expect("all map keys are strings");
     text(StatusCode::OK, "application/json", status + "\n")
 }
 
-/// Returns whether a request comes from this machine, or with a credential that the pod accepts.
+/// Returns whether a request comes from loopback or carries a credential that the pod accepts.
 fn is_trusted(pod: &dyn Shown, request: &Request) -> bool {
     let caller =
         request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(addr)| addr.ip().to_canonical());
@@ -256,12 +255,13 @@ async fn page() -> Response<Body> {
 
 async fn history(State(pod): State<Arc<dyn Shown>>) -> Response<Body> {
     let hours = pod.telemetry().history().hours(pod.limiter().now().unix_ms());
-    text(StatusCode::OK, "application/json", serde_json::to_string(&hours).expect("it has text keys alone"))
+    text(StatusCode::OK, "application/json", serde_json::to_string(&hours).expect("all map keys are strings"))
 }
 
 async fn forget(State(pod): State<Arc<dyn Shown>>, request: Request) -> Response<Body> {
     if !is_trusted(&*pod, &request) {
-        let message = "Forgetting a replica needs a connection from loopback, or a credential that this pod accepts.";
+        let message =
+            "Not authorized to forget a replica. Connect from loopback, or send a credential that this pod accepts.";
         return refusal::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
     }
     let wrong = || {
@@ -273,7 +273,7 @@ async fn forget(State(pod): State<Arc<dyn Shown>>, request: Request) -> Response
     let Some(replica) = body["replica"].as_str() else { return wrong() };
     match pod.limiter().forget(replica) {
         Ok(forgotten) => {
-            tracing::info!(event = "forgotten", replica = %forgotten, "forgotten by an operator");
+            tracing::info!(event = "forgotten", replica = %forgotten, "an operator declared the replica dead");
             text(StatusCode::OK, "application/json", json!({"forgotten": forgotten}).to_string())
         }
         Err(error) => refusal::invalid(StatusCode::NOT_FOUND, &error.to_string(), Some("replica"), None),
@@ -284,7 +284,7 @@ async fn unknown() -> Response<Body> {
     text(
         StatusCode::NOT_FOUND,
         "text/plain",
-        "there are /, /livez, /readyz, /metrics, /status, /history and POST /forget\n".into(),
+        "Not found. The admin endpoints are /, /livez, /readyz, /metrics, /status, /history and POST /forget\n".into(),
     )
 }
 

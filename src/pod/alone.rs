@@ -1,4 +1,5 @@
-//! What ends waits and closes windows in a pod without peers. In others the cluster's loop does.
+//! Background task of a pod without peers: times out queued requests and closes old windows. In a cluster, the gossip
+//! loop does this instead.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -9,14 +10,14 @@ use crate::cluster::events::say;
 /// How often old windows are closed.
 const CLOSE_EVERY: Duration = Duration::from_secs(1);
 
-/// Drives a limiter that is in no fleet, for as long as the pod runs.
+/// Drives the timers of a limiter that has no peers. Never returns.
 pub async fn drive(limiter: Limiter) {
     limiter.with_ledger(|ledger, _| ledger.drive());
     let mut closing = tokio::time::interval(CLOSE_EVERY);
     closing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let due = limiter.with_ledger(|ledger, now| {
-            // There is nobody to send anything to.
+            // There are no peers, so outgoing messages are dropped.
             while ledger.poll_transmit().is_some() {}
             ledger.poll_timeout().map(|due| due.since(now))
         });

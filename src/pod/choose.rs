@@ -1,37 +1,38 @@
-//! In which order a request asks the deployments that may take it.
+//! The order in which a request tries its candidate deployments.
 //!
-//! Knows levels: all deployments of one are asked before any of the next. Must not know how a deployment is asked. The
-//! invariant it keeps: if one of a level may soon have room, the request waits there before it goes on to the next level, and
-//! it waits at one deployment a level.
+//! Deployments are grouped into preference levels, and all deployments of one level are tried before the next level. If
+//! one of them may have capacity soon, the request waits there briefly before moving on. It waits at no more than one
+//! deployment per level.
 
 use std::time::Duration;
 
 use crate::Denied;
 
-/// A deployment's `wait`, unless it names one.
+/// Default of a deployment's `wait`.
 pub const WAIT: Duration = Duration::from_secs(5);
 
-/// Its `burst_wait`, unless it names that or `wait`. Load balancers commonly give up after 60 s (docs/decisions/0046).
+/// Default of `burst_wait` if `wait` is not set either. Load balancers commonly time out after 60 s
+/// (docs/decisions/0046).
 pub const BURST_WAIT: Duration = Duration::from_secs(50);
 
-/// The longest that a [`Step::Wait`] takes.
+/// Maximum duration of a [`Step::Wait`].
 pub const STEP_WAIT: Duration = crate::ledger::FETCH;
 
-/// What to do next for a request that no deployment has taken yet.
+/// The next attempt for a request that no deployment has admitted yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<D> {
-    /// Reserve at this deployment if it has room now.
+    /// Try to reserve at this deployment without waiting.
     Ask(D),
-    /// Reserve at this one, and wait a few milliseconds for rights of peers if it has no room.
+    /// Try to reserve at this deployment, waiting a few milliseconds for quota from peers if needed.
     Wait(D),
 }
 
-/// The steps of one request. They can go on after an upstream has failed.
+/// Iterator over the attempts of one request. It can be resumed after an upstream fails.
 #[derive(Debug)]
 pub struct Steps<L, I: Iterator> {
     levels: L,
     level: Option<I>,
-    /// The first deployment of this level that had no room and may soon have some.
+    /// The first deployment of this level that was full but may have capacity soon.
     short: Option<I::Item>,
 }
 
@@ -40,12 +41,13 @@ where
     L: Iterator<Item: IntoIterator<IntoIter = I>>,
     I: ExactSizeIterator<Item: Copy>,
 {
-    /// Returns the steps through these levels.
+    /// Creates the iterator for these levels, in order of preference.
     pub fn new(levels: L) -> Self {
         Self { levels, level: None, short: None }
     }
 
-    /// Notes that the limit of a step's deployment refused. Returns whether that is final: if not, a later step waits there.
+    /// Records that the deployment of `step` rejected the request. Returns `true` if the rejection is final, and
+    /// `false` if a later step will wait at that deployment.
     pub fn refused(&mut self, step: Step<I::Item>, denied: &Denied) -> bool {
         match step {
             Step::Ask(deployment) if self.short.is_none() && !matches!(denied, Denied::TooLarge { .. }) => {
@@ -74,7 +76,7 @@ where
             }
             let mut level = self.levels.next()?.into_iter();
             if level.len() == 1 {
-                // There is nobody else to ask before the request waits.
+                // This level has no other deployment to try first, so skip straight to waiting.
                 return level.next().map(Step::Wait);
             }
             self.level = Some(level);
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
     use crate::{Claim, Clock, Limiter, Quota, Timestamp};
 
-    /// A clock in the middle of a minute.
+    /// A clock stopped in the middle of a minute.
     struct Still;
 
     impl Clock for Still {
@@ -96,7 +98,7 @@ mod tests {
         }
     }
 
-    /// Returns the steps of a request that every deployment refuses.
+    /// Returns the steps of a request that every deployment rejects.
     fn steps(levels: &[&[char]], denied: &Denied) -> Vec<Step<char>> {
         let mut steps = Steps::new(levels.iter().map(|level| level.iter().copied()));
         let mut taken = Vec::new();
@@ -108,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_waits_once_a_level_and_asks_the_only_one_of_a_level_once() {
+    fn request_waits_at_most_once_per_level() {
         use Step::{Ask, Wait};
         let limiter =
             Limiter::builder().deployment("a", [Quota::tokens(10).per_minute()]).clock(Still).build().unwrap();
@@ -121,7 +123,7 @@ mod tests {
         assert_eq!(
             steps(&levels, &never),
             [Ask('a'), Ask('b'), Wait('c'), Ask('d'), Ask('e')],
-            "it would wait in vain"
+            "waiting cannot help a request that is larger than the limit"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! A deployment as admission sees it, the same for the proxy and for Python: its limits, classes, meter and waits.
+//! The admission state of one deployment (limits, classes, token meter and waits), shared by the proxy and the Python
+//! bindings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,14 +8,14 @@ use crate::layer::Metering;
 use crate::layer::parts::{Counting, Meter, Profile};
 use crate::{Claim, Handle, Quota};
 
-/// The settings of a deployment that the limiter does not hold.
+/// The settings of a deployment that are not stored in the limiter.
 #[derive(Debug)]
 pub struct Settings<'a> {
     pub quotas: Vec<Quota>,
     pub classes: Vec<&'a str>,
     pub metering: Metering,
     pub counting: Counting,
-    /// The upstream's name of the model, which decides how images are counted.
+    /// The upstream's model name, which determines how image tokens are counted.
     pub model: &'a str,
     pub burst_wait: Duration,
     pub profile: &'static Profile,
@@ -26,14 +27,14 @@ pub struct Settings<'a> {
 pub struct Deployment {
     pub handle: Handle,
     pub meter: Arc<Meter>,
-    /// The longest that a request waits here.
+    /// Maximum time that a request waits for quota at this deployment.
     pub burst_wait: Duration,
     pub profile: &'static Profile,
     classes: Vec<(String, Handle)>,
 }
 
 impl Deployment {
-    /// Returns a deployment that keeps what its `previous` version has learned about prompts and responses.
+    /// Creates a deployment. After a reload, it inherits the prompt and response statistics of its `previous` version.
     pub fn new(handle: Handle, settings: Settings<'_>, previous: Option<&Self>) -> Self {
         let Settings { quotas, classes, metering, counting, model, burst_wait, profile } = settings;
         let meter = Meter::new(metering, handle.policy().mode, quotas).counting(counting).of_model(model);
@@ -42,7 +43,7 @@ impl Deployment {
         Self { handle, meter, burst_wait, profile, classes }
     }
 
-    /// Returns the handle that reserves for a caller of a class. An unknown class is the default one.
+    /// Returns the handle through which this caller reserves quota. An unknown class maps to the default class.
     pub fn handle_for(&self, class: Option<&str>, caller: Option<&[u8]>, claim: Claim) -> &Handle {
         let own = class.and_then(|class| self.classes.iter().find(|(name, _)| name == class));
         let handle = own.map_or(&self.handle, |(_, handle)| handle);

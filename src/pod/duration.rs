@@ -1,11 +1,11 @@
-//! Durations as settings write them: a whole number and a unit.
+//! Parsing of durations in settings: an integer followed by a unit.
 
 use std::time::Duration;
 
-/// Returns the duration that `text` writes: `100ms`, `60s`, `5m`, `1h` or `1d`.
+/// Parses a duration such as `100ms`, `60s`, `5m`, `1h` or `1d`.
 ///
 /// # Errors
-/// Says how it is written.
+/// If the text is malformed or the value overflows. The message is meant for users.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = split(text).ok_or_else(|| no_duration(text))?;
     let ms_per_unit = match unit {
@@ -16,15 +16,15 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         "d" => 86_400_000,
         _ => return Err(no_duration(text)),
     };
-    let ms = number.checked_mul(ms_per_unit).ok_or_else(|| format!("`{text}` is too long a duration"))?;
+    let ms = number.checked_mul(ms_per_unit).ok_or_else(|| format!("the duration `{text}` is too long"))?;
     Ok(Duration::from_millis(ms))
 }
 
 fn no_duration(text: &str) -> String {
-    format!("`{text}` is not a duration; write a whole number and a unit: 100ms, 60s, 5m, 1h or 1d")
+    format!("`{text}` is not a duration. Write a whole number and a unit, such as 100ms, 60s, 5m, 1h or 1d")
 }
 
-/// Returns the number that `text` begins with, and its unit.
+/// Splits `text` into its leading integer and the unit that follows.
 pub(crate) fn split(text: &str) -> Option<(u64, &str)> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     Some((text[..digits].parse().ok()?, text[digits..].trim_start()))

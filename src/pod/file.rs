@@ -1,7 +1,6 @@
-//! Files that somebody names in a setting.
+//! Reading of files that the configuration refers to.
 //!
-//! Knows what is wrong with one that cannot be read or is not text. Must not know what most of them are for. The invariant it
-//! keeps: an error names the file, and what it reports to the admin port never shows what is in it.
+//! Invariant: an error names the file, and the version of it shown on the admin port never quotes the file's contents.
 
 use std::path::Path;
 
@@ -11,10 +10,10 @@ use crate::telemetry::ReloadState;
 /// Why a file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// The machine is wrong.
+    /// An I/O error: the path and the cause.
     #[error("{0} cannot be read: {1}")]
     Unreadable(String, String),
-    /// The file is wrong.
+    /// The contents are invalid: the path and the problem.
     #[error("{0} {1}")]
     Unusable(String, String),
     /// The file has problems in particular fields.
@@ -30,7 +29,7 @@ pub enum FileError {
 }
 
 impl FileError {
-    /// Returns the error of a file that was read and cannot be used.
+    /// Creates the error for a readable file with invalid contents.
     pub fn unusable(path: &Path, why: impl Into<String>) -> Self {
         Self::Unusable(path.display().to_string(), why.into())
     }
@@ -52,10 +51,10 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     std::fs::read(path).map_err(|error| FileError::Unreadable(path.display().to_string(), error.to_string()))
 }
 
-/// Returns the text of a file's bytes, without the mark that some editors put at its start.
+/// Decodes a file's bytes as UTF-8 and strips the byte order mark, if any.
 ///
 /// # Errors
-/// If it is in another encoding than UTF-8.
+/// If the bytes are not UTF-8.
 pub fn text(path: &Path, bytes: Vec<u8>) -> Result<String, FileError> {
     let is_wide = bytes.starts_with(&[0xff, 0xfe])
         || bytes.starts_with(&[0xfe, 0xff])
@@ -74,10 +73,10 @@ pub fn text(path: &Path, bytes: Vec<u8>) -> Result<String, FileError> {
     })
 }
 
-/// Returns the gossip keys that a key file's bytes hold.
+/// Parses the contents of a gossip key file.
 ///
 /// # Errors
-/// If a line of it is no key.
+/// If a line is not a valid key.
 pub fn keys(path: &Path, bytes: Vec<u8>) -> Result<KeyRing, FileError> {
     KeyRing::parse(&text(path, bytes)?).map_err(|error| FileError::unusable(path, format!("cannot be used: {error}")))
 }

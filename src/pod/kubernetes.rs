@@ -1,55 +1,54 @@
-//! How a pod on Kubernetes finds the others: the API server is asked, beside the headless name.
-//!
-//! Knows what Kubernetes tells every pod. Must not know how the API server is asked.
+//! Settings for peer discovery through the Kubernetes API, derived from the pod's environment and service account.
 
 use super::Environment;
 use super::file::{self, FileError};
 use crate::cluster::Seeds;
 
-/// What Kubernetes mounts into a pod that may ask the API server: its token, the authority of the API server and the
-/// namespace.
+/// Directory in which Kubernetes mounts the service account's token, the API server's CA certificate and the namespace.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The fleet's pods on Kubernetes.
+/// Where to list the fleet's pods in the Kubernetes API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pods {
     /// Their label selector.
     pub selector: String,
     /// The namespace that this pod is in.
     pub namespace: String,
-    /// Where the API server is.
+    /// The API server's URL.
     pub api: String,
 }
 
-/// Why a pod does not know where the API server is.
+/// Failure to determine the API server's address or the pod's namespace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoServer {
-    /// This process is somewhere else.
-    #[error("KUBERNETES_SERVICE_HOST and _PORT are not set: this process is in no pod of Kubernetes")]
+    /// This process is not running in Kubernetes.
+    #[error(
+        "KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, so this process is in no pod of Kubernetes"
+    )]
     Elsewhere,
     /// The file that names the pod's namespace cannot be read.
     #[error(transparent)]
     Namespace(#[from] FileError),
 }
 
-/// Says what is wrong with a text that is no label selector. `app` is the name that the example has.
+/// Checks that `selector` looks like a label selector. `app` is the application name for the example in the error.
 ///
 /// # Errors
-/// If it is none.
+/// If it does not.
 pub fn check_selector(selector: &str, app: &str) -> Result<(), String> {
     let are_labels =
         selector.split(',').all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic()));
     if are_labels && selector.contains(['=', '(']) {
         return Ok(());
     }
-    Err(format!("`{selector}` is no label selector; write app.kubernetes.io/name={app}"))
+    Err(format!("`{selector}` is not a label selector. Write one like app.kubernetes.io/name={app}"))
 }
 
 impl Pods {
-    /// Returns where the pods with these labels are listed.
+    /// Finds the API server and the namespace in which to list the pods that match `selector`.
     ///
     /// # Errors
-    /// If Kubernetes has not told this process where its API server is, or in which namespace it runs.
+    /// If this process is not running in Kubernetes, or its namespace cannot be read.
     pub fn find(selector: String, env: Environment<'_>) -> Result<Self, NoServer> {
         let (Some(host), Some(port)) = (env("KUBERNETES_SERVICE_HOST"), env("KUBERNETES_SERVICE_PORT")) else {
             return Err(NoServer::Elsewhere);
@@ -65,11 +64,11 @@ impl Pods {
         Ok(Self { selector, namespace, api: format!("https://{host}:{port}") })
     }
 
-    /// Returns the seeds of a replica that asks the API server, beside a headless name if there is one. Every replica gossips at
-    /// this port.
+    /// Returns seeds that discover peers through the API server, and also through the headless Service `host` if given.
+    /// `port` is the gossip port of every pod.
     ///
     /// # Errors
-    /// If the API server cannot be asked.
+    /// If the API client cannot be created.
     #[cfg(feature = "kube")]
     pub fn seeds(&self, host: Option<&str>, port: u16) -> Result<Seeds, String> {
         use std::sync::Arc;
@@ -91,7 +90,7 @@ impl Pods {
         Ok(Seeds::By(Arc::new(kube?)))
     }
 
-    /// Says that this build cannot ask the API server.
+    /// Stand-in for builds without the `kube` feature.
     ///
     /// # Errors
     /// Always.

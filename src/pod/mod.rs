@@ -1,8 +1,7 @@
-//! What every pod has, whether `quotum serve` runs in it or the workers of a Python program.
+//! Code shared by both kinds of pod: `quotum serve` and the workers of a Python program.
 //!
-//! Knows how a deployment is chosen, what the admin port shows, how others are found on Kubernetes, and how files are read
-//! again. Must not know the proxy, its configuration file or Python: where the two kinds of pods differ, they say so by an
-//! argument.
+//! Covers deployment selection, the admin endpoints, peer discovery on Kubernetes and file reloading. It does not
+//! depend on the proxy, its config file or Python. Differences between the two kinds of pod are passed in as arguments.
 
 pub mod admin;
 pub mod alone;
@@ -22,7 +21,7 @@ pub use self::duration::duration;
 #[cfg(feature = "server")]
 pub(crate) use self::duration::split;
 
-/// Where variables are looked up: the process's own by [`environment`].
+/// A lookup function for environment variables. Pass [`environment`] to use the process's own.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Returns a variable of the process's environment; an empty one counts as unset.

@@ -1,7 +1,7 @@
-//! The files that are read again while a pod runs: keys, credentials and certificates.
+//! Hot reloading of gossip keys, credentials and certificates by polling their files.
 //!
-//! Knows when to look and whether something changed. Must not know what stands in them. The invariant it keeps: a file that
-//! cannot be used changes nothing, is logged once, and shows in the status and the metrics until it is valid again.
+//! Invariant: an invalid file changes nothing, is logged once, and shows in the status and metrics until it is valid
+//! again.
 
 use std::fmt;
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -13,16 +13,17 @@ use super::file::{self, FileError};
 use crate::cluster::Cluster;
 use crate::telemetry::{ReloadState, Telemetry};
 
-/// How often to look. Kubernetes itself takes up to a minute to bring a changed secret.
+/// Polling interval. Kubernetes itself takes up to a minute to update a mounted Secret.
 const EVERY: Duration = Duration::from_secs(5);
 
 /// Reads the files and applies them. Returns `None` if they have not changed.
 type Poll = dyn FnMut(&RandomState) -> Option<Result<(), FileError>> + Send;
 
-/// Tells an operator that a file has changed, and whether it is in force now. The first argument is what the file holds.
+/// Callback that logs the result of reloading a changed file. The first argument describes the file, such as
+/// `key file`.
 pub type Report = fn(&'static str, Result<(), FileError>);
 
-/// One thing that is read from files.
+/// One reloadable item, read from one or more files.
 pub struct Reread {
     what: &'static str,
     poll: Box<Poll>,
@@ -37,7 +38,7 @@ impl fmt::Debug for Reread {
 }
 
 impl Reread {
-    /// Returns what is read by one function and put into force by another.
+    /// Creates an item that polls with `read`, and calls `apply` when the contents change. `what` names it in the log.
     pub fn new(
         what: &'static str,
         read: impl Fn() -> Result<Vec<Vec<u8>>, FileError> + Send + 'static,
@@ -64,7 +65,7 @@ impl Reread {
         Self { what, poll: Box::new(poll), is_first: true, state: ReloadState::default() }
     }
 
-    /// Returns the gossip keys of a replica, for as long as it takes part.
+    /// Creates the item that reloads a cluster's gossip keys. It has no effect once the cluster is dropped.
     pub fn key_file(path: PathBuf, cluster: &Arc<Cluster>) -> Self {
         let cluster = Arc::downgrade(cluster);
         let read = path.clone();
@@ -80,7 +81,7 @@ impl Reread {
     }
 }
 
-/// All that a pod reads again.
+/// All the files that a pod reloads.
 #[derive(Debug)]
 pub struct Files {
     all: Mutex<Vec<Reread>>,
@@ -89,7 +90,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Returns the files, and puts what stands in them now into force.
+    /// Creates the set and immediately applies the current contents of its files.
     pub fn new(all: Vec<Reread>, report: Report) -> Arc<Self> {
         let files = Self { all: Mutex::new(all), hasher: RandomState::new(), report };
         files.look();
@@ -103,7 +104,7 @@ impl Files {
         }
     }
 
-    /// Reads all of them and puts what changed into force. Blocks on the disk.
+    /// Reads all files and applies those that changed. Does blocking I/O.
     pub fn look(&self) {
         for one in &mut *self.all.lock().unwrap_or_else(PoisonError::into_inner) {
             let Some(applied) = (one.poll)(&self.hasher) else { continue };
@@ -118,13 +119,13 @@ impl Files {
         }
     }
 
-    /// As [`Files::look`], off the threads that serve.
+    /// Runs [`Files::look`] on tokio's blocking thread pool.
     pub async fn read_again(self: &Arc<Self>) {
         let files = self.clone();
         let _ = tokio::task::spawn_blocking(move || files.look()).await;
     }
 
-    /// Looks from time to time, for as long as they are needed.
+    /// Polls the files periodically while `are_needed` returns true.
     pub async fn watch(self: Arc<Self>, are_needed: impl Fn() -> bool) {
         if self.all.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
             return;

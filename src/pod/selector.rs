@@ -1,7 +1,7 @@
-//! Selection of the deployment that admits a request, the same for the proxy and for Python (docs/decisions/0055).
+//! Selection of the deployment that admits a request, shared by the proxy and Python (docs/decisions/0055).
 //!
-//! A request probes the deployments in order, then waits at the full ones, and is then rejected. A rejection is counted
-//! once, and names the deployment that will have room first.
+//! A request first tries the deployments in order, then waits at the full ones, and is finally rejected. A rejection is
+//! counted once, and names the deployment that will have capacity first.
 
 use std::pin::pin;
 use std::task::Poll;
@@ -20,16 +20,16 @@ use crate::{Acquire, Claim, Denied, Handle, Permit, Timestamp};
 /// Rejections that end within this time of one another keep their order, because the clock can tick between them.
 const TIE: Duration = Duration::from_millis(20);
 
-/// A request, as far as admission needs it.
+/// The parts of a request that admission needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub call: &'a Call,
     pub prompts: &'a Prompts,
     /// The caller's class, if it has one.
     pub class: Option<&'a str>,
-    /// What distinguishes the caller from the others of its class.
+    /// The caller's identity within its class.
     pub caller: Option<&'a [u8]>,
-    /// The identity under which the candidates count the request's failures, if they do.
+    /// The identity to which candidates attribute this request's upstream failures, if they track health per sender.
     pub sender: u64,
     /// The request's headers, if its sender is a gateway that may name a class in them.
     pub gateway_headers: Option<&'a HeaderMap>,
@@ -40,15 +40,15 @@ pub struct Request<'a> {
 #[non_exhaustive]
 pub enum Availability {
     Available,
-    /// Its responses were errors. It is used only if no other deployment can be.
+    /// The upstream has been returning errors. It is used only as a last resort.
     Cooldown,
-    /// It asked for a pause, which lasts this much longer.
+    /// The upstream asked for a pause. Holds the remaining time.
     Paused(Duration),
     /// It cannot be reached, and is tried again after this time.
     Unreachable(Duration),
 }
 
-/// A deployment that may serve a request. The defaults suit a user that does not track its upstreams' health.
+/// A deployment that may serve a request. The default methods suit implementations that do not track upstream health.
 pub trait Candidate {
     fn deployment(&self) -> &Deployment;
 
@@ -57,13 +57,13 @@ pub trait Candidate {
         request.class
     }
 
-    /// Is called before reserving.
+    /// Returns the upstream's availability. Called before reserving.
     fn availability(&self, _request: &Request<'_>) -> Availability {
         Availability::Available
     }
 
-    /// Is called after reserving, and may claim the one probe of a circuit breaker. `has_waited` says whether time has
-    /// passed since [`Candidate::availability`].
+    /// Checks availability again after reserving, and may claim a circuit breaker's single probe. `has_waited` is true
+    /// if the request has been queued, so that the result of [`Candidate::availability`] may be stale.
     fn enter(&self, _request: &Request<'_>, _has_waited: bool) -> Availability {
         Availability::Available
     }
@@ -83,7 +83,7 @@ pub struct Granted<'a, C> {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Rejection<'a> {
-    /// Its limits have no room for this claim in this handle's class.
+    /// The deployment's limits have no capacity for this claim in this handle's class.
     Denied(&'a Handle, Claim, Denied),
     /// See [`Availability::Paused`].
     Paused(Duration),
@@ -104,7 +104,7 @@ impl Rejection<'_> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Patience {
     None,
-    /// A few milliseconds, for peers' rights.
+    /// A few milliseconds, for quota from peers.
     Peers,
     /// Up to `wait` or `burst_wait`, also for refunds and the next window.
     Full,
@@ -120,7 +120,7 @@ pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     steps: Steps<L, I>,
     /// The first candidate in cooldown.
     last_resort: Option<&'a C>,
-    /// The latest rejection by each candidate, with the time at which it ends, and ordered by that.
+    /// The latest rejection by each candidate and the time at which it expires, earliest first.
     rejections: Vec<(&'a C, Rejection<'a>, Timestamp)>,
     waited: Duration,
     is_sole_option: bool,
@@ -132,7 +132,7 @@ where
     L: Iterator<Item: IntoIterator<IntoIter = I>>,
     I: ExactSizeIterator<Item = &'a C>,
 {
-    /// `telemetry` receives the time that decisions and waits take.
+    /// Creates a selector. Decision and wait times are recorded in `telemetry`.
     pub fn new(levels: L, request: Request<'a>, telemetry: Option<&'a Telemetry>) -> Self {
         let (steps, rejections, waited) = (Steps::new(levels), Vec::new(), Duration::ZERO);
         Self { request, telemetry, steps, last_resort: None, rejections, waited, is_sole_option: false }
@@ -148,7 +148,7 @@ where
         self.waited
     }
 
-    /// Reserves at the next candidate that has room, or `None` if no further one has.
+    /// Reserves at the next candidate that has capacity. Returns `None` if no remaining candidate does.
     pub async fn next(&mut self) -> Option<Granted<'a, C>> {
         while let Some(step) = self.steps.next() {
             let (candidate, patience) = match step {
@@ -169,7 +169,7 @@ where
                 Err(_) => {}
             }
         }
-        // An upstream in cooldown is a worse choice than a healthy one that has room later.
+        // Use an upstream in cooldown only if no healthy one will have capacity later.
         let candidate = self.last_resort.take()?;
         if self.rejections.first().is_some_and(|(_, soonest, _)| !matches!(soonest, Rejection::Unreachable(_))) {
             return None;
@@ -177,8 +177,8 @@ where
         self.again(candidate).await
     }
 
-    /// Waits at the full candidates after [`Selector::next`] has found none with room, soonest first. It moves on as
-    /// long as their `burst_wait` allows, so that a burst fills all of them.
+    /// Waits at the full candidates after [`Selector::next`] has returned `None`, starting with the one that frees up
+    /// first. Further candidates are tried while their `burst_wait` allows, so that a burst fills all of them.
     pub async fn wait(&mut self) -> Option<Granted<'a, C>> {
         let Some((_, Rejection::Denied(_, _, soonest), _)) = self.rejections.first() else { return None };
         if self.is_sole_option || matches!(soonest, Denied::TooLarge { .. }) {
@@ -200,17 +200,18 @@ where
         None
     }
 
-    /// Reserves at one candidate, whatever its health, and waits only for peers' rights.
+    /// Reserves at one candidate regardless of its health, waiting only for quota from peers.
     pub async fn again(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
         self.reserve_or_reject(candidate, Patience::Peers).await
     }
 
-    /// Reserves at one candidate, whatever its health, and waits as long as it allows.
+    /// Reserves at one candidate regardless of its health, waiting as long as its settings allow.
     pub async fn wait_at(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
         self.reserve_or_reject(candidate, Patience::Full).await
     }
 
-    /// Returns the rejection that ends first, and counts it if it is a limit's. `None` if nothing was rejected.
+    /// Returns the rejection that expires first, or `None` if there was none. A rejection by a limit is counted in the
+    /// metrics.
     pub fn rejection(&mut self) -> Option<(&'a C, Rejection<'a>)> {
         let (candidate, rejection, _) = self.rejections.drain(..).next()?;
         if let Rejection::Denied(handle, _, denied) = &rejection {
@@ -254,7 +255,7 @@ where
         Ok(Granted { candidate, handle, permit })
     }
 
-    /// Runs a reservation, and records how long it took if it was decided at once, or else how long it waited.
+    /// Awaits a reservation. Records its decision time if it completes immediately, and its queueing time otherwise.
     async fn timed(&mut self, acquire: Acquire<'_>) -> Result<Permit<'static>, Denied> {
         let mut acquire = pin!(acquire);
         let begun = std::time::Instant::now();

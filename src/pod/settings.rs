@@ -53,7 +53,7 @@ impl Builder {
     }
 }
 
-/// Returns a builder without a state directory, which only one limiter at a time can open.
+/// Returns a builder from the environment, but without the state directory, because only one limiter can open it.
 ///
 /// # Errors
 /// If `QUOTUM_CLOCK_AHEAD` is not a duration.
@@ -127,7 +127,7 @@ pub(crate) fn first_window(text: &str) -> Result<FirstWindow, String> {
 pub(crate) fn duration_within(text: &str, (least, most): (Duration, Duration)) -> Result<Duration, String> {
     let value = duration(text)?;
     if value < least || value > most {
-        return Err(format!("`{text}` is out of range; it must lie between {least:?} and {most:?}"));
+        return Err(format!("`{text}` is out of range. It must lie between {least:?} and {most:?}"));
     }
     Ok(value)
 }
@@ -159,10 +159,12 @@ fn address(text: &str) -> Result<SocketAddr, String> {
 fn check_listed(config: &ClusterConfig) -> Result<(), String> {
     let Seeds::Static(listed) = &config.seeds else { return Ok(()) };
     match config.advertise {
-        None => Err("QUOTUM_SEEDS lists every pod, but not exactly one entry is an address of this machine with the \
-                     port of QUOTUM_GOSSIP_LISTEN. Set this pod's own address"
-            .to_owned()),
-        Some(own) if !listed.contains(&own) => Err(format!("{own} is not on the list of replicas, QUOTUM_SEEDS")),
+        None => {
+            Err("cannot identify this pod in QUOTUM_SEEDS. Exactly one entry must be an address of this machine with \
+             the port of QUOTUM_GOSSIP_LISTEN. Set this variable to this pod's address"
+                .to_owned())
+        }
+        Some(own) if !listed.contains(&own) => Err(format!("{own} is not listed in QUOTUM_SEEDS. Add it there")),
         Some(_) => Ok(()),
     }
 }
@@ -170,7 +172,11 @@ fn check_listed(config: &ClusterConfig) -> Result<(), String> {
 /// Returns discovery through the Kubernetes API, in addition to the headless Service.
 fn pods(seeds: &Seeds, selector: &str, env: Environment<'_>) -> Result<Seeds, String> {
     let Seeds::Name { host, port } = seeds else {
-        return Err("the API server is used in addition to a headless name. Set QUOTUM_SEEDS to one".to_owned());
+        return Err(
+            "discovery through the Kubernetes API also needs a headless name. Set QUOTUM_SEEDS to the headless \
+             Service"
+                .to_owned(),
+        );
     };
     check_selector(selector, "my-app")?;
     Pods::find(selector.to_owned(), env).map_err(|error| error.to_string())?.seeds(Some(host), *port)

@@ -1,4 +1,4 @@
-//! Escaping of outside text, so that it cannot control a terminal, forge a line or reorder what is displayed.
+//! Escaping of untrusted text, so that it cannot control a terminal, forge a line or reorder what is displayed.
 
 use std::fmt::{self, Write};
 
@@ -23,20 +23,20 @@ pub fn line(text: &str) -> String {
     replace(text, &[], |c| c.escape_default().to_string())
 }
 
-/// Does the same, but keeps line breaks and tabs.
+/// Like [`line()`], but keeps line breaks and tabs.
 pub fn lines(text: &str) -> String {
     replace(text, &['\n', '\t'], |c| c.escape_default().to_string())
 }
 
-/// Returns JSON with the same value. JSON itself requires escapes only below U+0020.
+/// Escapes unsafe characters in JSON text without changing its value. JSON itself requires escapes only below U+0020.
 pub fn json(text: &str) -> String {
     replace(text, &['\n', '\t'], |c| format!("\\u{:04x}", u32::from(c)))
 }
 
-/// Writes one field of a text log.
+/// Writes one escaped field of a plain-text log line.
 ///
 /// # Errors
-/// Those of the writer.
+/// If the writer fails.
 pub fn log_field(out: &mut impl Write, name: &str, value: &dyn fmt::Debug) -> fmt::Result {
     if name != "message" {
         write!(out, "{name}=")?;

@@ -1,13 +1,13 @@
-//! The stub's answers, in the form of each API.
+//! The stub's responses, in the format of each provider API.
 //!
-//! Knows the providers' request and response objects. Must not know time or sockets. The invariant it keeps: the pieces
-//! of a streamed answer add up to the whole answer and to the tokens in its usage object.
+//! Invariant: the chunks of a streaming response add up to the non-streaming response, and to the token counts in its
+//! usage object.
 
 use axum::body::Bytes;
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
 
-/// The most pieces into which the text of a streamed answer is split.
+/// Maximum number of chunks into which the text of a streaming response is split.
 const TEXT_PIECES: u64 = 8;
 
 /// The API of a request.
@@ -32,7 +32,7 @@ impl Shape {
     }
 }
 
-/// The parts of a request that decide its answer.
+/// The parts of a request that determine its response.
 #[derive(Clone, Debug)]
 pub(super) struct Exchange {
     shape: Shape,
@@ -43,22 +43,22 @@ pub(super) struct Exchange {
     /// How many of the prompt's tokens were read from the cache.
     cached_tokens: u64,
     pub(super) completion_tokens: u64,
-    /// The most that it may be.
+    /// The request's `max_tokens`, or `completion_tokens` if it has none.
     pub(super) cap: u64,
-    /// The tool that is called instead of answering with text.
+    /// The tool to call instead of responding with text.
     tool: Option<String>,
-    /// How many texts are to be embedded.
+    /// Number of texts to embed.
     inputs: usize,
     base64: bool,
 }
 
-/// The arguments of a tool's call before and after their one text, which uses the tokens.
+/// The JSON before and after the generated text in a tool call's arguments.
 const ARGUMENTS: [&str; 2] = ["{\"text\":\"", "\"}"];
 
-/// The id of a tool's call.
+/// The id of every tool call.
 const CALL: &str = "call_stub";
 
-/// 0.5 and -0.5 as little-endian 32-bit floats in base64. SDKs ask for this form without being told to.
+/// 0.5 and -0.5 as little-endian 32-bit floats in base64. SDKs request this encoding by default.
 const EMBEDDED_BASE64: &str = "AAAAPwAAAL8=";
 
 impl Exchange {
@@ -89,8 +89,8 @@ impl Exchange {
     }
 }
 
-/// Returns the tool that a model would call: the one that is asked for, or else the first. If the last message is a
-/// tool's result, it calls none.
+/// Returns the tool to call: the one named in `tool_choice`, or else the first. Returns `None` if the last message is a
+/// tool result.
 fn called(request: &Value) -> Option<String> {
     let choice = &request["tool_choice"];
     let mut kinds = [choice, &choice["type"]].into_iter();
@@ -110,7 +110,7 @@ fn called(request: &Value) -> Option<String> {
     named.into_iter().find_map(|tool| tool["name"].as_str()).map(str::to_owned)
 }
 
-/// Returns the bytes of every text the model would read; names and roles are not read.
+/// Returns the total length in bytes of the text that a model would read, excluding names and roles.
 fn text_bytes(value: &Value) -> u64 {
     match value {
         Value::String(text) => text.len() as u64,
@@ -123,17 +123,17 @@ fn text_bytes(value: &Value) -> u64 {
     }
 }
 
-/// Returns the FNV-1a hash. It decides the answer's length, which must depend only on the request.
+/// Returns the FNV-1a hash. It determines the response length, which must depend only on the request.
 fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
-/// A piece of a streamed answer.
+/// A chunk of a streaming response.
 pub(super) struct Piece {
     pub(super) bytes: Bytes,
-    /// The completion tokens in it.
+    /// The number of completion tokens in this chunk.
     pub(super) tokens: u64,
-    /// Whether it is the answer's last.
+    /// Whether this is the last chunk.
     pub(super) last: bool,
 }
 
@@ -145,7 +145,7 @@ pub(super) struct Answer {
     gives_up: bool,
 }
 
-/// Which usage object an answer has.
+/// The usage that a response reports: accurate, or one of the injected faults.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Told {
     Truth,
@@ -174,7 +174,7 @@ impl Answer {
         if self.exchange.stream { "text/event-stream" } else { "application/json" }
     }
 
-    /// Returns the answer in one piece.
+    /// Returns the body of a non-streaming response.
     pub(super) fn whole(&self) -> String {
         let model = &self.exchange.model;
         let usage = self.usage();
@@ -210,7 +210,7 @@ impl Answer {
         answer.to_string()
     }
 
-    /// Returns the answer in pieces: server-sent events, or two halves if no stream was asked for.
+    /// Splits the response into chunks: server-sent events for a streaming request, otherwise two halves of the body.
     pub(super) fn pieces(&self) -> Vec<Piece> {
         if !self.exchange.stream {
             let whole = Bytes::from(self.whole());
@@ -262,13 +262,13 @@ impl Answer {
         }
     }
 
-    /// Returns the generated text: an answer, or the arguments of a tool's call.
+    /// Returns the generated text, or the arguments of the tool call.
     fn text(&self) -> String {
         let text = words(self.exchange.completion_tokens);
         if self.exchange.tool.is_some() { format!("{}{text}{}", ARGUMENTS[0], ARGUMENTS[1]) } else { text }
     }
 
-    /// Returns the API's word for why the answer ends.
+    /// Returns the API's `finish_reason` or `stop_reason`.
     fn reason(&self) -> &'static str {
         match (self.exchange.shape == Shape::Messages, self.exchange.tool.is_some()) {
             (true, true) => "tool_use",
@@ -278,7 +278,7 @@ impl Answer {
         }
     }
 
-    /// Returns the message of a chat.
+    /// Returns the assistant message of a chat completion.
     fn message(&self) -> Value {
         match &self.exchange.tool {
             None => json!({"role": "assistant", "content": self.text()}),
@@ -287,7 +287,7 @@ impl Answer {
         }
     }
 
-    /// Returns the only block of an Anthropic message, or its beginning.
+    /// Returns the single content block of an Anthropic message: complete, or empty as at the start of a stream.
     fn block(&self, whole: bool) -> Value {
         let text = if whole { words(self.exchange.completion_tokens) } else { String::new() };
         match &self.exchange.tool {
@@ -299,7 +299,7 @@ impl Answer {
         }
     }
 
-    /// Returns the only item of a response, or its beginning.
+    /// Returns the single output item of a Responses API response: complete, or empty as at the start of a stream.
     fn item(&self, whole: bool) -> Value {
         let status = if whole { "completed" } else { "in_progress" };
         let text = if whole { self.text() } else { String::new() };
@@ -320,7 +320,7 @@ impl Answer {
                "tool_choice": "auto", "tools": []})
     }
 
-    /// Returns events about a response's only item, each with further fields.
+    /// Formats Responses API events for the output item. Each entry has an event type and extra fields.
     fn events(&self, events: &[(&str, Value)]) -> String {
         let mut text = String::new();
         for (kind, fields) in events {
@@ -467,12 +467,12 @@ impl Answer {
     }
 }
 
-/// Returns the only part of a response's message.
+/// Returns the single content part of a Responses API message.
 fn part(text: &str) -> Value {
     json!({"type": "output_text", "text": text, "annotations": []})
 }
 
-/// Returns an event whose name is its type.
+/// Formats a server-sent event, using its `type` field as the event name.
 fn named(event: &Value) -> String {
     format!("event: {}\ndata: {event}\n\n", event["type"].as_str().unwrap_or_default())
 }
@@ -482,7 +482,7 @@ fn words(tokens: u64) -> String {
     "word ".repeat(usize::try_from(tokens).unwrap_or(0))
 }
 
-/// Returns the number in a header.
+/// Parses a header as an integer.
 pub(super) fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }

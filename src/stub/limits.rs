@@ -1,39 +1,39 @@
-//! The limits of providers, as they document them.
+//! Simulated provider rate limits, following each provider's documentation.
 //!
-//! Knows what each provider counts of a request, when, and what its answers say. Must not know quotum. The invariant it keeps: a
-//! request is refused if it counts more than is left, because these refusals are what quotum is measured by.
+//! Invariant: a request is rejected if its charge exceeds the remaining quota. Tests measure quotum by these
+//! rejections, so this module must not depend on the rest of the crate.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 const MINUTE_MS: u64 = 60_000;
 
-/// A provider's limit of tokens a minute, and who else uses it.
+/// A provider's tokens-per-minute limit, and the load from other clients.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limit {
-    /// The provider, as a configuration names it.
+    /// The provider's name, as in the `provider` setting.
     pub provider: &'static str,
-    /// Tokens a minute.
+    /// Tokens per minute.
     pub tokens: u64,
-    /// The part of it that a stranger uses, evenly.
+    /// The fraction of the limit that another client uses, at a constant rate.
     pub stranger: f64,
-    /// From this time on, in Unix milliseconds, it is this part of it.
+    /// A scheduled reduction: from this time (Unix milliseconds) on, the limit is multiplied by this fraction.
     pub lowered: Option<(u64, f64)>,
 }
 
-/// What was asked for and let through since [`Limits::count_from`].
+/// Counters since the last call to [`Limits::count_from`].
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Counts {
-    /// Requests.
+    /// Requests received.
     pub asked: u64,
-    /// Requests answered with 429.
+    /// Requests rejected with 429.
     pub refused: u64,
-    /// Tokens that were counted for requests.
+    /// Tokens charged for admitted requests.
     pub used: f64,
-    /// What the stranger left of the limit in that time.
+    /// Tokens that were available in that time, after subtracting the other client's usage.
     pub room: f64,
 }
 
-/// What a provider counts as a request comes.
+/// The amount that a provider charges when a request arrives, from its prompt and `max_tokens`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Start {
     Prompt,
@@ -45,12 +45,13 @@ enum Start {
 struct Rule {
     refills: bool,
     start: Start,
-    /// Whether it counts what was used once an answer has ended. A token of output counts so many.
+    /// If set, the charge is corrected to the actual usage when the response ends, with this weight per output token.
     end: Option<f64>,
     says: &'static str,
 }
 
-/// Returns a provider's rule: the table of docs/configuration.md, written down once more, because the one is tested by the other.
+/// Returns a provider's counting rule. This deliberately duplicates quotum's provider profiles (docs/providers.md),
+/// because it is used to test them.
 fn rule(provider: &str) -> Rule {
     let rule = |refills, start, end, says| Rule { refills, start, end, says };
     match provider {
@@ -66,19 +67,19 @@ fn rule(provider: &str) -> Rule {
     }
 }
 
-/// A limit in use.
+/// The state of a simulated limit.
 #[derive(Debug)]
 pub(super) struct Limits {
     limit: Limit,
     rule: Rule,
     at_ms: u64,
-    /// What is left now. Answers that end may take it below zero.
+    /// The remaining tokens. Corrections at the end of a response can make this negative.
     left: f64,
     counted_from: u64,
     counts: Counts,
 }
 
-/// What a request was counted.
+/// The amount charged for a request on arrival.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Charge {
     prompt: f64,
@@ -97,7 +98,7 @@ impl Limits {
         self.limit.tokens as f64 * part
     }
 
-    /// Counts from this time on.
+    /// Resets the counters.
     pub(super) fn count_from(&mut self, now_ms: u64) {
         self.pass(now_ms);
         (self.counted_from, self.counts) = (now_ms, Counts::default());
@@ -108,7 +109,7 @@ impl Limits {
         self.counts
     }
 
-    /// Lets time pass: the limit refills, and the stranger uses its part.
+    /// Advances to `now_ms`, refilling the limit and subtracting the other client's usage.
     fn pass(&mut self, now_ms: u64) {
         while self.at_ms < now_ms {
             let minute_ends = (self.at_ms / MINUTE_MS + 1) * MINUTE_MS;
@@ -131,7 +132,7 @@ impl Limits {
         }
     }
 
-    /// Counts a request, or refuses it.
+    /// Charges a request. If it does not fit, returns the requested amount as the error.
     pub(super) fn ask(&mut self, now_ms: u64, prompt: u64, cap: u64) -> Result<Charge, f64> {
         self.pass(now_ms);
         let (prompt, cap) = (prompt as f64, cap as f64);
@@ -150,7 +151,7 @@ impl Limits {
         Ok(Charge { prompt, counted })
     }
 
-    /// Counts what an answer used, where the provider does.
+    /// Corrects a charge to the actual usage, if the provider does that.
     pub(super) fn end(&mut self, now_ms: u64, charge: Charge, output: u64) {
         self.pass(now_ms);
         let Some(weight) = self.rule.end else { return };
@@ -159,7 +160,7 @@ impl Limits {
         self.counts.used += more;
     }
 
-    /// Writes what the provider says of its limit.
+    /// Writes the provider's rate limit headers.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
         let tokens = self.tokens(self.at_ms);
         let left = self.left.max(0.0);
@@ -189,7 +190,7 @@ impl Limits {
         }
     }
 
-    /// Returns what a refusal says.
+    /// Returns the error message of a 429 response.
     pub(super) fn refusal(&self, requested: f64) -> String {
         let tokens = self.tokens(self.at_ms);
         match self.rule.says {

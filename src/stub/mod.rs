@@ -1,20 +1,28 @@
-//! The stub upstream: it answers like OpenAI and Anthropic, and keeps a record of every request.
+//! The stub upstream: a fake OpenAI and Anthropic API that records every request.
 //!
-//! Knows how providers answer and how they fail. Must not know quotum, because quotum is judged by its records. The
-//! invariant it keeps: an answer depends only on the request, and every request is recorded with the arrival of its
-//! last byte.
+//! Tests check quotum against these records, so the stub must not depend on the rest of the crate. Invariant: a
+//! response depends only on its request, and each request is recorded with the arrival time of its last byte.
 //!
-//! Headers of a request decide what becomes of it:
+//! Request headers control the response:
 //!
-//! | header | what it sets |
+//! | header | effect |
 //! |---|---|
 //! | `x-stub-id` | the record's `id` |
-//! | `x-stub-prompt-tokens`, `x-stub-completion-tokens` | the tokens used |
-//! | `x-stub-cached-tokens` | how many of the prompt's were read from the cache |
-//! | `x-stub-first-byte-ms`, `x-stub-body-ms` | from the request's last byte to the first byte, and from there to the end |
-//! | `x-stub-fault` | `400`, `401`, `403`, `404`, `429`, `500`, `503`, `529`, `redirect`, `garbage`, `no-usage`, `zero-usage`, `negative-usage`, `absurd-usage`, `gzip` (says so; it is not), `html` (the wrong content type), `error-event` (a stream's last), `cut` (in mid-stream), `stall` (a stream that goes silent in the middle) or `hang` (no first byte) |
+//! | `x-stub-prompt-tokens`, `x-stub-completion-tokens` | the token usage |
+//! | `x-stub-cached-tokens` | the number of prompt tokens read from the cache |
+//! | `x-stub-first-byte-ms` | the delay from the end of the request to the first response byte |
+//! | `x-stub-body-ms` | the time from the first response byte to the last |
+//! | `x-stub-fault` | a fault to inject |
 //!
-//! `fault` in the query does the same as `x-stub-fault`, so that one of several addresses can fail.
+//! The faults are:
+//!
+//! - error statuses: `400`, `401`, `403`, `404`, `429`, `500`, `503`, `529` and `redirect`
+//! - wrong usage: `no-usage`, `zero-usage`, `negative-usage` and `absurd-usage`
+//! - malformed responses: `garbage`, `gzip` (a false `Content-Encoding`) and `html` (a wrong `Content-Type`)
+//! - broken streams: `error-event` (ends with an error event), `cut` (disconnects halfway) and `stall` (stops halfway)
+//! - `hang`: never responds
+//!
+//! The query parameter `fault` has the same effect as `x-stub-fault`, so that one of several upstream URLs can fail.
 
 mod answer;
 mod limits;
@@ -40,18 +48,18 @@ use answer::{Answer, Exchange, Shape, number};
 use limits::{Charge, Limits};
 pub use limits::{Counts, Limit};
 
-/// The most records that are kept. New ones replace the oldest.
+/// Maximum number of records kept. New ones evict the oldest.
 const MAX_RECORDS: usize = 1 << 20;
 
 /// The largest request body.
 const MAX_BODY: usize = 64 << 20;
 
-/// How a stub behaves unless a request says otherwise.
+/// The stub's defaults, which request headers can override.
 #[derive(Clone, Copy, Debug)]
 pub struct Behaviour {
-    /// From the request's last byte to the answer's first.
+    /// Delay from the end of the request to the first byte of the response.
     pub first_byte: Duration,
-    /// From the answer's first byte to its last.
+    /// Time from the first byte of the response to the last.
     pub body: Duration,
     /// How many bytes of text its tokenizer counts as one token.
     pub bytes_per_token: u64,
@@ -63,18 +71,18 @@ impl Default for Behaviour {
     }
 }
 
-/// One request as the stub saw it.
+/// The stub's record of one request.
 #[derive(Clone, Debug)]
 pub struct Record {
     pub id: String,
     pub path: &'static str,
     pub stream: bool,
-    /// The arrival of the request's last byte.
+    /// The arrival time of the request's last byte.
     pub arrived_unix_ms: u64,
     pub prompt_tokens: u64,
-    /// The completion tokens; `None` until the answer has ended.
+    /// The completion tokens, or `None` until the response has ended.
     pub completion_tokens: Option<u64>,
-    /// From arrival to the answer's last byte, in microseconds.
+    /// Time from arrival to the last byte of the response, in microseconds.
     pub service_us: Option<u64>,
     pub status: u16,
 }
@@ -82,16 +90,16 @@ pub struct Record {
 #[derive(Debug, Default)]
 struct Ledger {
     records: VecDeque<Record>,
-    /// The number of the record at the front.
+    /// The sequence number of the oldest record in `records`.
     first: u64,
 }
 
-/// The stub.
+/// A fake LLM provider.
 pub struct Stub {
     behaviour: Behaviour,
     /// Returns the time at which a request arrives, as Unix time in milliseconds.
     clock: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// The fault of requests that do not name one themselves.
+    /// The fault injected into requests that do not specify one.
     fault: Mutex<&'static str>,
     ledger: Mutex<Ledger>,
     limits: Mutex<Option<Limits>>,
@@ -108,7 +116,7 @@ impl Stub {
         Self::with_clock(behaviour, unix_ms)
     }
 
-    /// Returns a stub that takes the time of arrivals from this clock, in milliseconds since 1970.
+    /// Creates a stub that timestamps requests with this clock, which returns Unix milliseconds.
     pub fn with_clock(behaviour: Behaviour, clock: impl Fn() -> u64 + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             behaviour,
@@ -119,7 +127,7 @@ impl Stub {
         })
     }
 
-    /// Sets the fault of requests that do not name one themselves; empty for none.
+    /// Sets the fault to inject into requests that do not specify one. An empty string means none.
     pub fn fail(&self, fault: &'static str) {
         *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
     }
@@ -128,18 +136,18 @@ impl Stub {
         (*self.fault.lock().unwrap_or_else(PoisonError::into_inner)).to_owned()
     }
 
-    /// Limits what it takes from now on, as a provider does.
+    /// Starts enforcing a provider-style rate limit.
     pub fn limit(&self, limit: Limit) {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = Some(Limits::new(limit, (self.clock)()));
     }
 
-    /// Counts what its limit lets through from now on.
+    /// Resets the counters that [`Stub::counts`] returns.
     pub fn count_again(&self) {
         let now_ms = (self.clock)();
         self.limited(|limits| limits.count_from(now_ms));
     }
 
-    /// Returns what its limit has let through.
+    /// Returns the rate limit's counters.
     pub fn counts(&self) -> Counts {
         let now_ms = (self.clock)();
         self.limited(|limits| limits.counts(now_ms)).unwrap_or_default()
@@ -149,7 +157,7 @@ impl Stub {
         self.limits.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(act)
     }
 
-    /// Returns the records, in the order in which requests began. After a long run only the latest are left.
+    /// Returns the records in order of arrival. After a long run only the latest remain.
     pub fn records(&self) -> Vec<Record> {
         let ledger = self.ledger.lock().unwrap_or_else(PoisonError::into_inner);
         ledger.records.iter().cloned().collect()
@@ -217,7 +225,7 @@ impl Stub {
         let first_byte = millis(&headers, "x-stub-first-byte-ms").unwrap_or(self.behaviour.first_byte);
         let rest = millis(&headers, "x-stub-body-ms").unwrap_or(self.behaviour.body);
         if fault == "hang" {
-            // This ends when the caller gives up, which closes the record, too.
+            // The future is dropped when the client disconnects, which also closes the record.
             std::future::pending::<()>().await;
         }
         due(arrived + first_byte).await;
@@ -262,14 +270,14 @@ impl Stub {
     }
 }
 
-/// A record whose answer has not ended. Dropping it writes down the tokens that were used.
+/// Guard for a request whose response is in progress. Dropping it records the tokens used.
 struct OpenRecord {
     stub: Arc<Stub>,
     number: u64,
     arrived: Instant,
-    /// The completion tokens that were sent so far. If the caller hangs up, these are the ones that were used.
+    /// The completion tokens sent so far. If the client disconnects, this is the final usage.
     streamed: u64,
-    /// What it was counted of the stub's limit.
+    /// The amount charged to the stub's rate limit when the request arrived.
     charge: Option<Charge>,
 }
 
@@ -294,7 +302,7 @@ impl Drop for OpenRecord {
     }
 }
 
-/// Returns an answer whose first piece is sent now, and the last after `rest`.
+/// Returns a response that sends its first chunk at `start` and its last `rest` later.
 fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration, fault: &str) -> Response<Body> {
     let (tx, rx) = mpsc::channel::<Result<Bytes, std::io::Error>>(4);
     let pieces = answer.pieces();
@@ -307,7 +315,7 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
         for (i, piece) in pieces.into_iter().take(stop.max(1)).enumerate() {
             let share = rest * u32::try_from(i).unwrap_or(u32::MAX) / last;
             let at = start + share;
-            // A closed channel means that the caller hung up, so the answer ends here.
+            // A closed channel means that the client disconnected, so stop sending.
             tokio::select! {
                 biased;
                 () = tx.closed() => return,
@@ -315,7 +323,7 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
             }
             open.streamed += piece.tokens;
             if piece.last {
-                // The record must be complete before the caller can read the end.
+                // Complete the record before the client can see the end of the response.
                 let streamed = open.streamed;
                 let service_us = u64::try_from(open.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
                 open.stub.amend(open.number, |record| {
@@ -328,11 +336,12 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
             }
         }
         if stall {
-            // This ends when the caller gives up.
+            // Stall until the client disconnects.
             return tx.closed().await;
         }
         if cut {
-            // The connection breaks one piece later, so that earlier pieces have been sent even if they were late.
+            // Wait one chunk interval before breaking the connection, so that earlier chunks are flushed even if they
+            // were late.
             tokio::time::sleep(rest / last).await;
             let _ = tx.send(Err(std::io::Error::other("cut"))).await;
         }
@@ -340,15 +349,14 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
     typed_response(StatusCode::OK, content_type, Body::from_stream(ReceiverStream::new(rx)))
 }
 
-/// Waits until an instant. If it has passed already the runtime's timer is not used, because that would take a
-/// millisecond.
+/// Sleeps until `at`. Skips tokio's timer if that time has passed, because the timer would add a millisecond.
 async fn due(at: Instant) {
     if at > Instant::now() {
         tokio::time::sleep_until(at).await;
     }
 }
 
-/// Returns the status that a fault leads to, and the whole answer if the fault is an error.
+/// Returns the HTTP status for a fault, and the error response if the fault is an error status.
 fn failure(fault: &str, shape: Shape) -> (StatusCode, Option<Response<Body>>) {
     let status = match fault {
         "400" => StatusCode::BAD_REQUEST,
@@ -424,16 +432,16 @@ fn millis(headers: &HeaderMap, name: &str) -> Option<Duration> {
     number(headers, name).map(|ms| Duration::from_millis(ms.min(600_000)))
 }
 
-/// Returns the system's time.
+/// Returns the system time in Unix milliseconds.
 fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Serves the stub at a port until `stop` resolves.
+/// Serves the stub on a listener until `stop` resolves.
 pub async fn serve(stub: Arc<Stub>, port: TcpListener, stop: impl Future<Output = ()>) {
     let port = port.tap_io(|io| {
-        // Small answers should not wait for acknowledgements. An error is ignored, because they are only slower then.
+        // Disable Nagle's algorithm for small responses. A failure only makes them slower, so it is ignored.
         let _ = io.set_nodelay(true);
     });
     tokio::select! {

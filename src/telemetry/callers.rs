@@ -1,7 +1,6 @@
-//! Callers with limits of their own: how much each kind uses, and who uses most and is refused most.
+//! Usage statistics for per-caller limits: totals for each kind of caller, and the busiest and most rejected callers.
 //!
-//! Knows names that may be shown. Must not know limits. The invariant it keeps: its memory is bounded, however many
-//! callers there are.
+//! Invariant: memory use is bounded regardless of the number of callers.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,51 +8,51 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// What is shown of single callers is of the running period and of the one before.
+/// Length of a counting period. Per-caller figures cover the current period and the previous one.
 const PERIOD: Duration = Duration::from_secs(600);
 
-/// So many callers of a kind are counted. One more takes the place of the one that asked least.
+/// Maximum number of callers tracked per kind. A new caller evicts the one with the fewest requests.
 const COUNTED: usize = 1_000;
 
-/// So many are shown that use most, and so many that are refused most.
+/// Number of callers listed for the highest usage, and again for the most rejections.
 const SHOWN: usize = 10;
 
-/// A longer name is cut after so many characters. Callers choose some names, such as those of wildcard models.
+/// Names are truncated to this many characters. Clients control some names, such as those of wildcard models.
 const LONGEST_NAME: usize = 200;
 
-/// One kind of callers, such as each key.
+/// Statistics for one kind of caller, such as API keys or teams.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CallersStatus {
-    /// What each of them is: `key`, `team x model`.
+    /// The attribute that identifies a caller of this kind, such as `key` or `team x model`.
     pub each: String,
-    /// What all of them did here since the start.
+    /// Totals for all these callers on this pod since it started.
     #[serde(flatten)]
     pub total: Asked,
-    /// Those that used most and were refused most in the last 10 to 20 minutes.
+    /// The callers with the highest usage or the most rejections in the last 10 to 20 minutes.
     pub busiest: Vec<CallerStatus>,
 }
 
-/// One caller.
+/// Statistics for one caller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CallerStatus {
-    /// Its name; of a key the first digits of its hash.
+    /// The caller's name. For an API key, a prefix of its hash.
     pub who: String,
-    /// What it did here.
+    /// The caller's usage on this pod.
     #[serde(flatten)]
     pub asked: Asked,
 }
 
-/// What callers did.
+/// Request, token and rejection counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Asked {
-    /// Requests that were admitted and have ended.
+    /// Admitted requests that have completed.
     pub requests: u64,
-    /// The tokens that they were charged.
+    /// Tokens charged for those requests.
     pub tokens: u64,
-    /// Requests that a limit of the caller refused.
+    /// Requests rejected by a per-caller limit.
     pub refused: u64,
 }
 
@@ -65,7 +64,7 @@ impl Asked {
     }
 }
 
-/// All kinds of callers.
+/// Usage statistics for all kinds of caller.
 #[derive(Debug, Default)]
 pub struct BusyCallers(Mutex<BTreeMap<String, Kind>>);
 
@@ -73,13 +72,13 @@ pub struct BusyCallers(Mutex<BTreeMap<String, Kind>>);
 struct Kind {
     total: Asked,
     began: Instant,
-    /// In the running period, and in the one before.
+    /// Counts by caller in the current period, followed by those of the previous period.
     now: BTreeMap<String, Asked>,
     before: BTreeMap<String, Asked>,
 }
 
 impl BusyCallers {
-    /// Notes what a caller did.
+    /// Adds usage for the caller `who` of the kind `each`.
     pub fn note(&self, each: &str, who: &str, asked: Asked) {
         let end = who.char_indices().nth(LONGEST_NAME).map_or(who.len(), |(at, _)| at);
         self.note_at(each, &who[..end], asked, Instant::now());
@@ -98,7 +97,7 @@ impl BusyCallers {
         }
     }
 
-    /// Returns what each kind did, and who of it is busiest.
+    /// Returns the totals and the busiest callers of each kind.
     pub fn list(&self) -> Vec<CallersStatus> {
         let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let shown = kinds.iter_mut().map(|(each, kind)| {
@@ -137,7 +136,7 @@ impl Kind {
         let mut all: Vec<CallerStatus> = all.into_iter().map(|(who, asked)| CallerStatus { who, asked }).collect();
         all.sort_by_key(|caller| std::cmp::Reverse((caller.asked.refused, caller.asked.tokens)));
         let refused = all.iter().take(SHOWN).filter(|caller| caller.asked.refused > 0).count();
-        // Behind those that are refused most come those of the others that use most.
+        // Keep the most rejected callers, followed by those with the highest usage among the rest.
         all[refused..].sort_by_key(|caller| std::cmp::Reverse((caller.asked.tokens, caller.asked.requests)));
         all.truncate(refused + SHOWN);
         all.sort_by_key(|caller| std::cmp::Reverse((caller.asked.tokens, caller.asked.requests, caller.asked.refused)));
@@ -153,14 +152,14 @@ mod tests {
     const REFUSED: Asked = Asked { requests: 0, tokens: 0, refused: 1 };
 
     #[test]
-    fn a_flood_of_callers_hides_nobody_who_is_busy_and_takes_no_room() {
+    fn flood_of_callers_keeps_busiest_and_bounded_memory() {
         let callers = BusyCallers::default();
         for number in 0..5_000 {
             callers.note("user", &number.to_string(), USED);
             callers.note("user", "alice", USED);
             callers.note("user", "mallory", REFUSED);
         }
-        let [users] = &callers.list()[..] else { panic!("there is one kind") };
+        let [users] = &callers.list()[..] else { panic!("expected exactly one kind of caller") };
         assert_eq!(users.total, Asked { requests: 10_000, tokens: 100_000, refused: 5_000 });
         assert_eq!(
             users.busiest[0],
@@ -172,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_long_name_is_cut() {
+    fn long_name_is_truncated() {
         let callers = BusyCallers::default();
         callers.note("model", &"é".repeat(100_000), USED);
         assert_eq!(callers.list()[0].busiest[0].who, "é".repeat(LONGEST_NAME));
     }
 
     #[test]
-    fn what_was_long_ago_is_not_shown() {
+    fn callers_expire_after_two_periods() {
         let callers = BusyCallers::default();
         let start = Instant::now();
         callers.note_at("key", "old", USED, start);

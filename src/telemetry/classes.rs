@@ -1,38 +1,36 @@
-//! Classes of callers that share a limit: what each has of it, for `/status` and metrics.
-//!
-//! Must not know how a limit is shared.
+//! Usage and shares of the caller classes of a limit, for `/status` and metrics.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ledger::ClassStatus;
 
-/// A class of callers that share a limit.
+/// One of the caller classes that share a limit by weight.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Class {
-    /// Its name.
+    /// The class's name.
     pub name: String,
-    /// Its weight.
+    /// The class's weight.
     pub weight: u32,
-    /// Requests of it that wait here now.
+    /// Requests of this class currently queued on this pod.
     pub waiting: usize,
-    /// Requests of it that were refused here.
+    /// Requests of this class that this pod has rejected.
     pub refused_total: u64,
-    /// What it has of each quota.
+    /// The class's usage and share of each quota.
     pub quotas: Vec<ClassQuota>,
 }
 
-/// What a class has of a quota in the running window, over all replicas and in units.
+/// A class's usage and share of one quota in the current window, across all pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClassQuota {
-    /// What is counted.
+    /// The unit of the amounts, such as `tokens`.
     pub unit: String,
-    /// What it has used.
+    /// The amount that the class has used.
     pub used: u64,
-    /// Its part of the window, which it finds if it comes at the start.
+    /// The class share: the amount held for this class at the start of the window.
     pub stake: u64,
-    /// What of that is lent to others, in percent, because it was not used in its time.
+    /// The percentage of the class share that is lent to other classes, because it went unused as the window passed.
     pub lent_percent: u64,
     /// Its guaranteed share, which is never lent. 0 without a guarantee.
     pub guaranteed: u64,

@@ -1,17 +1,14 @@
-//! How much of each limit was used in the last hour, minute by minute.
-//!
-//! Knows how to keep an hour in little memory: 1,000 quotas take some 250 kB. Must not know where the numbers come
-//! from.
+//! Peak usage of each quota per minute over the last hour, for the admin page. 1,000 quotas take about 250 kB.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-/// Minutes that are kept.
+/// Number of minutes retained.
 const MINUTES: usize = 60;
 
-/// Quotas that are kept; more that are used within one hour are left out.
+/// Maximum number of quotas tracked. Further quotas are ignored until a tracked one has been idle for an hour.
 const QUOTAS: usize = 1_000;
 
 const MINUTE_MS: u64 = 60_000;
@@ -23,24 +20,24 @@ pub struct Hour {
     pub limit_id: String,
     /// The quota as it was configured.
     pub quota: String,
-    /// The highest use in each minute, in thousandths of the limit. The running minute is the last.
+    /// Peak usage in each minute, in thousandths of the limit. The current minute is last.
     pub permille: Vec<u16>,
 }
 
-/// The last hour of every quota that was used in it.
+/// The last hour of usage of every quota that was used in that hour.
 #[derive(Debug, Default)]
 pub struct History(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// The latest minute that was noted, since 1970.
+    /// The latest minute recorded, counted from the Unix epoch.
     minute: u64,
-    /// The minutes of each limit and quota. A minute is at its number modulo [`MINUTES`].
+    /// A ring buffer for each (limit id, quota), indexed by the minute modulo [`MINUTES`].
     quotas: BTreeMap<(String, String), [u16; MINUTES]>,
 }
 
 impl History {
-    /// Notes what is used now, of each quota `(limit, quota, used, limit in units)`.
+    /// Records a usage sample. Each item is `(limit id, quota, amount used, amount allowed)`.
     pub fn note(&self, unix_ms: u64, usage: impl IntoIterator<Item = (String, String, u64, u64)>) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.go_on_to(unix_ms / MINUTE_MS);
@@ -57,7 +54,7 @@ impl History {
         }
     }
 
-    /// Returns the hour until now.
+    /// Returns the usage in the hour that ends at `unix_ms`.
     pub fn hours(&self, unix_ms: u64) -> Vec<Hour> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.go_on_to(unix_ms / MINUTE_MS);
@@ -72,8 +69,8 @@ impl History {
 }
 
 impl Kept {
-    /// Clears the entries of minutes that have begun since the last call. If the clock steps back, the latest minute
-    /// goes on.
+    /// Advances to `minute`, clearing the slots of the minutes in between. If the clock steps back, samples keep going
+    /// to the latest minute.
     fn go_on_to(&mut self, minute: u64) {
         let begun = minute.saturating_sub(self.minute).min(MINUTES as u64);
         for minute in minute.saturating_sub(begun) + 1..=minute {
@@ -99,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_has_the_most_of_each_minute_and_then_forgets_it() {
+    fn peak_of_each_minute_is_kept_for_an_hour() {
         let history = History::default();
         for (minute, used) in [(1_000, 30), (1_000, 80), (1_000, 10), (1_002, 150)] {
             note(&history, minute, "a", used);
@@ -121,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn more_quotas_than_are_kept_are_left_out_until_others_rest() {
+    fn excess_quotas_are_ignored_until_others_expire() {
         let history = History::default();
         for number in 0..QUOTAS + 10 {
             note(&history, 1_000, &number.to_string(), 1);

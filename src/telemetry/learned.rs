@@ -1,6 +1,4 @@
-//! What pods have learned of their upstreams' limits, for `/status` and metrics.
-//!
-//! Must not know how it is learned.
+//! Upstream limits learned from the providers' responses, for `/status` and metrics.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +7,20 @@ use serde::{Deserialize, Serialize};
 use crate::Limiter;
 use crate::ledger::LimitId;
 
-/// What an upstream lets through now, of one unit and in a minute.
+/// An upstream's current per-minute limit for one unit, as learned from its responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LearnedLimit {
-    /// What is counted.
+    /// The unit, such as `tokens` or `requests`.
     pub unit: String,
-    /// What it lets through.
+    /// The amount that the upstream allows per minute.
     pub limit: u64,
-    /// What of that others use, who are not of this fleet.
+    /// The part of that amount used by clients outside this fleet.
     pub used_by_others: u64,
 }
 
 impl LearnedLimit {
-    /// Returns what a pod knows, by the names of these limits. Limits of which nothing is known are not in it.
+    /// Returns the learned upstream limits for the given limit ids. Limits with nothing learned are omitted.
     pub fn all<'a>(limiter: &Limiter, limits: impl Iterator<Item = &'a str>) -> BTreeMap<String, Vec<Self>> {
         let known = limiter.learned();
         let learned = limits.map(|name| {

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// A file whose current contents are not in force.
+/// A file whose current contents were rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rejection {
     /// The file's path.
@@ -23,7 +23,7 @@ type Slot = Mutex<Option<Rejection>>;
 pub struct ReloadState(Arc<Slot>);
 
 impl ReloadState {
-    /// Records that the file is in force.
+    /// Records that the file was applied.
     pub fn accept(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -41,7 +41,7 @@ impl ReloadState {
     }
 }
 
-/// The reload states of all files that a pod reads again while it runs.
+/// The reload states of all files that a pod reloads.
 #[derive(Debug, Default)]
 pub struct ReloadStates(Mutex<Vec<Weak<Slot>>>);
 
@@ -61,7 +61,7 @@ impl ReloadStates {
         state
     }
 
-    /// Returns the messages of all rejected files, one line for each problem, or `None` if every file is in force.
+    /// Returns the messages of all rejected files, one line for each problem, or `None` if no file is rejected.
     pub fn summary(&self) -> Option<String> {
         let messages: Vec<String> = self.rejections().into_iter().map(|rejection| rejection.message).collect();
         (!messages.is_empty()).then(|| messages.join("\n"))

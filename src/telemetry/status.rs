@@ -1,7 +1,6 @@
-//! A pod's status: `/status` writes this struct, and the commands read it again.
+//! The JSON schema of `/status`, which the admin endpoint serializes and the commands deserialize.
 //!
-//! Knows the names in `/status`. Must not know how it is asked for. The invariant it keeps: a reader of another release
-//! reads every field that both releases have.
+//! Invariant: a reader from another release can parse every field that both releases have.
 
 use std::collections::BTreeMap;
 
@@ -15,121 +14,121 @@ use crate::Mode;
 use crate::Status;
 use crate::ledger::{Blocked, Counters, LimitStatus, Overshoot, PeerStatus};
 
-/// The cluster as one pod sees it. Times are in Unix milliseconds, lengths in milliseconds.
+/// The state of the cluster as seen by one pod. Timestamps are Unix milliseconds, and durations are milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodStatus {
-    /// The id of this process of the pod.
+    /// The replica id, which changes whenever the process restarts.
     pub replica: String,
-    /// Its node name.
+    /// The pod's node name.
     pub node: String,
-    /// Where peers send to; `None` if it is alone.
+    /// The gossip address advertised to peers, or `None` if the pod runs alone.
     pub addr: Option<String>,
-    /// Whether it may take traffic.
+    /// Whether the pod is ready for traffic.
     pub ready: bool,
-    /// It has a share of windows that start from here on.
+    /// The pod has a share of every window that starts at or after this time.
     pub joined_at_unix_ms: Option<u64>,
-    /// Whether it owns a share of every window that runs now.
+    /// Whether the pod has a share of every current window.
     pub has_share: bool,
-    /// Whether it is leaving.
+    /// Whether the pod is shutting down.
     pub leaving: bool,
-    /// The replicas that keep it from its share, or from a part of it.
+    /// Replicas that prevent this pod from getting all or part of its share.
     pub blocked: Vec<Trouble>,
-    /// Peers that do not answer, without a proof that they have ended.
+    /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
-    /// Whether the fleet was told that it is dead.
+    /// Whether this replica has been declared dead to the fleet.
     pub declared_gone: bool,
-    /// How far its clock is behind the latest time that it has ever shown.
+    /// How far the clock is behind its highest earlier reading, after stepping backwards.
     pub clock_behind_ms: u64,
-    /// Live peers at other addresses that have its node name.
+    /// Ids of live peers at other addresses that have the same node name.
     pub duplicate_node: Vec<String>,
-    /// All other replicas that it knows.
+    /// All other known replicas.
     pub peers: Vec<Peer>,
-    /// Its limits.
+    /// The state of each limit.
     pub limits: Vec<Limit>,
-    /// How many quotas it keeps only for its peers, because its own configuration does not have them.
+    /// Number of quotas that this pod tracks only because peers have them configured.
     pub held_for_peers: usize,
-    /// Messages that changed nothing, by reason.
+    /// Counts of ignored gossip messages, by reason.
     pub ignored: Ignored,
     /// The configuration files that were rejected on reload, one line with file and cause for each problem.
     pub config_refused: Option<String>,
     /// The upstream identities whose latest credential refresh failed, one line with the cause for each.
     pub credentials_failing: Option<String>,
-    /// How it finds its peers while the configured way does not work.
+    /// Set while the configured peer discovery is failing and a fallback is in use.
     pub discovery_fallback: Option<Fallback>,
-    /// What gossip has carried since the start.
+    /// Gossip traffic counters since startup.
     pub gossip: Option<Gossip>,
-    /// Upstreams whose last requests failed, and why.
+    /// Upstreams whose most recent requests failed, with the cause.
     pub upstreams: Vec<FailingUpstream>,
-    /// Callers with limits of their own: what they did here.
+    /// Usage of per-caller limits on this pod.
     pub callers: Vec<CallersStatus>,
-    /// How long decisions take.
+    /// Latency of admission decisions.
     pub decision_ns: Option<Decisions>,
-    /// The processes that share this pod, where it is no `quotum serve`.
+    /// The Python worker processes that share this pod. Absent for `quotum serve`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod: Option<Workers>,
 }
 
-/// A problem, and what resolves it.
+/// A problem with a peer, and how to fix it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trouble {
     /// A replica's id, or an address.
     pub who: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub why: String,
     /// The command or change that resolves it.
     pub resolve: String,
 }
 
-/// A peer.
+/// Another replica, as seen by this pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Peer {
-    /// The id of its process.
+    /// The peer's replica id.
     pub replica: String,
-    /// Its node name.
+    /// The peer's node name.
     pub node: String,
-    /// Where it listens.
+    /// The peer's gossip address.
     pub addr: String,
-    /// Whether the two replicas hear each other.
+    /// Whether messages get through in both directions.
     pub reachable: bool,
-    /// How long ago it was last heard directly.
+    /// Time since the last message received directly from the peer.
     pub staleness_ms: Option<u64>,
-    /// Its clock minus this pod's.
+    /// The peer's clock minus this pod's clock.
     pub skew_ms: Option<i64>,
-    /// It has no share of windows that start from here on, because it has ended.
+    /// Set if the peer has left or died. It has no share of windows that start at or after this time.
     pub gone_from_unix_ms: Option<u64>,
 }
 
-/// A limit.
+/// The state of one limit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limit {
     /// The deployment's id or the `limit_id`.
     pub limit_id: String,
-    /// What it promises.
+    /// The enforcement mode.
     pub mode: ShownMode,
     /// Each of its quotas.
     pub quotas: Vec<QuotaStatus>,
     /// Changes that take effect at a later window start.
     pub switches: Vec<Switch>,
-    /// Requests that wait for rights now.
+    /// Requests currently queued for quota.
     pub parked: usize,
-    /// Refused requests by reason.
+    /// Counts of rejected requests, by reason.
     pub refused: BTreeMap<String, u64>,
-    /// Requests that `observe` let through.
+    /// Requests that exceeded the limit but were admitted in `observe` mode.
     pub observed: u64,
-    /// Peers that enforce another quota.
+    /// Peers that have a different quota configured for this limit.
     pub mismatches: Vec<Mismatch>,
-    /// The deployments that share it; `None` if the limit is kept only for peers.
+    /// The deployments that share this limit, or `None` if only peers have it configured.
     pub deployments: Option<Vec<String>>,
-    /// For how many milliseconds its upstream still wants no requests.
+    /// Remaining time of a pause that the upstream requested.
     pub upstream_paused_ms: Option<u64>,
     /// The percentage that was used of a recent window, if reservations filled that window and less than half was used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub underused_percent: Option<u8>,
-    /// What its upstream lets through now, if that says so.
+    /// The upstream's own limits, if its responses report them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub learned: Vec<LearnedLimit>,
     /// The classes of callers that share it by weight.
@@ -137,71 +136,71 @@ pub struct Limit {
     pub classes: Vec<Class>,
 }
 
-/// A mode as the configuration writes it.
+/// An enforcement mode, serialized as in the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ShownMode {
-    /// Never over the limit.
+    /// Never exceeds the limit.
     #[default]
     Strict,
-    /// Never refuses.
+    /// Counts usage but never rejects.
     Observe,
-    /// At most a part of the limit over it.
+    /// May exceed the limit by a bounded fraction.
     Elastic {
-        /// The part.
+        /// The fraction of the limit by which usage may exceed it.
         beta: f64,
     },
-    /// Admits against the known use of all replicas.
+    /// Admits requests based on the last reported usage of all replicas.
     Sum {
         /// `auto`, or a percentage.
         margin: String,
     },
-    /// A mode of another release.
+    /// A mode that this release does not recognize.
     #[serde(untagged)]
     Other(serde_json::Value),
 }
 
-/// The state of a quota in the running window, and its counters since the start. Amounts are in units.
+/// The state of a quota in the current window, and its counters since startup. Amounts are in `unit`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QuotaStatus {
-    /// What is counted: `tokens`, `requests`, `input_tokens` or `output_tokens`.
+    /// The unit: `tokens`, `requests`, `input_tokens` or `output_tokens`.
     pub unit: String,
-    /// What the window lets through, for all replicas together.
+    /// The amount allowed per window, for all pods together.
     pub limit: u64,
-    /// The part of it that may be used by now.
+    /// The part of the limit released so far. Less than `limit` while a long window is being released gradually.
     pub vested: u64,
-    /// The quota in words.
+    /// A description of the quota, such as `100000 tokens per 60s`.
     pub quota: String,
-    /// How long its window is.
+    /// The window length.
     pub window_ms: u64,
-    /// Equal in pods that have the same quota.
+    /// A fingerprint of the quota's settings, equal on pods that have the same quota.
     pub version: String,
-    /// When the running window began.
+    /// The start of the current window.
     pub window_start_unix_ms: u64,
-    /// Reserved and not refunded, for all replicas together, as far as this one knows.
+    /// The amount reserved and not refunded by all pods together, as far as this pod knows.
     pub used: u64,
     /// The part of the limit that reachable peers may spend.
     pub margin_reachable: u64,
-    /// The part of the limit that peers hold who do not answer.
+    /// The part of the limit held by unreachable peers.
     pub margin_unreachable: u64,
-    /// What this replica may spend without asking a peer.
+    /// The amount that this pod can spend without requesting quota from a peer.
     pub spendable: u64,
-    /// What it has used beyond its rights.
+    /// The amount that this pod has used beyond the quota it owns.
     pub debt: u64,
     /// The time until the window ends.
     pub resets_in_ms: u64,
-    /// Reserved here.
+    /// Total reserved by this pod.
     pub admitted_total: u64,
-    /// Refunded here.
+    /// Total refunded by this pod.
     pub refunded_total: u64,
-    /// Spent here beyond the window's rights, as far as the mode allows it.
+    /// Total that this pod spent over the limit, within what the mode allows.
     pub overshoot_total: u64,
-    /// Used beyond all rights, and beyond what the mode allows.
+    /// Total usage that no pod had quota left to cover, beyond what the mode allows.
     pub uncovered_total: u64,
-    /// The most that the running window can be over its limit; `None` if the mode promises nothing.
+    /// The maximum by which the current window can exceed its limit, or `None` if the mode has no bound.
     pub overshoot_bound: Option<u64>,
-    /// How far the running window is expected to be over its limit.
+    /// The amount by which the current window is expected to exceed its limit.
     pub overshoot_expected: Option<u64>,
 }
 
@@ -217,20 +216,20 @@ pub struct Switch {
     pub at_unix_ms: u64,
 }
 
-/// A peer that has another quota for a limit.
+/// A peer that has a different quota configured for a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mismatch {
     /// The peer's id.
     pub peer: String,
-    /// The quota that it has.
+    /// The peer's quota.
     pub theirs: String,
 }
 
-/// Messages that changed nothing, by reason.
+/// Counts of ignored gossip messages, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[allow(missing_docs, reason = "each is a reason of `ledger::Ignored`, and explained there")]
+#[allow(missing_docs, reason = "each field is documented in `ledger::Ignored`")]
 pub struct Ignored {
     pub closed_window: u64,
     pub future_window: u64,
@@ -241,24 +240,24 @@ pub struct Ignored {
     pub impossible_gift: u64,
 }
 
-/// How a pod finds its peers while the configured way does not work.
+/// The fallback used for peer discovery while the configured method is failing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Fallback {
-    /// Since when.
+    /// When the fallback began.
     pub since_unix_ms: u64,
-    /// What happened.
+    /// Why the configured method failed.
     pub why: String,
-    /// How it finds its peers now, and what that costs.
+    /// How peers are discovered in the meantime, and the drawbacks.
     pub meanwhile: String,
     /// The command or change that resolves it.
     pub resolve: String,
 }
 
-/// What gossip has carried since the start.
+/// Gossip traffic counters since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[allow(missing_docs, reason = "each is a field of `cluster::ClusterStats`, and explained there")]
+#[allow(missing_docs, reason = "each field is documented in `cluster::ClusterStats`")]
 pub struct Gossip {
     pub healthy: bool,
     pub frames_sent: u64,
@@ -275,29 +274,29 @@ pub struct Gossip {
     pub membership_restarts: u64,
 }
 
-/// How long decisions take, in nanoseconds.
+/// Latency of admission decisions, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Decisions {
-    /// Half of them take no longer.
+    /// The median.
     pub p50: u64,
-    /// 99 of 100 take no longer.
+    /// The 99th percentile.
     pub p99: u64,
-    /// How many were timed.
+    /// The number of sampled decisions.
     pub samples: usize,
 }
 
-/// The processes that share a pod.
+/// The Python worker processes that share a pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Workers {
-    /// The process that owns its rights.
+    /// The id of the process that owns the pod's quota.
     pub owner: u32,
-    /// How many there are.
+    /// The number of workers.
     pub workers: usize,
-    /// Requests under way.
+    /// Requests in flight.
     pub open: usize,
-    /// Requests that left later than their reservation covered.
+    /// Requests that were sent after the window of their reservation had ended.
     pub late: u64,
 }
 
@@ -332,7 +331,7 @@ impl From<crate::cluster::ClusterStats> for Gossip {
 }
 
 impl From<&Status> for PodStatus {
-    /// Returns the part of a status that the limiter knows. The pod adds configuration, gossip and decisions.
+    /// Converts the limiter's status. The caller fills in the fields for configuration, gossip and decision latency.
     fn from(status: &Status) -> Self {
         let ignored = status.ignored;
         Self {
@@ -465,7 +464,7 @@ fn duplicates(status: &Status) -> Vec<String> {
     live.filter(|peer| peer.node == status.node && peer.addr != addr).map(|peer| peer.id.to_string()).collect()
 }
 
-/// Returns a length in whole milliseconds.
+/// Converts a duration to whole milliseconds.
 pub(crate) fn ms(length: std::time::Duration) -> u64 {
     u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
 }

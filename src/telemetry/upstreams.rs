@@ -1,7 +1,6 @@
-//! Upstreams that fail, as `/status` shows them.
+//! The list of failing upstreams in `/status`.
 //!
-//! Knows which upstreams fail now, and why. Must not know when that is logged. The invariant it keeps: an upstream
-//! whose last request succeeded is not listed.
+//! Invariant: an upstream whose latest request succeeded is not listed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,28 +8,28 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-/// An upstream whose last requests failed.
+/// An upstream whose most recent requests failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FailingUpstream {
     /// The deployment's id.
     pub deployment: String,
-    /// What became of the last request: a word from the table in docs/operating.md.
+    /// The outcome of the latest request, as in the `outcome` label of `quotum_upstream_responses_total`.
     pub outcome: String,
-    /// The status of its answer, if there was one.
+    /// The HTTP status of the response, if there was one.
     pub status: Option<u16>,
-    /// Why there was none: `connection refused`, `DNS: ...`, `TLS: ...`, `certificate: ...`, `timeout: ...`.
+    /// Why there was no response: `connection refused`, `DNS: ...`, `TLS: ...`, `certificate: ...`, `timeout: ...`.
     pub why: Option<String>,
-    /// How many requests in a row failed.
+    /// Number of consecutive failures.
     pub in_a_row: u32,
-    /// When the last one did.
+    /// Time of the latest failure.
     pub last_unix_ms: u64,
 }
 
 impl fmt::Display for FailingUpstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { deployment, outcome, in_a_row, .. } = self;
-        write!(f, "{deployment} fails, {in_a_row} in a row, the last one with {outcome}")?;
+        write!(f, "{deployment} is failing ({in_a_row} in a row), last outcome {outcome}")?;
         match (&self.why, self.status) {
             (Some(why), _) => write!(f, ": {why}"),
             (None, Some(status)) => write!(f, ": status {status}"),
@@ -39,22 +38,22 @@ impl fmt::Display for FailingUpstream {
     }
 }
 
-/// Those that fail now, by deployment.
+/// The upstreams that are currently failing, by deployment id.
 #[derive(Debug, Default)]
 pub struct FailingUpstreams(Mutex<BTreeMap<String, FailingUpstream>>);
 
 impl FailingUpstreams {
-    /// Notes that one failed.
+    /// Records a failure, replacing the deployment's previous entry.
     pub fn insert(&self, failing: FailingUpstream) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(failing.deployment.clone(), failing);
     }
 
-    /// Notes that one works.
+    /// Removes a deployment whose upstream has recovered.
     pub fn remove(&self, deployment: &str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(deployment);
     }
 
-    /// Returns all of them.
+    /// Returns all failing upstreams.
     pub fn list(&self) -> Vec<FailingUpstream> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }

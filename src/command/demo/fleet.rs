@@ -1,6 +1,4 @@
-//! The fleet of the demo: pods, and a stub upstream that they send to.
-//!
-//! Knows how the pods are configured. Must not know what is asked of them.
+//! The processes of one demo run: the pods and the stub upstream that they proxy to.
 
 use std::fs;
 
@@ -12,7 +10,7 @@ use crate::children::{Folder, Process, TRIES, free_ports, url};
 /// A stub and its pods.
 #[derive(Debug)]
 pub(super) struct Fleet {
-    // Fields are dropped in this order, so the pods end before the folder with their logs is removed.
+    // Fields are dropped in declaration order, so the pods are killed before the folder with their logs is removed.
     pods: Vec<Process>,
     stub_process: Process,
     stub: String,
@@ -22,7 +20,7 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Starts a stub and pods. Depending on the mode the pods know one another or do not.
+    /// Starts a stub and the pods. In `Mode::Strict` the pods form a cluster, and in `Mode::Isolated` each runs alone.
     pub(super) async fn start(options: &Options, mode: Mode) -> Result<Self> {
         let folder = Folder::new()?;
         let stub_process = Process::start(
@@ -39,7 +37,7 @@ impl Fleet {
             let admins = pods.iter().map(|pod| url(&pod.line["admin"])).collect::<Result<_>>()?;
             return Ok(Self { pods, stub_process, stub, proxies, admins, _folder: folder });
         }
-        bail!("{TRIES} times in a row somebody else took a port that had just been free");
+        bail!("other processes took the ports chosen for the pods {TRIES} times in a row. Try again.");
     }
 
     pub(super) fn stub(&self) -> &str {
@@ -54,10 +52,10 @@ impl Fleet {
         &self.admins
     }
 
-    /// Ends every process and waits until it is gone.
+    /// Kills every process and waits for it to exit.
     pub(super) async fn stop(mut self) {
         for process in self.pods.iter_mut().chain([&mut self.stub_process]) {
-            // An error means that it has already ended.
+            // An error means that it has already exited.
             let _ = process.child.kill().await;
         }
     }
@@ -95,7 +93,7 @@ fn config_text(options: &Options, stub: &str, name: &str, gossip: &[u16], number
             )
         }
     };
-    // Requests wait the same parts of a short window as they do of a minute by default: 5 s, and 50 s in a burst.
+    // Scale the default waits (5 s, and 50 s in a burst), which suit a one-minute window, down to shorter windows.
     let scale_ms = options.window.as_millis().min(60_000);
     let (wait_ms, burst_wait_ms) = (scale_ms / 12, scale_ms * 5 / 6);
     format!(

@@ -1,7 +1,6 @@
-//! The workload: open-loop Poisson arrivals over HTTP.
+//! The demo's workload: open-loop Poisson arrivals over HTTP.
 //!
-//! Knows what callers ask and how long they wait. Must not know what the pods should answer. The invariant it keeps:
-//! requests are sent when they are due, whatever became of earlier ones, and both runs get the same requests.
+//! Invariant: each request is sent on schedule regardless of earlier responses, and both runs get the same requests.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,8 +15,8 @@ use tokio::time::Instant;
 use super::options::{Options, Stream};
 use crate::client::Client;
 
-/// The mean of a prompt's random part. Prompts have 20 to 400 tokens with a mean of 100: 20, and an exponential part
-/// that is cut at 380 and would have this mean without the cut.
+/// Mean of the exponential part of a prompt's length. A prompt has 20 tokens plus this part capped at 380, which gives
+/// 20 to 400 tokens with a mean of 100.
 const PROMPT_MEAN: f64 = 80.7;
 
 /// How long a request may take before it counts as failed.
@@ -26,11 +25,11 @@ const GIVE_UP: Duration = Duration::from_secs(15);
 /// One request of the workload.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
-    /// When it is due, after the start of the load.
+    /// When to send it, relative to the start of the load.
     at: Duration,
     prompt: usize,
     output: u64,
-    /// A random number that decides the pod, and whether the answer is a stream.
+    /// A random number that selects the pod and whether the request uses streaming.
     lot: u64,
 }
 
@@ -41,7 +40,7 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    /// Draws the requests of one run.
+    /// Generates the random requests for one run.
     pub(super) fn new(options: &Options) -> Result<Self, getrandom::Error> {
         let mut random = Random(getrandom::u64()?);
         let per_second = options.requests_in(1.0) / options.window.as_secs_f64();
@@ -63,7 +62,7 @@ impl Trace {
     }
 }
 
-/// What became of one request.
+/// The result of one request.
 #[derive(Clone, Debug)]
 pub(super) struct Outcome {
     pub(super) id: String,
@@ -71,9 +70,9 @@ pub(super) struct Outcome {
     /// The tokens that it uses if it is admitted.
     pub(super) tokens: u64,
     pub(super) kind: Kind,
-    /// From sending to the answer's last byte.
+    /// Time from sending the request to the last byte of the response.
     pub(super) took: Duration,
-    /// How long the pod says it parked the request.
+    /// How long the pod queued the request, from the `x-quotum-wait-ms` header.
     pub(super) parked: Duration,
 }
 
@@ -85,7 +84,7 @@ pub(super) enum Kind {
     Failed(String),
 }
 
-/// A load between two instants.
+/// The schedule of a run: the measured interval and the warm-up before it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
     pub(super) start_unix_ms: u64,
@@ -95,7 +94,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Sends every request when it is due. Returns what became of each.
+    /// Sends every request on schedule and returns their results.
     pub(super) async fn drive(&self, client: &Client, trace: &Trace, pods: &[String]) -> Result<Vec<Outcome>> {
         for pod in pods {
             // Opens a connection to each pod, so that the first request's time does not include it.
@@ -122,7 +121,7 @@ impl Load {
             let arrival = *arrival;
             tokio::spawn(async move {
                 let outcome = request(&client, &url, arrival, format!("r{number}"), stream).await;
-                // An error means that the demo has ended.
+                // An error means that the demo was interrupted.
                 let _ = tx.send(outcome);
             });
         }
@@ -151,7 +150,7 @@ async fn request(client: &Client, url: &str, arrival: Arrival, id: String, strea
     let exchange = exchange(client, url, headers, body.to_string().into(), stream);
     let (kind, parked) = tokio::time::timeout(GIVE_UP, exchange)
         .await
-        .unwrap_or_else(|_| (Kind::Failed("no answer in time".into()), Duration::ZERO));
+        .unwrap_or_else(|_| (Kind::Failed("timed out".into()), Duration::ZERO));
     Ok(Outcome { id, sent_unix_ms, tokens, kind, took: sent.elapsed(), parked })
 }
 
@@ -166,21 +165,21 @@ async fn exchange(client: &Client, url: &str, headers: HeaderMap, body: Bytes, s
     let by_us = head.headers.get("x-quotum-refused-by").is_some_and(|by| by == "quotum");
     let body = match body.collect().await {
         Ok(body) => body.to_bytes(),
-        Err(_) => return (Kind::Failed("the answer broke off".into()), parked),
+        Err(_) => return (Kind::Failed("the response body was cut off".into()), parked),
     };
     let kind = match head.status {
         StatusCode::OK if whole(&body, stream) => Kind::Admitted,
-        StatusCode::OK => Kind::Failed("the answer is not whole".into()),
+        StatusCode::OK => Kind::Failed("the response is incomplete or malformed".into()),
         StatusCode::TOO_MANY_REQUESTS if by_us => Kind::Refused,
         status => Kind::Failed(format!("{status}: {}", String::from_utf8_lossy(&body))),
     };
     (kind, parked)
 }
 
-/// Returns whether an answer is complete, and holds nothing that the caller did not ask for.
+/// Returns whether a response is complete and contains nothing that the client did not request.
 fn whole(body: &[u8], stream: bool) -> bool {
     if stream {
-        // The caller did not ask for usage, so it must not get the event with it.
+        // The client did not request usage, so the proxy must have removed the usage event.
         let text = String::from_utf8_lossy(body);
         return text.ends_with("data: [DONE]\n\n") && !text.contains("\"choices\":[]");
     }
@@ -201,14 +200,14 @@ impl Random {
 
     /// Returns an exponential variate of mean one.
     fn exponential(&mut self) -> f64 {
-        // A number of 53 bits over 0, because 0 has no logarithm.
+        // A 53-bit uniform value in (0, 1]. Zero is excluded because it has no logarithm.
         let uniform = ((self.next() >> 11) + 1) as f64 / (1u64 << 53) as f64;
         -uniform.ln()
     }
 }
 
 pub(super) fn unix_now() -> Result<u64> {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock stands before 1970")?;
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).context("the system clock is set before 1970")?;
     Ok(u64::try_from(since.as_millis())?)
 }
 
@@ -218,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_workload_has_the_promised_shape() {
+    fn workload_has_expected_distribution() {
         let options = Options {
             replicas: 3,
             limit: 6_000_000,
@@ -234,7 +233,7 @@ mod tests {
         let outputs: u64 = trace.arrivals.iter().map(|arrival| arrival.output).sum();
         assert!(trace.arrivals.iter().all(|arrival| (20..=400).contains(&arrival.prompt)));
         assert!(trace.arrivals.iter().all(|arrival| (50..=250).contains(&arrival.output)));
-        // Some 360,000 requests: the means lie within one percent but once in an age.
+        // With this many requests (over 300,000), a mean is almost never off by more than 1%.
         assert!((prompts as f64 / count - 100.0).abs() < 1.0);
         assert!((outputs as f64 / count - 150.0).abs() < 1.5);
         assert!((count * MEAN_TOKENS / (5.0 * 6_000_000.0 * 17.5 / 5.0) - 1.0).abs() < 0.01);

@@ -1,7 +1,6 @@
-//! The demo: real pods over real HTTP, first isolated, then holding one limit together.
+//! `quotum demo`: overloads real pods over HTTP, first with per-pod limits and then with one shared limit.
 //!
-//! Knows the two runs and when they are a success. Must not know how pods share a limit: it counts with the stub
-//! upstream's records. The invariant it keeps: no child process stays behind.
+//! Usage is measured from the stub upstream's records. Invariant: no child process outlives the demo.
 
 mod fleet;
 mod load;
@@ -25,17 +24,17 @@ pub(crate) use options::Options;
 use quotum::telemetry::PodStatus;
 use report::{Report, Run};
 
-/// How long pods may take until each has its share. A cold start needs a few gossip rounds, which is far less.
+/// Timeout for every pod to get its share of the limit. A cold start normally takes only a few gossip rounds.
 const SHARES_WITHIN: Duration = Duration::from_secs(30);
 
-/// Runs the demo. Returns 0 if the joined pods held the limit and nothing failed, 1 if they went over, and 2 if it
-/// could not be run.
+/// Runs the demo. Exits with 0 if the shared limit was enforced and no request failed, 1 if it was exceeded, and 2 if
+/// requests failed or the demo could not run.
 pub(crate) async fn run(options: Options) -> ExitCode {
     if let Err(why) = options.check() {
         complain(format_args!("quotum: {why}"));
         return ExitCode::from(BAD_CONFIG);
     }
-    // An interruption drops the runs, and with them their child processes.
+    // A signal drops the `both_runs` future, which kills the child processes.
     let finished = tokio::select! {
         biased;
         code = interrupted() => return ExitCode::from(code),
@@ -46,15 +45,15 @@ pub(crate) async fn run(options: Options) -> ExitCode {
             let text = if options.json { report.json().to_string() } else { report.table() };
             match print(format_args!("{text}")) {
                 Ok(()) => ExitCode::from(report.exit_code()),
-                // Without its output the demo was in vain, so that is an error.
+                // The report is the demo's only result, so failing to print it is an error.
                 Err(error) => {
-                    complain(format_args!("quotum: the demo's result is lost: {error}"));
+                    complain(format_args!("quotum: cannot print the demo's result: {error}"));
                     ExitCode::from(2)
                 }
             }
         }
         Err(error) => {
-            complain(format_args!("quotum: the demo could not be run: {error:#}"));
+            complain(format_args!("quotum: the demo failed to run: {error:#}"));
             ExitCode::from(2)
         }
     }
@@ -73,34 +72,34 @@ pub(crate) async fn interrupted() -> u8 {
 }
 
 async fn both_runs(options: &Options) -> Result<Report> {
-    let trace = Trace::new(options).context("no randomness for the workload")?;
+    let trace = Trace::new(options).context("cannot get a random seed for the workload")?;
     let mut runs = Vec::new();
     for mode in [Mode::Isolated, Mode::Strict] {
-        runs.push(one_run(options, mode, &trace).await.with_context(|| format!("the {} run", mode.name()))?);
+        runs.push(one_run(options, mode, &trace).await.with_context(|| format!("run \"{}\"", mode.label()))?);
     }
     Ok(Report::new(options, runs))
 }
 
 async fn one_run(options: &Options, mode: Mode, trace: &Trace) -> Result<Run> {
-    progress(options, &format!("{}: starting a stub upstream and {} pods", mode.name(), options.replicas));
+    progress(options, &format!("{}: starting a stub upstream and {} pods", mode.label(), options.replicas));
     let fleet = Fleet::start(options, mode).await?;
     let client = Client::new();
     let began = tokio::time::Instant::now();
     while !every_pod_has_its_share(&client, &fleet).await? {
-        ensure!(began.elapsed() < SHARES_WITHIN, "not every pod had its share after {SHARES_WITHIN:?}");
+        ensure!(began.elapsed() < SHARES_WITHIN, "some pods had no share of the limit after {SHARES_WITHIN:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let now = unix_now()?;
     let window_ms = u64::try_from(options.window.as_millis())?;
-    // Every pod has a share of the running window, so it will have one of each later window, too.
+    // Every pod has a share of the current window, so it will also have a share of every later one.
     let first = (now + u64::try_from(options.lead_in().as_millis())?).div_ceil(window_ms) * window_ms;
     let end = first + window_ms * u64::from(options.windows);
     let limit = options.limit;
     progress(
         options,
         &format!(
-            "{}: offering {} x {limit} tokens a window for {} windows",
-            mode.name(),
+            "{}: sending {} times the limit of {limit} tokens, for {} windows",
+            mode.label(),
             options.overload,
             options.windows
         ),
@@ -114,7 +113,7 @@ async fn one_run(options: &Options, mode: Mode, trace: &Trace) -> Result<Run> {
     }
     fleet.stop().await;
     let run = Run::count(options, mode, first, &outcomes, &ledger, &statuses)?;
-    progress(options, &format!("{}: at most {} tokens in a window", mode.name(), run.admitted_max()));
+    progress(options, &format!("{}: the busiest window used {} tokens", mode.label(), run.admitted_max()));
     Ok(run)
 }
 
@@ -128,7 +127,7 @@ async fn every_pod_has_its_share(client: &Client, fleet: &Fleet) -> Result<bool>
     Ok(true)
 }
 
-/// Returns the stub's records once every answer has ended.
+/// Returns the stub's request records once all its responses are complete.
 async fn settled_ledger(client: &Client, stub: &str) -> Result<Vec<Value>> {
     for _ in 0..100 {
         let ledger: Vec<Value> = client.json(&format!("{stub}/_ledger")).await?;
@@ -137,7 +136,7 @@ async fn settled_ledger(client: &Client, stub: &str) -> Result<Vec<Value>> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    bail!("answers of the stub did not end");
+    bail!("timed out waiting for the stub upstream to finish its responses");
 }
 
 fn progress(options: &Options, what: &str) {

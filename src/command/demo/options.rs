@@ -1,4 +1,4 @@
-//! What the demo can be told, and what of that can be run.
+//! Flags of `quotum demo` and their validation.
 
 use std::time::Duration;
 
@@ -7,38 +7,38 @@ use clap::{Args, ValueEnum};
 use quotum::Quota;
 use quotum::config::scalar;
 
-/// The mean of a request in actual tokens: prompt 100, output 150.
+/// Mean number of tokens that a request actually uses: 100 for the prompt and 150 for the output.
 pub(super) const MEAN_TOKENS: f64 = 250.0;
 
 /// The smallest limit: a few requests of the workload must fit into one pod's share.
 const MIN_LIMIT: u64 = 2_000;
 
-/// The most requests of a run. They take some 100 MB here, and two cores could not answer more in a minute in windows
-/// of 1 s.
-const MOST_REQUESTS: f64 = 1e6;
+/// Maximum number of requests in a run. That many take about 100 MB of memory, and two cores could not serve more
+/// within a minute with 1 s windows.
+const MAX_REQUESTS: f64 = 1e6;
 
-/// What to run.
+/// Options of `quotum demo`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// How many pods.
+    /// Number of pods.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub(crate) replicas: u32,
-    /// Tokens a window, for all pods together.
+    /// Token limit per window, for all pods together.
     #[arg(long, default_value_t = 60_000)]
     pub(crate) limit: u64,
-    /// The length of a window.
+    /// Length of a window.
     #[arg(long, default_value = "5s", value_parser = window)]
     pub(crate) window: Duration,
-    /// How many whole windows count, in each run.
+    /// Number of complete windows to measure in each run.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) windows: u32,
-    /// How many times the limit is offered, in actual tokens.
+    /// Offered load as a multiple of the limit, in tokens actually used.
     #[arg(long, default_value_t = 5.0)]
     pub(crate) overload: f64,
-    /// Which requests stream.
+    /// Which requests use streaming.
     #[arg(long, value_enum, default_value_t = Stream::Mix)]
     pub(crate) stream: Stream,
-    /// Print exactly one JSON object.
+    /// Print the result as one JSON object instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -54,52 +54,50 @@ pub(crate) enum Stream {
     None,
 }
 
-/// How the pods stand to one another.
+/// Whether the pods of a run coordinate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// Each for itself: what a limiter per pod does.
+    /// Each pod enforces the full limit on its own, like an ordinary per-pod limiter.
     Isolated,
-    /// One fleet, one limit.
+    /// The pods form a cluster and share one limit.
     Strict,
 }
 
 impl Options {
-    /// Returns how long before the first counted window the load begins.
+    /// Returns how long before the first measured window the load starts.
     ///
-    /// Half a window, which uses up the window before, as a steady load would. Otherwise requests would still be
-    /// admitted close to its end, and those are charged to the first counted window, too.
+    /// Half a window is enough to exhaust the preceding window, as a steady load would. Otherwise requests would still
+    /// be admitted just before the window boundary, and those are also charged to the first measured window.
     pub(super) fn lead_in(&self) -> Duration {
         self.window / 2
     }
 
-    /// Returns how many requests a run is expected to have for each window of this length.
+    /// Returns the expected number of requests in this many windows.
     pub(super) fn requests_in(&self, windows: f64) -> f64 {
         self.overload * self.limit as f64 / MEAN_TOKENS * windows
     }
 
-    /// Says what cannot be run, before anything is started.
+    /// Validates the options before any process is started.
     pub(super) fn check(&self) -> Result<(), String> {
         let Self { limit, overload, .. } = *self;
         if !(MIN_LIMIT..=Quota::MAX_AMOUNT).contains(&limit) {
-            return Err(format!(
-                "--limit is between {MIN_LIMIT} and {}, the largest limit there is",
-                Quota::MAX_AMOUNT
-            ));
+            return Err(format!("out of range: --limit is between {MIN_LIMIT} and {} tokens", Quota::MAX_AMOUNT));
         }
         if !(overload > 0.0 && overload <= 100.0) {
-            return Err("--overload is above 0 and at most 100".into());
+            return Err("out of range: --overload is above 0 and at most 100".into());
         }
-        // The load begins half a window early.
+        // The load starts half a window early.
         let requests = self.requests_in(f64::from(self.windows) + 0.5);
-        if requests > MOST_REQUESTS {
+        if requests > MAX_REQUESTS {
             return Err(format!(
-                "that would be {requests:.0} requests in a run, and {MOST_REQUESTS:.0} are the most: lower --limit, \
-                 --overload or --windows"
+                "these options would send {requests:.0} requests in a run, and {MAX_REQUESTS:.0} are the most \
+                 allowed. Lower --limit, --overload or --windows."
             ));
         }
         if self.requests_in(1.0) < 1.0 {
             return Err(format!(
-                "that would be less than one request of {MEAN_TOKENS} tokens in a window: raise --limit or --overload"
+                "these options would send less than one request of {MEAN_TOKENS} tokens per window. Raise \
+                 --limit or --overload."
             ));
         }
         Ok(())
@@ -107,6 +105,15 @@ impl Options {
 }
 
 impl Mode {
+    /// Returns the name used in the table and in progress messages.
+    pub(super) const fn label(self) -> &'static str {
+        match self {
+            Self::Isolated => "per-pod limits",
+            Self::Strict => "with quotum",
+        }
+    }
+
+    /// Returns the name used in the JSON output.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Isolated => "isolated",
@@ -118,7 +125,7 @@ impl Mode {
 fn window(text: &str) -> Result<Duration, String> {
     let window = scalar::duration(text)?;
     if window < Duration::from_secs(1) || window > Duration::from_secs(3_600) {
-        return Err("a window lasts between 1s and 1h".into());
+        return Err("the window must be between 1s and 1h".into());
     }
     Ok(window)
 }

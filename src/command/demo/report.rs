@@ -1,7 +1,7 @@
-//! What the demo found.
+//! The demo's results, as a table or as JSON.
 //!
-//! Knows the JSON object that scripts read, and how it is counted: from the stub's records. Must not know how it was
-//! measured. The invariant it keeps: what the pods report about themselves never decides whether they held the limit.
+//! Invariant: whether the limit was exceeded is decided from the stub upstream's records, never from what the pods
+//! report about themselves.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::load::{Kind, Outcome};
 use super::options::{Mode, Options};
 
-/// The figures of one run.
+/// The measurements of one run.
 #[derive(Debug)]
 pub(super) struct Run {
     mode: Mode,
@@ -28,13 +28,13 @@ pub(super) struct Run {
     failures: Vec<String>,
     added_ms: Vec<f64>,
     refusal_ms: Vec<f64>,
-    /// How long admitted requests were parked.
+    /// How long each admitted request was queued for quota.
     wait_ms: Vec<f64>,
     decision_ns: (u64, u64),
 }
 
 impl Run {
-    /// Counts a run.
+    /// Computes a run's measurements from the client's outcomes, the stub's records and the pods' statuses.
     pub(super) fn count(
         options: &Options,
         mode: Mode,
@@ -83,7 +83,9 @@ impl Run {
             match (&outcome.kind, counted) {
                 (Kind::Failed(why), _) => run.failures.push(why.clone()),
                 (Kind::Admitted, Some(_)) => {
-                    let service = service_us.get(outcome.id.as_str()).context("an answer without a record")?;
+                    let service = service_us
+                        .get(outcome.id.as_str())
+                        .context("the stub upstream has no record of an admitted request")?;
                     run.wait_ms.push(ms(outcome.parked));
                     run.added_ms.push(ms(outcome.took.saturating_sub(Duration::from_micros(*service))));
                 }
@@ -157,7 +159,7 @@ impl Report {
         Self { replicas: options.replicas, limit: options.limit, window: options.window, runs }
     }
 
-    /// Returns 0 if the joined pods held the limit and no request failed, 1 if they went over it, and 2 if requests
+    /// Returns 0 if the shared limit was enforced and no request failed, 1 if it was exceeded, and 2 if requests
     /// failed.
     pub(super) fn exit_code(&self) -> u8 {
         let strict = self.runs.iter().find(|run| run.mode == Mode::Strict);
@@ -174,7 +176,7 @@ impl Report {
         windows.iter().sum::<u64>() / (windows.len() as u64).max(1)
     }
 
-    /// Returns the JSON object that scripts read.
+    /// Returns the report as JSON, for `--json`.
     pub(super) fn json(&self) -> Value {
         json!({
             "replicas": self.replicas,
@@ -185,13 +187,13 @@ impl Report {
         })
     }
 
-    /// Returns the same as a table for people.
+    /// Returns the report as a human-readable table.
     pub(super) fn table(&self) -> String {
         let mut text = String::new();
         // Writing to a string cannot fail.
         let _ = writeln!(
             text,
-            "\n{} pods, one limit of {} tokens per {:?}; {} tokens offered per window\n",
+            "\n{} pods, a limit of {} tokens per {:?}, and a load of {} tokens per window\n",
             self.replicas,
             self.limit,
             self.window,
@@ -201,26 +203,28 @@ impl Report {
             let cells: String = self.runs.iter().map(|run| format!("{:>22}", cell(run))).collect();
             let _ = writeln!(text, "{name:<34}{cells}");
         };
-        row(&mut text, "", &|run| run.mode.name().to_owned());
+        row(&mut text, "", &|run| run.mode.label().to_owned());
         let count = self.runs.iter().map(|run| run.windows.len()).max().unwrap_or(0);
         for i in 0..count {
             row(&mut text, &format!("tokens used in window {}", i + 1), &|run| {
                 run.windows.get(i).map_or_else(String::new, |(_, tokens)| {
-                    format!("{tokens} ({:.1} %)", *tokens as f64 * 100.0 / self.limit as f64)
+                    format!("{tokens} ({:.1}%)", *tokens as f64 * 100.0 / self.limit as f64)
                 })
             });
         }
-        row(&mut text, "tokens over the limit, at most", &|run| run.overshoot().to_string());
-        row(&mut text, "utilization", &|run| format!("{:.1} %", run.utilization() * 100.0));
-        row(&mut text, "requests admitted / refused", &|run| format!("{} / {}", run.admitted, run.refused));
+        row(&mut text, "tokens over limit (worst window)", &|run| run.overshoot().to_string());
+        row(&mut text, "utilization", &|run| format!("{:.1}%", run.utilization() * 100.0));
+        row(&mut text, "requests admitted / rejected", &|run| format!("{} / {}", run.admitted, run.refused));
         row(&mut text, "requests failed", &|run| run.failures.len().to_string());
         row(&mut text, "added latency p50 / p99", &|run| p50_and_p99(&run.added_ms));
-        row(&mut text, "  of it parked p50 / p99", &|run| p50_and_p99(&run.wait_ms));
-        row(&mut text, "refusal latency p50 / p99", &|run| p50_and_p99(&run.refusal_ms));
-        row(&mut text, "decision p50 / p99", &|run| format!("{} / {} ns", run.decision_ns.0, run.decision_ns.1));
+        row(&mut text, "  of which queued p50 / p99", &|run| p50_and_p99(&run.wait_ms));
+        row(&mut text, "rejection latency p50 / p99", &|run| p50_and_p99(&run.refusal_ms));
+        row(&mut text, "limiter decision p50 / p99", &|run| {
+            format!("{} / {} ns", run.decision_ns.0, run.decision_ns.1)
+        });
         for run in &self.runs {
             for why in run.failures.iter().take(3) {
-                let _ = writeln!(text, "{} run, a failed request: {why}", run.mode.name());
+                let _ = writeln!(text, "{}: a request failed: {why}", run.mode.label());
             }
         }
         text
@@ -235,7 +239,7 @@ fn rounded(value: f64) -> f64 {
     (value * 10_000.0).round() / 10_000.0
 }
 
-/// Writes the quantiles that a row of the table has of sorted milliseconds.
+/// Formats the p50 and p99 of sorted millisecond values as a table cell.
 fn p50_and_p99(sorted: &[f64]) -> String {
     match (quantile(sorted, 50), quantile(sorted, 99)) {
         (Some(p50), Some(p99)) => format!("{p50:.2} / {p99:.2} ms"),
@@ -243,12 +247,12 @@ fn p50_and_p99(sorted: &[f64]) -> String {
     }
 }
 
-/// Returns a number of one record of the stub's ledger.
+/// Returns a numeric field of one of the stub's records.
 fn number(record: &Value, name: &str) -> Result<u64> {
-    record[name].as_u64().with_context(|| format!("the ledger has no {name}"))
+    record[name].as_u64().with_context(|| format!("a record of the stub upstream has no field {name}"))
 }
 
-/// Returns a quantile of sorted values by the nearest rank.
+/// Returns a percentile of sorted values, using the nearest-rank method.
 fn quantile(sorted: &[f64], percent: usize) -> Option<f64> {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).map(|value| (value * 1_000.0).round() / 1_000.0)
@@ -259,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_values_that_were_measured() {
+    fn quantile_uses_nearest_rank() {
         let sorted: Vec<f64> = (1..=100).map(f64::from).collect();
         assert_eq!(quantile(&sorted, 50), Some(50.0));
         assert_eq!(quantile(&sorted, 99), Some(99.0));

@@ -1,7 +1,8 @@
-//! The metrics of envoyproxy/ratelimit, under the names that its default Prometheus mapping gives them.
+//! The metrics of envoyproxy/ratelimit (the "reference"), named as in its default Prometheus mapping.
 //!
-//! Rules are counted twice: by their keys alone, and with values if the operator asked for the reference's metrics. A
-//! value can be an API key, so only the address in `PROMETHEUS_ADDR` serves the second set.
+//! There are two sets of rule counters. One is labelled with descriptor keys only. The other includes descriptor
+//! values, as the reference does, and is opt-in. A value can be an API key, so only `PROMETHEUS_ADDR` serves the second
+//! set.
 
 mod name;
 mod text;
@@ -18,11 +19,11 @@ use super::message::Descriptor;
 use crate::config::metrics::{self as settings, RESPONSE_TIME, RULE_COUNTERS};
 use crate::config::rules::Rules;
 
-/// The most label sets that come from rules alone, and the most that contain text from requests.
+/// Cardinality limits: for label sets derived from the rules alone, and for those that contain text from requests.
 const MAX_CONFIGURED: usize = 10_000;
 const MAX_FROM_REQUESTS: usize = 2_000;
 
-/// The most unknown domains that get a metric of their own.
+/// Maximum number of unknown domains that get their own metric.
 const MAX_UNKNOWN_DOMAINS: usize = 100;
 
 /// The default buckets of Prometheus' Go client.
@@ -37,7 +38,7 @@ pub(super) struct Charged {
     pub(super) hits: u64,
     pub(super) fits: bool,
     pub(super) limit: u32,
-    /// What is left of the limit: after the hits if they fit, and before them if they do not.
+    /// The remaining limit: after charging the hits if they fit, and before charging them otherwise.
     pub(super) remaining: u64,
     pub(super) shadow_mode: bool,
 }
@@ -214,17 +215,18 @@ impl Metrics {
 }
 
 impl Charged {
-    /// Splits the hits as the reference does: by where each of them lies between zero and the limit.
+    /// Splits the hits into the [`RULE_COUNTERS`] as the reference does, by whether each hit falls below the near-limit
+    /// threshold, between it and the limit, or above the limit.
     fn counts(self, near_limit_ratio: f32) -> Counts {
         let Self { hits, fits, remaining, shadow_mode, .. } = self;
         let limit = u64::from(self.limit);
-        // The reference multiplies with 32 bits, which decides how the threshold is rounded.
+        // The reference multiplies in `f32`, which affects how the threshold is rounded.
         let threshold = (self.limit as f32 * near_limit_ratio) as u64;
         let used = limit.saturating_sub(remaining);
         if fits {
             return [hits, hits, used.saturating_sub(threshold).min(hits), 0, 0];
         }
-        // Hits can be refused although enough is left, if it is held by a pod that does not respond.
+        // Hits can be rejected although enough quota remains, if an unreachable pod holds it.
         let (near, over) = match hits.checked_sub(remaining) {
             Some(over @ 1..) => (limit.saturating_sub(threshold.max(used)), over),
             _ => (0, hits),
@@ -251,7 +253,7 @@ impl Series {
     }
 }
 
-/// Writes the metrics of the process that Prometheus' Go client adds. Memory is known only on Linux.
+/// Writes the process metrics that Prometheus' Go client adds. Memory figures are available only on Linux.
 fn render_process(text: &mut Text) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     for (name, help, field) in [

@@ -1,18 +1,18 @@
 //! The labels of a descriptor's counters.
 //!
-//! The reference joins the domain and the entries with dots, and its mapping splits that name at every dot again. A dot
-//! in a domain, key or value therefore starts the next label. Dashboards select these labels, so they are formed in
-//! the same way here.
+//! envoyproxy/ratelimit (the "reference") joins the domain and the entries with dots, and its Prometheus mapping splits
+//! that name at every dot again. A dot in a domain, key or value therefore starts the next label. Dashboards select on
+//! these labels, so they are built the same way here.
 
 use std::iter;
 
 use crate::config::rules::Rules;
 use crate::envoy::message::{Descriptor, Entry};
 
-/// Stands in for all names that found no room.
+/// The label value used for all names beyond the cardinality limit.
 pub(super) const OVERFLOW: &str = "__overflow__";
 
-/// The longest label, in bytes. Envoy Gateway's keys hold the name of a route twice.
+/// Maximum label length in bytes. Envoy Gateway's keys contain the route name twice.
 const MAX_LABEL: usize = 1_024;
 
 /// The labels `domain`, `key1` and, if there is one, `key2`.
@@ -20,17 +20,17 @@ const MAX_LABEL: usize = 1_024;
 pub(super) struct Name {
     /// The labels, joined with dots.
     pub(super) joined: String,
-    /// Whether requests can produce any number of such names.
+    /// Whether the labels contain text from requests, which makes their cardinality unbounded.
     pub(super) is_from_request: bool,
 }
 
 impl Name {
-    /// Returns the name without any value.
+    /// Returns labels built from the descriptor's keys only.
     pub(super) fn by_keys(domain: &str, descriptor: &Descriptor) -> Self {
         Self::new(domain, descriptor.entries.iter().map(|entry| (&*entry.key, None)), descriptor.limit.is_some())
     }
 
-    /// Returns the name that the reference uses.
+    /// Returns labels that include descriptor values, as in the reference.
     pub(super) fn by_values(rules: &Rules, domain: &str, descriptor: &Descriptor) -> Self {
         let entries = &descriptor.entries;
         if descriptor.limit.is_some() {
@@ -48,7 +48,7 @@ impl Name {
         let mut is_from_request = false;
         let parts = path.iter().enumerate().map(|(index, &(Entry { key, value }, configured, rule))| {
             let value = if !rule.is_shared && (is_detailed || rule.value_to_metric) { value } else { configured };
-            // Entries after the second one are in no label.
+            // Only the first two entries appear in labels.
             is_from_request |= index < 2 && value != configured;
             (key.as_str(), if keeps_empty { Some(value) } else { non_empty(value) })
         });
@@ -66,18 +66,18 @@ impl Name {
         let full = sanitize(full);
         let mut labels = full.split('.').chain(iter::repeat("")).map(shorten);
         let [domain, key1, key2] = [(); 3].map(|()| labels.next().unwrap_or_default());
-        // To Prometheus an empty label is the same as none, and the same series must not appear twice.
+        // Prometheus treats an empty label as absent, so omit it to avoid emitting the same series twice.
         let joined = if key2.is_empty() { [domain, key1].join(".") } else { [domain, key1, key2].join(".") };
         Self { joined, is_from_request }
     }
 
-    /// Returns the labels under which this name is counted if there are too many.
+    /// Returns the labels to use instead once the cardinality limit is reached.
     pub(super) fn overflow(&self) -> String {
         format!("{}.{OVERFLOW}", self.joined.split('.').next().unwrap_or_default())
     }
 }
 
-/// Returns a domain as a part of a metric's name.
+/// Converts a domain into text that is valid inside a metric name.
 pub(super) fn identifier(domain: &str) -> String {
     shorten(domain).chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
 }
@@ -106,7 +106,7 @@ fn sanitize(name: String) -> String {
     String::from_utf8(bytes).unwrap_or_default()
 }
 
-/// Returns the length of four groups of one to three digits with dots between them, if the text starts with those.
+/// Returns the length of the IPv4 address (four groups of one to three digits) at the start of `text`, if any.
 fn ipv4_length(text: &[u8]) -> Option<usize> {
     let mut rest = text;
     for separator in ["", ".", ".", "."] {

@@ -9,7 +9,7 @@ pub(crate) enum Format {
     OpenMetrics,
 }
 
-/// The text of a scrape. Writing to a string cannot fail, so the results are ignored.
+/// A writer for the body of a scrape. Writing to a string cannot fail, so the results are ignored.
 pub(super) struct Text {
     format: Format,
     text: String,
@@ -20,12 +20,13 @@ impl Text {
         Self { format, text: String::new() }
     }
 
-    /// Starts a metric.
+    /// Writes the `HELP` and `TYPE` lines of a metric.
     pub(super) fn family(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.text, "# HELP {name} {help}.\n# TYPE {name} {kind}");
     }
 
-    /// Starts a counter whose samples have exactly this name. OpenMetrics has no counters without `_total`.
+    /// Declares a counter whose samples have exactly this name. OpenMetrics requires counters to end in `_total`, so
+    /// other names are declared with the type `unknown`.
     pub(super) fn counter(&mut self, name: &str, help: &str) {
         match (self.format, name.strip_suffix("_total")) {
             (Format::Classic, _) => self.family(name, "counter", help),

@@ -1,5 +1,5 @@
-//! Upstream health and the counting of rejections. `bindings/python/tests/test_admission.py` has the cases that the
-//! proxy and the callback share.
+//! Tests of upstream health and rejection counting. Cases common to the proxy and the LiteLLM callback are in
+//! `bindings/python/tests/test_admission.py`.
 
 use super::Availability::{Available, Cooldown, Paused, Unreachable};
 use super::*;
@@ -8,7 +8,7 @@ use crate::layer::parts::{Counting, Profile};
 use crate::pod::deployment::Settings;
 use crate::{Clock, Limiter, Policy, Quota, Timestamp};
 
-/// Follows tokio's paused time, from the 30th second of a minute.
+/// A clock that follows tokio's paused time, starting 30 s into a minute.
 struct Virtual(Instant);
 
 impl Clock for Virtual {
@@ -27,7 +27,7 @@ struct Upstream {
     limiter: Limiter,
     deployment: Deployment,
     availability: Availability,
-    /// What it reports after the reservation, without and with a wait before it.
+    /// The result of `enter`, indexed by whether the request has waited.
     on_entry: [Availability; 2],
 }
 
@@ -91,7 +91,8 @@ fn request<'a>(call: &'a Call, prompts: &'a Prompts) -> Request<'a> {
     Request { call, prompts, class: None, caller: None, sender: 0, gateway_headers: None }
 }
 
-/// Selects among levels of `per_level` candidates. Returns the one that admits the request, or its rejection.
+/// Groups the upstreams into levels of `per_level` and runs a selection. Returns the name of the upstream that admits
+/// the request, or a description of the rejection.
 async fn select(upstreams: &[Upstream], per_level: usize) -> String {
     let (call, prompts) = (call(), Prompts::default());
     let selector = Selector::new(upstreams.chunks(per_level), request(&call, &prompts), None);
@@ -121,10 +122,10 @@ async fn a_candidate_in_cooldown_is_the_last_resort() {
             ([cooling("a"), Upstream::new("b", Available)], "b"),
             ([cooling("a"), cooling("b")], "a"),
             ([Upstream::new("a", Unreachable(secs(1))), cooling("b")], "b"),
-            // A healthy upstream that has room later is the better choice.
+            // A healthy upstream that will have capacity later is preferred to one in cooldown.
             ([cooling("a"), Upstream::new("b", Available).full()], "b is full"),
             ([cooling("a"), Upstream::new("b", Paused(secs(9)))], "b is Paused(9s)"),
-            // The last resort has limits, too.
+            // Limits also apply to the last resort.
             ([cooling("a").full(), Upstream::new("b", Unreachable(secs(99)))], "a is full"),
         ] {
             assert_eq!(select(&upstreams, per_level).await, expected);
@@ -146,8 +147,8 @@ async fn paused_and_unreachable_candidates_are_skipped_and_not_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_rejection_that_ends_first_is_named() {
-    // The full one has room in 30 s.
+async fn earliest_ending_rejection_is_reported() {
+    // Upstream `c` is full for another 30 s.
     for (paused, unreachable, expected) in
         [(10, 20, "a is Paused(10s)"), (20, 10, "b is Unreachable(10s)"), (40, 50, "c is full")]
     {
@@ -186,7 +187,7 @@ async fn a_reservation_is_refunded_if_another_request_has_claimed_the_probe() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_waits_at_the_candidate_that_has_room_first() {
+async fn request_waits_at_candidate_with_earliest_capacity() {
     let full = |name, window| Upstream::with(name, Available, secs(window), secs(40)).full();
     let begun = Instant::now();
     assert_eq!(select(&[full("a", 60), full("b", 10)], 1).await, "b");
@@ -215,7 +216,7 @@ async fn after_a_failure_each_candidate_is_offered_once_with_cooldown_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_rejections_that_end_together_the_first_is_named_although_time_passes() {
+async fn tied_rejections_keep_their_order_as_time_passes() {
     let upstreams = [Upstream::new("a", Available).full(), Upstream::new("b", Available).full()];
     let (call, prompts) = (call(), Prompts::default());
     let mut selector = Selector::new(upstreams.chunks(1), request(&call, &prompts), None);

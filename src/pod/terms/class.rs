@@ -1,4 +1,4 @@
-//! One class of callers, as quotum's own file and Python's `Limiter` write it.
+//! Parser for the settings of one caller class, shared by quotum's config file and Python's `Limiter`.
 
 use serde_json::Value;
 
@@ -9,7 +9,7 @@ use crate::quota::Guarantee;
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct ClassTerms {
-    /// Not checked for its range, which differs between the file and Python.
+    /// The class's weight. The range is not checked here, because it differs between the config file and Python.
     pub weight: i64,
     /// The guaranteed share, in percent.
     pub guaranteed: Option<f64>,

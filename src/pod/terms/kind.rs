@@ -1,4 +1,5 @@
-//! The setting `kind` of a limit. The kind's own settings may be inside it or beside it.
+//! Parser for a limit's `kind` of window. Its options may be nested (`kind: { bucket: { burst: 5 } }`) or given as
+//! sibling fields (`kind: bucket, burst: 5`).
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use crate::ledger::{WindowKind, Zone};
 
 const KINDS: &str = "use fixed, sliding, { bucket: { burst: 5000 } } or day";
 
-/// Reads a kind of window. `zone` looks up a time zone.
+/// Parses a kind of window. `zone` resolves a time zone name.
 ///
 /// # Errors
-/// Says what to write instead.
+/// If the kind or an option is invalid. The message shows the correct form.
 pub fn kind<'a>(
     written: Option<&'a Value>,
     beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
@@ -23,8 +24,10 @@ pub fn kind<'a>(
         Some(Value::String(name)) => (name.as_str(), None),
         Some(Value::Object(kinds)) => match kinds.iter().next().filter(|_| kinds.len() == 1) {
             Some((name, Value::Object(settings))) => (name.as_str(), Some(settings)),
-            Some((name, other)) => return Err(format!("{} is not the settings of `{name}`; {KINDS}", quoted(other))),
-            None => return Err(format!("names not one kind of window; {KINDS}")),
+            Some((name, other)) => {
+                return Err(format!("the settings of `{name}` must be a map, not {}; {KINDS}", quoted(other)));
+            }
+            None => return Err(format!("must name exactly one kind of window; {KINDS}")),
         },
         Some(other) => return Err(format!("{} is not a kind of window; {KINDS}", quoted(other))),
     };
@@ -35,13 +38,16 @@ pub fn kind<'a>(
         "sliding" => match settings.remove("parts") {
             None => WindowKind::SLIDING,
             Some(parts) => {
-                let wrong = format!("{} is not a number of parts: 1 to {}", quoted(parts), WindowKind::MAX_PARTS);
+                let wrong =
+                    format!("{} is not a valid number of parts. Use 1 to {}", quoted(parts), WindowKind::MAX_PARTS);
                 WindowKind::Sliding { parts: whole(parts).and_then(|parts| parts.try_into().ok()).ok_or(wrong)? }
             }
         },
         "bucket" => {
-            let burst = settings.remove("burst").ok_or("a bucket needs its size: { bucket: { burst: 5000 } }")?;
-            let wrong = format!("{} is not a burst: a whole number of units, at least 1", quoted(burst));
+            let burst = settings
+                .remove("burst")
+                .ok_or("a bucket needs its size (`burst`). Write { bucket: { burst: 5000 } }")?;
+            let wrong = format!("{} is not a burst size. Write a whole number of at least 1", quoted(burst));
             WindowKind::Bucket { burst: whole(burst).and_then(|burst| burst.try_into().ok()).ok_or(wrong)? }
         }
         "day" => match settings.remove("time_zone") {

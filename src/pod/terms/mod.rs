@@ -1,7 +1,7 @@
-//! `model_info.quotum` of a LiteLLM deployment, read in the same way by the proxy and by the callback.
+//! Parser for `model_info.quotum`, the quotum settings ("terms") of a LiteLLM deployment.
 //!
-//! The input is JSON, because the proxy has it from YAML and the callback from Python. quotum's own file shares the
-//! readers of `kind` and `mode`.
+//! The input is JSON, because the proxy gets it from YAML and the LiteLLM callback from Python. quotum's own config
+//! file reuses the parsers for `kind` and `mode`.
 
 mod class;
 mod kind;
@@ -31,7 +31,7 @@ const NAMES: &str = "kind, parts, burst, mode, weights, provider, reserve, defau
 /// The largest weight of an output token.
 const MAX_OUTPUT_WEIGHT: u64 = 1_000_000;
 
-/// The terms of one deployment. Every one that is `None` has its default.
+/// The `model_info.quotum` settings of one deployment. `None` means the default.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Terms {
     provider: Option<&'static Profile>,
@@ -50,18 +50,21 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// Reads the terms. `null` counts as absent everywhere.
+    /// Parses the settings. `null` counts as absent everywhere.
     ///
     /// # Errors
-    /// Every invalid or unknown term.
+    /// Lists every invalid or unknown setting.
     pub fn read(written: &Value) -> Result<Self, Vec<Problem>> {
         let mut terms = Self::default();
         let map = match written {
             Value::Null => return Ok(terms),
             Value::Object(map) => map,
             other => {
-                let advice = "write { kind: sliding }, or its terms one a line below it";
-                return Err(vec![Problem::new(format!("has no terms; {advice}, instead of {}", quoted(other)))]);
+                let advice = "Write one like { kind: sliding }";
+                return Err(vec![Problem::new(format!(
+                    "has no terms: expected a map of settings, found {}. {advice}",
+                    quoted(other)
+                ))]);
             }
         };
         let mut problems: Vec<Problem> = Vec::new();
@@ -78,9 +81,9 @@ impl Terms {
 
     fn set(&mut self, name: &str, value: &Value) -> Result<(), Problem> {
         match name {
-            "beta" => return Err(Problem::new("belongs into its mode; write mode: { elastic: { beta: 0.05 } }")),
+            "beta" => return Err(Problem::new("belongs into its mode. Write mode: { elastic: { beta: 0.05 } }")),
             _ if !NAMES.split(", ").any(|known| known == name) => {
-                return Err(Problem::new(format!("is no term; there are {NAMES}")));
+                return Err(Problem::new(format!("is no term (setting) that quotum supports. Use one of: {NAMES}")));
             }
             _ if value.is_null() => {}
             "provider" => {
@@ -149,7 +152,7 @@ impl Terms {
         Ok(())
     }
 
-    /// Returns the provider's way of counting.
+    /// Returns the profile that describes how the provider counts usage.
     pub fn profile(&self) -> &'static Profile {
         self.provider.unwrap_or(Profile::none())
     }
@@ -159,7 +162,7 @@ impl Terms {
         self.limit_id.as_deref()
     }
 
-    /// Returns the `edge` that was written.
+    /// Returns the boundary guard (`edge`), if it was set explicitly.
     pub const fn edge(&self) -> Option<Duration> {
         self.edge
     }
@@ -182,15 +185,16 @@ impl Terms {
         self.kind.is_none() && !matches!(self.mode, Some(Mode::Sum { .. })) && self.profile().pairs_buckets()
     }
 
-    /// Returns the token buckets that are enforced beside these quotas, if they leave room for `edge`.
+    /// Returns the token buckets to enforce in addition to these quotas, except those whose lead time is less than
+    /// `edge`.
     pub fn paired_buckets(quotas: &[Quota], edge: Duration) -> Vec<Quota> {
         quotas.iter().copied().filter_map(paired_bucket).filter(|bucket| edge <= bucket.lead()).collect()
     }
 
-    /// Returns the policy for these quotas. `default_edge` is cut to what the shortest window allows.
+    /// Returns the policy for these quotas. `default_edge` is clamped to the maximum that the shortest window allows.
     ///
     /// # Errors
-    /// If `edge` or `mode` does not fit the quotas.
+    /// If `edge` or `mode` is incompatible with the quotas.
     pub fn policy(&self, quotas: &[Quota], default_edge: Duration) -> Result<Policy, Problem> {
         let mode = self.mode.unwrap_or(Mode::Strict);
         if matches!(mode, Mode::Sum { .. })
@@ -208,17 +212,18 @@ impl Terms {
         Ok(Policy { mode, wait: self.wait.unwrap_or(WAIT), edge, limit_id: self.limit_id.clone() })
     }
 
-    /// Returns the longest that a request waits at this deployment.
+    /// Returns the maximum time that a request waits for quota at this deployment.
     pub fn burst_wait(&self) -> Duration {
         self.burst_wait.or(self.wait).unwrap_or(BURST_WAIT).max(self.wait.unwrap_or(WAIT))
     }
 
-    /// Returns how requests are estimated. `tokenizer` is the model's own.
+    /// Returns the settings for estimating token usage. `tokenizer` is the model's, used unless the settings override
+    /// it.
     pub fn metering(&self, tokenizer: Tokenizer) -> Metering {
         let usual = Metering::default();
         Metering {
             reserve: self.reserve.unwrap_or(usual.reserve),
-            // A weight of 1 is not a portion, and means no discount.
+            // `Portion::new` rejects a weight of 1. That gives `None`, which means no discount.
             cached_input: self
                 .cached_input_weight
                 .map_or(self.profile().cached_input, |weight| Portion::new(weight).ok()),
@@ -238,7 +243,7 @@ impl Terms {
     }
 }
 
-/// Reads `tokenizer`. `None` is the model's own.
+/// Parses `tokenizer`. `auto` gives `None`, which means the model's own tokenizer.
 fn tokenizer(value: &Value) -> Result<Option<Tokenizer>, Problem> {
     let named = [("o200k", Tokenizer::O200k), ("cl100k", Tokenizer::Cl100k), ("bytes", Tokenizer::Bytes)];
     let [o200k, cl100k, bytes] = named.map(|(name, tokenizer)| (name, Some(tokenizer)));

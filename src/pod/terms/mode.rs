@@ -1,4 +1,4 @@
-//! The setting `mode`: `strict`, `observe`, or one name with its setting.
+//! Parser for the `mode` setting: `strict`, `observe`, `{ elastic: { beta } }` or `{ sum: { margin } }`.
 
 use serde_json::Value;
 
@@ -8,10 +8,10 @@ use crate::{Margin, Mode, Portion};
 const ELASTIC: &str = "{ elastic: { beta: 0.05 } }";
 const SUM: &str = "{ sum: { margin: auto } }";
 
-/// Reads a mode. `allows_zero_beta` is for `model_info.quotum`, which has always accepted it.
+/// Parses a mode. `allows_zero_beta` is set for `model_info.quotum`, which accepts `beta: 0` for compatibility.
 ///
 /// # Errors
-/// Says what to write instead.
+/// If the mode is invalid. Each message shows the correct form.
 pub fn mode(written: &Value, allows_zero_beta: bool) -> Result<Mode, Vec<Problem>> {
     let (name, settings) = match written {
         Value::String(name) => (name, None),
@@ -38,8 +38,10 @@ pub fn mode(written: &Value, allows_zero_beta: bool) -> Result<Mode, Vec<Problem
             return margin.map(|margin| Mode::Sum { margin }).map_err(under_name);
         }
         ("strict" | "observe", _) => format!("`{name}` has no settings; write mode: {name}"),
-        ("elastic", _) => format!("`elastic` needs its beta, the part of the limit that may be over; write {ELASTIC}"),
-        ("sum", _) => format!("`sum` needs its margin, the part of the limit to hold back; write {SUM}"),
+        ("elastic", _) => {
+            format!("`elastic` needs its beta, the fraction by which usage may exceed the limit. Write {ELASTIC}")
+        }
+        ("sum", _) => format!("`sum` needs its margin, the fraction of the limit to hold back. Write {SUM}"),
         _ => format!("`{name}` is not one of: strict, observe, {ELASTIC}, {SUM}"),
     };
     Err(vec![Problem::new(message)])
@@ -52,9 +54,9 @@ fn only_setting<T>(
     read: impl Fn(&Value) -> Result<T, Problem>,
 ) -> Result<T, Vec<Problem>> {
     let Value::Object(map) = settings else {
-        return Err(vec![Problem::new(format!("{} is not its settings; write {example}", quoted(settings)))]);
+        return Err(vec![Problem::new(format!("{} is not a map of settings. Write {example}", quoted(settings)))]);
     };
-    let unknown = Problem::new(format!("is not a setting of this mode; its one setting is {name}"));
+    let unknown = Problem::new(format!("is not a setting of this mode. The only setting is {name}"));
     let mut problems: Vec<Problem> =
         map.keys().filter(|key| *key != name).map(|key| unknown.clone().under(key)).collect();
     match map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}"))).and_then(read) {
@@ -68,8 +70,8 @@ fn only_setting<T>(
 fn beta(written: &Value, allows_zero: bool) -> Result<Portion, Problem> {
     let portion = number(written).and_then(|number| Portion::new(number).ok());
     portion.filter(|portion| allows_zero || *portion != Portion::ZERO).ok_or_else(|| {
-        let advice = "a number over 0 and under 1, such as 0.05 for 5%";
-        Problem::new(format!("{} is not a part of the limit: {advice}", quoted(written)))
+        let advice = "Write a number over 0 and under 1, such as 0.05 for 5%";
+        Problem::new(format!("{} is not a part of the limit expressed as a fraction. {advice}", quoted(written)))
     })
 }
 
@@ -79,7 +81,7 @@ fn margin(written: &Value) -> Result<Margin, Problem> {
     }
     let percent = written.as_str().and_then(|text| text.strip_suffix('%')?.trim().parse::<f64>().ok());
     percent.and_then(|percent| Portion::new(percent / 100.0).ok()).map(Margin::Fixed).ok_or_else(|| {
-        let advice = "`auto`, or a percentage of the limit from 0% to under 100%, such as 10%";
-        Problem::new(format!("{} is not a margin: {advice}", quoted(written)))
+        let advice = "Write `auto`, or a percentage of the limit from 0% to under 100%, such as 10%";
+        Problem::new(format!("{} is not a margin. {advice}", quoted(written)))
     })
 }

@@ -1,4 +1,4 @@
-//! LiteLLM's `priority_reservation` as class weights.
+//! Conversion of LiteLLM's `priority_reservation` into class weights.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use super::value::{Problem, number, quoted};
 use crate::Unit;
 use crate::ledger::{DEFAULT_CLASS, MAX_CLASSES};
 
-/// The fraction that LiteLLM reserves for keys without a priority, unless its settings name another.
+/// LiteLLM's default for the fraction reserved for API keys without a priority.
 const DEFAULT_FRACTION: f64 = 0.25;
 
-/// The weight of a whole limit, and the most limits that a class can be given.
+/// The weight that corresponds to 100% of a limit. Fractions are also capped at this value.
 const SCALE: f64 = 1_000.0;
 
 /// Returns the classes of a deployment with these per-minute limits, or none if nothing is reserved.
@@ -35,7 +35,9 @@ pub fn class_weights(settings: &Value, limits: &[(Unit, u64)]) -> Result<Vec<(St
     }
     fractions.remove(DEFAULT_CLASS);
     if fractions.len() > MAX_CLASSES {
-        let message = format!("there can be {MAX_CLASSES}; give keys with equal parts one priority");
+        let message = format!(
+            "has too many priorities. At most {MAX_CLASSES} are supported, so merge priorities that have equal shares"
+        );
         return Err(Problem::new(message).under(RESERVATION));
     }
     let default = amount(&settings[SETTINGS]["default_priority"], DEFAULT_FRACTION);
@@ -45,7 +47,7 @@ pub fn class_weights(settings: &Value, limits: &[(Unit, u64)]) -> Result<Vec<(St
     Ok(all.map(|(name, fraction)| (name.to_owned(), weight(fraction))).collect())
 }
 
-/// Reads a fraction of the limit. It is written as such, or as an amount of `tpm` or `rpm`.
+/// Parses a reservation as a fraction of the limit. It is either a fraction already, or an absolute `tpm` or `rpm`.
 fn fraction(written: &Value, limits: &[(Unit, u64)]) -> Result<f64, Problem> {
     if !written.is_object() {
         return amount(written, 0.0);

@@ -1,4 +1,4 @@
-//! Scalars of the terms, in every spelling that YAML and Python produce.
+//! Parsers for scalar settings, accepting every representation that YAML and Python produce.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::Value;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Problem {
-    /// The keys that lead to it. Empty for the value that was read.
+    /// The keys from the parsed value down to the invalid setting. Empty if that value itself is invalid.
     pub path: Vec<String>,
     pub message: String,
 }
@@ -19,12 +19,12 @@ impl Problem {
         Self { path: Vec::new(), message: message.into() }
     }
 
-    /// Returns the name of the setting, given the name of the value that was read.
+    /// Returns the setting's dotted path, where `field` is the path of the parsed value.
     pub fn field_in(&self, field: &str) -> String {
         self.path.iter().fold(field.to_owned(), |field, key| format!("{field}.{key}"))
     }
 
-    /// Returns the problem as seen from the map that has it under `key`.
+    /// Prepends `key` to the path.
     pub(super) fn under(mut self, key: &str) -> Self {
         self.path.insert(0, key.to_owned());
         self
@@ -40,7 +40,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Returns a value as messages quote it.
+/// Formats a value for use in an error message.
 pub(super) fn quoted(value: &Value) -> String {
     match text(value) {
         Ok(text) => format!("`{text}`"),
@@ -54,7 +54,7 @@ pub(super) fn text(value: &Value) -> Result<String, Problem> {
         Value::String(text) => Ok(text.clone()),
         Value::Number(number) if number.is_f64() => Ok(number.as_f64().unwrap_or_default().to_string()),
         Value::Number(number) => Ok(number.to_string()),
-        _ => Err(Problem::new("is not a text")),
+        _ => Err(Problem::new("is not a text value. Write a string")),
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn whole(value: &Value) -> Option<u64> {
 /// Reads seconds, or a number with a unit.
 pub(super) fn duration(value: &Value) -> Result<Duration, Problem> {
     match number(value).map(Duration::try_from_secs_f64) {
-        // Limits count milliseconds, and a float such as 0.3 is slightly less than it reads.
+        // Round to whole milliseconds, because a float such as 0.3 is stored as slightly less than 0.3.
         Some(Ok(duration)) => Ok(Duration::from_millis((duration.as_secs_f64() * 1_000.0).round() as u64)),
         _ => crate::pod::duration(&text(value)?).map_err(Problem::new),
     }
