@@ -124,14 +124,14 @@ mod help {
 Flags override environment variables, which override the config file. An empty variable counts as unset.
 
 These variables have no flag. The config field that each one sets is in parentheses.
-  QUOTUM_LINGER        How long to keep serving after SIGTERM (proxy.linger) [default: 0s]
+  QUOTUM_LINGER        How long to keep accepting requests after SIGTERM (proxy.linger) [default: 0s]
   QUOTUM_DRAIN         How long to wait for open requests at shutdown (proxy.drain) [default: no limit]
   QUOTUM_STATE_DIR     Directory that preserves usage across restarts (node.state_dir) [default: none]
-  QUOTUM_CLOCK_AHEAD   How far the clock may be ahead of the provider's (node.clock_ahead) [default: each deployment's edge]
+  QUOTUM_CLOCK_AHEAD   Maximum clock lead over the provider (node.clock_ahead) [default: each deployment's edge]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
-  QUOTUM_ABSENT_FOR    Time missing from DNS until a pod counts as dead (gossip.absent_for) [default: 5m]
-  QUOTUM_ON_SILENCE    What a new pod does if its peers do not reply (gossip.on_silence) [default: fair_share]
-  QUOTUM_PATIENCE      How long a new pod waits for them first (gossip.patience) [default: 30s]
+  QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
+  QUOTUM_ON_SILENCE    What a new pod does if a peer never replies (gossip.on_silence) [default: fair_share]
+  QUOTUM_PATIENCE      How long a new pod waits for that reply (gossip.patience) [default: 30s]
   QUOTUM_PODS          Label selector to find pods through the Kubernetes API (gossip.pods) [default: API not used]
   QUOTUM_NAMESPACE     Kubernetes namespace of those pods [default: the service account's]
   QUOTUM_FORWARD_PROXY Set to none to ignore HTTPS_PROXY and similar (proxy.forward_proxy) [default: environment]

@@ -102,7 +102,7 @@ fn sharers(status: &PodStatus) -> String {
     live.sort_by(|one, other| one.node.cmp(&other.node));
     let named: Vec<String> = live.iter().take(NAMED).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
     match live.len() {
-        0 => "no reachable peers".into(),
+        0 => "no other pod".into(),
         all if all > NAMED => format!("{} and {} more", named.join(", "), all - NAMED),
         _ => named.join(", "),
     }

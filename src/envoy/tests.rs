@@ -240,7 +240,7 @@ async fn rule_matching_follows_reference_service() {
     let told = pod.each(&[of("tenant", "o", own("MINUTE", 4)), of("other", "o", own("SECOND", 2))]).await;
     assert_eq!(told, [(true, 1), (false, 0)]);
     let (status, why) = pod.ask(json!({ "domain": "d", "descriptors": [of("tenant", "o", own("WEEK", 4))] })).await;
-    assert!(status == 400 && why.as_str().unwrap().contains("per week is not held"), "{why}");
+    assert!(status == 400 && why.as_str().unwrap().contains("per week is not supported"), "{why}");
     assert_eq!(pod.each(&[of("none", "x", hits(0)), of("none", "x", one)]).await, [(true, 0), (false, 0)]);
 }
 

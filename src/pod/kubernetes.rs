@@ -41,7 +41,7 @@ pub fn check_selector(selector: &str, app: &str) -> Result<(), String> {
     if are_labels && selector.contains(['=', '(']) {
         return Ok(());
     }
-    Err(format!("`{selector}` is not a label selector. Write one like app.kubernetes.io/name={app}"))
+    Err(format!("found no label selector in `{selector}`. Write one like app.kubernetes.io/name={app}"))
 }
 
 impl Pods {
