@@ -61,7 +61,10 @@ pub(crate) async fn follow(
         let pause = super::backoff::delay(&from.client.backoff, retries);
         retries = retries.saturating_add(1);
         let why = ended.err().unwrap_or_else(|| "the control plane closed the stream".into());
-        tracing::warn!(event = "xds_lost", server = %from.server, %why, ?pause, "no connection to the xDS control plane; keeping the current rules and retrying");
+        tracing::warn!(
+            event = "xds_lost", server = %from.server, %why, ?pause,
+            "no connection to the xDS control plane; keeping the current rules and retrying"
+        );
         tokio::time::sleep(pause).await;
     }
 }
