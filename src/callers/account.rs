@@ -1,7 +1,7 @@
-//! One caller's limit in one window, as one replica has it.
+//! One replica's account for one caller's limit in one window.
 //!
-//! Knows what may be spent here and what was given and had. Must not know who waits. The invariant it
-//! keeps: balance + till = dealt + had - given - used - withheld, and a gift is debited before anybody can be told of it.
+//! Invariants: balance + wallet = allocated + received - given - used - withheld, and a transfer is debited before any
+//! message reports it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,61 +11,62 @@ use crate::ledger::{Holders, ReplicaId, Say};
 use crate::quota::{Timestamp, Window};
 use crate::wallet::Till;
 
-/// A replica that is given more than it asked for takes a part of the rest: this one divided by how
-/// many ask. With all of it for each, 3 to 4 % of the requests that fit were refused.
+/// When several replicas request rights, each gets what it wants plus the remainder divided by this factor and by the
+/// number of requesters. Without the factor, 3 to 4% of the requests that fit the limit were rejected.
 const PART: u64 = 4;
 
-/// After so long a question is taken for lost: nobody may be there to repeat it.
+/// After this long a rights request is considered lost, because there may be no queued request left to trigger a retry.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// A question is never repeated sooner. One that is asked again makes its receiver ask again, and where replicas differ over who
-/// is the home, as some join and others leave, such questions can go round in a circle.
+/// Minimum interval between retries of a rights request. A retry makes its receiver retry too, so retries can form a
+/// loop while replicas join or leave and disagree about the primary.
 const REPEATED_AFTER: Duration = Duration::from_millis(5);
 
 /// The most usage that an account records. It is far above any limit, and the balance cannot overflow below it.
 const MAX_USED: u64 = 1 << 62;
 
-/// Why a request is refused.
+/// Why a request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum No {
     /// Too little is left of the limit.
     Exhausted,
-    /// The replica that holds the rest has not answered.
+    /// The replica that holds the remaining rights has not replied.
     Unanswered,
-    /// There is no room for another caller, here or at its home.
+    /// The maximum number of callers is reached, here or at the caller's primary.
     TooMany,
 }
 
-/// See the [file's docs](self).
+/// This replica's rights and usage for one caller in one window, and its transfers with other replicas.
 #[derive(Debug)]
 pub(super) struct Account {
-    /// The largest limit that was named for the caller in this window.
+    /// The largest limit seen for the caller in this window, from any replica.
     pub(super) limit: u64,
-    /// The largest share that was ever dealt here. More of it may come later, and is the difference.
+    /// The largest share allocated here so far. If the share grows, only the difference is credited.
     dealt: u64,
-    /// What may be spent here; below zero, what was used beyond that. What is in the till is not in it.
+    /// Rights that can be spent here, excluding those in the wallet. Negative if usage exceeded the rights.
     balance: i64,
-    /// What kept handles take from without a lock. It is emptied before the balance is given away, because its part is not in it.
+    /// The wallet from which retained caller handles reserve without a lock. It is drained back into the balance before
+    /// rights are transferred.
     till: Option<Arc<Till>>,
-    /// What was put into the till; zero while it is closed.
+    /// The amount moved into the wallet, or zero while the wallet is closed.
     pub(super) filled: u64,
-    /// Reserved here and not refunded, but for what the till has served since it was filled.
+    /// Reserved here and not refunded, excluding what the wallet has served since it was filled.
     pub(super) used: u64,
-    /// How many requests the balance has served, up to 255.
+    /// Number of requests served from the balance, saturating at 255.
     requests: u8,
-    /// The largest limit that a request has named here; zero before the first.
+    /// The largest limit that a local request has specified, or zero before the first request.
     pub(super) named: u64,
-    /// The limit for which this replica asked before the window began; zero if it did not.
+    /// The limit for which this replica prefetched rights before the window began, or zero if it did not.
     pub(super) expected: u64,
-    /// Others ask, too: what is refunded here goes home.
+    /// Other replicas also serve this caller, so refunds here are returned to the primary.
     pub(super) is_shared: bool,
-    /// Several replicas asked in the window before.
+    /// Several replicas requested rights in the previous window.
     was_shared: bool,
-    /// What the home had left when it last said so.
+    /// The rights that the primary had left, according to its last message.
     pub(super) left: u64,
-    /// Somebody has given back what it had: the other share is no longer where it was dealt.
+    /// Rights have been recalled in this window, so the other holder can no longer be assumed to have its share.
     pub(super) is_collected: bool,
-    /// Requests that lack so much or more are refused until then, and why: the home has said so.
+    /// A cached rejection from the primary: the minimum shortfall that it applies to, the reason, and its expiry.
     refused: Option<(u64, No, Timestamp)>,
     pub(super) others: Vec<Other>,
     /// The part of `used` that requests in flight have reserved.
@@ -74,14 +75,14 @@ pub(super) struct Account {
     pub(super) reports: Option<Box<Reports>>,
 }
 
-/// The state of an account's exchange of figures with the caller's home.
+/// The state of an account's exchange of usage reports with the caller's primary.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// The figures that this replica sent last.
+    /// The last report that this replica sent.
     pub(super) sent: Option<Usage>,
-    /// The figures of all other replicas, as the home sent them last.
+    /// The usage of all other replicas, from the primary's last summary.
     pub(super) received: Option<Usage>,
-    /// From then on `received` is out of date.
+    /// When `received` becomes stale.
     pub(super) expires: Timestamp,
     /// When the oldest query without a reply was sent.
     pub(super) queried_at: Option<Timestamp>,
@@ -89,38 +90,38 @@ pub(super) struct Reports {
     pub(super) came_with_rights: bool,
 }
 
-/// Another replica, as far as this caller and window go.
+/// The state of one peer for this caller and window.
 #[derive(Debug)]
 pub(super) struct Other {
     pub(super) id: ReplicaId,
     given: u64,
     had: u64,
-    /// What its requests wait for.
+    /// The rights that the peer's queued requests need.
     pub(super) need: u64,
     want: u64,
-    /// What was charged there beyond all rights, as it last said.
+    /// The peer's usage beyond all rights, as it last reported.
     pub(super) owed: u64,
-    /// It has asked in this window.
+    /// The peer has requested rights in this window.
     asks: bool,
-    /// It may have rights that it does not need.
+    /// The peer may hold spare rights.
     pub(super) holds: bool,
-    /// When it was asked for rights, unless it has answered since.
+    /// When we last requested rights from the peer, or `None` if it has replied since.
     pub(super) asked_at: Option<Timestamp>,
-    /// What was to be given back from outside, and was not charged where it was told.
+    /// External refunds forwarded to and from the peer, because they arrived at a replica that had not been charged.
     pub(super) unplaced: Unplaced,
-    /// This caller was handed over, by it or to it.
+    /// This caller was handed off to the peer, or by it.
     pub(super) is_handed_over: bool,
-    /// Its latest report.
+    /// The peer's latest usage report.
     pub(super) usage: Option<Usage>,
-    /// It has sent a message about rights.
+    /// The peer has sent a message about rights.
     pub(super) is_heard: bool,
-    /// It has sent a report or a summary, which earlier releases never do.
+    /// The peer has sent a report or a summary, which earlier releases never do.
     pub(super) sends_usage: bool,
-    /// The usage in the last summary that it was sent, and when that summary expires.
+    /// The usage in the last summary sent to the peer, and when that summary expires.
     pub(super) summary: (u64, Timestamp),
 }
 
-/// Amounts that pass between two replicas, each way in all, so that no message counts twice.
+/// Refunds forwarded between two replicas. Each direction is a running total, so a duplicated message has no effect.
 #[derive(Debug, Default)]
 pub(super) struct Unplaced {
     told: u64,
@@ -128,13 +129,13 @@ pub(super) struct Unplaced {
 }
 
 impl Unplaced {
-    /// Adds an amount to what the other is told; returns all of it.
+    /// Adds an amount to the total sent, and returns the new total.
     pub(super) const fn tell(&mut self, amount: u64) -> u64 {
         self.told = self.told.saturating_add(amount);
         self.told
     }
 
-    /// Takes what the other has told in all; returns what of it is new.
+    /// Merges the total that the peer has sent, and returns the increase.
     pub(super) const fn hear(&mut self, total: u64) -> u64 {
         let new = total.saturating_sub(self.heard);
         self.heard += new;
@@ -143,17 +144,18 @@ impl Unplaced {
 }
 
 impl Other {
-    /// Returns the most that it can have used, if it was `dealt` so much.
+    /// Returns an upper bound on the peer's usage, given the share that it was allocated.
     pub(super) const fn may_have_used(&self, dealt: u64) -> u64 {
         self.given.saturating_add(dealt).saturating_sub(self.had)
     }
 
-    /// Says whether it is taken to have a share, and no rights have passed between the two.
+    /// Returns whether the peer is assumed to have its initial share, with no transfers between us yet.
     pub(super) const fn has_its_share(&self) -> bool {
         self.holds && self.given == 0 && self.had == 0
     }
 
-    /// Notes that it is asked, unless it was asked lately; `again`: unless it was asked just now.
+    /// Returns whether a rights request may be sent to the peer now, and if so records it. Retries (`again`) have a
+    /// shorter minimum interval.
     pub(super) fn ask(&mut self, again: bool, now: Timestamp) -> bool {
         let pause = if again { REPEATED_AFTER } else { PATIENCE };
         let is_due = self.asked_at.is_none_or(|at| now.since(at) >= pause);
@@ -187,7 +189,7 @@ impl Account {
         }
     }
 
-    /// Takes this replica's share, if it is more than it has had.
+    /// Raises this replica's share to `share`, and credits the difference.
     pub(super) fn deal(&mut self, share: u64) {
         if share > self.dealt {
             self.balance += (share - self.dealt) as i64;
@@ -195,7 +197,8 @@ impl Account {
         }
     }
 
-    /// Takes the limit that a request names. If it was lowered since this replica asked ahead, the difference is withheld.
+    /// Records the limit that a request specifies. If it is lower than the prefetched limit, the difference is
+    /// withheld.
     #[inline]
     pub(super) fn name_limit(&mut self, limit: u64) {
         if limit > self.named {
@@ -205,60 +208,62 @@ impl Account {
         }
     }
 
-    /// Gives up what was owned alone, for ever: in a fleet this window is dealt anew.
+    /// Permanently gives up the rights that this replica had before it joined a fleet, which allocates this window
+    /// anew.
     pub(super) fn forfeit(&mut self) {
         (self.dealt, self.balance) = (u64::MAX, self.balance.min(0));
     }
 
-    /// Says whether this caller was handed over by that replica, or to it.
+    /// Returns whether this caller was handed off by that replica, or to it.
     pub(super) fn is_handed_over(&self, id: ReplicaId) -> bool {
         self.others.iter().any(|other| other.id == id && other.is_handed_over)
     }
 
-    /// Returns what can be spent or given.
+    /// Returns the balance that can be spent or transferred.
     pub(super) const fn free(&self) -> u64 {
         if self.balance > 0 { self.balance as u64 } else { 0 }
     }
 
-    /// Returns what is left elsewhere, as far as is known: what the home said, or the other share.
+    /// Estimates the rights left on other replicas: the primary's last report or the other holder's share, whichever is
+    /// larger.
     pub(super) fn elsewhere(&self) -> u64 {
         let other_share = if self.dealt > 0 && !self.is_collected { self.limit.saturating_sub(self.dealt) } else { 0 };
         self.left.max(other_share)
     }
 
-    /// Returns what is left here and elsewhere, as far as is known.
+    /// Estimates the rights left on all replicas, including this one.
     pub(super) fn known(&self) -> u64 {
         self.free().saturating_add(self.elsewhere())
     }
 
-    /// Returns what was used beyond what this replica had.
+    /// Returns this replica's debt: its usage beyond its rights.
     pub(super) const fn owed(&self) -> u64 {
         if self.balance < 0 { self.balance.unsigned_abs() } else { 0 }
     }
 
-    /// Returns what others have said that they owe, but for one of them.
+    /// Returns the total debt that peers have reported, optionally excluding one peer.
     pub(super) fn owed_by_others(&self, but: Option<usize>) -> u64 {
         let others = self.others.iter().enumerate().filter(|(place, _)| Some(*place) != but);
         others.fold(0, |all, (_, other)| all.saturating_add(other.owed))
     }
 
-    /// Returns how much is missing here for a request.
+    /// Returns the additional rights needed to admit a request of this size, including any debt.
     pub(super) const fn lacks(&self, amount: u64) -> u64 {
         amount.saturating_sub(self.free()).saturating_add(self.owed())
     }
 
-    /// Takes the home's word for what it will refuse until then.
+    /// Caches the primary's rejection, for requests that are short by at least this amount.
     pub(super) const fn refuse_until(&mut self, least: u64, why: No, until: Timestamp) {
         self.refused = Some((least, why, until));
     }
 
-    /// Returns why the home need not be asked for this request, if it has said so.
+    /// Returns the cached rejection that applies to this request, if any. The primary then need not be contacted.
     pub(super) fn is_refused(&self, amount: u64, now: Timestamp) -> Option<No> {
         let (_, why, _) = self.refused.filter(|(least, _, until)| now < *until && self.lacks(amount) >= *least)?;
         Some(why)
     }
 
-    /// Takes everything out of the till, so that the balance is whole.
+    /// Moves the wallet's remaining rights back into the balance.
     pub(super) fn empty_till(&mut self, start: Timestamp) {
         let filled = std::mem::take(&mut self.filled);
         if let Some(till) = self.till.as_ref().filter(|_| filled > 0) {
@@ -268,7 +273,7 @@ impl Account {
         }
     }
 
-    /// Puts what can be spent into the till, if there is one and no other replica waits for the balance.
+    /// Moves the balance into the wallet, if there is one and no peer is waiting for rights.
     pub(super) fn fill_till(&mut self, window: Window) {
         if let Some(till) = self.till.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
             && self.others.iter().all(|other| other.need == 0)
@@ -278,7 +283,7 @@ impl Account {
         }
     }
 
-    /// Serves a kept handle by its till from now on, unless other handles have another one.
+    /// Attaches a retained handle's wallet to this account, unless other handles still use a different one.
     pub(super) fn adopt(&mut self, start: Timestamp, till: &Arc<Till>) {
         if self.till.as_ref().is_none_or(|own| Arc::strong_count(own) == 1) {
             self.empty_till(start);
@@ -286,18 +291,18 @@ impl Account {
         }
     }
 
-    /// Reserves from the till, if it fits.
+    /// Reserves from the wallet. Returns whether the amount fit.
     pub(super) fn take_from_till(&self, start: Timestamp, amount: u64) -> bool {
         self.filled > 0 && self.till.as_ref().is_some_and(|till| till.take(start, amount))
     }
 
-    /// Returns what can be spent here, the till's part with it.
+    /// Returns the rights that can be spent here, including those in the wallet.
     pub(super) fn spendable(&self, start: Timestamp) -> u64 {
         let till = self.till.as_ref().filter(|_| self.filled > 0).map_or(0, |till| till.peek(start));
         self.free().saturating_add(till)
     }
 
-    /// Reserves, if it fits.
+    /// Reserves from the balance. Returns whether the amount fit.
     pub(super) const fn take(&mut self, amount: u64) -> bool {
         let fits = self.balance >= 0 && self.free() >= amount;
         if fits {
@@ -316,7 +321,7 @@ impl Account {
         self.used = total;
     }
 
-    /// Returns the place of another replica among [`Account::others`].
+    /// Returns a peer's index in [`Account::others`], adding an entry if there is none.
     pub(super) fn place_of(&mut self, id: ReplicaId) -> usize {
         self.others.iter().position(|other| other.id == id).unwrap_or_else(|| {
             self.others.push(Other {
@@ -340,7 +345,7 @@ impl Account {
         })
     }
 
-    /// Notes that a replica has a share, unless something was heard of it.
+    /// Assumes that `holder` still has its share, unless there is already an entry for it.
     pub(super) fn expect_share_at(&mut self, holder: ReplicaId) {
         if !self.others.iter().any(|other| other.id == holder) {
             let place = self.place_of(holder);
@@ -348,7 +353,8 @@ impl Account {
         }
     }
 
-    /// Takes the totals that another replica tells. Returns how much of what it was given it does not know of.
+    /// Merges a peer's transfer totals, and credits any new rights. Returns how much we have transferred that the peer
+    /// has not acknowledged.
     pub(super) fn hear(&mut self, place: usize, given: u64, had: u64) -> u64 {
         let other = &mut self.others[place];
         let new = given.saturating_sub(other.had);
@@ -357,13 +363,13 @@ impl Account {
         other.given.saturating_sub(had)
     }
 
-    /// Notes what another replica's requests wait for.
+    /// Records a peer's request for rights.
     pub(super) fn wait_for(&mut self, place: usize, need: u64, want: u64) {
         let other = &mut self.others[place];
         (other.need, other.want, other.asks) = (need, want.max(need), true);
     }
 
-    /// Gives a replica that waits what it needs, if that is here; returns what it is told.
+    /// Transfers rights to a waiting peer, if there are enough for its request. Returns the message to send.
     pub(super) fn serve(&mut self, place: usize, waits_here: bool, holders: Holders) -> Option<Say> {
         let free = self.free();
         let need = self.others[place].need;
@@ -375,12 +381,12 @@ impl Account {
         let askers = others + u64::from(waits_here || self.used > 0) + u64::from(self.was_shared);
         let gift = match askers {
             0 if holders == Holders::Two => free,
-            // Either of the two may crash.
+            // Split the surplus, because either replica may crash.
             0 => need + (free - need).div_ceil(2),
             _ => {
                 let wanted = want.min(free);
                 let more = (free - wanted) / (PART * (askers + 1));
-                // Less than another request like these would only lie about there.
+                // Add nothing if the extra would not cover another request of this size, because it would sit unused.
                 wanted + if more >= want { more } else { 0 }
             }
         };
@@ -388,7 +394,7 @@ impl Account {
         Some(Say::Give { left: self.known(), denied: 0, alone: askers == 0 })
     }
 
-    /// Refuses a replica that waits, if it is short by `least` or more; returns what it is told.
+    /// Rejects a waiting peer if its shortfall is at least the given amount. Returns the message to send.
     pub(super) fn refuse(&mut self, place: usize, least: u64, waits_here: bool) -> Option<Say> {
         let left = self.free();
         let alone = !self.was_shared && !self.is_crowded() && !waits_here;
@@ -398,17 +404,17 @@ impl Account {
             other.need = denied;
             return None;
         }
-        // It keeps what it is refunded.
+        // A sole requester keeps its refunds, so it may hold spare rights later.
         other.holds |= alone;
         Some(Say::Give { left, denied, alone })
     }
 
-    /// Gives at most so much of what is free.
+    /// Transfers free rights to a peer, up to the given amount.
     pub(super) fn give(&mut self, place: usize, most: u64) {
         let gift = self.free().min(most);
         self.balance -= gift as i64;
         if let Some((least, ..)) = &mut self.refused {
-            // Its home has this now, and refuses only what needs more than before.
+            // The primary now has these rights too, so raise the threshold of its cached rejection.
             *least = least.saturating_add(gift);
         }
         if let Some(elsewhere) = self.reports.as_mut().and_then(|reports| reports.received.as_mut()) {
@@ -419,26 +425,27 @@ impl Account {
         (other.need, other.holds) = (0, other.holds || gift > 0);
     }
 
-    /// Returns the totals that another replica is told: given and had.
+    /// Returns the running totals of rights given to a peer and received from it.
     pub(super) fn totals(&self, place: usize) -> (u64, u64) {
         (self.others[place].given, self.others[place].had)
     }
 
-    /// Returns whether more than one replica asked in this window.
+    /// Returns whether more than one replica has needed rights in this window.
     pub(super) fn is_crowded(&self) -> bool {
         self.others.iter().filter(|other| other.asks).count() + usize::from(self.used > 0 || self.filled > 0) > 1
     }
 
-    /// Says whether the caller comes to this replica alone, again and again, and has needed rights of others. One request says
-    /// too little: that is how a flood of invented values looks, and a caller whose requests are spread.
+    /// Returns whether this is a sticky caller: it sends repeated requests to this replica only, and has needed rights
+    /// from peers. One request is not enough evidence, because a flood of made-up caller names or a load-balanced
+    /// caller looks the same.
     pub(super) fn is_regular(&self) -> bool {
         let least = if self.expected > 0 || self.till.is_some() { 1 } else { 2 };
         let is_alone = !self.is_shared && !self.was_shared && self.others.iter().all(|other| !other.asks);
         self.requests >= least && is_alone && self.others.iter().any(|other| other.had > 0)
     }
 
-    /// Returns the least that helps any of those who wait, and what all of them want, beyond what is
-    /// here; `None` if nobody waits.
+    /// Returns the smallest additional amount that would satisfy any waiter, local or remote, and the amount that would
+    /// satisfy all. Returns `None` if there are no waiters and no debt.
     pub(super) fn short(&self, parked: impl Iterator<Item = u64> + Clone) -> Option<(u64, u64)> {
         let waiting = self.others.iter().filter(|other| other.need > 0);
         let least = parked.clone().chain(waiting.clone().map(|other| other.need)).min();
@@ -446,7 +453,7 @@ impl Account {
         let owed = self.owed();
         let free = self.free();
         match least {
-            // What was used already is covered by whatever can be had.
+            // Any amount helps to cover debt, so the minimum is 1.
             _ if owed > 0 => Some((1, owed.saturating_add(all))),
             Some(least) => Some((least.saturating_sub(free).max(1), all.saturating_sub(free).max(1))),
             None => None,
@@ -471,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_that_go_round_in_a_circle_are_slow() {
+    fn rights_request_retries_are_throttled() {
         let mut account = Account::new(false);
         let place = account.place_of(ReplicaId::from_bits(1));
         let mut ask = |again, ms: u64| account.others[place].ask(again, Timestamp::from_unix_ms(1_000 + ms));

@@ -1,8 +1,9 @@
-//! The accounts of one template's callers, or of a part of them.
+//! The accounts of all callers of one per-caller limit, or of one shard of those callers.
 //!
-//! Knows who waits, whom to ask and when an account may be forgotten. Must not know wakers, locks or
-//! how a message travels. The invariant it keeps: an account is forgotten only when nothing opens its
-//! window any more, so no share is dealt and no gift counted twice.
+//! This module queues requests, exchanges rights with peers, and expires old accounts.
+//!
+//! Invariant: an account is dropped only when its window can no longer be opened, so no share is allocated twice and no
+//! transfer is credited twice.
 
 mod figures;
 mod handoff;
@@ -23,38 +24,38 @@ use crate::ledger::{Fleet, Holders, ReplicaId, Say, Shared, Totals};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 use crate::wallet::Till;
 
-/// How long a refusal by the home holds for requests that need as much.
+/// How long a rejection by the primary is cached. It applies to requests that need at least as much.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
-/// See the [file's docs](self).
+/// Sans-I/O state machine for a set of callers' accounts and their queued requests.
 #[derive(Debug)]
 pub(crate) struct Accounts {
-    /// The template, with the limit of a caller that has none of its own.
+    /// The quota key. Its amount is the default for callers that have no limit of their own.
     key: Key,
-    /// The most callers of one window.
+    /// Maximum number of callers per window.
     most: usize,
-    /// The latest instant seen. A clock that steps back opens nothing again.
+    /// The latest time seen. It never decreases, so a clock that steps back cannot reopen a window.
     now: Timestamp,
-    /// The window of that instant.
+    /// The window that contains `now`.
     running: Window,
     accounts: Book,
-    /// Those with requests that wait, or with debt.
+    /// The accounts that have queued requests or debt.
     waiting: BTreeMap<Name, Queue>,
-    /// The start of the latest window that was asked for ahead.
+    /// The start of the latest window that was prefetched.
     asked_ahead: Timestamp,
     shares: Shares,
     outbox: Vec<(ReplicaId, Totals)>,
-    /// What may wait for the next datagram to its receiver.
+    /// Low-priority messages, which may wait for the next datagram to their receiver.
     unhurried: Vec<(ReplicaId, Totals)>,
     decided: Vec<(Ticket, Result<(), No>)>,
     tickets: u64,
-    /// What was to be given back from outside, and was not charged as far as is known.
+    /// External refunds for which no matching charge was found.
     unplaced: u64,
     /// Whether usage reports are exchanged.
     reports_usage: bool,
 }
 
-/// What a reservation becomes when it is settled.
+/// The settlement of a reservation: the reserved amount and the actual usage.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Charge {
     pub(crate) caller: CallerId,
@@ -64,7 +65,7 @@ pub(crate) struct Charge {
     pub(crate) used: u64,
 }
 
-/// What a request asks of one caller's limit.
+/// A request to reserve from one caller's limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
     pub(crate) caller: CallerId,
@@ -74,27 +75,27 @@ pub(crate) struct Request {
     pub(crate) wait: Duration,
 }
 
-/// What is left of a caller's limit, by the messages about rights alone.
+/// The rest of a caller's limit, estimated from rights messages only, without usage reports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Left {
     pub(crate) here: u64,
-    /// What others had when they last said so.
+    /// The rights that peers had left, as they last reported.
     pub(crate) elsewhere: u64,
-    /// What was used beyond that.
+    /// Usage beyond all rights.
     pub(crate) owed: u64,
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It is charged in the window that starts then.
+    /// Admitted, and charged to the window that starts at this time.
     Admitted(Timestamp),
     Parked(Ticket),
     Denied(No),
 }
 
 impl Accounts {
-    /// `part` stands for all callers that can be in it.
+    /// Creates an empty shard. `part` is a caller id that represents all callers of the shard.
     pub(crate) fn new(key: Key, most: usize, part: CallerId) -> Self {
         Self {
             key,
@@ -114,7 +115,7 @@ impl Accounts {
         }
     }
 
-    // Look.
+    // Queries.
 
     /// Returns what is known to be left of a caller's limit, if it has an account.
     pub(crate) fn left(&self, caller: CallerId, now: Timestamp) -> Option<Left> {
@@ -125,14 +126,15 @@ impl Accounts {
         Some(Left { here: account.spendable(start), elsewhere: account.elsewhere(), owed })
     }
 
-    // Act.
+    // Commands.
 
-    /// Has room for so many callers from now on.
+    /// Sets the maximum number of callers per window.
     pub(crate) const fn set_most(&mut self, most: usize) {
         self.most = most;
     }
 
-    /// Reserves from what is here: the usual case. The till of a kept handle serves its next requests without this lock.
+    /// Fast path: reserves from local rights, and returns the window's start on success. If a handle's wallet is
+    /// passed, it is filled, so that the handle's next requests need no lock.
     #[inline]
     pub(crate) fn take(
         &mut self,
@@ -156,7 +158,7 @@ impl Accounts {
         fits.then_some(start)
     }
 
-    /// Reserves, or parks the request and asks.
+    /// Slow path: reserves locally if possible, or else queues the request and requests rights from peers.
     pub(crate) fn admit(&mut self, request: Request, fleet: &Fleet, now: Timestamp) -> Admission {
         let Request { caller, limit, amount, wait } = request;
         let now = self.advance(now);
@@ -186,7 +188,7 @@ impl Accounts {
             Some(Ok(())) => Admission::Admitted(ticket.start),
             Some(Err(no)) => Admission::Denied(no),
             None if wait.is_zero() => {
-                // It does not wait, and what was asked for comes for the next one.
+                // The request may not wait. The rights that were just requested will serve the next one.
                 self.cancel(caller, ticket);
                 Admission::Denied(No::Unanswered)
             }
@@ -194,7 +196,7 @@ impl Accounts {
         }
     }
 
-    /// Forgets a parked request.
+    /// Removes a queued request.
     pub(crate) fn cancel(&mut self, caller: CallerId, ticket: Ticket) {
         let name = Name { start: ticket.start, caller };
         if let Some(queue) = self.waiting.get_mut(&name) {
@@ -205,7 +207,7 @@ impl Accounts {
         }
     }
 
-    /// Replaces what was reserved in a window by what was used. Once the window is forgotten nothing changes.
+    /// Replaces a reservation with the actual usage. Does nothing if the window's accounts have expired.
     pub(crate) fn settle(&mut self, charge: Charge, fleet: &Fleet, now: Timestamp) {
         let Charge { caller, start, reserved, used } = charge;
         self.advance(now);
@@ -217,7 +219,8 @@ impl Accounts {
         if waits || account.owed() > 0 {
             self.serve(name, None, false, fleet);
         } else if account.is_shared {
-            // The home had enough for two more such requests, and has not asked back since.
+            // Returning the refund is not urgent if the primary had enough for two more such requests and has not
+            // recalled rights since.
             let may_wait = account.left / 2 >= reserved && !account.is_collected;
             let told = self.outbox.len();
             self.hand_back(name, reserved.saturating_sub(used), fleet);
@@ -228,7 +231,8 @@ impl Accounts {
         self.fill_till(name);
     }
 
-    /// Gives up what was owned alone: in a fleet these windows are dealt anew, and not to this replica.
+    /// Gives up the rights that this replica had before it joined a fleet. The fleet allocates these windows anew,
+    /// without this replica.
     pub(crate) fn forfeit(&mut self) {
         for (start, account) in self.accounts.all_mut() {
             account.empty_till(start);
@@ -236,9 +240,9 @@ impl Accounts {
         }
     }
 
-    // Handle.
+    // Message and timer handling.
 
-    /// Takes what another replica says of a caller.
+    /// Handles a peer's message about a caller.
     pub(crate) fn handle(&mut self, from: ReplicaId, totals: &Totals, fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
         let start = totals.window.start();
@@ -273,12 +277,14 @@ impl Accounts {
         let (mut denied, mut again) = (None, false);
         match totals.say {
             Say::Ask { need, want } => {
-                // Two that take one another for the home, as one of them leaves, would ask without end.
+                // Propagate a retry, except back to our own primary. While one of them leaves, two replicas can each
+                // consider the other the primary, and would retry forever.
                 let basis = fleet.basis(&self.key, start);
                 again = account.others[place].need > 0 && fleet.home(name.caller, basis) != from;
                 account.wait_for(place, need.saturating_sub(unknown), want.saturating_sub(unknown));
                 if unknown >= need {
-                    // A gift was lost, or is on its way: it is told again, and not given again.
+                    // An earlier transfer covers this request, but was lost or is still in flight. Resend the totals
+                    // instead of transferring more.
                     let say = Say::Give { left: account.known(), denied: 0, alone: !account.is_crowded() };
                     self.tell(name, place, say, fleet);
                 }
@@ -312,7 +318,7 @@ impl Accounts {
             Say::HandedOver { .. } | Say::Received { .. } => {}
             Say::Return { left } => {
                 let other = &mut account.others[place];
-                // A refund that comes by itself says nothing of the other share.
+                // Only a reply to a recall shows that the other share was collected. An unsolicited refund does not.
                 account.is_collected |= other.asked_at.is_some();
                 (other.asked_at, other.holds) = (None, left > 0 || unknown > 0);
             }
@@ -326,7 +332,7 @@ impl Accounts {
         self.fill_till(name);
     }
 
-    /// Refuses requests that have waited long enough, and repeats questions.
+    /// Rejects queued requests that have timed out, and retries rights requests with exponential backoff.
     pub(crate) fn handle_timeout(&mut self, fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
         let names: Vec<Name> = self.waiting.keys().copied().collect();
@@ -350,41 +356,41 @@ impl Accounts {
         }
     }
 
-    /// Refuses all that wait: nobody brings answers any more.
+    /// Rejects all queued requests. Used when no more replies from peers can arrive.
     pub(crate) fn end_waiting(&mut self) {
         let parked = std::mem::take(&mut self.waiting).into_values().flat_map(|queue| queue.parked);
         self.decided.extend(parked.map(|parked| (parked.ticket, Err(No::Unanswered))));
     }
 
-    // Poll.
+    // Outputs.
 
-    /// Returns when [`Accounts::handle_timeout`] has something to do.
+    /// Returns when [`Accounts::handle_timeout`] must next be called.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
         let queues = self.waiting.values();
         queues.map(|queue| queue.parked.iter().map(|parked| parked.until).fold(queue.again, Timestamp::min)).min()
     }
 
-    /// Returns what is to be sent.
+    /// Returns the messages to send now.
     pub(crate) fn take_totals(&mut self) -> Vec<(ReplicaId, Totals)> {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Returns what is to be sent within a tick.
+    /// Returns the low-priority messages, which must be sent within a tick.
     pub(crate) fn take_unhurried(&mut self) -> Vec<(ReplicaId, Totals)> {
         std::mem::take(&mut self.unhurried)
     }
 
-    /// Returns how much could not be given back since this was asked last.
+    /// Returns the external refunds since the last call for which no matching charge was found.
     pub(crate) fn take_unplaced(&mut self) -> u64 {
         std::mem::take(&mut self.unplaced)
     }
 
-    /// Returns the parked requests that were decided.
+    /// Returns the queued requests that have been admitted or rejected.
     pub(crate) fn take_decided(&mut self) -> Vec<(Ticket, Result<(), No>)> {
         std::mem::take(&mut self.decided)
     }
 
-    // Behind the door.
+    // Internals.
 
     fn window_at(&self, at: Timestamp) -> Window {
         let is_running = (self.running.start()..self.running.end()).contains(&at);
@@ -395,7 +401,7 @@ impl Accounts {
         self.window_at(start.minus(Duration::from_millis(1))).start()
     }
 
-    /// Lets the time pass until `now`.
+    /// Advances the clock and the current window to `now`.
     #[inline]
     fn pass(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
@@ -404,8 +410,8 @@ impl Accounts {
         }
     }
 
-    /// Goes on to `now`, and forgets accounts whose window nobody opens any more: clocks differ by at most epsilon
-    /// from true time.
+    /// Advances to `now`, and drops the accounts of windows that ended at least `EPSILON` ago, which is the maximum
+    /// clock error. Those windows are never opened again.
     fn advance(&mut self, now: Timestamp) -> Timestamp {
         self.pass(now);
         while let Some(start) = self.accounts.first() {
@@ -421,7 +427,7 @@ impl Accounts {
         self.now
     }
 
-    /// Lets a till serve what nobody waits for. A window that is to come or over needs none of that.
+    /// Refills an account's wallet, if the account is for the current window and has no queued requests.
     fn fill_till(&mut self, name: Name) {
         if name.start == self.running.start()
             && !self.waiting.contains_key(&name)
@@ -431,7 +437,7 @@ impl Accounts {
         }
     }
 
-    /// Opens an account, unless there is no room, and deals this replica's share.
+    /// Opens an account if necessary and allocates this replica's share. Returns false if there are too many callers.
     fn open(&mut self, name: Name, limit: u64, fleet: &Fleet) -> bool {
         if self.accounts.get(name).is_none() {
             self.accounts.open(name, self.start_before(name.start), self.most);
@@ -442,8 +448,8 @@ impl Accounts {
         true
     }
 
-    /// Serves the requests that fit, and asks for what the others need; `again`, if it was asked for before. Those that lack
-    /// as much as was `denied`, or more, are refused.
+    /// Serves the local requests and waiting peers that fit, and requests rights for the rest. `again` marks a retry.
+    /// Waiters whose shortfall is at least the `denied` amount are rejected.
     fn serve(&mut self, name: Name, denied: Option<(u64, No)>, again: bool, fleet: &Fleet) {
         let now = self.now;
         let Some(account) = self.accounts.get_mut(name) else { return };
@@ -485,7 +491,7 @@ impl Accounts {
         }
     }
 
-    /// Gives the caller's home what is not used here, at most so much.
+    /// Returns unused rights to the caller's primary, up to the given amount.
     fn hand_back(&mut self, name: Name, most: u64, fleet: &Fleet) {
         let home = fleet.home(name.caller, fleet.basis(&self.key, name.start));
         let Some(account) = self.accounts.get_mut(name) else { return };
@@ -511,8 +517,8 @@ impl Accounts {
     }
 }
 
-/// Asks the caller's home for what is missing; or, where this is the home, asks back what others may not need.
-/// Returns whether there is an answer to wait for. `name` has the basis of the window in place of its start.
+/// Requests the missing rights from the caller's primary or, on the primary, recalls spare rights from peers. Returns
+/// whether a reply is expected. `name.start` is the window's basis (docs/algorithm.md section 14), not its start.
 fn seek(
     account: &mut Account,
     name: Name,
@@ -531,7 +537,7 @@ fn seek(
     }
     let limit = Shared { caller: name.caller, start: name.start, amount: account.limit, holders };
     fleet.holders(limit).into_iter().for_each(|holder| account.expect_share_at(holder));
-    // What was given to a replica that has left is with its heir.
+    // Rights transferred to a replica that has left are now with its handoff target.
     let left: Vec<usize> = (0..account.others.len()).filter(|place| account.others[*place].holds).collect();
     for place in left {
         if let Some(heir) = fleet.heir_of(account.others[place].id) {
@@ -542,7 +548,8 @@ fn seek(
             }
         }
     }
-    // Shares first: what was given for requests is mostly spent, and to ask for it, too, takes a third more questions.
+    // Recall untouched shares first. Rights transferred for requests are mostly spent, and recalling them too would
+    // take a third more messages.
     let shares_first = !again && account.others.iter().any(|other| other.has_its_share() && fleet.answers(other.id));
     let mut waits = false;
     for (place, other) in account.others.iter_mut().enumerate() {

@@ -1,15 +1,17 @@
-//! Limits for any caller: a quota for each value of a template, exact over all replicas.
+//! Per-caller limits: a separate quota for each caller, enforced exactly across all replicas.
 //!
-//! A caller's limit is dealt to two replicas and not to all: most callers ask for less in a window than
-//! there are pods. The first replica in a caller's order that answers is its *home*. A replica that
-//! has too little asks the home; the home gives all it has to a replica that asks alone, and asks back when
-//! somebody else comes. So a caller whose requests land on one pod waits once in a window.
+//! A caller's limit is allocated to two replicas instead of all, because most callers send fewer requests per window
+//! than there are pods. Rendezvous hashing orders the replicas for each caller, and the first reachable one is its
+//! *primary*. A replica that is short of rights requests them from the primary. The primary transfers all it has to a
+//! sole requester, and recalls the rights when another replica needs some. A caller whose requests all reach one pod
+//! therefore waits once per window.
 //!
-//! It is a pure state machine, like the [`Ledger`](crate::ledger::Ledger): told the time, who counts and
-//! what others say, it returns decisions and what to send. The invariant it keeps: what all replicas
-//! may spend of one caller's limit in one window is never more than the limit, whatever is lost,
-//! repeated or reordered. A replica spends only its share and what it was given; a gift leaves the
-//! giver before it is told; and what is told are totals, so it counts once (docs/algorithm.md section 14).
+//! Like the [`Ledger`](crate::ledger::Ledger), this is a sans-I/O state machine. It takes the time, the window's
+//! members and peers' messages, and returns decisions and messages to send.
+//!
+//! Invariant: the rights of all replicas for one caller and window never exceed the limit, even if messages are lost,
+//! duplicated or reordered. A replica spends only its share and what it has received. A transfer is debited before it
+//! is sent, and messages carry running totals, so it is credited only once (docs/algorithm.md section 14).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

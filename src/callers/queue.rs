@@ -1,4 +1,4 @@
-//! The requests of one caller that wait for rights.
+//! The queue of one caller's requests that are waiting for rights.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::account::{Account, No};
 use crate::ledger::Say;
 use crate::quota::Timestamp;
 
-/// How long an answer is waited for before the question is repeated; twice as long each time.
+/// Delay before the first retry of a rights request. It doubles with each retry.
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) struct Parked {
     pub(super) until: Timestamp,
 }
 
-/// The name of a parked request, and the window in which it is decided.
+/// Identifies a queued request and the window that it will be charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket {
     pub(crate) start: Timestamp,
@@ -35,7 +35,8 @@ impl Queue {
         Self { parked: Vec::new(), again: now.plus(FIRST_PAUSE), pause: FIRST_PAUSE }
     }
 
-    /// Refuses the requests that lack `least` or more, here and elsewhere. Returns whether one was here.
+    /// Rejects the local requests and waiting peers whose shortfall is at least the given amount. Returns whether a
+    /// local request was rejected.
     pub(super) fn refuse(
         &mut self,
         account: &mut Account,

@@ -1,15 +1,15 @@
-//! Usage reports as messages (docs/decisions/0061).
+//! Encoding of usage reports as gossip messages (docs/decisions/0061).
 //!
-//! A report travels as a [`Say::Received`] with a count that no handoff reaches, which earlier releases ignore. Its
-//! figures take the places of `given`, `had` and `owed`.
+//! A report is sent as a [`Say::Received`] with a caller count that no real handoff reaches, so earlier releases ignore
+//! it. Its three numbers reuse the fields `given`, `had` and `owed`.
 
 use crate::ledger::{Say, Totals};
 use crate::quota::{CallerId, Key, WindowId};
 
-/// The count that stands for the first [`Kind`].
+/// The caller count that encodes the first [`Kind`]. The other kinds follow it.
 const FIRST_KIND: u64 = 1 << 34;
 
-/// Figures of a caller's window. The latest ones replace earlier ones.
+/// A snapshot of a caller's usage in one window. A new snapshot replaces the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     /// Reserved and not refunded.
@@ -33,13 +33,13 @@ impl Usage {
 /// The purpose of a report. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The sender's figures, ahead of a message about rights.
+    /// The sender's usage, sent ahead of a message about rights.
     Attached = 0,
-    /// The sender's figures, which have changed.
+    /// The sender's usage, sent because it has changed.
     Update = 1,
-    /// The same, and a request for a summary.
+    /// The sender's usage, and a request for a summary.
     Query = 2,
-    /// From the home: the sum over all replicas except the receiver.
+    /// From the primary: the sum over all replicas except the receiver.
     Summary = 3,
 }
 

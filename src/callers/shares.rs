@@ -1,8 +1,8 @@
-//! What a replica deals of callers' limits: its own shares, and those of replicas that have left.
+//! The shares of callers' limits that this replica allocates: its own, and those handed off by replicas that have left.
 //!
-//! Knows what was handed over whole. Must not know accounts other than the one that it is asked for. The invariant it keeps: of each
-//! share one replica alone deals. Who leaves lists its callers once and deals nothing from then on; its heir deals to callers that
-//! are not in the list, and only when all of the list has come.
+//! Invariant: each share is allocated by only one replica. A leaving replica lists its callers once and allocates
+//! nothing after that. Its handoff target allocates the share only to callers that are not in the list, and only once
+//! it has received the whole list.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,23 +11,23 @@ use super::account::Account;
 use crate::ledger::{Fleet, Holders, Leaving, ReplicaId, Shared};
 use crate::quota::{CallerId, Key, Timestamp};
 
-/// See the [file's docs](self).
+/// Computes this replica's share of each caller's limit, and tracks handoffs.
 #[derive(Debug)]
 pub(super) struct Shares {
     key: Key,
-    /// Stands for all callers that can be here.
+    /// A caller id that represents all callers of this shard.
     pub(super) part: CallerId,
     /// How many replicas have a share.
     pub(super) holders: Holders,
-    /// This replica has listed what it hands over, and deals nothing any more.
+    /// This replica has listed its callers for a handoff, and allocates no more shares.
     pub(super) is_closed: bool,
-    /// What the heir has not received yet, by window.
+    /// Outgoing handoffs that the target has not acknowledged yet, by window.
     pub(super) handed: BTreeMap<Timestamp, Handed>,
-    /// What this replica has received whole.
+    /// Incoming handoffs that are complete.
     pub(super) received: Vec<Received>,
 }
 
-/// What is handed over of one window.
+/// An outgoing handoff of one window.
 #[derive(Debug)]
 pub(super) struct Handed {
     pub(super) callers: u64,
@@ -36,7 +36,7 @@ pub(super) struct Handed {
     pub(super) pause: Duration,
 }
 
-/// What was handed over by a replica of one window, to the last caller.
+/// A handoff of one window from another replica, for which every caller has been received.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Received {
     pub(super) from: ReplicaId,
@@ -50,7 +50,7 @@ impl Shares {
         Self { key, part, holders, is_closed: false, handed: BTreeMap::new(), received: Vec::new() }
     }
 
-    /// Returns what this replica may have dealt an account, ever.
+    /// Returns the total share that this replica may allocate to an account, including shares taken over by handoff.
     pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Fleet) -> u64 {
         let limit =
             Shared { caller, start: fleet.basis(&self.key, start), amount: account.limit, holders: self.holders };
@@ -62,14 +62,14 @@ impl Shares {
         fleet.share(limit) + left
     }
 
-    /// Returns the numbers of the seats whose shares go with what is handed over of a window: the own one, and those of which
-    /// everything had come.
+    /// Returns a bitmask of the share assignments that a window's handoff includes: this replica's own, and those whose
+    /// handoff to this replica was complete.
     pub(super) fn seats(&self, start: Timestamp, leaving: &Leaving) -> u64 {
         let given = leaving.seats.iter().filter(|given| given.before.is_none_or(|seat| self.has_received(seat, start)));
         given.fold(0, |set, given| set | (1 << given.seat.number))
     }
 
-    /// Says whether everything has come that belongs to a replica's seat with this number.
+    /// Returns whether the handoff of a replica's share assignment with this number is complete.
     fn has_received(&self, (from, number): (ReplicaId, u8), start: Timestamp) -> bool {
         let received = self.received.iter().find(|left| left.from == from && left.start == start);
         received.is_some_and(|left| left.seats & (1 << number) != 0)

@@ -10,10 +10,10 @@ use crate::quota::{CallerId, Timestamp};
 /// One window's accounts. They are boxed, because a table that has just grown is half empty.
 ///
 /// Caller names come from outside, so the hasher must stay the standard one, whose random key prevents chosen collisions.
-#[expect(clippy::disallowed_types, reason = "lookups are on the request path; `Book::callers` sorts what it returns")]
+#[expect(clippy::disallowed_types, reason = "lookups are on the request path; `callers` sorts what it returns")]
 type AccountMap = std::collections::HashMap<CallerId, Box<Account>>;
 
-/// An account's name: by window, so that those to be forgotten stand first.
+/// The key of an account. Sorted by window first, so that the oldest accounts come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Name {
     pub(super) start: Timestamp,
@@ -31,16 +31,16 @@ pub(super) struct Book {
 #[derive(Debug, Default)]
 struct Page {
     accounts: AccountMap,
-    /// How many of them had none in the window before.
+    /// The number of callers that had no account in the previous window.
     new_callers: usize,
 }
 
-/// The callers of the window that was forgotten last, in the order of their ids.
+/// The callers of the most recently expired window, sorted by id.
 #[derive(Debug, Default)]
 struct Former {
     start: Timestamp,
     all: Vec<CallerId>,
-    /// Those for which several replicas asked.
+    /// The callers for which several replicas needed rights.
     crowded: Vec<CallerId>,
 }
 
@@ -54,8 +54,8 @@ impl Book {
         self.pages.get_mut(&name.start)?.accounts.get_mut(&name.caller).map(Box::as_mut)
     }
 
-    /// Opens an account that is not open, if its window has room among the `most`. The callers of the window that starts at
-    /// `before` keep their places, so that a flood of new ones takes none of them.
+    /// Creates an account, unless its window has reached the maximum number of callers. Capacity is reserved for the
+    /// callers of the previous window, which starts at `before`, so that a flood of new callers cannot displace them.
     pub(super) fn open(&mut self, name: Name, before: Timestamp, most: usize) {
         let (kept, was_crowded) = if self.former.start == before && !self.former.all.is_empty() {
             let Former { all, crowded, .. } = &self.former;
@@ -65,7 +65,8 @@ impl Book {
         };
         let page = self.pages.entry(name.start).or_default();
         let has_room = match was_crowded {
-            // Clocks differ, so the window before may have filled up after new callers came to this one.
+            // Allow extra capacity. Because clocks differ, the previous window may have filled up after new callers
+            // entered this one.
             Some(_) => page.accounts.len() < most.saturating_mul(2),
             None => kept + page.new_callers < most,
         };
@@ -85,14 +86,14 @@ impl Book {
         self.pages.first_key_value().map(|(start, _)| *start)
     }
 
-    /// Forgets the accounts of a window, and keeps the names of their callers for the next one.
+    /// Drops the accounts of a window, but remembers their caller ids for the next window.
     pub(super) fn forget(&mut self, start: Timestamp) {
         self.former =
             Former { start, all: self.callers(start, |_| true), crowded: self.callers(start, Account::is_crowded) };
         self.pages.remove(&start);
     }
 
-    /// Returns the callers of a window that have an account of which this is true.
+    /// Returns the sorted ids of the callers in a window whose accounts match the predicate.
     pub(super) fn callers(&self, start: Timestamp, is_meant: impl Fn(&Account) -> bool) -> Vec<CallerId> {
         let all = self.pages.get(&start).into_iter().flat_map(|page| page.accounts.iter());
         let mut callers: Vec<CallerId> =

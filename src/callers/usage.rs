@@ -1,6 +1,6 @@
-//! Fleet-wide figures of one caller's account (docs/decisions/0061).
+//! Fleet-wide usage of one caller's account (docs/decisions/0061).
 //!
-//! The figures are only displayed. They never move rights, so a lost or late report cannot break a limit.
+//! These numbers are only displayed. They never move rights, so a lost or late report cannot break a limit.
 
 use super::account::{Account, Other, Reports};
 use super::report::Usage;
@@ -12,21 +12,22 @@ impl Account {
         self.reports.get_or_insert_default()
     }
 
-    /// Returns the figures of this replica alone.
+    /// Returns the usage of this replica alone.
     pub(super) fn own_usage(&self, start: Timestamp) -> Usage {
         let left = self.spendable(start);
-        // Refunds go into the till too, so it may hold more than it was filled with.
+        // Refunds also go into the wallet, so it may hold more than it was filled with.
         let used = self.used.saturating_add(self.filled).saturating_sub(left - self.free());
         Usage { used, left, in_flight: self.in_flight }
     }
 
-    /// Returns what replicas had used that handed this caller over to this one.
+    /// Returns the usage of the replicas that handed this caller off to this one.
     pub(super) fn inherited(&self, except: Option<usize>) -> u64 {
         let rows = self.rows(except).filter(|(other, _)| other.is_handed_over);
         rows.fold(0, |sum, (_, usage)| sum.saturating_add(usage.used))
     }
 
-    /// Sums the reports of other replicas. Rights that were sent since a report count as spent until the next one.
+    /// Sums the peers' reports. Rights transferred to a peer since its last report do not count as left until it
+    /// reports again.
     pub(super) fn sum_reports(&self, except: Option<usize>, limit: Shared, fleet: &Fleet) -> Usage {
         let mut sum = Usage::default();
         for (other, usage) in self.rows(except) {
@@ -36,7 +37,8 @@ impl Account {
                 sum.used = sum.used.saturating_add(usage.used);
             }
         }
-        // A holder that has reported nothing still has its share, unless it reported to a replica that has left.
+        // Assume that a holder that has not reported still has its whole share. Skip this after a handoff, because it
+        // may have reported to the replica that left.
         if !self.others.iter().any(|other| other.is_handed_over) {
             let is_heard = |id| self.others.iter().any(|other| other.id == id && (other.is_heard || other.sends_usage));
             let unused = fleet.other_shares(limit).filter(|(id, contact, _)| !is_heard(*id) && !is_heard(*contact));
@@ -45,7 +47,7 @@ impl Account {
         sum
     }
 
-    /// Returns the figures of the whole fleet, as far as this replica knows them. `None` if a replica takes part that
+    /// Returns the usage of the whole fleet, as far as this replica knows it. Returns `None` if a participating replica
     /// sends no reports.
     pub(super) fn fleet_usage(&self, start: Timestamp, limit: Shared, fleet: &Fleet) -> Option<Usage> {
         if self.others.iter().any(|other| other.is_heard && !other.sends_usage) {
@@ -59,7 +61,7 @@ impl Account {
         }
         let own = self.own_usage(start);
         let mut all = own.plus(others);
-        // Rights may be left here although another replica has used them up beyond its own.
+        // Cap `left`, because rights may remain here while another replica has used more than its own.
         all.left = all.left.min(self.limit.saturating_sub(all.used));
         Some(all)
     }
@@ -69,7 +71,7 @@ impl Account {
         others.filter_map(|(_, other)| Some((other, other.usage?)))
     }
 
-    /// Returns whether the usage of a replica that has left is part of another report.
+    /// Returns whether a departed replica's usage is already included in the report of its handoff target.
     fn is_reported_by_heir(&self, left: &Other, fleet: &Fleet) -> bool {
         let has_reported = |heir| heir == fleet.me() || self.rows(None).any(|(other, _)| other.id == heir);
         !left.is_handed_over && fleet.heir_of(left.id).is_some_and(has_reported)

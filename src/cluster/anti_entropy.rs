@@ -1,15 +1,13 @@
-//! chitchat: who is alive, and a second, slower way for rosters and rows.
+//! Failure detection and anti-entropy with the chitchat crate: a second, slower path for rosters and rows.
 //!
-//! The only file that names chitchat. Knows its configuration, its keys and its faults.
-//! Must not know frames or the ledger's rules: it hands out bytes to send, takes bytes that
-//! came in authenticated frames, and turns what others published into messages and pauses. The
-//! invariant it keeps: nothing that counts depends on chitchat. What it says is merged like
-//! any other message, its liveness is shown and never summed, and if it dies it is started
-//! again while the rest goes on.
+//! This is the only module that uses chitchat directly. It returns bytes to send, accepts bytes from authenticated
+//! frames, and decodes the values that peers publish into messages and pauses.
 //!
-//! Every key is fixed and ASCII, and none is ever deleted: a key whose first character is
-//! not ASCII panics every peer, and the collection of tombstones wipes a peer's map
-//! (docs/decisions/0001-chitchat-0.11.md).
+//! Invariant: correctness never depends on chitchat. Its values are merged like any other message, its liveness view is
+//! only displayed, and if its task dies it is restarted while everything else keeps running.
+//!
+//! Every chitchat key is fixed, ASCII and never deleted. A key that starts with a non-ASCII character panics every
+//! peer, and tombstone collection wipes a peer's map (docs/decisions/0001-chitchat-0.11.md).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,70 +35,70 @@ use crate::ledger::{
     Absence, Configuration, Key, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Slot, Timestamp, WindowId,
 };
 
-/// chitchat gossips this many times less often than we do: rows and requests go directly,
-/// it keeps the tail, at a quarter of the cost.
+/// chitchat's gossip interval, as a multiple of ours. Rows and requests are sent directly and chitchat only repairs
+/// losses, so it can run slower, at a quarter of the cost.
 pub(crate) const INTERVALS: u32 = 5;
 
-/// The most replicas, alive or dead, that chitchat may know. Its digest takes 71 bytes for
-/// each over IPv6 and is never cut; above 65,507 its arithmetic underflows and it panics.
+/// Maximum number of replicas, alive or dead, that chitchat may track. Its digest takes 71 bytes per replica over IPv6
+/// and is never truncated. Above 65,507 bytes its arithmetic underflows and it panics.
 pub(crate) const MAX_MEMBERS: usize = 900;
 
-/// The most bytes of a roster in a value, about 230 members; a larger one goes by our own
-/// messages alone.
+/// Maximum size in bytes of a roster published through chitchat: about 230 members. Larger rosters are only sent
+/// directly.
 const MAX_ROSTER_VALUE: usize = 16_384;
 
-/// How long the dead are remembered: longer than two minute windows with all that is in
-/// flight, so that a newcomer still hears what they spent.
+/// How long chitchat remembers dead replicas. This exceeds two one-minute windows plus requests in flight, so that a
+/// new replica still learns their usage.
 const DEAD_FOR: Duration = Duration::from_secs(600);
 
-/// The most messages that wait between the loop and chitchat, either way. It answers each
-/// in microseconds and sends at most 15 an interval of its own.
+/// Capacity of each queue between the gossip loop and chitchat. chitchat replies in microseconds, and initiates at most
+/// 15 messages per interval.
 const QUEUE: usize = 256;
 
-/// How long to wait after chitchat ended before it is started again.
+/// Delay before chitchat is restarted after it stops.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// Who this replica is, to chitchat.
+/// This replica's identity in chitchat.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) cluster: String,
     pub(crate) me: ReplicaId,
     pub(crate) slot: Slot,
-    /// The newest wire version that it reads.
+    /// The newest wire version that this replica can read.
     pub(crate) wire: u8,
 }
 
-/// chitchat, kept running.
+/// A supervised chitchat instance, which is restarted if it stops.
 pub(crate) struct Membership {
     identity: Identity,
     interval: Duration,
     outgoing: mpsc::Sender<(SocketAddr, Vec<u8>)>,
     sent: mpsc::Receiver<(SocketAddr, Vec<u8>)>,
     state: State,
-    /// The version of each one's values that was last read.
+    /// For each node, the highest version of its values that has been read.
     read: BTreeMap<ChitchatId, u64>,
     published: Published,
-    /// What this replica is configured with.
+    /// This replica's configuration, to be published.
     configured: Configuration,
-    /// What upstreams told this replica.
+    /// Limits that providers reported to this replica.
     learned: Vec<Fact>,
-    /// The absence timers that run here.
+    /// The absence timers running on this replica.
     absences: Vec<Absence>,
-    /// Takes turns: whom chitchat is told to greet next.
+    /// Round-robin counter that selects the next peer for chitchat to contact.
     greeted: usize,
-    /// How often chitchat was started. Part of its name for us: a peer that remembers higher
-    /// versions and heartbeats of an earlier start would ignore those of a new one.
+    /// Number of times chitchat has been started. It is part of our node id, because a peer that remembers the higher
+    /// versions and heartbeats of an earlier instance would ignore the new one.
     starts: u8,
     live: usize,
     crowded: bool,
 }
 
-/// What of ours chitchat holds.
+/// The state that this replica has published through chitchat.
 #[derive(Debug, Default)]
 struct Published {
     /// Revision of the roster message.
     roster: Option<u64>,
-    /// Bytes of it that are still to be paid for, an interval's allowance at a time.
+    /// Rate limit for roster updates: bytes of the last roster that the per-interval allowance has not covered yet.
     owed: usize,
     shards: Shards,
 }
@@ -116,32 +114,32 @@ enum State {
     },
 }
 
-/// What others have published.
+/// Values that peers have published.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heard {
     pub(crate) messages: Vec<(ReplicaId, Message)>,
-    /// Until when the upstream of a limit wants no requests. Not for the ledger: a pause is
-    /// no right, and is believed for minutes only.
+    /// For each limit, the time until which its upstream is paused. The ledger does not see pauses: they move no
+    /// rights, and are only trusted for minutes.
     pub(crate) pauses: Vec<(LimitId, Timestamp)>,
-    /// What upstreams let through now.
+    /// The limits that providers currently report.
     pub(crate) learned: Vec<Fact>,
-    /// Their absence timers.
+    /// The peers' absence timers.
     pub(crate) absences: Vec<Absence>,
-    /// What they are configured with.
+    /// The peers' configurations.
     pub(crate) configured: Vec<(ReplicaId, Configuration)>,
-    /// The newest wire version that each says it reads, of everybody who is known, every time: a
-    /// replica may become a peer after it was first heard of.
+    /// The newest wire version that each known replica can read. Always complete, not a delta, because a replica may
+    /// become a peer some time after chitchat discovers it.
     pub(crate) versions: BTreeMap<ReplicaId, u8>,
 }
 
-/// What chitchat did.
+/// An event from chitchat.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// It wants these bytes sent to this address.
+    /// Send these bytes to this address.
     Send(SocketAddr, Vec<u8>),
-    /// It ended, for this reason, and will be started again.
+    /// chitchat stopped for this reason, and will be restarted.
     Ended(String),
-    /// It was started again.
+    /// chitchat was restarted.
     Started,
 }
 
@@ -174,15 +172,15 @@ impl Membership {
         matches!(self.state, State::Running { .. })
     }
 
-    /// Returns how many other replicas chitchat takes for alive: to be shown, not counted.
+    /// Returns how many other replicas chitchat considers alive. For display only.
     pub(crate) fn live(&self) -> usize {
         self.live
     }
 
-    /// Waits for something to do.
+    /// Waits for the next event.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, nothing was taken; a restart under way begins again.
+    /// If cancelled, no event is lost. A restart in progress starts over.
     pub(crate) async fn next(&mut self) -> Event {
         match &mut self.state {
             State::Running { ended, .. } => {
@@ -193,7 +191,7 @@ impl Membership {
                 };
                 self.stop();
                 Event::Ended(match std::mem::take(&mut self.crowded) {
-                    true => format!("it knows more than {MAX_MEMBERS} replicas, alive or dead"),
+                    true => format!("it tracks more than {MAX_MEMBERS} replicas, alive or dead"),
                     false => why.unwrap_or_else(|| "it was shut down".into()),
                 })
             }
@@ -205,14 +203,15 @@ impl Membership {
         }
     }
 
-    /// Returns bytes that chitchat has wanted sent, without waiting.
+    /// Returns chitchat's next outgoing message, without waiting.
     pub(crate) fn try_next(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.sent.try_recv().ok()
     }
 
-    /// Hands chitchat a message that came in an authenticated frame.
+    /// Passes chitchat a message that arrived in an authenticated frame.
     ///
-    /// Returns whether it was one; a message too many is dropped, as a network would.
+    /// Returns whether the bytes are a valid chitchat message. If the queue is full, the message is dropped like a lost
+    /// datagram.
     pub(crate) fn receive(&mut self, from: SocketAddr, bytes: &[u8]) -> bool {
         let Some(message) = decode(bytes) else {
             return false;
@@ -223,12 +222,12 @@ impl Membership {
         true
     }
 
-    /// Tells the others from the next exchange on what this replica is configured with.
+    /// Publishes this replica's configuration from the next exchange on.
     pub(crate) fn set_configured(&mut self, configured: Configuration) {
         self.configured = configured;
     }
 
-    /// Tells the others from the next exchange on what upstreams told this replica.
+    /// Publishes these provider-reported limits from the next exchange on.
     pub(crate) fn set_learned(&mut self, learned: Vec<Fact>) {
         self.learned = learned;
     }
@@ -238,11 +237,11 @@ impl Membership {
         self.absences = absences;
     }
 
-    /// Exchanges values: publishes ours, returns what others have published since the last
-    /// time, and greets a peer that chitchat may not know.
+    /// Publishes our values and returns those that peers have published since the last call. Also makes chitchat
+    /// contact one peer, which it may not know yet.
     ///
-    /// Called once every [`INTERVALS`] ticks. If chitchat is busy this very moment nothing
-    /// happens; the next call makes up for it.
+    /// Called once every [`INTERVALS`] ticks. If chitchat's lock is taken, nothing is exchanged and the next call
+    /// catches up.
     pub(crate) fn exchange(
         &mut self,
         roster: &RosterMessage,
@@ -254,7 +253,7 @@ impl Membership {
             return Heard::default();
         };
         if let Some((_, addr)) = peers.get(self.greeted % peers.len().max(1)) {
-            // chitchat has no list of seeds here: the roster finds peers, this tells it.
+            // chitchat has no seed list. The roster discovers peers, and this call introduces them to chitchat.
             let _ = handle.gossip(*addr);
             self.greeted = self.greeted.wrapping_add(1);
         }
@@ -275,7 +274,7 @@ impl Membership {
         self.crowded = chitchat.node_states().len() > MAX_MEMBERS;
         drop(chitchat);
         if self.crowded {
-            // A fresh start knows nobody, so the dead are shed first. `next` reports it.
+            // A restart clears chitchat's member list, which drops the dead replicas. `next` reports the stop.
             handle.abort();
         }
         heard
@@ -301,7 +300,7 @@ impl Membership {
                 let ended = Box::pin(async move { watcher.await.err().map(|error| error.to_string()) });
                 self.state = State::Running { handle, incoming, ended };
             }
-            // Opening our channels cannot fail; were it to, trying again is all there is.
+            // Opening our in-process channels cannot fail. If it ever does, retry later.
             Err(_) => self.state = State::Ended { restart: Instant::now() + RESTART_AFTER },
         }
     }
@@ -309,7 +308,7 @@ impl Membership {
     fn config(&self) -> ChitchatConfig {
         let failure_detector_config = FailureDetectorConfig {
             phi_threshold: 8.0,
-            // The default of 5 s would take a crashed newcomer for alive for 20 s.
+            // With the default of 5 s, a new replica that crashed would be considered alive for 20 s.
             initial_interval: self.interval * 2,
             dead_node_grace_period: DEAD_FOR,
             ..FailureDetectorConfig::default()
@@ -348,17 +347,17 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// Writes what changed into our own values, as far as this interval's allowance goes: one for
-/// rows, and as much again for the roster.
+/// Publishes changed rows and the roster, within this interval's byte allowance. Rows and the roster each get the full
+/// allowance.
 fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowance: usize, published: &mut Published) {
     let own = chitchat.self_node_state();
     published.owed = published.owed.saturating_sub(allowance);
-    // Not whenever `seen` changes: every join would then be told by everybody to everybody.
+    // A change of `seen` alone is not published, or every join would make every replica send its roster to all others.
     if published.roster != Some(roster.revision) && published.owed == 0 {
         published.roster = Some(roster.revision);
         let mut bytes = Vec::new();
         let message = Message::Roster(Arc::new(roster.clone()));
-        // Third replicas pass it on, so it is of the version that everybody reads.
+        // Other replicas relay this value, so use the oldest wire version, which all of them can read.
         wire::encode(OLDEST_WIRE_VERSION, roster.from, [&message], &mut bytes);
         let text = text::encode(&bytes);
         if text.len() <= MAX_ROSTER_VALUE {
@@ -371,7 +370,7 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
     }
 }
 
-/// Returns the value of `limits`: five bytes for each part and, after a point, a row of no window for each quota.
+/// Encodes the `limits` value: five bytes per configuration part, then a dot, then one placeholder row per quota.
 fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
     let rows = configured.quotas.iter().map(|key| {
         Message::Row(Row {
@@ -394,7 +393,8 @@ fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
     format!("{}.{}", text::encode(&parts.collect::<Vec<_>>()), text::encode(&bytes))
 }
 
-/// Returns what a value says, if it names as many quotas as may be. A later release adds more behind another point.
+/// Decodes a `limits` value. Returns `None` if it is malformed or has too many quotas. Further dot-separated fields are
+/// ignored, so that later releases can add some.
 fn limits(from: ReplicaId, value: &str) -> Option<Configuration> {
     let mut fields = value.split('.').map(text::decode);
     let parts = fields.next()??;
@@ -410,7 +410,7 @@ fn limits(from: ReplicaId, value: &str) -> Option<Configuration> {
     (quotas.len() <= MAX_TOLD).then_some(Configuration { parts, quotas })
 }
 
-/// Returns what others have published since `read`.
+/// Returns the values that peers have published since the versions in `read`, and updates `read`.
 fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u64>) -> Heard {
     let mut heard = Heard::default();
     let mut still = BTreeMap::new();
@@ -420,8 +420,8 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         };
         if let Some(announced) = state.get(WIRE) {
             let version = announced.parse().unwrap_or(OLDEST_WIRE_VERSION);
-            // Each start of its chitchat says it: where they differ somebody lies, and is left
-            // with making us write what everybody reads.
+            // Every chitchat instance of a replica announces the version. If they disagree, one is false. Use the
+            // lowest, so that a false announcement can only make us write an older format.
             heard.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
         }
         let before = read.get(id).copied().unwrap_or(0);
@@ -429,7 +429,7 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         if state.max_version() == before {
             continue;
         }
-        // A reset can take versions back; then all is read again, which changes nothing.
+        // A reset can lower the versions. In that case read everything again, which is idempotent.
         let since = if state.max_version() < before { 0 } else { before };
         let changed = state.key_values_including_deleted().filter(|(_, value)| value.version > since);
         for (key, value) in changed {
@@ -446,15 +446,15 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
             }
         }
     }
-    // A node that chitchat has forgotten is forgotten here.
+    // Drop the nodes that chitchat no longer tracks.
     *read = still;
     heard
 }
 
-/// Returns what a value of `from` says about `from`; everything else in it is ignored.
+/// Decodes a value published by `from`, keeping only its own rows and its own roster.
 ///
-/// A value does not say of which version it is, and need not: no row of one is a row of the
-/// other. The next release may write its oldest, which is our newest.
+/// Values carry no wire version, so each version is tried in turn. That is unambiguous, because a row of one format is
+/// invalid in the other. The next release may publish in its oldest version, which is our newest.
 fn messages(from: ReplicaId, newest: u8, value: &str) -> Vec<Message> {
     let Some(bytes) = text::decode(value) else {
         return Vec::new();
@@ -469,8 +469,8 @@ fn messages(from: ReplicaId, newest: u8, value: &str) -> Vec<Message> {
     messages
 }
 
-/// The high half of a replica's id, its start time among it, is the generation, the low half
-/// and the number of the start the node id: 18 bytes of the digest in place of 34.
+/// Builds a chitchat id. The high half of the replica id, which includes the start time, is the generation. The low
+/// half and the restart count form the node id. This takes 18 bytes of the digest instead of 34.
 fn chitchat_id(me: ReplicaId, starts: u8, addr: SocketAddr) -> ChitchatId {
     let high = (me.bits() >> 64) as u64;
     let low = me.bits() as u64;
@@ -482,8 +482,8 @@ fn replica_id(id: &ChitchatId) -> Option<ReplicaId> {
     Some(ReplicaId::from_bits((u128::from(id.generation_id) << 64) | u128::from(low)))
 }
 
-/// Decodes with chitchat's own codec. Only holders of the cluster key can seal such bytes, but a
-/// bug there must not be a panic here: the codec asserts and underflows in places.
+/// Decodes a chitchat message, catching panics: chitchat's codec asserts and underflows in places. Only holders of the
+/// gossip key can send these bytes, but a bug on their side must not panic this process.
 fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     let decoded = catch_unwind(AssertUnwindSafe(|| {
         let mut rest = bytes;
@@ -493,7 +493,7 @@ fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
     decoded.ok().flatten()
 }
 
-/// chitchat's transport: two queues, whose other ends the cluster loop holds.
+/// chitchat's transport: two in-process queues to and from the gossip loop.
 struct Channels {
     sent: mpsc::Sender<(SocketAddr, Vec<u8>)>,
     received: Mutex<Option<mpsc::Receiver<(SocketAddr, ChitchatMessage)>>>,
@@ -503,7 +503,7 @@ struct Channels {
 impl Transport for Channels {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let received = self.received.lock().map_or(None, |mut received| received.take());
-        let received = received.ok_or_else(|| anyhow::anyhow!("the channels are open already"))?;
+        let received = received.ok_or_else(|| anyhow::anyhow!("the channels are already open"))?;
         Ok(Box::new(Channel { sent: self.sent.clone(), received }))
     }
 }
@@ -516,13 +516,13 @@ struct Channel {
 #[async_trait]
 impl Socket for Channel {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // A full queue loses the message, as a network would: chitchat must not wait for us.
+        // If the queue is full, drop the message like a lost datagram. chitchat must never block on us.
         let _ = self.sent.try_send((to, message.serialize_to_vec()));
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        self.received.recv().await.ok_or_else(|| anyhow::anyhow!("the cluster loop is gone"))
+        self.received.recv().await.ok_or_else(|| anyhow::anyhow!("the gossip loop has stopped"))
     }
 }
 

@@ -1,9 +1,7 @@
-//! The one loop of a pod's gossip.
+//! The gossip event loop, which connects the socket, the ledger, discovery and chitchat.
 //!
-//! Knows when each part has something to do, and moves what comes out of one into the next.
-//! Must not know what any of it means. The invariant it keeps: a tick is never late by more
-//! than one bounded batch of datagrams; and when the loop ends, whatever ended it, the
-//! limiter has stopped admitting before the port is free.
+//! Invariants: a tick is delayed by at most one bounded batch of datagrams. However the loop ends, the limiter stops
+//! admitting requests before the port is released.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -32,38 +30,38 @@ use super::wire::ADDITIONS;
 use crate::ledger::{Contact, Directory, Message, Target, Tick};
 use crate::limiter::Limiter;
 
-/// The most datagrams taken before the clock is looked at again: at 10 us each a tick is
-/// less than a millisecond late.
+/// Maximum number of datagrams processed between two checks of the clock. At 10 us each, they delay a tick by less than
+/// a millisecond.
 const BATCH: usize = 64;
 
-/// The most messages that are packed at once; what is left follows in the next round.
+/// Maximum number of messages packed in one batch. The rest follow in the next batch.
 const PACK: usize = 1_024;
 
-/// The most addresses whose frames are remembered as thrown away, for an exchange: any stranger can
-/// send from another port.
+/// Maximum number of source addresses of rejected frames remembered between exchanges. The bound is needed because an
+/// unauthenticated sender can use any number of ports.
 const MAX_REJECTED: usize = 1_024;
 
-/// How long others can have the limiter's lock between two parts of a tick.
+/// Pause between the steps of a ledger tick, during which other threads can take the limiter's lock.
 const BETWEEN_PARTS: Duration = Duration::from_millis(1);
 
-/// After this many ticks in a row in which receiving failed, the socket is lost.
+/// Number of consecutive ticks with a receive error after which the socket is considered broken.
 const LOST_AFTER: u32 = 16;
 
-/// How long after a start DNS may lag without that being a fault: CoreDNS caches for 30 s by default, plus a lookup.
+/// How long after startup stale DNS is considered normal: CoreDNS's default cache time of 30 s, plus one lookup.
 const DNS_CACHE: Duration = Duration::from_secs(35);
 
-/// What the owner of a cluster asks of its loop.
+/// A command from the [`Cluster`](super::Cluster) handle to the loop.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// Take no further share, and keep admitting.
+    /// Stop taking new shares, but keep admitting requests.
     Retire,
-    /// Admit nothing more and hand rights over, until told to leave.
+    /// Stop admitting requests, and keep transferring rights to peers until `Leave`.
     HandOver,
-    /// Leave, then say so.
+    /// Leave the fleet, then notify the sender.
     Leave(oneshot::Sender<()>),
 }
 
-/// What a loop is made of.
+/// The components that the loop drives.
 pub(crate) struct Parts<N: Net> {
     pub(crate) limiter: Limiter,
     pub(crate) interval: Duration,
@@ -79,26 +77,27 @@ pub(crate) struct Parts<N: Net> {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// The loop, and what it remembers from one round to the next.
+/// The gossip loop and its state.
 pub(crate) struct Run<N: Net> {
     parts: Parts<N>,
     nonces: Nonces,
     blockers: Lasting,
     silences: Lasting,
-    /// Where frames came from that were thrown away since the last exchange, and why.
+    /// Source address and reason of the frames rejected since the last exchange.
     rejected: BTreeMap<SocketAddr, &'static str>,
-    /// It has not had its share yet, and is not leaving. Once it has, whatever takes it from it is said on its own.
+    /// True until this replica first has its share or starts to leave, so that `share_received` is logged at most once.
+    /// A later loss of the share has its own log events.
     awaits_share: bool,
     complaints: Complaints,
     next_tick: Instant,
     ticks: u32,
-    /// What the ledger has left of the last tick, and when it goes on with it.
+    /// The remaining work of the last ledger tick, and when to resume it.
     unfinished: Option<(Tick, Instant)>,
-    /// The callers that wait until this replica has left. `Some` once it is to end as soon as it has.
+    /// Tasks waiting for this replica to leave. If `Some`, the loop ends as soon as it has left.
     leaving: Option<Vec<oneshot::Sender<()>>>,
-    /// Receiving failed in this tick: it is tried again in the next.
+    /// Receiving failed during this tick, and is suspended until the next one.
     deaf: bool,
-    /// Ticks in a row in which it failed.
+    /// Number of consecutive ticks in which receiving failed.
     deaf_for: u32,
     buffer: Box<[u8]>,
 }
@@ -134,12 +133,12 @@ impl<N: Net> Run<N> {
             leaving: None,
             deaf: false,
             deaf_for: 0,
-            // One byte more than a frame may have, so that a longer one is seen to be longer.
+            // One byte more than the maximum, so that oversized datagrams can be detected.
             buffer: vec![0; MAX_DATAGRAM + 1].into(),
         }
     }
 
-    /// Runs until this pod has left, its socket is lost or the [`Cluster`](super::Cluster) is dropped.
+    /// Runs until this pod has left, its socket breaks or the [`Cluster`](super::Cluster) is dropped.
     pub(crate) async fn run(mut self) {
         loop {
             if Instant::now() >= self.next_tick {
@@ -163,14 +162,14 @@ impl<N: Net> Run<N> {
             if self.unfinished.as_ref().is_some_and(|(_, at)| Instant::now() >= *at) {
                 self.go_on();
             }
-            // Whatever woke us, what has arrived is taken: no branch can starve it.
+            // Read pending datagrams after every wake-up, so that no other branch can starve them.
             self.receive(None);
             self.flush().await;
         }
     }
 
-    /// Waits for the next thing to do. Datagrams come last in the order: all others are rare,
-    /// so they cannot starve them, and a burst of datagrams cannot starve the others.
+    /// Waits for the next event. Datagrams have the lowest priority, so that a burst of them cannot starve other
+    /// events. The other events are too rare to starve datagrams.
     async fn wake(&mut self) -> Wake {
         let deadline = self.deadline();
         let Self { parts, buffer, deaf, .. } = self;
@@ -192,7 +191,7 @@ impl<N: Net> Run<N> {
         wait.map_or(next, |wait| next.min(Instant::now() + wait))
     }
 
-    /// Lets the ledger do the next part of its tick.
+    /// Runs the next step of the ledger's tick.
     fn go_on(&mut self) {
         let Some((tick, _)) = self.unfinished.take() else { return };
         let left = self.parts.limiter.with_ledger(|ledger, now| ledger.go_on(tick, now));
@@ -203,7 +202,7 @@ impl<N: Net> Run<N> {
         let now = Instant::now();
         self.next_tick += self.parts.interval;
         if self.next_tick <= now {
-            // We slept through some: what is lost is lost, hurrying makes nothing fresher.
+            // We fell behind. Skip the missed ticks, because running them back to back would send nothing newer.
             self.next_tick = now + self.parts.interval;
         }
         self.ticks = self.ticks.wrapping_add(1);
@@ -215,7 +214,8 @@ impl<N: Net> Run<N> {
         self.unfinished = Some((self.parts.limiter.with_ledger(|ledger, now| ledger.begin_tick(now)), now));
         self.go_on();
         while self.leaving.is_some() && self.unfinished.is_some() {
-            // Nobody is served any more, and whether it has left is seen after a whole tick.
+            // Finish the tick without pauses: no requests are being served, and `has_left` is checked after a complete
+            // tick.
             self.go_on();
         }
         if self.ticks.is_multiple_of(INTERVALS) {
@@ -231,11 +231,11 @@ impl<N: Net> Run<N> {
             self.silences.look(silent, now);
             if has_share {
                 self.awaits_share = false;
-                info!(event = "share_received", "has its share of every window that runs");
+                info!(event = "share_received", "this pod has its share of every current window");
             }
         }
         self.flush().await;
-        // A peer that came by in this tick is greeted in it.
+        // Refresh first, so that a peer that appeared during this tick is included in its heartbeats.
         self.refresh_peers();
         let heartbeats = self.parts.outbox.tick();
         self.send(heartbeats).await;
@@ -286,7 +286,7 @@ impl<N: Net> Run<N> {
         let Answer { listed, gone } = match answer {
             Ok(answer) => answer,
             Err(error) => {
-                debug!(%error, "the directory gave no answer");
+                debug!(%error, "discovery lookup failed");
                 let Unanswered { why, resolve } = error;
                 self.parts.limiter.with_ledger(|ledger, now| ledger.handle_no_listing(why, resolve, now));
                 return;
@@ -300,7 +300,8 @@ impl<N: Net> Run<N> {
                 Some(addrs) => ledger.handle_listing(addrs, now),
                 None => {}
             }
-            // What is listed is read first: a replica that is neither listed nor alive is not waited for.
+            // Apply the address list before the deaths, so that we do not wait for a replica that is both unlisted and
+            // dead.
             ledger.handle_gone(&gone, now);
             listed.is_some_and(|addrs| addrs.contains(&advertise)) && ledger.unresolved().is_empty()
         });
@@ -315,14 +316,14 @@ impl<N: Net> Run<N> {
                 self.send_chitchat(to, &bytes).await;
             }
             Event::Ended(why) => {
-                warn!(event = "failure_detector_restarted", %why, "the failure detector ended; it is started again");
+                warn!(event = "failure_detector_restarted", %why, "the gossip failure detector stopped unexpectedly and will be restarted");
                 self.parts.shared.with(|stats| stats.healthy = false);
             }
             Event::Started => self.parts.shared.with(|stats| stats.membership_restarts += 1),
         }
     }
 
-    /// Takes a datagram, if one is given, and what else has arrived, up to a bound.
+    /// Processes `first`, if given, and any other pending datagrams, up to `BATCH` in total.
     fn receive(&mut self, first: Option<io::Result<(usize, SocketAddr)>>) {
         let mut heard: Vec<(Contact, Vec<Message>)> = Vec::new();
         let mut next = first;
@@ -335,7 +336,7 @@ impl<N: Net> Run<N> {
                 Ok((length, from)) => heard.extend(self.open(length, from)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
-                    debug!(%error, "receiving failed");
+                    debug!(%error, "failed to receive a gossip datagram");
                     self.deaf = true;
                 }
             }
@@ -356,8 +357,7 @@ impl<N: Net> Run<N> {
         });
     }
 
-    /// Opens a datagram; counts it, whatever it is. Nothing is ever sent because of one that
-    /// could not be opened.
+    /// Decrypts and decodes a datagram, and updates the statistics. A rejected datagram never causes a reply.
     fn open(&mut self, length: usize, from: SocketAddr) -> Option<(Contact, Vec<Message>)> {
         let datagram = &mut self.buffer[..length];
         let received = self.parts.inbox.receive(datagram, self.parts.limiter.now()).and_then(|received| {
@@ -384,13 +384,15 @@ impl<N: Net> Run<N> {
             if let Some(why) = rejected.apart().filter(|_| self.rejected.len() < MAX_REJECTED) {
                 self.rejected.insert(from, why);
             }
-            // A wrong key must not be silent, and a flood must not fill the log.
+            // Warn, so that a wrong gossip key is noticed, but throttle, so that a flood cannot fill the log.
             match self.complaints.note(rejected.reason(), Instant::now()) {
                 Some(times) if !rejected.follows_a_restart(times) => {
                     let event = "frame_rejected";
-                    warn!(event, %from, %rejected, times, "a frame was thrown away; counted, and said once a minute");
+                    warn!(event, %from, %rejected, times, "a frame was thrown away: an incoming gossip datagram was invalid. Check that all pods \
+                         have the same gossip key and cluster name, and synchronized clocks. Logged at most once \
+                         a minute per reason");
                 }
-                _ => debug!(%from, %rejected, "a frame was thrown away"),
+                _ => debug!(%from, %rejected, "dropped an invalid gossip datagram"),
             }
         }
         let (contact, _, messages) = received.ok()?;
@@ -398,13 +400,14 @@ impl<N: Net> Run<N> {
         let is_addition =
             |message: &Message| !matches!(message, Message::Row(_) | Message::Request(_) | Message::Roster(_));
         if messages.iter().any(is_addition) {
-            // chitchat tells it a second or two later, and until then a newcomer would have no answer about callers.
+            // This message proves that the peer reads version 3. chitchat would report that only a second or two later,
+            // and until then we could not reply to a new replica about callers.
             self.parts.outbox.heard_version(contact.from, ADDITIONS);
         }
         Some((contact, messages))
     }
 
-    /// Sends what the ledger wants sent, and logs what it wants known.
+    /// Sends the ledger's outgoing messages and logs its notes.
     async fn flush(&mut self) {
         loop {
             let outbox = &mut self.parts.outbox;
@@ -441,14 +444,14 @@ impl<N: Net> Run<N> {
         self.parts.outbox.set_peers(&peers);
     }
 
-    /// Sends what chitchat wants sent.
+    /// Sends one chitchat message.
     async fn send_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) {
         let parcels = self.parts.outbox.pack_chitchat(to, bytes);
         self.send(parcels).await;
     }
 
     async fn send(&mut self, mut parcels: Vec<Parcel>) {
-        // A dead replica is still written to for a while, and it may have had this replica's address.
+        // Never send to ourselves. Dead replicas are still sent to for a while, and one may have had our address.
         parcels.retain(|parcel| parcel.to != self.parts.advertise);
         for parcel in parcels {
             let chitchats = fragment::kind(&parcel.payload) == Some(Kind::Chitchat);
@@ -472,14 +475,18 @@ impl<N: Net> Run<N> {
                 Err(_) => stats.frames_unsent += 1,
             });
             if let Err(error) = sent {
-                debug!(to = %parcel.to, %error, "sending failed");
+                debug!(to = %parcel.to, %error, "failed to send a gossip datagram");
             }
         }
     }
 
     fn rekey(&mut self) {
         let keys = self.parts.keys.borrow_and_update().clone();
-        info!(event = "key_rotated", ?keys, "the keys of the fleet changed: the first one seals, all of them open");
+        info!(
+            event = "key_rotated",
+            ?keys,
+            "gossip keys reloaded; encrypting with the first key, accepting all of them"
+        );
         self.parts.frames.rekey(keys.clone());
         self.parts.inbox.rekey(keys);
     }
@@ -490,7 +497,7 @@ impl<N: Net> Run<N> {
     }
 
     fn hand_over(&mut self) {
-        // Windows that begin from now on are its own no more.
+        // A leaving replica takes no share of later windows.
         self.awaits_share = false;
         self.parts.limiter.with_ledger(|ledger, now| ledger.leave(now));
     }
@@ -506,21 +513,24 @@ impl<N: Net> Run<N> {
     }
 
     fn has_left(&mut self) -> bool {
-        // Looked at after a tick, so that everybody was told at least once.
+        // Checked after a tick, so that the departure has been sent to every peer at least once.
         self.leaving.is_some() && self.parts.limiter.with_ledger(|ledger, now| ledger.has_left(now))
     }
 
     fn is_lost(&self) -> bool {
         let lost = self.deaf_for >= LOST_AFTER;
         if lost {
-            warn!(event = "gossip_lost", "the gossip socket is lost; this pod stops admitting");
+            warn!(
+                event = "gossip_lost",
+                "the gossip socket keeps failing, so this pod has stopped admitting requests. Restart the pod and report this"
+            );
         }
         lost
     }
 }
 
 impl<N: Net> Drop for Run<N> {
-    /// Stops admitting. The socket is a field, so it is closed after this.
+    /// Stops admitting requests. The socket is a field, so it is closed only after this has run.
     fn drop(&mut self) {
         self.parts.shared.with(|stats| (stats.healthy, stats.peers) = (false, 0));
         // The loop may be ending because of a panic, with the ledger's lock poisoned.
@@ -534,7 +544,7 @@ impl<N: Net> Drop for Run<N> {
     }
 }
 
-/// Random nonces, fetched 64 at a time: one system call a frame would cost as much as its seal.
+/// Random nonces, fetched 64 at a time, because a system call per frame would cost as much as encrypting it.
 struct Nonces {
     ahead: [Nonce; 64],
     left: usize,

@@ -1,16 +1,14 @@
-//! What the ledger notes, as events of the log.
+//! Logging of the ledger's notes, with an event name and a level for each.
 //!
-//! Knows the name of each event and which of them somebody should look at. Must not know what follows. The invariant
-//! it keeps: names are never changed, as alerts on logs rely on them; docs/operating.md lists them all, and a test
-//! compares.
+//! Invariant: event names never change, because log alerts rely on them. A test checks that the manual lists them all.
 
 use tracing::{debug, info, warn};
 
 use crate::ledger::{Note, ReplicaId, RosterNote, Timestamp};
 
-/// Logs a note as one line: its event, whom it is about, and what it says.
+/// Logs a note as one line with its event name, the replica it concerns, and its message.
 pub(crate) fn say(note: &Note, now: Timestamp) {
-    // Said again and again, and once as what blocks.
+    // These notes repeat, and the `share_blocked` event already reports them once.
     if let Note::Roster(RosterNote::NotListed | RosterNote::Full) = note {
         debug!("{note}");
         return;
@@ -20,7 +18,11 @@ pub(crate) fn say(note: &Note, now: Timestamp) {
     match note {
         Note::Roster(RosterNote::Joined { first }) => {
             let from = first.since(now).as_secs_f64();
-            info!(event, replica, "joined: takes its share of every window that starts in {from:.1} s or later");
+            info!(
+                event,
+                replica,
+                "joined the cluster; this pod gets a share of every window that starts {from:.1} s from now or later"
+            );
         }
         Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight) => {
             info!(event, replica, "{note}");
@@ -49,7 +51,7 @@ fn name(note: &Note) -> &'static str {
     }
 }
 
-/// Returns which other replica it is about.
+/// Returns the peer that the note concerns, if any.
 fn about(note: &Note) -> Option<ReplicaId> {
     match note {
         Note::Roster(RosterNote::Gone { replica, .. } | RosterNote::DuplicateNode { replica, .. }) => Some(*replica),

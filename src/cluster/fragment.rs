@@ -1,11 +1,8 @@
-//! Payloads: what kind of bytes a frame holds, and how bytes that do not fit one frame are
-//! split and put together again.
+//! Payload types, and fragmentation and reassembly of messages that do not fit in one frame.
 //!
-//! Knows kinds, fragments and the bounds of the buffer. Must not know what the bytes mean,
-//! sockets or clocks. The invariant it keeps: the buffer never holds more than
-//! [`MAX_PARTIALS`] unfinished messages, [`MAX_PARTIALS_PER_SENDER`] of one sender, none
-//! older than [`MAX_PARTIAL_AGE`] once a younger one arrives; a message comes out at most
-//! once for each time that all of its fragments came in.
+//! Invariants: the reassembly buffer holds at most [`MAX_PARTIALS`] incomplete messages, and at most
+//! [`MAX_PARTIALS_PER_SENDER`] per sender. Those older than [`MAX_PARTIAL_AGE`] are dropped when a new one arrives. A
+//! message is delivered at most once per complete set of fragments received.
 //!
 //! # Layout
 //!
@@ -20,32 +17,30 @@ use std::time::Duration;
 use super::frame::{MAX_PAYLOAD, Rejected};
 use crate::ledger::{ReplicaId, Timestamp};
 
-/// The most fragments of one message.
+/// Maximum number of fragments per message.
 pub const MAX_FRAGMENTS: usize = 64;
 
-/// The most bytes that can be sent at all: 69,632 at 1,200 a datagram, more than chitchat's
-/// own bound of 65,507.
+/// Maximum message size: 69,632 bytes with 1,200-byte datagrams, which exceeds chitchat's own maximum of 65,507.
 pub const MAX_SPLIT: usize = MAX_FRAGMENTS * FRAGMENT;
 
-/// The most unfinished messages in the buffer; 8.9 MB if all were of the largest kind and
-/// lacked one fragment, which takes 128 senders that hold the cluster key.
+/// Maximum number of incomplete messages in the buffer. The worst case is 8.9 MB, with every message of maximum size
+/// and missing one fragment, which takes 128 senders that have the gossip key.
 pub const MAX_PARTIALS: usize = 128;
 
-/// The most unfinished messages of one sender: a roster message, chitchat's three at once,
-/// and as many again overtaken by newer ones.
+/// Maximum number of incomplete messages per sender: one roster and three chitchat messages, doubled to allow for newer
+/// messages overtaking older ones.
 pub const MAX_PARTIALS_PER_SENDER: usize = 8;
 
-/// How long an unfinished message is waited for: fragments leave back to back, so 5 s is
-/// more than any network holds one of them back.
+/// How long an incomplete message is kept. Fragments are sent back to back, and no network delays one by 5 s.
 pub const MAX_PARTIAL_AGE: Duration = Duration::from_secs(5);
 
-/// What the bytes of a payload are.
+/// The type of a payload's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Our messages, one after another ([`wire`](super::wire)).
+    /// A sequence of quotum messages ([`wire`](super::wire)).
     Messages = 1,
-    /// One message of chitchat's, in its own encoding.
+    /// One chitchat message, in chitchat's encoding.
     Chitchat = 2,
 }
 
@@ -59,12 +54,12 @@ impl Kind {
     }
 }
 
-/// Bytes that are longer than [`MAX_SPLIT`]. Nothing was sent; they travel by no path.
+/// Error for a message longer than [`MAX_SPLIT`], which cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} bytes are more than the {MAX_SPLIT} that 64 fragments carry")]
+#[error("a message of {0} bytes exceeds the maximum of {MAX_SPLIT} bytes (64 fragments)")]
 pub struct TooLong(pub usize);
 
-/// Returns the payloads that carry these bytes: one, or fragments numbered `id`.
+/// Returns a single payload if the bytes fit in one, or else fragments with the message id `id`.
 ///
 /// # Errors
 /// If more than [`MAX_FRAGMENTS`] would be needed.
@@ -90,7 +85,7 @@ pub fn split(kind: Kind, id: u32, bytes: &[u8]) -> Result<Vec<Vec<u8>>, TooLong>
     Ok(payloads.collect())
 }
 
-/// Returns what a payload is of, whole or a fragment; `None` if it is empty or of no kind.
+/// Returns the content type of a payload or fragment, or `None` if it is empty or its type is unknown.
 pub fn kind(payload: &[u8]) -> Option<Kind> {
     match payload {
         [FRAGMENT_KIND, kind, ..] | [kind, ..] => Kind::from_byte(*kind),
@@ -98,31 +93,31 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
     }
 }
 
-/// Puts payloads together again.
+/// Reassembles fragmented messages.
 #[derive(Debug, Default)]
 pub struct Assembler {
     partials: BTreeMap<(ReplicaId, u32), Partial>,
-    /// Rises with every partial, so that the oldest is known without a clock that may step.
+    /// Sequence number for incomplete messages, which identifies the oldest one even if the clock steps.
     arrivals: u64,
 }
 
-/// What a payload came to.
+/// The result of passing a payload to the [`Assembler`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Assembled {
-    /// A heartbeat: nobody had anything to say.
+    /// A heartbeat, which has no content.
     Empty,
-    /// A fragment; others are missing.
+    /// A fragment of a message that is still incomplete.
     Partial,
-    /// All there.
+    /// A complete message.
     Whole(Kind, Vec<u8>),
 }
 
 impl Assembler {
-    /// Takes a payload of a wire version.
+    /// Processes one payload, which was sent in wire version `version`.
     ///
     /// # Errors
-    /// If it is of no kind, or a fragment that does not fit those of its number: one of another
-    /// version neither.
+    /// If its type is unknown, or it is a fragment that is malformed or inconsistent with earlier fragments of the
+    /// message, for example in its wire version.
     pub fn accept(
         &mut self,
         from: ReplicaId,
@@ -157,7 +152,7 @@ impl Assembler {
         if !(2..=MAX_FRAGMENTS).contains(&count) || index >= count {
             return Err(Rejected::Fragment);
         }
-        // All but the last are full, so that the parts put together have one possible length.
+        // Every fragment but the last must be full, so that a message can be split in only one way.
         if part.is_empty() || part.len() > FRAGMENT || (index + 1 < count && part.len() < FRAGMENT) {
             return Err(Rejected::Fragment);
         }
@@ -186,7 +181,7 @@ impl Assembler {
         Ok(Assembled::Whole(kind, parts.into_iter().flatten().flatten().collect()))
     }
 
-    /// Drops what is too old, then the oldest, until one more fits both bounds.
+    /// Evicts expired messages, then the oldest ones, until one more fits both the per-sender and the total limit.
     fn make_room(&mut self, from: ReplicaId, now: Timestamp) {
         self.partials.retain(|_, partial| now.since(partial.since) <= MAX_PARTIAL_AGE);
         let of_sender = self.partials.range((from, 0)..=(from, u32::MAX));
@@ -201,7 +196,7 @@ impl Assembler {
     }
 }
 
-/// A message that lacks fragments.
+/// An incomplete message.
 #[derive(Debug)]
 struct Partial {
     kind: Kind,
@@ -215,7 +210,7 @@ struct Partial {
 const FRAGMENT_KIND: u8 = 0;
 const FRAGMENT_HEADER: usize = 1 + 1 + 4 + 1 + 1;
 
-/// The bytes of a full fragment.
+/// Number of message bytes in a full fragment.
 const FRAGMENT: usize = MAX_PAYLOAD - FRAGMENT_HEADER;
 
 #[cfg(test)]

@@ -1,19 +1,21 @@
-//! Authenticated frames: what a datagram is, who sealed it, and when.
+//! Gossip frames: UDP datagrams encrypted and authenticated with XChaCha20-Poly1305.
 //!
-//! Knows keys, headers and the reasons for which a datagram is thrown away. Must not know
-//! sockets, what a payload means, or where time and randomness come from: both are
-//! arguments. The invariant it keeps: nothing of a datagram is believed before its seal
-//! was opened with a key of the ring, and no key ever appears in a log or an error.
+//! This module does no I/O. Time and randomness are passed in.
+//!
+//! Invariants: nothing in a datagram is trusted until it has been authenticated with a key from the key ring, and no
+//! key ever appears in a log or an error.
 //!
 //! # Layout
 //!
 //! ```text
 //! magic:3 version:1 key_id:4 cluster:8 sender:16 receiver:16 sent_at:8 echo:8 nonce:24
-//! | sealed payload | tag:16
+//! | encrypted payload | tag:16
 //! ```
-//! Everything before the bar is authenticated with the payload. Integers are big-endian;
-//! a receiver of zero is "any replica there", an echo of zero is "heard nothing". The header is
-//! the same in every version; its version is that of the payload.
+//!
+//! Everything before the bar is the header, which is authenticated but not encrypted. Integers are big-endian. A
+//! receiver of zero means any replica at that address. `echo` is the send time of the latest frame received from the
+//! receiver, or zero if there was none. The header layout is the same in every version, and `version` applies to the
+//! payload.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,52 +26,49 @@ use chacha20poly1305::{KeyInit, Tag, XChaCha20Poly1305, XNonce};
 use super::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use crate::ledger::{Contact, EPSILON, LimitId, ReplicaId, Timestamp};
 
-/// The most bytes of a datagram: what overlays and tunnels carry without IP fragments,
-/// which they lose.
+/// Maximum datagram size in bytes. It fits through overlay networks and tunnels without IP fragmentation, because they
+/// tend to lose IP fragments.
 pub const MAX_DATAGRAM: usize = 1_200;
 
-/// The bytes of a frame besides its payload.
+/// Size in bytes of a frame's header and authentication tag.
 pub const OVERHEAD: usize = HEADER + TAG;
 
-/// The most bytes of a payload.
+/// Maximum payload size in bytes.
 pub const MAX_PAYLOAD: usize = MAX_DATAGRAM - OVERHEAD;
 
-/// How far a frame's send time may be from our clock, either way: two clocks each
-/// [`EPSILON`] off, and 10 s for a datagram held up on its way. What is older may be a
-/// recording that somebody plays back.
+/// Maximum difference between a frame's send time and our clock, in either direction. It allows for two clocks that are
+/// each off by [`EPSILON`], plus 10 s of network delay. An older frame could be a replay.
 pub const MAX_AGE: Duration = Duration::from_secs(2 * EPSILON.as_secs() + 10);
 
-/// The most keys in a ring: a rotation needs two.
+/// Maximum number of keys in a key ring. A rotation needs two.
 pub const MAX_KEYS: usize = 16;
 
-/// What makes two seals of one payload differ. Must never be used twice with one key; 24
-/// random bytes are enough for that.
+/// An encryption nonce. It must never be reused with the same key, which 24 random bytes ensure.
 pub type Nonce = [u8; 24];
 
-/// The keys of a cluster: the first seals, all open.
+/// The gossip keys of a cluster. Frames are encrypted with the first key, and accepted with any of them.
 #[derive(Clone)]
 pub struct KeyRing {
     keys: Vec<(KeyId, XChaCha20Poly1305)>,
 }
 
 impl KeyRing {
-    /// Returns the ring of a cluster without a key, fit for loopback alone.
+    /// Returns the key ring for a cluster without a key. Suitable only for loopback.
     ///
-    /// Frames are sealed with a key of zeros, known to everybody: that keeps one layout
-    /// and finds broken frames, and stops nobody.
+    /// Frames are encrypted with a well-known all-zero key. This keeps the layout the same and detects corruption, but
+    /// provides no security.
     pub fn unkeyed() -> Self {
         Self { keys: vec![(KeyId::NONE, XChaCha20Poly1305::new(&[0; 32].into()))] }
     }
 
-    /// Returns the ring that a key file describes: one key a line, 64 hex digits. Empty
-    /// lines and lines that start with `#` are skipped.
+    /// Parses a key file, which has one key of 64 hex digits per line. Empty lines and lines that start with `#` are
+    /// skipped.
     ///
-    /// To rotate: add the new key as the last line on every pod, then move it to the
-    /// front on every pod, then remove the old one. Pods that run take each step with
-    /// [`Cluster::rekey`](super::Cluster::rekey).
+    /// To rotate: add the new key as the last line on every pod, then move it to the front on every pod, then remove
+    /// the old one. Running pods apply each step with [`Cluster::rekey`](super::Cluster::rekey).
     ///
     /// # Errors
-    /// Names the line and what is wrong with it, and never what stands there.
+    /// The error gives the line number and the problem, but never the line's content.
     pub fn parse(text: &str) -> Result<Self, KeyFileError> {
         let mut keys: Vec<([u8; 32], usize)> = Vec::new();
         for (index, line) in text.lines().enumerate() {
@@ -96,17 +95,16 @@ impl KeyRing {
         Ok(Self { keys: keys.iter().map(|(key, _)| keyed(key)).collect() })
     }
 
-    /// Returns the ring of one key.
+    /// Returns a key ring with one key.
     ///
     /// # Panics
-    /// If the key is all zeros, which is "no key": a mistake of the program. Keys from
-    /// outside go through [`KeyRing::parse`].
+    /// If the key is all zeros, which is reserved for "no key". Use [`KeyRing::parse`] for keys from external input.
     pub fn of(key: [u8; 32]) -> Self {
-        assert!(key != [0; 32], "a key of zeros is no key");
+        assert!(key != [0; 32], "the gossip key must not be all zeros");
         Self { keys: vec![keyed(&key)] }
     }
 
-    /// Returns whether both seal and open the same frames.
+    /// Returns whether both key rings have the same keys in the same order.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.tags().eq(other.tags())
     }
@@ -115,7 +113,7 @@ impl KeyRing {
         self.keys.iter().map(|(_, cipher)| tag(cipher))
     }
 
-    /// Returns whether frames are sealed with a secret.
+    /// Returns whether frames are encrypted with a secret key.
     pub fn is_keyed(&self) -> bool {
         self.keys.first().is_some_and(|(id, _)| *id != KeyId::NONE)
     }
@@ -127,44 +125,47 @@ impl fmt::Debug for KeyRing {
     }
 }
 
-/// Why a key file was refused. Nothing of it was used.
+/// Why a key file is invalid. None of its keys were used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileError {
     /// There is no key in the file.
-    #[error("the key file holds no key; write one, for example with: openssl rand -hex 32")]
+    #[error("the key file contains no key. Generate one with: openssl rand -hex 32")]
     Empty,
     /// A line is not a key.
-    #[error("line {line} of the key file is not 64 hex digits; write one with: openssl rand -hex 32")]
+    #[error("line {line} of the key file is not 64 hex digits. Generate a key with: openssl rand -hex 32")]
     Line {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
     /// A key is all zeros.
-    #[error("line {line} of the key file is a key of zeros, which is no key; write one with: openssl rand -hex 32")]
+    #[error(
+        "line {line} of the key file is all zeros, which is not a valid key. Generate one with: openssl rand -hex 32"
+    )]
     Zero {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// A key is there twice.
-    #[error("line {line} of the key file repeats line {first}; remove one of them")]
+    /// A key is listed twice.
+    #[error("line {line} of the key file repeats line {first}. Remove one of them")]
     Repeated {
-        /// The later line, from 1.
+        /// The line number of the duplicate, starting at 1.
         line: usize,
-        /// The earlier one.
+        /// The line number of the first occurrence.
         first: usize,
     },
     /// There are too many keys.
     #[error(
-        "line {line} of the key file is one key more than the {MAX_KEYS} that are read; remove those that no pod seals with"
+        "line {line} of the key file exceeds the maximum of {MAX_KEYS} keys. Remove the keys that no pod \
+         encrypts with"
     )]
     TooMany {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
 }
 
-/// Seals and opens the frames of one replica.
+/// Encrypts and decrypts the frames of one replica.
 #[derive(Clone, Debug)]
 pub struct Frames {
     keys: KeyRing,
@@ -174,28 +175,28 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Returns the frames of the replica `me` of the cluster with this name.
+    /// Creates the frame codec for replica `me` in the named cluster.
     pub fn new(keys: KeyRing, cluster: &str, me: ReplicaId) -> Self {
-        // The hash that names limits on the wire; any hash that every release shares would do.
+        // Reuses the hash of limit names. Any hash that is stable across releases would do.
         Self { keys, cluster: LimitId::of(cluster).bits(), me, newest: WIRE_VERSION }
     }
 
-    /// Opens frames up to this wire version, as a release opens them whose newest it is.
+    /// Accepts only frames up to this wire version, as an older release would.
     #[must_use]
     pub const fn up_to(mut self, newest: u8) -> Self {
         self.newest = newest;
         self
     }
 
-    /// Seals and opens with these keys from now on.
+    /// Replaces the key ring.
     pub fn rekey(&mut self, keys: KeyRing) {
         self.keys = keys;
     }
 
-    /// Returns a sealed frame with a payload of wire version `version`.
+    /// Builds an encrypted frame from a payload of wire version `version`.
     ///
-    /// `to` is `None` for any replica there. A payload over [`MAX_PAYLOAD`] makes a frame
-    /// that no replica opens: split it first.
+    /// If `to` is `None`, any replica at the address accepts the frame. Split payloads over [`MAX_PAYLOAD`] first,
+    /// because receivers reject oversized frames.
     pub fn seal(
         &self,
         version: u8,
@@ -220,15 +221,15 @@ impl Frames {
         let (header, body) = frame.split_at_mut(HEADER);
         let tag = cipher
             .encrypt_inout_detached(&XNonce::from(nonce), header, body.into())
-            .expect("the cipher takes up to 2^38 bytes and a payload is at most 1,200");
+            .expect("the cipher accepts up to 2^38 bytes and a payload is at most 1,200");
         frame.extend_from_slice(&tag);
         frame
     }
 
-    /// Opens a frame in place.
+    /// Authenticates and decrypts a frame in place.
     ///
     /// # Errors
-    /// Why it is to be thrown away. The reason is to be counted and never answered.
+    /// Returns why the frame must be dropped. Count the reason, but never reply.
     pub fn open<'a>(&self, datagram: &'a mut [u8], now: Timestamp) -> Result<Opened<'a>, Rejected> {
         if datagram.len() > MAX_DATAGRAM {
             return Err(Rejected::TooLong);
@@ -256,8 +257,8 @@ impl Frames {
     fn unseal(&self, fields: &Fields, header: &[u8], payload: &mut [u8], tag: &[u8]) -> Result<(), Rejected> {
         let tag = Tag::try_from(tag).map_err(|_| Rejected::Truncated)?;
         let mut known = false;
-        // Two keys can share an id, once in 2^32 pairs. A failed attempt leaves the payload as
-        // it was: the tag is looked at first.
+        // Two keys share an id with probability 2^-32, so try every match. A failed attempt leaves the payload intact,
+        // because the tag is verified before decryption.
         for (_, cipher) in self.keys.keys.iter().filter(|(id, _)| *id == fields.key_id) {
             known = true;
             let nonce = XNonce::from(fields.nonce);
@@ -292,64 +293,64 @@ impl Frames {
     }
 }
 
-/// A frame whose seal was good.
+/// An authenticated and decrypted frame.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Opened<'a> {
-    /// Who sent it, and when.
+    /// The sender and the send time.
     pub contact: Contact,
-    /// Whom it was for; `None` for any replica there.
+    /// The intended receiver, or `None` for any replica at this address.
     pub to: Option<ReplicaId>,
     /// The wire version of the payload.
     pub version: u8,
-    /// What was sealed; empty in a heartbeat.
+    /// The decrypted payload. Empty in a heartbeat.
     pub payload: &'a [u8],
 }
 
-/// Why a datagram was thrown away.
+/// Why a datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rejected {
-    /// It is not one of our frames.
-    #[error("not a frame of quotum")]
+    /// It is not a quotum frame.
+    #[error("not a quotum gossip frame")]
     Foreign,
-    /// It is shorter than a frame can be.
-    #[error("cut short")]
+    /// It is shorter than the minimum frame size.
+    #[error("truncated")]
     Truncated,
-    /// It is longer than a frame may be.
+    /// It is longer than the maximum frame size.
     #[error("longer than 1,200 bytes")]
     TooLong,
-    /// It is of a wire version that this release does not read.
-    #[error("of a wire version that this release does not read")]
+    /// This release does not support its wire version.
+    #[error("wire version not supported by this release")]
     Version,
-    /// It is sealed without a key, and this cluster has one.
-    #[error("sealed without a key, and this cluster has one")]
+    /// The sender has no gossip key, but this replica has one.
+    #[error("sent without a gossip key, but this pod requires one")]
     Unsealed,
-    /// It is sealed with a key that is not in our ring.
-    #[error("sealed with a key that is not in the key file here")]
+    /// It is encrypted with a key that is not in our key ring.
+    #[error("encrypted with a gossip key that is not in this pod's key file")]
     Key,
-    /// Its seal is broken.
-    #[error("its seal is broken")]
+    /// It failed authentication.
+    #[error("failed authentication (corrupted or forged)")]
     Seal,
     /// It belongs to another cluster with the same key.
-    #[error("of another cluster")]
+    #[error("sent by a pod with a different cluster name")]
     Cluster,
-    /// It is one of ours, come back.
+    /// This replica sent it.
     #[error("sent by this replica")]
     Own,
-    /// It is for another replica, mostly an earlier one at our address.
-    #[error("for another replica")]
+    /// It is addressed to another replica, usually an earlier process at our address.
+    #[error("addressed to another replica, probably an earlier process at this address")]
     Receiver,
     /// It was sent too long ago, or a clock is off.
-    #[error("sent more than 14 s ago; or a clock is off")]
+    #[error("timestamp is more than 14 s old (delayed, replayed, or a clock is wrong)")]
     Old,
     /// It was sent too far in the future: a clock is off.
-    #[error("sent more than 14 s ahead of the clock here: a clock is off")]
+    #[error("timestamp is more than 14 s in the future (a clock is wrong)")]
     Early,
-    /// Its payload could not be read: a newer release, or a bug.
-    #[error("its payload cannot be read")]
+    /// Its payload could not be decoded, because the sender runs a newer release or has a bug.
+    #[error("payload cannot be decoded")]
     Payload,
-    /// It is a fragment that does not fit the others.
-    #[error("a fragment that does not fit the others")]
+    /// It is a fragment that is malformed or inconsistent with the others of its message.
+    #[error("invalid or inconsistent fragment")]
     Fragment,
 }
 
@@ -372,20 +373,21 @@ impl Rejected {
         Self::Fragment,
     ];
 
-    /// Returns what keeps a replica of the same fleet apart, if it is that: the two are
-    /// configured differently.
+    /// If this rejection suggests that the sender is configured differently, returns an explanation for the operator.
+    /// "It" in the text refers to the sender's gossip.
     pub(crate) const fn apart(self) -> Option<&'static str> {
         Some(match self {
-            Self::Version => "they are of a release that this one does not understand",
-            Self::Unsealed => "they are sealed without a key",
-            Self::Key => "they are sealed with a key that is not in the key file here",
-            Self::Seal => "their seal is broken",
-            Self::Cluster => "they are of another cluster name",
+            Self::Version => "it uses a wire version that this release does not support",
+            Self::Unsealed => "it is sent without a gossip key",
+            Self::Key => "it is encrypted with a gossip key that is not in this pod's key file",
+            Self::Seal => "it fails authentication",
+            Self::Cluster => "it carries a different cluster name",
             _ => return None,
         })
     }
 
-    /// Returns whether so few of these mean nothing but that a replica was started again at its old address.
+    /// Returns whether `times` rejections of this kind are expected after a replica restarts at its old address, and so
+    /// need no warning.
     pub(crate) const fn follows_a_restart(self, times: u64) -> bool {
         matches!(self, Self::Own | Self::Receiver) && times < 20
     }
@@ -411,16 +413,16 @@ impl Rejected {
     }
 }
 
-/// Returns the tag of nothing under a nonce of zeros: a keyed hash, which tells nothing of the
-/// key. Random nonces never meet that one: it is one of 2^192.
+/// Returns a key fingerprint: the authentication tag of an empty message under the all-zero nonce. It reveals nothing
+/// about the key. A random nonce is all zeros with probability 2^-192.
 fn tag(cipher: &XChaCha20Poly1305) -> [u8; 16] {
     let tag = cipher
         .encrypt_inout_detached(&XNonce::from([0; 24]), b"quotum key id", (&mut [][..]).into())
-        .expect("the cipher takes an empty text");
+        .expect("the cipher accepts an empty message");
     tag.into()
 }
 
-/// Which key sealed a frame.
+/// Identifies the key that encrypted a frame.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct KeyId([u8; 4]);
 
@@ -442,7 +444,7 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// The header, taken apart; not yet believed.
+/// The parsed frame header, not yet authenticated.
 struct Fields {
     version: u8,
     key_id: KeyId,
@@ -478,7 +480,7 @@ impl Fields {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
-    let (taken, left) = rest.split_first_chunk::<N>().expect("a header has room for its fields");
+    let (taken, left) = rest.split_first_chunk::<N>().expect("the header is long enough for its fields");
     *rest = left;
     *taken
 }

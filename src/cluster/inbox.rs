@@ -1,15 +1,15 @@
-//! The way in: a datagram becomes a contact and what its sender said.
+//! The receive path: decrypts, reassembles and decodes datagrams.
 //!
-//! Knows the order of the steps: open, put together, decode. Must not know sockets, clocks
-//! or the ledger; the simulator uses it as the product does. The invariant it keeps: for
-//! every datagram either something authentic comes out or the reason why not.
+//! It does no I/O, so the simulator runs the same code as production.
+//!
+//! Invariant: every datagram yields either authenticated content or a rejection reason.
 
 use super::fragment::{self, Assembled, Assembler, Kind};
 use super::frame::{Frames, KeyRing, Rejected};
 use super::wire;
 use crate::ledger::{Contact, Message, Timestamp};
 
-/// Opens frames, and keeps the fragments that wait for others.
+/// Decrypts frames, and buffers fragments until their message is complete.
 #[derive(Debug)]
 pub struct Inbox {
     frames: Frames,
@@ -22,15 +22,15 @@ impl Inbox {
         Self { frames, assembler: Assembler::default() }
     }
 
-    /// Opens with these keys from now on.
+    /// Replaces the key ring.
     pub fn rekey(&mut self, keys: KeyRing) {
         self.frames.rekey(keys);
     }
 
-    /// Takes a datagram; the buffer is overwritten.
+    /// Processes a datagram, decrypting it in place.
     ///
     /// # Errors
-    /// Why the datagram was thrown away: to be counted, never answered.
+    /// Returns why the datagram was dropped. Count the reason, but never reply.
     pub fn receive(&mut self, datagram: &mut [u8], now: Timestamp) -> Result<Received, Rejected> {
         let opened = self.frames.open(datagram, now)?;
         let contact = opened.contact;
@@ -47,21 +47,21 @@ impl Inbox {
     }
 }
 
-/// What came with one frame.
+/// The result of receiving one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received {
-    /// Who sent the frame, and when.
+    /// The sender and the send time.
     pub contact: Contact,
-    /// What it was of, whole or a part; `None` if it was a heartbeat.
+    /// The content type of the payload or fragment, or `None` for a heartbeat.
     pub kind: Option<Kind>,
-    /// What it completed.
+    /// The messages that this frame contained or completed.
     pub content: Content,
 }
 
-/// What was said.
+/// The decoded content of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// Nothing: a heartbeat, or a fragment that others must complete.
+    /// A heartbeat, or a fragment of a message that is still incomplete.
     Nothing,
     /// Messages for the ledger, in the order in which they were sent.
     Messages(Vec<Message>),
@@ -101,7 +101,7 @@ mod tests {
         Message::Roster(Arc::new(RosterMessage { from: PEER, revision: 1, floor: NOW, watermark: NOW, members }))
     }
 
-    /// The datagrams in which the peer sends us a roster of so many members.
+    /// Returns the datagrams in which the peer sends us a roster with this many members.
     fn datagrams(members: u128, version: u8, sent_at: Timestamp) -> Vec<Vec<u8>> {
         let mut outbox = Outbox::new(PEER, WIRE_VERSION);
         outbox.set_peers(&[(US, ([10, 0, 0, 2], 7946).into())]);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_payload_that_means_nothing_is_counted_as_such() {
+    fn authentic_but_malformed_payload_is_rejected() {
         let mut inbox = Inbox::new(frames(US));
         for payload in [&[1, 99][..], &[3], &[1, 1, 2, 3]] {
             let mut frame = frames(PEER).seal(WIRE_VERSION, Some(US), NOW, None, [0; 24], payload);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recording_is_thrown_away_when_it_is_played_back_later() {
+    fn replayed_datagrams_are_rejected_as_old() {
         let mut inbox = Inbox::new(frames(US));
         let later = NOW.plus(super::super::frame::MAX_AGE).next();
         for mut datagram in datagrams(100, OLDEST_WIRE_VERSION, NOW) {

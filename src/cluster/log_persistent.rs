@@ -1,8 +1,7 @@
-//! What lasts, said in the log: once when it has lasted, and once when it is over.
+//! Logging of persistent problems: once when a problem has lasted for a while, and once when it is resolved.
 //!
-//! Knows what was the matter at the last look. Must not know why or what follows. The invariant
-//! it keeps: no line for what resolves itself during a healthy start, and no second line for
-//! what has been said.
+//! Invariant: problems that resolve themselves during a healthy start are not logged, and no problem is logged twice at
+//! the same level.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,63 +11,83 @@ use tracing::{info, warn};
 
 use crate::ledger::Blocked;
 
-/// Longer than peers need to answer one another.
+/// How long a problem must last to be logged. This is longer than peers normally take to reply.
 const LASTS: Duration = Duration::from_secs(2);
 
-/// What is looked at.
+/// The kind of problem that is tracked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Matter {
-    /// Who holds a share up.
+    /// Something prevents this replica from getting its share.
     Share,
-    /// A peer that does not answer.
+    /// A peer is unreachable.
     Peer,
 }
 
-/// What was the matter at the last look.
+/// Tracks the problems found by the last check.
 #[derive(Debug)]
 pub(crate) struct Lasting {
     matter: Matter,
-    /// By who and what resolves it, as the reason may count seconds: since when, and whether
-    /// it was said.
+    /// When each problem began and whether it was logged, keyed by its subject and its fix. The reason is not part of
+    /// the key, because it may include a changing number of seconds.
     known: BTreeMap<(String, String), (Instant, bool)>,
-    /// Until then a blocked share is normal and logged as information. What still blocks afterwards is a warning.
+    /// Until this time a blocked share is normal and is logged at info level. If it is still blocked afterwards, it is
+    /// logged as a warning.
     expected_until: Option<Instant>,
 }
 
 impl Lasting {
-    /// Returns what has seen nothing yet.
+    /// Creates an empty tracker.
     pub(crate) const fn of(matter: Matter) -> Self {
         Self { matter, known: BTreeMap::new(), expected_until: None }
     }
 
-    /// Returns one that logs no warning before `until`.
+    /// Suppresses warnings until `until`.
     pub(crate) fn expected_until(self, until: Instant) -> Self {
         Self { expected_until: Some(until), ..self }
     }
 
-    /// Logs what has lasted and what is over.
+    /// Takes the current problems, and logs those that have persisted and those that are resolved.
     pub(crate) fn look(&mut self, blocked: Vec<Blocked>, now: Instant) {
         let (news, over) = self.news(blocked, now);
         for Blocked { who, why, resolve } in news {
             match self.matter {
                 Matter::Share if self.expected_until.is_some() => {
-                    info!(event = "share_blocked", who, why, resolve, "a share is held up by {who}: {why}; {resolve}");
+                    info!(
+                        event = "share_blocked",
+                        who,
+                        why,
+                        resolve,
+                        "this pod's share of the quota is held up by {who}: {why}. If this persists: {resolve}"
+                    );
                 }
                 Matter::Share => {
-                    warn!(event = "share_blocked", who, why, resolve, "a share is held up by {who}: {why}; {resolve}");
+                    warn!(
+                        event = "share_blocked",
+                        who,
+                        why,
+                        resolve,
+                        "this pod's share of the quota is held up by {who}: {why}. To fix: {resolve}"
+                    );
                 }
-                Matter::Peer => warn!(event = "peer_silent", who, why, resolve, "replica {who}, {why}; {resolve}"),
+                Matter::Peer => warn!(
+                    event = "peer_silent",
+                    who, why, resolve, "problem with replica {who}: {why}. To fix: {resolve}"
+                ),
             }
         }
         for who in over {
             match self.matter {
-                Matter::Share => info!(event = "share_unblocked", who, "no longer held up by {who}"),
-                Matter::Peer => info!(event = "peer_back", who, "replica {who} answers again, or is proven gone"),
+                Matter::Share => {
+                    info!(event = "share_unblocked", who, "this pod's share of the quota is no longer held up by {who}")
+                }
+                Matter::Peer => {
+                    info!(event = "peer_back", who, "replica {who} is reachable again, or has been confirmed dead")
+                }
             }
         }
     }
 
-    /// Returns what is to be said: what has lasted, and who is over.
+    /// Returns what to log: the problems that have persisted, and the subjects whose problems are resolved.
     fn news(&mut self, blocked: Vec<Blocked>, now: Instant) -> (Vec<Blocked>, Vec<String>) {
         let mut known = BTreeMap::new();
         let mut news = Vec::new();
@@ -109,12 +128,12 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_is_said_once_and_its_end_too() {
+    fn persistent_problem_and_its_end_are_logged_once() {
         let (mut lasting, start) = (Lasting::of(Matter::Share), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let mut look = |blocked, ms| lasting.news(blocked, at(ms));
         assert_eq!(look(vec![blocked("a", "1"), blocked("b", "")], 0), (vec![], vec![]));
-        assert_eq!(look(vec![blocked("a", "2")], 1_999), (vec![], vec![]), "b was never said");
+        assert_eq!(look(vec![blocked("a", "2")], 1_999), (vec![], vec![]), "b ended before it was logged");
         assert_eq!(look(vec![blocked("a", "3")], 2_000), (vec![blocked("a", "3")], vec![]));
         assert_eq!(look(vec![blocked("a", "4"), blocked("b", "")], 9_000), (vec![], vec![]));
         assert_eq!(look(vec![blocked("b", "")], 9_500), (vec![], vec!["a".to_owned()]));

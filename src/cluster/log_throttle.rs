@@ -1,23 +1,22 @@
-//! What goes wrong again and again, said in the log: soon, and seldom.
+//! Log throttling for repeated errors. The first occurrence is logged immediately.
 //!
-//! Knows reasons and when each was said. Must not know what a frame is, or a connection. The invariant it keeps:
-//! at most one line a minute for each reason, however many datagrams or callers strangers send.
+//! Invariant: at most one line per minute for each reason, however much bad traffic arrives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a reason is only counted after it was said.
+/// Minimum interval between log lines for one reason.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// When each reason was said, and how often it came since.
+/// For each reason, when it was last logged and how often it has occurred since.
 #[derive(Debug, Default)]
 pub(crate) struct Complaints(BTreeMap<&'static str, (Instant, u64)>);
 
 impl Complaints {
-    /// Notes that something went wrong; returns how often that happened since it was said
-    /// last, this time among them, if it is to be said now.
+    /// Records an occurrence. If it should be logged now, returns the number of occurrences since the last log line,
+    /// including this one.
     pub(crate) fn note(&mut self, reason: &'static str, now: Instant) -> Option<u64> {
         let Some((said, since)) = self.0.get_mut(reason) else {
             self.0.insert(reason, (now, 0));
@@ -45,6 +44,6 @@ mod tests {
             said.extend(complaints.note("key", now).map(|count| (ms, count)));
         }
         assert_eq!(said, [(0, 1), (60_000, 6_000), (120_000, 6_000)]);
-        assert_eq!(complaints.note("seal", start), Some(1), "another reason is news");
+        assert_eq!(complaints.note("seal", start), Some(1), "each reason is throttled separately");
     }
 }

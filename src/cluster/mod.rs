@@ -1,13 +1,12 @@
-//! Pods find one another and share rights over UDP.
+//! Clustering: pods discover each other and share quota over UDP gossip.
 //!
-//! Knows the order in which a pod joins, and its configuration. Must not know how a
-//! decision is reached: the ledger says what to send and when to come back, and one task
-//! does it. The invariant it keeps: the port is bound before the ledger is given its
-//! identity, and the limiter has stopped admitting before the port is given up, so that a
-//! later process at the port proves that this one spends no more.
+//! The ledger decides what to send and when it needs to run again. One task per pod does the I/O.
 //!
-//! [`wire`], [`frame`], [`fragment`], [`inbox`] and [`outbox`] are pure: no socket, no
-//! clock, no randomness of their own. The simulator drives a ledger with them alone.
+//! Invariant: the port is bound before the ledger gets its identity, and the limiter stops admitting before the port is
+//! released. A later process on the same port therefore proves that this one spends no more quota.
+//!
+//! [`wire`], [`frame`], [`fragment`], [`inbox`] and [`outbox`] are sans-I/O: they have no socket, clock or randomness
+//! of their own. The simulator can drive a ledger with only these.
 
 mod anti_entropy;
 pub mod discovery;
@@ -52,47 +51,41 @@ use self::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use crate::ledger::{Directory, FirstWindow, JoinedBefore, OnSilence, ReplicaId, RosterSettings, Slot};
 use crate::limiter::Limiter;
 
-/// How a pod takes part in a fleet. [`ClusterConfig::new`] has a default for everything
-/// but the seeds.
+/// Settings for joining a fleet. [`ClusterConfig::new`] has a default for everything except the seeds.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// The fleet's name, the same on every pod: frames of another one are dropped.
-    /// Default `"quotum"`.
+    /// The cluster name, which must be the same on every pod. Frames with another name are dropped. Default `"quotum"`.
     pub cluster: String,
     /// The name of this pod, unique in the fleet and at most 128 bytes. Default: the
     /// machine's host name.
     pub node: String,
-    /// The address to bind. Default `[::]:7946`, which takes IPv4 too. Port 0 is any free
-    /// one, which no static list can name; a pod on it cannot prove that an earlier one at
-    /// its address is dead.
+    /// The address to bind. Default `[::]:7946`, which also accepts IPv4. Port 0 picks a free port. It cannot be used
+    /// with a static seed list, and such a pod cannot prove that an earlier process at its address is dead.
     pub listen: SocketAddr,
-    /// The address that peers send to. Default: the bound one, or where that is none in
-    /// particular the local address of a socket connected to the first seed. Port 0 stands
-    /// for the bound port.
+    /// The address that peers send to. Port 0 means the bound port. Default: the bound address or, if that is a
+    /// wildcard, the local address that routes to the first seed.
     pub advertise: Option<SocketAddr>,
-    /// Where the other pods are listed.
+    /// Where to find the other pods.
     pub seeds: Seeds,
-    /// How often news is sent, from 10 ms to 10 s. Default 100 ms.
+    /// The gossip interval, from 10 ms to 10 s. Default 100 ms.
     pub interval: Duration,
-    /// The keys of the fleet. Default: none, which takes loopback addresses only.
+    /// The gossip keys. Default: none, which only allows loopback addresses.
     pub keys: KeyRing,
-    /// Whether to go without a key beyond loopback: everybody who reaches the port can then lie
-    /// about what was spent. Default `false`.
+    /// Allows gossip without a key on a non-loopback address. Anyone who can reach the port can then forge usage.
+    /// Default `false`.
     pub insecure: bool,
-    /// How long a pod must be missing from the headless name to be proven dead. Default 5 min.
+    /// How long a pod must be missing from discovery before it is confirmed dead. Default 5 min.
     pub absent_for: Duration,
-    /// What a newcomer does about a listed pod that never answers. Default
-    /// [`OnSilence::FairShare`].
+    /// What a joining pod does about a listed pod that never replies. Default [`OnSilence::FairShare`].
     pub on_silence: OnSilence,
-    /// How long a newcomer waits for it, counted from when it first contacted that pod. Default 30 s.
+    /// How long a joining pod waits for a listed pod to reply, counted from its first attempt. Default 30 s.
     pub patience: Duration,
-    /// What the first pod takes of the window that runs when it starts. Default
+    /// How the first pod of a fleet treats the window that is already in progress when it starts. Default
     /// [`FirstWindow::Admit`].
     pub first_window: FirstWindow,
-    /// The newest wire version that this pod reads, writes and says it reads, from
-    /// [`OLDEST_WIRE_VERSION`] to [`WIRE_VERSION`]. Default: the latter. Below it a pod is to its
-    /// fleet what one of the release before is, which is for tests of a rolling update: pods
-    /// find out for themselves what to write to whom.
+    /// The newest wire version that this pod reads, writes and announces, from [`OLDEST_WIRE_VERSION`] to
+    /// [`WIRE_VERSION`] (the default). A lower value imitates an older release, for tests of rolling updates. It is not
+    /// needed otherwise, because pods negotiate the version with each peer.
     pub wire: u8,
 }
 
@@ -117,10 +110,10 @@ impl ClusterConfig {
         }
     }
 
-    /// Looks at everything that can be judged before a port is bound.
+    /// Validates everything that can be checked without binding a port.
     ///
     /// # Errors
-    /// As [`Cluster::join`]; nothing was started.
+    /// Same as [`Cluster::join`]. Nothing was started.
     pub fn check(&self) -> Result<(), JoinError> {
         if self.node.is_empty() || self.node.len() > Slot::MAX_NODE {
             return Err(JoinError::Node);
@@ -155,71 +148,73 @@ impl ClusterConfig {
     }
 }
 
-/// Why a pod could not join. Nothing runs and the limiter is as it was.
+/// Why a pod could not join. Nothing was started and the limiter is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The pod's name cannot be used: the configuration is wrong.
-    #[error("the node's name must have 1 to 128 bytes; set node.name")]
+    /// The configured pod name is empty or too long.
+    #[error("the node name must be 1 to 128 bytes long. Set node.name")]
     Node,
-    /// The interval is out of range: the configuration is wrong.
-    #[error("the gossip interval {0:?} is not between 10 ms and 10 s; the default is 100ms")]
+    /// The configured gossip interval is out of range.
+    #[error("the gossip interval {0:?} is not between 10 ms and 10 s. The default is 100ms")]
     Interval(Duration),
-    /// The wire version is none of this release's: the configuration is wrong.
-    #[error("wire version {0} is not between {OLDEST_WIRE_VERSION} and {WIRE_VERSION}, which this release reads")]
+    /// This release does not support the configured wire version.
+    #[error("wire version {0} is not supported. This release supports {OLDEST_WIRE_VERSION} to {WIRE_VERSION}")]
     Wire(u8),
-    /// The seeds are wrong.
+    /// The seeds are invalid.
     #[error(transparent)]
     Seeds(#[from] SeedError),
     /// There is no key and the address can be reached from other machines.
     #[error(
-        "gossip on {addr} without a key would let anybody who reaches it lie about what was spent; \
-        set gossip.key_file, or listen on 127.0.0.1, or set gossip.insecure: true"
+        "gossip on {addr} without a key would let anyone who can reach that address forge usage. Set \
+         gossip.key_file, or listen on 127.0.0.1, or accept the risk with gossip.insecure: true"
     )]
     Unkeyed {
         /// The address, bound or advertised.
         addr: SocketAddr,
     },
-    /// The port could not be bound: mostly another process has it.
-    #[error("cannot bind UDP {addr} for gossip; is another process there? set gossip.listen")]
+    /// The port could not be bound, usually because another process is using it.
+    #[error(
+        "cannot bind UDP {addr} for gossip. Check whether another process is using the port, or change gossip.listen"
+    )]
     Bind {
         /// The address.
         addr: SocketAddr,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The address that peers reach this pod at could not be found out.
-    #[error("cannot find out the address that peers reach this pod at from {seeds}; set gossip.advertise")]
+    /// The address to advertise to peers could not be determined.
+    #[error("cannot determine this pod's gossip address from {seeds}. Set gossip.advertise")]
     Advertise {
-        /// Where it was looked for.
+        /// The seeds that were used to determine it.
         seeds: Seeds,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The advertised address is none in particular.
-    #[error("{0} is no address that peers can send to; set gossip.advertise to this pod's own")]
+    /// The advertised address is a wildcard address.
+    #[error("peers cannot send to the wildcard address {0}. Set gossip.advertise to this pod's IP address")]
     Unspecified(SocketAddr),
-    /// The limiter has joined a fleet before: the program is wrong.
+    /// The limiter has already joined a fleet. This is a programming error.
     #[error(transparent)]
     JoinedBefore(#[from] JoinedBefore),
-    /// The operating system gave no randomness, without which ids and nonces repeat.
-    #[error("the operating system gives no randomness: {0}")]
+    /// The operating system's random number generator failed. Unique ids and nonces depend on it.
+    #[error("cannot get random numbers from the operating system: {0}")]
     Randomness(getrandom::Error),
 }
 
-/// Why the keys stayed as they were.
+/// Why the gossip keys were not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RekeyError {
-    /// The new ring has no key.
-    #[error("a cluster that has a key is not left without one while it runs; restart the pods for that")]
+    /// The new key ring has no key.
+    #[error("the gossip key cannot be removed while the cluster is running. Restart the pods to run without one")]
     Unkeyed,
 }
 
-/// A pod's part in a fleet: the task that gossips for its [`Limiter`].
+/// A pod's membership in a fleet. Owns the task that gossips for its [`Limiter`].
 ///
-/// Dropping it ends the task at once: the limiter admits nothing more, and what it held is
-/// out of reach until its windows end. [`Cluster::leave`] hands it over first.
+/// Dropping it aborts the task immediately. The limiter stops admitting requests, and its unused quota is unavailable
+/// to the fleet until the windows end. Use [`Cluster::leave`] to transfer that quota first.
 pub struct Cluster {
     me: ReplicaId,
     local_addr: SocketAddr,
@@ -234,19 +229,19 @@ pub struct Cluster {
 impl Cluster {
     /// Joins the fleet: binds the port, gives the limiter its identity and starts to gossip.
     ///
-    /// Returns as soon as the port is bound; the limiter refuses until the others have
-    /// answered or sent it rights. With a headless name that does not resolve yet, and no
-    /// address to advertise, it waits up to 30 s for it.
+    /// Returns as soon as the port is bound. The limiter rejects requests until its peers have replied or transferred
+    /// quota to it. If no advertise address is set and the seeds' DNS name does not resolve yet, this waits up to 30 s
+    /// for it.
     ///
-    /// A limiter joins once, and before it serves: until then it has the whole limit, and what
-    /// it admits of that in the running window is beside what the fleet admits. To join again,
-    /// after [`Cluster::leave`] or when the task has ended, build another limiter.
+    /// A limiter can join only once, and should join before it serves requests. Until then it has the whole limit, and
+    /// what it admits in the current window is in addition to what the fleet admits. To rejoin after
+    /// [`Cluster::leave`], or after the task has ended, build a new limiter.
     ///
     /// # Errors
-    /// See [`JoinError`]; nothing runs and the limiter is as it was.
+    /// See [`JoinError`]. Nothing was started and the limiter is unchanged.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, nothing runs.
+    /// If cancelled, nothing is left running.
     ///
     /// # Panics
     /// Outside a tokio runtime with time and I/O.
@@ -289,16 +284,16 @@ impl Cluster {
         Ok(Self { me, local_addr, advertise, discovery, shared, commands, keys, task })
     }
 
-    /// Seals and opens with these keys from now on. Nothing is lost if every pod opens with a
-    /// key before any pod seals with it: see [`KeyRing::parse`].
+    /// Replaces the gossip keys. No frames are lost if every pod accepts a key before any pod encrypts with it. See
+    /// [`KeyRing::parse`] for the steps.
     ///
     /// # Errors
-    /// If the ring has no key and the one in force does: nothing changed.
+    /// If the current key ring has a key and the new one has none. The keys are unchanged.
     pub fn rekey(&self, keys: KeyRing) -> Result<(), RekeyError> {
         if self.keys.borrow().is_keyed() && !keys.is_keyed() {
             return Err(RekeyError::Unkeyed);
         }
-        // A file that is read again mostly says what it said before: that is no news.
+        // A reloaded key file is usually unchanged, so notify the loop only if the keys differ.
         self.keys.send_if_modified(|known| {
             let is_new = !known.is_same(&keys);
             *known = keys;
@@ -307,49 +302,48 @@ impl Cluster {
         Ok(())
     }
 
-    /// Tells the peers that this pod will end, so that they stop counting it even if it is killed before it has left.
-    /// The limiter keeps admitting, from the rights it has and from those of its peers.
+    /// Announces that this pod will shut down, so that peers stop allocating it a share even if it is killed before it
+    /// has left. The limiter keeps admitting requests, using its own remaining quota and that of its peers.
     ///
-    /// Call this at SIGTERM if the pod serves for a while before [`Cluster::hand_over`] or [`Cluster::leave`]. It cannot
-    /// be undone.
+    /// Call this at SIGTERM if the pod serves for a while before [`Cluster::hand_over`] or [`Cluster::leave`]. It
+    /// cannot be undone.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, it may not have begun.
+    /// If cancelled, it may not have taken effect.
     pub async fn retire(&self) {
-        // An error is the end of the task: nothing is admitted any more.
+        // An error means that the task has ended, so the limiter has already stopped admitting.
         let _ = self.commands.send(Command::Retire).await;
     }
 
-    /// Begins to leave: the limiter admits nothing more, and hands its rights over at every
-    /// tick, also those that requests still in flight refund, until [`Cluster::leave`] ends it.
+    /// Starts to leave. The limiter stops admitting requests, and transfers its unused quota to peers at every tick
+    /// until [`Cluster::leave`] completes. That includes refunds from requests still in flight.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, it may not have begun.
+    /// If cancelled, it may not have taken effect.
     pub async fn hand_over(&self) {
-        // An error is the end of the task: nothing is admitted any more.
+        // An error means that the task has ended, so the limiter has already stopped admitting.
         let _ = self.commands.send(Command::HandOver).await;
     }
 
-    /// Leaves the fleet: the limiter admits nothing more, hands its rights over and says
-    /// goodbye. Returns when nothing is left to hand over and every peer that answers has
-    /// heard the goodbye. Then the port is closed.
+    /// Leaves the fleet. The limiter stops admitting requests, transfers its unused quota to peers and announces its
+    /// departure. Returns when everything is transferred and every reachable peer has acknowledged the departure. The
+    /// port is then closed.
     ///
-    /// It does not know of requests in flight: what they refund afterwards is out of reach
-    /// until their window ends. With such requests call [`Cluster::hand_over`], wait for
-    /// them, and then call this, with a timeout around it: peers may not answer.
+    /// This does not wait for requests in flight, and their later refunds are lost until the window ends. If there are
+    /// any, call [`Cluster::hand_over`], wait for them, and then call this. Use a timeout, because peers may not reply.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, the leaving goes on until the [`Cluster`] is dropped, and
-    /// calling it again waits for the same end.
+    /// If cancelled, the pod continues to leave until the [`Cluster`] is dropped. Another call waits for the same
+    /// departure.
     pub async fn leave(&self) {
         let (done, left) = oneshot::channel();
         if self.commands.send(Command::Leave(done)).await.is_ok() {
-            // An error is the end of the task: there is nothing left to wait for.
+            // An error means that the task has ended, so there is nothing left to wait for.
             let _ = left.await;
         }
     }
 
-    /// Returns this run's id.
+    /// Returns the replica id, which is unique to this run of the process.
     pub fn me(&self) -> ReplicaId {
         self.me
     }
@@ -364,13 +358,13 @@ impl Cluster {
         self.advertise
     }
 
-    /// Returns since when and why the pods are looked for in a lesser way than configured, if they
-    /// are now: the headless name alone, because the platform's API does not answer.
+    /// Returns since when and why discovery is using its fallback, if it is. That happens when the platform's API is
+    /// unavailable and only DNS is used.
     pub fn fallback(&self) -> Option<Fallback> {
         self.discovery.fallback()
     }
 
-    /// Returns what was sent, received and thrown away so far.
+    /// Returns the counters of sent, received and dropped gossip traffic.
     pub fn stats(&self) -> ClusterStats {
         let mut stats = self.shared.with(|stats| stats.clone());
         stats.healthy &= !self.task.is_finished();
@@ -394,7 +388,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Finds the address that peers send to, and judges it.
+/// Determines and validates the address to advertise to peers.
 async fn advertise<N: Net>(
     net: &N,
     discovery: &dyn Discovery,
@@ -417,8 +411,8 @@ async fn advertise<N: Net>(
     }
 }
 
-/// A headless name has no address until its first pod is known to the platform, which takes
-/// seconds after that pod has started: so it is asked for again, for a while.
+/// Detects the address to advertise, with retries. A headless Service has no DNS record until the platform knows its
+/// first pod, which takes a few seconds after that pod starts.
 async fn found<N: Net>(
     net: &N,
     discovery: &dyn Discovery,
@@ -438,8 +432,8 @@ async fn found<N: Net>(
     }
 }
 
-/// The name of the machine, as Linux tells it without a system call of libc; elsewhere it
-/// must be configured to be useful.
+/// Returns the host name from `/proc`, which avoids a libc call. On systems other than Linux the name must be
+/// configured.
 fn hostname() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
@@ -448,17 +442,17 @@ fn hostname() -> String {
     }
 }
 
-/// The UDP port of gossip.
+/// The default UDP port for gossip.
 pub const DEFAULT_PORT: u16 = 7946;
 
-/// Below, a pod does little but gossip.
+/// With a shorter interval, a pod would do little except gossip.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Above, shares of a window of a minute come too late to be useful.
+/// With a longer interval, shares of a one-minute window would arrive too late to be useful.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often a headless name is asked for before a pod gives up finding its own address.
+/// Number of DNS lookups before a pod gives up detecting its own address.
 const ADVERTISE_TRIES: u32 = 30;
 
-/// Calls of [`Cluster::hand_over`] and [`Cluster::leave`] that may be under way at once before they wait for one another.
+/// Capacity of the command channel. Further concurrent calls of [`Cluster::hand_over`] and [`Cluster::leave`] wait.
 const COMMANDS: usize = 8;

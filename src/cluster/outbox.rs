@@ -1,11 +1,12 @@
-//! The way out: what the ledger wants sent becomes payloads for addresses.
+//! The send path: packs the ledger's outgoing messages into payloads for each peer.
 //!
-//! Knows who the peers are, what was last heard of each, which wire version each reads, and
-//! how much fits a frame. Must not know sockets, keys or clocks; the simulator uses it as the
-//! product does. The invariant it keeps: every live peer gets a frame at least every
-//! [`HEARTBEAT_TICKS`] ticks, with the latest echo, so that silence means something; no
-//! payload is larger than a frame takes; and none is of a version that its receiver has not
-//! said it reads, the oldest excepted, which everybody reads.
+//! It does no I/O, so the simulator runs the same code as production.
+//!
+//! Invariants:
+//! - Every live peer gets a frame with the latest echo at least every [`HEARTBEAT_TICKS`] ticks, so silence indicates a
+//!   failure.
+//! - Every payload fits in a frame.
+//! - A payload uses either a wire version that its receiver has announced or the oldest one, which every release reads.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,43 +16,43 @@ use super::frame::{Frames, MAX_PAYLOAD, Nonce};
 use super::wire::{OLDEST_WIRE_VERSION, Writer};
 use crate::ledger::{Message, ReplicaId, Target, Timestamp, Transmit};
 
-/// A peer to whom nothing was sent for this many ticks gets an empty frame: at most one a
-/// peer every second tick when idle, 1.2 kB/s for each at 100 ms.
+/// A peer that was sent nothing for this many ticks gets an empty frame as a heartbeat. With 100 ms ticks that costs
+/// 1.2 kB/s per idle peer.
 pub const HEARTBEAT_TICKS: u32 = 2;
 
-/// The most replicas whose latest send time is remembered, as docs/algorithm.md section 1 bounds |U|.
+/// Maximum number of replicas whose latest send time is remembered: the bound on |U| in docs/algorithm.md section 1.
 const MAX_HEARD: usize = 4_096;
 
-/// A payload on its way to an address: seal it, send it.
+/// An addressed payload, ready to be encrypted and sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parcel {
-    /// The address.
+    /// The destination address.
     pub to: SocketAddr,
-    /// The replica it is for; `None` for any that runs there.
+    /// The intended receiver, or `None` for any replica at that address.
     pub receiver: Option<ReplicaId>,
-    /// The latest send time we have seen of that replica.
+    /// The send time of the latest frame received from that replica. Echoing it confirms that its frames arrive.
     pub echo: Option<Timestamp>,
     /// The wire version of the payload.
     pub version: u8,
-    /// What to seal.
+    /// The plaintext payload.
     pub payload: Vec<u8>,
 }
 
 impl Parcel {
-    /// Returns the datagram.
+    /// Encrypts the payload and returns the datagram.
     pub fn seal(&self, frames: &Frames, sent_at: Timestamp, nonce: Nonce) -> Vec<u8> {
         frames.seal(self.version, self.receiver, sent_at, self.echo, nonce, &self.payload)
     }
 }
 
-/// Packs messages for peers, and remembers what was heard of them.
+/// Packs messages for peers, and tracks each peer's wire version and latest send time.
 #[derive(Debug)]
 pub struct Outbox {
     me: ReplicaId,
-    /// The newest version that is written here.
+    /// The newest wire version that this replica writes.
     newest: u8,
     peers: BTreeMap<ReplicaId, Peer>,
-    /// Replicas that are no peers, but are written to: those that say goodbye.
+    /// Addresses of replicas that are not peers but still get messages, because they are leaving.
     others: BTreeMap<ReplicaId, SocketAddr>,
     heard: BTreeMap<ReplicaId, Timestamp>,
     fragments: u32,
@@ -59,8 +60,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Returns the outbox of the replica `me`, without peers, which writes no wire version above
-    /// `newest`.
+    /// Creates an outbox without peers for replica `me`. It writes no wire version above `newest`.
     pub fn new(me: ReplicaId, newest: u8) -> Self {
         Self {
             me,
@@ -73,12 +73,12 @@ impl Outbox {
         }
     }
 
-    /// Returns the newest version that is written here.
+    /// Returns the newest wire version that this replica writes.
     pub const fn newest(&self) -> u8 {
         self.newest
     }
 
-    /// Notes that a frame arrived that `from` sent at `sent_at`.
+    /// Records the arrival of a frame that `from` sent at `sent_at`.
     pub fn heard(&mut self, from: ReplicaId, sent_at: Timestamp) {
         if self.heard.len() >= MAX_HEARD && !self.heard.contains_key(&from) {
             let stalest = self.heard.iter().min_by_key(|(_, at)| **at).map(|(id, _)| *id);
@@ -88,27 +88,26 @@ impl Outbox {
         *latest = sent_at.max(*latest);
     }
 
-    /// Replaces the list of live peers: the targets of [`Target::Everyone`]. Nobody else's
-    /// address is known any more.
+    /// Replaces the list of live peers, which are the targets of [`Target::Everyone`]. All other addresses are
+    /// forgotten.
     pub fn set_peers(&mut self, peers: &[(ReplicaId, SocketAddr)]) {
         self.others.clear();
         if self.peers.iter().map(|(id, peer)| (*id, peer.addr)).eq(peers.iter().copied()) {
-            return; // So it is mostly, and a thousand need not be sorted in anew for each message.
+            return; // Unchanged, as usual. Avoid rebuilding a large map for every message.
         }
         let before = std::mem::take(&mut self.peers);
         let peers = peers.iter().map(|(id, addr)| {
-            // A new peer has announced no version yet. A process that starts again is a new peer.
+            // A new peer has not announced a version yet. A restarted process counts as a new peer.
             let (idle, version) = before.get(id).map_or((0, OLDEST_WIRE_VERSION), |peer| (peer.idle, peer.version));
             (*id, Peer { addr: *addr, idle, version })
         });
         self.peers = peers.collect();
     }
 
-    /// Notes the newest wire version that replicas say they read. Who is no peer is passed over:
-    /// what was announced is told again and again.
+    /// Records the newest wire version that each replica has announced. Replicas that are not peers yet are skipped,
+    /// which is safe because announcements are repeated.
     ///
-    /// It is their word, in the fleet's gossip: whatever it is, it is taken for one of the
-    /// versions that are written here.
+    /// The values come from gossip, so they are clamped to the versions that this replica writes.
     pub fn set_versions(&mut self, announced: impl IntoIterator<Item = (ReplicaId, u8)>) {
         for (id, version) in announced {
             if let Some(peer) = self.peers.get_mut(&id) {
@@ -117,16 +116,15 @@ impl Outbox {
         }
     }
 
-    /// Notes that a replica has said something for which only this version, and those after it, have a place: so it reads them.
+    /// Raises a peer's wire version after it has sent a message that only exists from `version` on.
     pub(crate) fn heard_version(&mut self, from: ReplicaId, version: u8) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.version = peer.version.max(version).min(self.newest);
         }
     }
 
-    /// Adds the address of a replica that is to be written to once, until the next
-    /// [`Outbox::set_peers`]; `find` is asked only if it is no peer. A replica that has said
-    /// goodbye is no peer any more and still waits to hear that it was understood.
+    /// Adds the address of a replica that is not a peer, until the next [`Outbox::set_peers`]. `find` is not called for
+    /// peers. This is needed for a replica that has announced its departure and still waits for the acknowledgement.
     pub fn set_address(&mut self, id: ReplicaId, find: impl FnOnce() -> Option<SocketAddr>) {
         if !self.peers.contains_key(&id) {
             self.others.extend(find().map(|addr| (id, addr)));
@@ -149,8 +147,8 @@ impl Outbox {
                 if packing.add(destination, &transmit.message) {
                     continue;
                 }
-                // Every destination of a version takes the same fragments: a number names one
-                // message of ours.
+                // All destinations with the same wire version share the same fragments, because a message id identifies
+                // one encoded message of this sender.
                 let payloads = long.entry(destination.version).or_insert_with(|| {
                     let mut bytes = Vec::new();
                     Writer::new(destination.version, self.me).write(&transmit.message, &mut bytes);
@@ -173,10 +171,10 @@ impl Outbox {
         parcels
     }
 
-    /// Packs a message of chitchat's, for any replica at the address.
+    /// Packs a chitchat message for whichever replica is at the address.
     ///
-    /// It has no receiver and so no echo, and does not count as having been heard of us. As
-    /// nobody knows who is there, it is of the oldest version.
+    /// The receiver is unknown, so the frame uses the oldest wire version, carries no echo, and does not replace a
+    /// heartbeat.
     pub fn pack_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) -> Vec<Parcel> {
         self.fragments = self.fragments.wrapping_add(1);
         let payloads = fragment::split(Kind::Chitchat, self.fragments, bytes);
@@ -190,7 +188,7 @@ impl Outbox {
             .collect()
     }
 
-    /// Ends a tick: returns an empty payload for every peer that heard nothing lately.
+    /// Ends a tick. Returns a heartbeat for every peer that has not been sent anything recently.
     pub fn tick(&mut self) -> Vec<Parcel> {
         let mut parcels = Vec::new();
         for (id, peer) in &mut self.peers {
@@ -206,8 +204,7 @@ impl Outbox {
         parcels
     }
 
-    /// Returns how many messages were dropped because they had no address or no size that
-    /// can be sent.
+    /// Returns how many messages were dropped because their address was unknown or they were too large.
     pub fn unsent(&self) -> u64 {
         self.unsent
     }
@@ -228,13 +225,13 @@ impl Outbox {
 #[derive(Debug)]
 struct Peer {
     addr: SocketAddr,
-    /// Ticks since something with our echo was sent to it.
+    /// Ticks since this peer was last sent a frame with an echo.
     idle: u32,
-    /// The wire version it is written to in.
+    /// The wire version used for this peer.
     version: u8,
 }
 
-/// Where a payload goes. Ordered, so that one seed gives one order of datagrams.
+/// The destination of a payload. Ordered, so that a simulator seed always gives the same order of datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Destination {
     receiver: Option<ReplicaId>,
@@ -253,7 +250,7 @@ impl Destination {
     }
 }
 
-/// The payloads under way to each destination; the last one may have room left.
+/// The payloads being built for each destination: the full ones, and one that may have space left.
 #[derive(Debug)]
 struct Packing {
     me: ReplicaId,
@@ -266,7 +263,7 @@ impl Packing {
         Self { me, open: BTreeMap::new(), full: BTreeMap::new() }
     }
 
-    /// Adds a message, or returns that it fits no payload.
+    /// Adds a message. Returns false if it is too large for a single payload.
     fn add(&mut self, destination: Destination, message: &Message) -> bool {
         let open = self.open.entry(destination).or_insert_with(|| Open::new(destination.version, self.me));
         if open.add(message) {
@@ -282,7 +279,7 @@ impl Packing {
     }
 
     fn add_all(&mut self, destination: Destination, payloads: &[Vec<u8>]) {
-        // What came before is sent before.
+        // Close the open payload first, to keep the messages in order.
         let full = self.full.entry(destination).or_default();
         full.extend(self.open.remove(&destination).and_then(Open::payload));
         full.extend_from_slice(payloads);
@@ -297,7 +294,7 @@ impl Packing {
     }
 }
 
-/// A payload that may have room left.
+/// A payload that may have space left.
 #[derive(Debug)]
 struct Open {
     writer: Writer,
@@ -322,7 +319,7 @@ impl Open {
         fits
     }
 
-    /// Returns the payload, unless nothing is in it.
+    /// Returns the payload, or `None` if it has no messages.
     fn payload(self) -> Option<Vec<u8>> {
         (self.payload.len() > 1).then_some(self.payload)
     }

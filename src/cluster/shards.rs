@@ -1,13 +1,11 @@
-//! Own rows as values for chitchat: how they are spread, and whose turn it is.
+//! Sharding and rate limiting of the rows that this replica publishes through chitchat.
 //!
-//! Knows rows, the size of a value and what may be published in an interval. Must not know
-//! chitchat. The invariant it keeps: intervals get no more bytes than their allowance, a value
-//! more or less, and every row comes round: a value that changed waits for its turn, and rows
-//! that do not fit their value together take turns in it.
+//! Invariants: each interval publishes at most its byte allowance plus one value, and every row is eventually
+//! published. Changed shards are published round-robin, and rows that do not all fit in their shard's value rotate
+//! through it.
 //!
-//! chitchat hands every value that changed to every replica, so what a replica publishes
-//! arrives once at each peer, and each receives as much from all. Rows travel directly, too:
-//! here it is only what datagrams lost, so lateness costs freshness and nothing else.
+//! chitchat delivers every changed value to every replica, so each replica receives about as much as it sends. Rows are
+//! also sent directly, and this path only repairs lost datagrams. A delay here only makes a peer's view staler.
 
 use std::time::Duration;
 
@@ -15,48 +13,47 @@ use super::text;
 use super::wire::{self, OLDEST_WIRE_VERSION};
 use crate::ledger::{Key, Message, ReplicaId, Row, WindowId};
 
-/// Over how many values own rows are spread, so that a quiet account is hardly ever sent again
-/// because a busy one changed.
+/// Number of chitchat values over which the rows are spread, so that a change to a busy account rarely republishes an
+/// idle one.
 pub(crate) const SHARDS: usize = 64;
 
-/// The most bytes of one value with rows: no row is larger, and 64 of them hold about 900 rows.
+/// Maximum size of one shard's value in bytes. The largest row fits, and 64 shards hold about 900 rows.
 pub(crate) const MAX_SHARD: usize = 1_152;
 
-/// The most bytes of rows that a replica publishes in a second, over all peers. In chitchat's
-/// compression they take a quarter of it, and three quarters if their bits were random: so
-/// with what direct rows may take (`ledger/publish.rs`) and the digests, 50 replicas stay
-/// below 1 MB/s each, however busy they are.
+/// Maximum bytes of rows that a replica publishes per second, summed over all peers. chitchat compresses them to 25%,
+/// or 75% for random data. Together with direct rows (`ledger/publish.rs`) and digests, this keeps each of 50 replicas
+/// below 1 MB/s under any load.
 pub(crate) const BYTES_PER_S: usize = 100_000;
 
-/// What a value takes in a delta of chitchat's besides its bytes: tag, two lengths, a name of
-/// at most 3 bytes, version and status.
+/// Overhead per value in a chitchat delta: a tag, two lengths, a key of at most 3 bytes, a version and a status.
 const VALUE_OVERHEAD: usize = 17;
 
-/// Returns how many bytes a replica with so many peers may publish in an interval.
+/// Returns how many bytes a replica with this many peers may publish per interval.
 pub(crate) fn allowance(interval: Duration, peers: usize) -> usize {
     let bytes = BYTES_PER_S as u128 * interval.as_millis() / 1_000 / peers.max(1) as u128;
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Returns the name of a value.
+/// Returns the chitchat key of a shard.
 pub(crate) fn name(shard: usize) -> String {
     format!("c{shard}")
 }
 
-/// Returns whether a value of this name holds rows.
+/// Returns whether a chitchat key names a shard of rows.
 pub(crate) fn is_shard(key: &str) -> bool {
-    // Whatever the number: a later release may spread them over more.
+    // Accept any number, because a later release may use more shards.
     key.strip_prefix('c').is_some_and(|number| !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit()))
 }
 
-/// What tells the rows of one replica apart; the last part those that name many gifts.
+/// Identifies one of a replica's rows. The last field distinguishes the parts of a row that was split because it has
+/// many transfers.
 type Place = (Key, WindowId, Option<ReplicaId>);
 
-/// What was published, and what comes next.
+/// The published value of each shard, and the state of the round-robin.
 #[derive(Debug)]
 pub(crate) struct Shards {
     published: Vec<Published>,
-    /// The shard whose turn it is.
+    /// The next shard to publish.
     turn: usize,
     /// Bytes that may still be published.
     room: usize,
@@ -65,7 +62,7 @@ pub(crate) struct Shards {
 #[derive(Clone, Debug, Default)]
 struct Published {
     value: Option<String>,
-    /// Where the next value begins, if the rows do not all fit one.
+    /// The row at which the next value starts, if the shard's rows do not all fit in one.
     next: Option<Place>,
 }
 
@@ -76,8 +73,8 @@ impl Default for Shards {
 }
 
 impl Shards {
-    /// Returns the values to publish in this interval: on average of at most `allowance` bytes
-    /// together, and never of more than one value besides.
+    /// Returns the values to publish in this interval. Their total size averages at most `allowance` bytes, and never
+    /// exceeds it by more than one value.
     pub(crate) fn publish(&mut self, rows: &[Row], allowance: usize) -> Vec<(usize, String)> {
         // Carry over unused allowance, but at most enough for one value.
         self.room = self.room.min(MAX_SHARD + VALUE_OVERHEAD).saturating_add(allowance);
@@ -102,8 +99,8 @@ impl Shards {
         values
     }
 
-    /// Returns within how many intervals everything comes round, if the rows of no shard need
-    /// more than so many turns.
+    /// Returns the number of intervals within which every row is published, if no shard needs more than `turns` values
+    /// for its rows.
     #[cfg(test)]
     fn round(turns: usize, allowance: usize) -> usize {
         (turns * SHARDS * (MAX_SHARD + VALUE_OVERHEAD)).div_ceil(allowance).max(turns) + 1
@@ -114,16 +111,16 @@ fn shard_of(row: &Row) -> usize {
     ((row.key.limit.bits() ^ row.key.quota.version()) % SHARDS as u64) as usize
 }
 
-/// Returns as many of the rows as one value holds, from `first` on in their order and then
-/// from the front, and the first that it does not hold.
+/// Encodes as many rows as fit in one value, starting at `first` and wrapping around. Also returns the first row that
+/// did not fit.
 fn value(rows: &mut [&Row], first: Option<Place>) -> (String, Option<Place>) {
-    // Sorted, so that what did not change is not published again.
+    // Sort, so that unchanged rows give an identical value, which is not published again.
     rows.sort_by_key(|row| place(row));
     let begin = first.map_or(0, |first| rows.partition_point(|row| place(row) < first));
     let mut bytes = Vec::new();
     for row in rows[begin..].iter().chain(&rows[..begin]) {
         let before = bytes.len();
-        // Third replicas pass values on, so they are of the version that everybody reads.
+        // Other replicas relay these values, so use the oldest wire version, which all of them can read.
         wire::encode(OLDEST_WIRE_VERSION, row.replica, [&Message::Row((*row).clone())], &mut bytes);
         if text::encoded_len(bytes.len()) > MAX_SHARD && before > 0 {
             bytes.truncate(before);

@@ -1,9 +1,7 @@
-//! The network that the cluster loop sees: one UDP socket, and names.
+//! The network interface of the gossip loop: a UDP socket and DNS lookups.
 //!
-//! Knows addresses and errors of the operating system. Must not know what a datagram
-//! holds. The invariant it keeps: addresses are IPv4 wherever they can be, on both sides of
-//! this file, whatever family the socket is of; and the port is bound by nobody else, which
-//! is what proves that an earlier process at it is dead.
+//! Invariants: callers see IPv4 addresses as IPv4, never as IPv4-mapped IPv6, whatever the socket's family. The port is
+//! bound exclusively, which proves that any earlier process on it is dead.
 
 use std::future::Future;
 use std::io;
@@ -16,11 +14,10 @@ pub trait Net: Send + Sync + 'static {
     /// A bound socket.
     type Socket: Datagrams;
 
-    /// Returns a socket bound to this address and to nobody else's use; port 0 is any free
-    /// one.
+    /// Binds a socket exclusively to this address. Port 0 picks a free port.
     fn bind(&self, addr: SocketAddr) -> impl Future<Output = io::Result<Self::Socket>> + Send;
 
-    /// Returns all addresses of a name.
+    /// Resolves a host name to all of its addresses.
     fn lookup(&self, host: &str) -> impl Future<Output = io::Result<Vec<IpAddr>>> + Send;
 
     /// Returns the address from which this machine reaches `peer`. Nothing is sent.
@@ -29,25 +26,25 @@ pub trait Net: Send + Sync + 'static {
 
 /// A socket that carries datagrams.
 pub trait Datagrams: Send + Sync + 'static {
-    /// Returns the address it is bound to.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// If the operating system does not say.
+    /// If the operating system cannot report it.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Sends a datagram, or loses it.
+    /// Sends a datagram. Delivery is not guaranteed.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, nothing was sent.
+    /// If cancelled, nothing was sent.
     fn send_to(&self, datagram: &[u8], to: SocketAddr) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Waits for a datagram; returns its length and where it came from.
+    /// Waits for a datagram, and returns its length and source address.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, nothing was taken.
+    /// If cancelled, no datagram was consumed.
     fn recv_from(&self, buffer: &mut [u8]) -> impl Future<Output = io::Result<(usize, SocketAddr)>> + Send;
 
-    /// Takes a datagram that has already arrived.
+    /// Receives a datagram without waiting.
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if there is none.
@@ -61,9 +58,8 @@ pub struct UdpNet;
 impl Net for UdpNet {
     type Socket = UdpDatagrams;
 
-    /// Binds exclusively: no address reuse is asked for, so a second process fails with
-    /// [`io::ErrorKind::AddrInUse`]. `[::]` takes IPv4 too; where the machine has no IPv6,
-    /// `0.0.0.0` is bound in its place.
+    /// Binds without address reuse, so a second process fails with [`io::ErrorKind::AddrInUse`]. `[::]` also accepts
+    /// IPv4, and falls back to `0.0.0.0` if the machine has no IPv6.
     async fn bind(&self, addr: SocketAddr) -> io::Result<UdpDatagrams> {
         let socket = match UdpSocket::bind(addr).await {
             Err(error) if addr.ip() == Ipv6Addr::UNSPECIFIED && error.kind() != io::ErrorKind::AddrInUse => {
@@ -76,7 +72,7 @@ impl Net for UdpNet {
     }
 
     async fn lookup(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        // The resolver wants a port and gives it back.
+        // `lookup_host` requires a port, which we ignore.
         let found = tokio::net::lookup_host((host, 0)).await?;
         Ok(found.map(|addr| addr.ip().to_canonical()).collect())
     }
@@ -100,10 +96,10 @@ pub struct UdpDatagrams {
 }
 
 impl UdpDatagrams {
-    /// Takes over a socket that is bound already, for callers that must know the port first.
+    /// Wraps a socket that is already bound, for callers that need to know the port in advance.
     ///
     /// # Errors
-    /// If the socket cannot be used without blocking, or does not know its address.
+    /// If the socket cannot be made non-blocking, or its address cannot be read.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -113,7 +109,7 @@ impl UdpDatagrams {
         Ok(Self { socket: UdpSocket::from_std(socket)?, ipv6 })
     }
 
-    /// An IPv6 socket speaks to IPv4 under mapped addresses only.
+    /// Converts an IPv4 destination to an IPv4-mapped address if the socket is IPv6, which cannot send to it otherwise.
     fn reachable(&self, to: SocketAddr) -> SocketAddr {
         match (self.ipv6, to) {
             (true, SocketAddr::V4(v4)) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
@@ -142,7 +138,7 @@ impl Datagrams for UdpDatagrams {
     }
 }
 
-/// Returns the address with an IPv4 address mapped into IPv6 taken out again.
+/// Converts an IPv4-mapped IPv6 address back to IPv4.
 pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
@@ -167,11 +163,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bound_port_is_nobody_elses() {
+    async fn port_is_bound_exclusively() {
         let first = UdpNet.bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let again = UdpNet.bind(first.local_addr().unwrap()).await.unwrap_err();
         assert_eq!(again.kind(), io::ErrorKind::AddrInUse);
-        // Nor is it taken by falling back from IPv6.
+        // A port that is in use must not trigger the fallback from IPv6 to IPv4.
         let dual = UdpNet.bind((Ipv6Addr::UNSPECIFIED, 0).into()).await.unwrap();
         let port = dual.local_addr().unwrap().port();
         let again = UdpNet.bind((Ipv6Addr::UNSPECIFIED, port).into()).await.unwrap_err();

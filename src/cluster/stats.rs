@@ -1,45 +1,45 @@
-//! What a pod counts of its traffic.
+//! Gossip traffic statistics.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use super::frame::Rejected;
 
-/// What the gossip of one pod has done so far. Counts never fall.
+/// Gossip statistics of one pod. The counters never decrease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterStats {
-    /// Datagrams thrown away, by reason; every reason is there.
+    /// Datagrams dropped, by reason. Every reason has an entry.
     pub frames_rejected: BTreeMap<&'static str, u64>,
     /// Datagrams sent.
     pub frames_sent: u64,
-    /// Datagrams that the operating system would not send, or that had no nonce.
+    /// Datagrams that were not sent because of a socket error, or because no nonce could be generated.
     pub frames_unsent: u64,
-    /// Datagrams received whose seal was good.
+    /// Datagrams received and authenticated.
     pub frames_received: u64,
     /// Bytes of the datagrams sent, without IP and UDP headers.
     pub bytes_sent: u64,
-    /// Bytes of the datagrams received whose seal was good.
+    /// Bytes of the datagrams received and authenticated.
     pub bytes_received: u64,
-    /// How many of `frames_sent` carried messages of chitchat's, or parts of them.
+    /// The part of `frames_sent` that carried chitchat messages or their fragments.
     pub chitchat_frames_sent: u64,
-    /// How many of `bytes_sent` did.
+    /// The part of `bytes_sent` that was chitchat traffic.
     pub chitchat_bytes_sent: u64,
-    /// How many of `frames_received` did.
+    /// The part of `frames_received` that was chitchat traffic.
     pub chitchat_frames_received: u64,
-    /// How many of `bytes_received` did.
+    /// The part of `bytes_received` that was chitchat traffic.
     pub chitchat_bytes_received: u64,
     /// Messages that could not be sent: too large, or for a replica whose address is not known.
     pub messages_unsent: u64,
-    /// Times that the failure detector was started again.
+    /// Number of restarts of the failure detector.
     pub membership_restarts: u64,
-    /// Other replicas that the failure detector takes for alive. Shown, never counted with.
+    /// Number of other replicas that the failure detector considers alive. For display only: it does not affect shares.
     pub peers: usize,
     /// Whether the socket works and the failure detector runs.
     pub healthy: bool,
 }
 
-/// What the task and the handle share.
+/// State shared by the gossip task and the `Cluster` handle.
 #[derive(Debug)]
 pub(crate) struct Shared {
     stats: Mutex<ClusterStats>,
@@ -47,7 +47,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn with<R>(&self, f: impl FnOnce(&mut ClusterStats) -> R) -> R {
-        // Counters are whole after every single change, so a panic elsewhere spoils nothing.
+        // The counters are valid after every single update, so a poisoned lock is harmless.
         f(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -1,5 +1,4 @@
-//! Bytes as text, since chitchat's values are strings: base64 with the alphabet of URLs, without padding (RFC 4648,
-//! section 5).
+//! Unpadded URL-safe base64 (RFC 4648, section 5), which is needed because chitchat values are strings.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

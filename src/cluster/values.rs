@@ -3,19 +3,20 @@
 use super::text;
 use crate::ledger::{Absence, Learned, LimitId, ReplicaId, Timestamp, Unit};
 
-/// The most pauses that a replica publishes, 2.7 kB; those that last longest come first. One for each limit whose upstream refuses.
+/// Maximum number of pauses that a replica publishes (2.7 kB), longest first. There is one per limit whose upstream is
+/// rejecting requests.
 pub(super) const MAX_PAUSES: usize = 128;
 
-/// The most limits of upstreams that a replica publishes, 9.6 kB; what was learned last comes first.
+/// Maximum number of provider-reported limits that a replica publishes (9.6 kB), newest first.
 pub(super) const MAX_LEARNED: usize = 128;
 
-/// The most absence timers that a replica publishes, 5.5 kB; the oldest come first.
+/// Maximum number of absence timers that a replica publishes (5.5 kB), oldest first.
 pub(super) const MAX_ABSENCES: usize = 128;
 
-/// What is known of one unit of a limit's upstream.
+/// The limit that a provider reported, for one unit of one of our limits.
 pub(crate) type Fact = (LimitId, Unit, Learned);
 
-/// Returns the value of `pauses`: for each limit its id and the end, 8 bytes each.
+/// Encodes the `pauses` value: a limit id and an end time per pause, 8 bytes each.
 pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
     let mut pauses = pauses.to_vec();
     pauses.sort_by_key(|(limit, until)| (std::cmp::Reverse(*until), *limit));
@@ -24,13 +25,13 @@ pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
     encode(words)
 }
 
-/// Returns the pauses of a value; a malformed one has none.
+/// Decodes a `pauses` value. A malformed one gives an empty list.
 pub(super) fn pauses(value: &str) -> Vec<(LimitId, Timestamp)> {
     let records = decode(value, MAX_PAUSES).into_iter();
     records.map(|[limit, until]| (LimitId::from_bits(limit), Timestamp::from_unix_ms(until))).collect()
 }
 
-/// Returns the value of `learned`: for each fact the limit's id, the unit, its amounts and the time, 8 bytes each.
+/// Encodes the `learned` value: a limit id, a unit, four amounts and a time per entry, 8 bytes each.
 pub(super) fn learned_value(learned: &[Fact]) -> String {
     let mut learned = learned.to_vec();
     learned.sort_by_key(|(limit, unit, learned)| (std::cmp::Reverse(learned.at), *limit, *unit));
@@ -42,7 +43,7 @@ pub(super) fn learned_value(learned: &[Fact]) -> String {
     encode(words)
 }
 
-/// Returns the facts of a value; a malformed one has none. Units of later releases are skipped.
+/// Decodes a `learned` value, skipping units added by later releases. A malformed one gives an empty list.
 pub(super) fn learned(value: &str) -> Vec<Fact> {
     let facts = decode::<7>(value, MAX_LEARNED);
     let known = facts.iter().filter_map(|[limit, unit, amount, others, used, left, at]| {
@@ -54,7 +55,7 @@ pub(super) fn learned(value: &str) -> Vec<Fact> {
     known.collect()
 }
 
-/// Returns the value of `absent`: for each timer the two halves of the replica's id, its start and its end, 8 bytes each.
+/// Encodes the `absent` value: the two halves of the replica id, a start and an end per timer, 8 bytes each.
 pub(super) fn absences_value(absences: &[Absence]) -> String {
     let mut absences = absences.to_vec();
     absences.sort_by_key(|absence| (absence.since, absence.replica));
@@ -65,7 +66,7 @@ pub(super) fn absences_value(absences: &[Absence]) -> String {
     encode(words)
 }
 
-/// Returns the absence timers in a value; a malformed one has none.
+/// Decodes an `absent` value. A malformed one gives an empty list.
 pub(super) fn absences(value: &str) -> Vec<Absence> {
     let timers = decode::<4>(value, MAX_ABSENCES);
     let timers = timers.iter().map(|[high, low, since, until]| Absence {
@@ -80,7 +81,7 @@ fn encode(words: impl Iterator<Item = u64>) -> String {
     text::encode(&words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
 }
 
-/// Returns the records of `N` words in a value, or none if it is malformed or has more than `most`.
+/// Decodes records of `N` words. Returns none if the value is malformed or has more than `max` records.
 fn decode<const N: usize>(value: &str, most: usize) -> Vec<[u64; N]> {
     let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(8 * N) && bytes.len() <= 8 * N * most);
     let bytes = bytes.unwrap_or_default();

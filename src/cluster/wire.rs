@@ -1,19 +1,16 @@
-//! The messages as bytes: rows, rights requests, roster messages and what was added since.
+//! The gossip wire format, versions 1 to 3: rows, rights requests, roster messages and extensions ("additions").
 //!
-//! Knows the layouts of wire versions 1 to 3. Must not know sockets, keys, clocks or the
-//! ledger. The invariant it keeps: decoding is total. Whatever bytes arrive, it returns
-//! messages or a [`WireError`], never panics, and allocates no more than a small multiple
-//! of what arrived (up to 40 times, of rows of 8 bytes, the shortest that can be forged); and a
-//! message that was decoded is one that [`Writer`] could have written, but for what version 3
-//! lets a reader skip.
+//! Invariants: on any input, decoding returns messages or a [`WireError`] and never panics. It allocates at most 40
+//! times the input size, which happens with forged rows of the minimum 8 bytes. Any decoded message is one that
+//! [`Writer`] could have written, apart from the data that version 3 lets a reader skip.
 //!
 //! # Layout
 //!
-//! Messages follow one another without a count. Numbers are unsigned LEB128 unless a
-//! width is given; signed ones are zigzag.
+//! Messages are concatenated without a count. Numbers are unsigned LEB128 unless a width is given. Signed numbers use
+//! zigzag encoding.
 //!
 //! ```text
-//! message  = row | 2 request | 3 roster | addition                        (that from version 3 on)
+//! message  = row | 2 request | 3 roster | addition                        (addition: from version 3 on)
 //! row      = 1 replica:16 limit:8 quota window counts                      (version 1)
 //!          | 16 + left out [replica:16] [limit:8] [quota] [window] counts  (from version 2 on)
 //! left out = 1 replica: the frame's sender | 2 limit, 4 quota, 8 window: as in the row before
@@ -21,25 +18,24 @@
 //!            count (replica:16 amount)* spendable:zigzag demand typical
 //! request  = limit:8 quota window seq need want kind:1 waiting_ms
 //! roster   = from:16 revision floor watermark count member*
-//! quota    = (unit | 16 x kind | 128 if its rights come at once):1 amount window_ms
+//! quota    = (unit | 16 x kind | 128 if not released gradually):1 amount window_ms
 //!            kind 0 fixed | 1 sliding parts:1 | 2 bucket burst | 3 day zone:22
 //! member   = id:16 flags:1 [ip:4|16] port:2 length:1 node counts [gone] seen
 //! flags    = 1 IPv6 | 2 exclusive | 4 gone is known
-//! addition = tag:1, 32 or more; length; so many bytes
+//! addition = tag:1, 32 or more; length; that many bytes
 //!            32 digest:8
-//!            33 totals, as totals.rs has it | 34 seat, 35 heir, as seat.rs has them
-//!            36 class:4 of the request before it | 37 shares, as shares.rs has them
+//!            33 totals (see totals.rs) | 34 seat, 35 heir (see seat.rs)
+//!            36 class:4 of the request before it | 37 shares (see shares.rs)
 //!            38 limit:8 until
 //! ```
 //!
-//! A row of a quota of 100,000 tokens a minute takes 55 bytes in version 1. In version 2 it
-//! takes 39 if its replica sent the frame, and 26 behind another one of the same quota and
-//! window. "The row before" is one of the same payload, whatever stands between them. What
-//! can be left out is left out, so there is one form of every row in its place.
+//! A row for a quota of 100,000 tokens per minute takes 55 bytes in version 1. In version 2 it takes 39 if it is the
+//! sender's own, and 26 after another row with the same quota and window. "The row before" is the previous row in the
+//! same payload, even if other messages are in between. Fields that can be omitted must be omitted, so every row has
+//! exactly one encoding at its position.
 //!
-//! Whatever is said anew is an addition, and no further version is needed for it: who does not
-//! know the tag skips it, and who knows fewer of its fields than were written skips the rest. It
-//! may speak of the message before it, and then says nothing that is there already
+//! New message types are additions, which are length-prefixed and need no new wire version. A reader skips unknown tags
+//! and unknown trailing fields. An addition may refer to the previous message, and then does not repeat its data
 //! (docs/decisions/0021).
 
 mod fields;
@@ -62,34 +58,33 @@ use crate::ledger::{
 /// The newest version that this release reads and writes.
 pub const WIRE_VERSION: u8 = 3;
 
-/// The oldest version that this release reads and writes: what everybody reads, whichever of
-/// two neighbouring releases it is.
+/// The oldest version that this release reads and writes. Any two consecutive releases can both read it.
 pub const OLDEST_WIRE_VERSION: u8 = 1;
 
-/// The most members in one roster message, as docs/algorithm.md section 1 bounds |U|.
+/// Maximum number of members in a roster message: the bound on |U| in docs/algorithm.md section 1.
 pub const MAX_MEMBERS: usize = 4_096;
 
-/// Writes the messages of one payload, each after the ones before it.
+/// Encodes the messages of one payload in sequence, omitting fields that repeat the previous message.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer {
     version: u8,
     sender: ReplicaId,
     before: Option<(Key, WindowId)>,
-    /// The same of [`Message::Totals`].
+    /// The key and window of the previous [`Message::Totals`].
     told: Option<(Key, WindowId)>,
 }
 
 impl Writer {
-    /// Returns the writer of an empty payload of a wire version from [`OLDEST_WIRE_VERSION`] to
-    /// [`WIRE_VERSION`], in a frame that `sender` will seal.
+    /// Creates a writer for a new payload that `sender` will send. `version` is between [`OLDEST_WIRE_VERSION`] and
+    /// [`WIRE_VERSION`].
     pub const fn new(version: u8, sender: ReplicaId) -> Self {
         Self { version, sender, before: None, told: None }
     }
 
     /// Appends a message.
     ///
-    /// A row with more than [`Row::MAX_GIVEN`] gifts is written as several rows, each with a
-    /// part of them: merging by maximum makes that the same statement.
+    /// A row with more than [`Row::MAX_GIVEN`] transfers is split into several rows, each with some of them. Receivers
+    /// merge rows by taking the maximum, so the result is the same.
     pub fn write(&mut self, message: &Message, out: &mut Vec<u8>) {
         match message {
             Message::Row(row) if row.given.is_empty() => self.write_row(row, &[], out),
@@ -119,7 +114,7 @@ impl Writer {
         }
     }
 
-    /// Appends what older versions have no place for, and leave out.
+    /// Appends a length-prefixed addition. Writes nothing in versions that do not support additions.
     fn write_addition(&self, tag: u8, fields: &[u8], out: &mut Vec<u8>) {
         if self.version >= ADDITIONS {
             out.push(tag);
@@ -155,17 +150,16 @@ impl Writer {
     }
 }
 
-/// Appends messages as they stand in a payload of their own; see [`Writer`].
+/// Encodes messages as one complete payload. See [`Writer`].
 pub fn encode<'a>(version: u8, sender: ReplicaId, messages: impl IntoIterator<Item = &'a Message>, out: &mut Vec<u8>) {
     let mut writer = Writer::new(version, sender);
     messages.into_iter().for_each(|message| writer.write(message, out));
 }
 
-/// Returns the messages in a payload of wire version `version` in a frame of `sender`.
+/// Decodes a payload of wire version `version` that `sender` sent.
 ///
 /// # Errors
-/// The first thing that is wrong. Nothing of a payload is used if a part of it is wrong:
-/// one sender sealed and wrote all of it.
+/// Returns the first error. The whole payload is then discarded, because the same faulty sender wrote all of it.
 pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Message>, WireError> {
     if !(OLDEST_WIRE_VERSION..=WIRE_VERSION).contains(&version) {
         return Err(WireError::Version(version));
@@ -222,10 +216,10 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
 const TAG_ROW: u8 = 1;
 const TAG_REQUEST: u8 = 2;
 const TAG_ROSTER: u8 = 3;
-/// In the low half of the tag is what the row leaves out.
+/// The low four bits of this tag mark the fields that the row omits.
 const TAG_SHORT_ROW: u8 = 16;
 
-/// From this tag on a message says how long it is. None is ever given a second meaning.
+/// Messages with this tag or a higher one are length-prefixed. Tags are never reused.
 const FIRST_ADDITION: u8 = 32;
 const TAG_DIGEST: u8 = 32;
 const TAG_TOTALS: u8 = 33;
@@ -235,9 +229,9 @@ const TAG_CLASS: u8 = 36;
 const TAG_SHARES: u8 = 37;
 const TAG_PAUSE: u8 = 38;
 
-/// The first version in which rows leave out what the receiver knows.
+/// The first version in which rows omit fields that the receiver can infer.
 const SHORT_ROWS: u8 = 2;
-/// The first version in which a reader skips what it does not know.
+/// The first version in which a reader skips unknown messages and fields.
 pub(super) const ADDITIONS: u8 = 3;
 
 const OF_SENDER: u8 = 1;
@@ -247,14 +241,15 @@ const FLAG_IPV6: u8 = 1;
 const FLAG_EXCLUSIVE: u8 = 2;
 const FLAG_GONE: u8 = 4;
 
-/// The fewest bytes of a member: id, flags, IPv4 address and port, an empty name, and two
-/// numbers of one byte. Bounds what a forged count can make us allocate.
+/// Minimum encoded size of a member: id, flags, IPv4 address and port, an empty name, and two one-byte numbers. It
+/// limits how much a forged count can make us allocate.
 const MIN_MEMBER: usize = 16 + 1 + 4 + 2 + 1 + 2;
 
-/// The fewest bytes of a gift: a replica and a number of one byte.
+/// Minimum encoded size of a transfer: a replica id and a one-byte number.
 const MIN_GIVEN: usize = 16 + 1;
 
-/// Returns what a row leaves out in version 2: what the frame's header or the row before says.
+/// Returns the flags of the fields that a version 2 row omits because they match the frame's sender or the previous
+/// row.
 fn left_out(sender: ReplicaId, before: Option<(Key, WindowId)>, replica: ReplicaId, key: Key, window: WindowId) -> u8 {
     same_as(before, key, window) | if replica == sender { OF_SENDER } else { 0 }
 }
@@ -322,8 +317,8 @@ fn put_member(member: &Member, out: &mut Vec<u8>) {
     put_number(member.seen, out);
 }
 
-/// A name is cut at a character where it is too long, rather than making the whole roster
-/// unsendable: it is an attribute, not identity. `ClusterConfig` refuses such a name.
+/// Truncates a node name at a character boundary, so that one long name cannot make the whole roster unsendable. The
+/// name does not identify the replica, and `ClusterConfig` rejects such names anyway.
 fn truncated(node: &str) -> &str {
     let mut end = node.len().min(Slot::MAX_NODE);
     while !node.is_char_boundary(end) {
@@ -431,8 +426,8 @@ impl<'a> Reader<'a> {
         Ok(Member { id, slot, counts, gone, seen })
     }
 
-    /// Returns the fields of an addition; what is left of them when it was read is of a later
-    /// release.
+    /// Returns a reader for the fields of an addition. Bytes after the known fields come from a later release and are
+    /// ignored.
     fn addition(&mut self) -> Result<Reader<'a>, WireError> {
         let length = self.count(usize::MAX, 1)?;
         self.bytes(length).map(Reader)

@@ -1,7 +1,7 @@
-//! Usage reports and queries between a caller's home and the replicas that serve its requests.
+//! Usage reports and queries between a caller's primary and the replicas that serve its requests.
 //!
-//! Every message about rights carries the sender's figures. The messages here cover requests that were served from
-//! local rights, and go to the home only (docs/decisions/0061).
+//! Every message about rights comes with the sender's usage. The messages here cover requests that were served from
+//! local rights, and go to the primary only (docs/decisions/0061).
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use crate::callers::table::Name;
 use crate::ledger::{Fleet, ReplicaId, Say, Shared};
 use crate::quota::{CallerId, Key, Timestamp, WindowId};
 
-/// How long the home's figures are used without a new query.
+/// How long the primary's summary is used without a new query.
 const FRESH: Duration = Duration::from_millis(250);
 
-/// A query that is older is taken for lost, and nobody waits for its reply.
+/// A query that gets no reply within this time is considered lost, and requests stop waiting for it.
 const REPLY_WITHIN: Duration = Duration::from_millis(50);
 
-/// All replicas together leave at most the limit divided by this unreported.
+/// Unreported usage, summed over all replicas, is at most the limit divided by this.
 const RESOLUTION: u64 = 32;
 
-/// The home replaces a summary that is still in use once it is behind by the limit divided by this.
+/// The primary resends a summary that is still in use once its error exceeds the limit divided by this.
 const TOLERANCE: u64 = 16;
 
-/// A caller's figures in the running window.
+/// A caller's usage in the current window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figures {
     pub(crate) fleet: Usage,
@@ -35,7 +35,8 @@ pub(crate) struct Figures {
 }
 
 impl Accounts {
-    /// Returns a caller's figures, if it has an account. `was_exhausted`: the home has just found too few rights.
+    /// Returns a caller's usage, if it has an account. `was_exhausted` means that the primary has just rejected a
+    /// request for lack of rights.
     pub(crate) fn figures(
         &self,
         caller: CallerId,
@@ -47,18 +48,18 @@ impl Accounts {
         let name = self.running_name(caller, now);
         let account = self.accounts.get(name)?;
         let reported = || account.fleet_usage(name.start, self.shared(name, account, fleet), fleet);
-        // Without reports, rights that were given away count as used, and so do shares that the home could not recall.
+        // Without reports, transferred rights count as used, and so do shares that the primary could not recall.
         let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
         let by_rights = Usage { used: account.limit.saturating_sub(left), left, in_flight: 0 };
         Some(Figures { fleet: self.reports_usage.then(reported).flatten().unwrap_or(by_rights), here, owed })
     }
 
-    /// Exchanges usage reports from now on.
+    /// Enables the exchange of usage reports.
     pub(crate) const fn report_usage(&mut self) {
         self.reports_usage = true;
     }
 
-    /// Reports to the caller's home and queries it, if the figures on either side are out of date.
+    /// Sends the caller's primary a report or a query, if either side's view of the usage is stale.
     pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
         let name = self.running_name(caller, now);
@@ -92,7 +93,7 @@ impl Accounts {
         }
     }
 
-    /// Sends figures ahead of a message about rights.
+    /// Sends a usage report ahead of a message about rights.
     pub(super) fn attach_usage(&mut self, name: Name, place: usize, say: Say, fleet: &Fleet) {
         match say {
             _ if !self.reports_usage => {}
@@ -115,7 +116,7 @@ impl Accounts {
             return;
         }
         other.usage = Some(usage);
-        // Its account is open, so it may have taken a share that the home has to recall later.
+        // The peer has an open account, so it may hold a share that the primary must recall later.
         other.holds |= kind != Kind::Attached && (place == known || usage.left > 0);
         if kind == Kind::Query {
             self.send_usage(name, place, Kind::Summary, fleet);
@@ -171,7 +172,8 @@ impl Accounts {
         }
         let Some(account) = self.accounts.get_mut(name) else { return };
         let (own, limit, now) = (account.own_usage(name.start), account.limit, self.now);
-        // A replica that holds the whole limit has exact figures, and others get them when they recall its rights.
+        // A replica that holds the whole limit knows the exact usage and need not report. Peers learn the usage when
+        // they recall its rights.
         let holds_all = own.used.saturating_add(own.left) >= limit;
         let is_in_debt = account.owed() > 0;
         let reports = account.reports();

@@ -1,23 +1,23 @@
-//! Charges from outside, which no permit holds: somebody else admits the requests, and tells amounts alone.
+//! External charges and refunds. Another system, such as Envoy, admits the requests and reports only amounts, without
+//! permits. A refund may therefore arrive at a different replica than its charge.
 //!
-//! Knows where an amount can be given back. Must not know whose request it was. The invariant it keeps: never more is given back
-//! than was charged in the window, so no rights come out of nothing.
+//! Invariant: refunds never exceed the charges in the window, so they cannot create rights.
 
 use super::{Accounts, Charge};
 use crate::callers::table::Name;
 use crate::ledger::{Fleet, Say, Shared};
 use crate::quota::{CallerId, Timestamp};
 
-/// Among those who were asked: the amount comes back from one of them.
+/// Flag in the `asked` bitmask: a peer could not apply the refund and is sending it back to the primary.
 const RETURNED: u64 = 1 << 63;
 
-/// The most that one charge or refund counts. It is above every limit, and small enough that an account records the
+/// Upper bound on a single charge or refund. It is above every limit, and small enough that an account records the
 /// charge in full, so that an equal refund does not also cancel earlier usage.
 const MAX_AMOUNT: u64 = 1 << 48;
 
 impl Accounts {
-    /// Charges an amount in the running window, whether or not there are rights for it. Returns whether there was room for the
-    /// caller.
+    /// Charges an amount to the current window, even if it exceeds the rights. Returns false if there are too many
+    /// callers to open an account.
     pub(crate) fn charge(
         &mut self,
         (caller, limit): (CallerId, u64),
@@ -34,8 +34,8 @@ impl Accounts {
         has_room
     }
 
-    /// Gives back an amount of what was charged in the running window. What was not charged here goes to those who may have
-    /// charged it, by way of the caller's home.
+    /// Refunds an amount in the current window. Any part that exceeds this replica's charges is forwarded, through the
+    /// caller's primary, to replicas that may have been charged.
     pub(crate) fn give_back(&mut self, (caller, limit): (CallerId, u64), amount: u64, fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
         let name = Name { start: self.window_at(now).start(), caller };
@@ -45,17 +45,18 @@ impl Accounts {
         }
     }
 
-    /// Takes what another replica could not give back, and whom the home has asked already.
+    /// Handles a refund that a peer could not apply. `asked` is a bitmask of the replicas that the primary has already
+    /// tried.
     pub(super) fn hear_unplaced(&mut self, name: Name, place: usize, (total, asked): (u64, u64), fleet: &Fleet) {
         let Some(account) = self.accounts.get_mut(name) else { return };
         let other = &mut account.others[place];
         let new = other.unplaced.hear(total);
-        other.holds = true; // Its account is open, so it may have taken a share.
+        other.holds = true; // The peer has an open account, so it may hold a share.
         let rest = self.take_back(name, new, fleet);
         self.pass_on(name, rest, Some((place, asked)), fleet);
     }
 
-    /// Gives back at most what was charged here; returns the rest.
+    /// Refunds at most what was charged on this replica, and returns the remainder.
     fn take_back(&mut self, name: Name, amount: u64, fleet: &Fleet) -> u64 {
         let Some(account) = self.accounts.get_mut(name) else { return amount };
         account.empty_till(name.start);
@@ -65,8 +66,8 @@ impl Accounts {
         amount - placed
     }
 
-    /// Tells the caller's home of what could not be given back here; or, where this is the home, those who were given rights, one after
-    /// the other. What comes back from all of them was never charged.
+    /// Forwards a refund that could not be applied here to the caller's primary. The primary tries the peers that had
+    /// rights, one after another. Any amount that none of them can apply is counted as never charged.
     fn pass_on(&mut self, name: Name, mut rest: u64, from: Option<(usize, u64)>, fleet: &Fleet) {
         let home = fleet.home(name.caller, fleet.basis(&self.key, name.start));
         let Some(account) = self.accounts.get_mut(name).filter(|_| rest > 0) else { return };
@@ -108,7 +109,7 @@ impl Accounts {
     }
 }
 
-/// Returns the bit of another replica among those who were asked; none of those beyond the 63rd, which are not.
+/// Returns a peer's bit in the `asked` bitmask. Peers after the first 63 have no bit, and are never tried.
 fn bit(place: usize) -> u64 {
     if place < 63 { 1 << place } else { 0 }
 }

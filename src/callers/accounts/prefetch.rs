@@ -1,7 +1,7 @@
-//! Asking for a caller's next window before it starts, so that its first request there does not wait.
+//! Prefetching of a sticky caller's rights for the next window, so that its first request in that window does not wait.
 //!
-//! Knows for whom that is worth it, and when. Must not know who counts. The invariant it keeps: it sends the question that a
-//! request for the whole limit would send, once; if that is lost, the first request asks as any other.
+//! Invariant: a prefetch is an ordinary rights request for the whole limit, sent once. If it is lost, the caller's
+//! first request fetches rights as usual.
 
 use super::{Accounts, seek};
 use crate::callers::account::Account;
@@ -9,16 +9,19 @@ use crate::callers::table::Name;
 use crate::ledger::{Fleet, Holders};
 use crate::quota::{CallerId, Timestamp, Window};
 
-/// To look at so many accounts takes as long as to ask for one.
+/// Scanning this many accounts costs as much as one prefetch.
 const LOOKS: usize = 16;
 
 impl Accounts {
-    /// Returns the callers for whom the `next` window is to be asked for, once: when it is time, and there is `room` left.
+    /// Returns the callers to prefetch the `next` window for, and deducts the work from `budget`. Returns them once per
+    /// window, when the prefetch is due and some budget is left.
     pub(crate) fn take_regulars(&mut self, next: Window, room: &mut usize, now: Timestamp) -> Vec<CallerId> {
         let now = self.advance(now);
-        // A peer ignores a window before its lead. A quarter of the lead is left for clocks that are behind.
+        // Peers ignore messages about a window until its lead time begins. Wait another quarter of the lead time, for
+        // peers whose clocks are behind.
         let is_due = now >= next.opens().plus(self.key.quota.window().lead() / 4) && now < next.start();
-        // In a long window one wait does not count, and a crash would lose all of it.
+        // Long windows are not prefetched: one wait per window is negligible, and a crash would lose the caller's whole
+        // limit.
         if !is_due || *room == 0 || self.asked_ahead >= next.start() || self.shares.holders == Holders::All {
             return Vec::new();
         }
@@ -28,7 +31,7 @@ impl Accounts {
         regulars
     }
 
-    /// Asks for all that these callers have in the `next` window.
+    /// Requests the whole limit of each of these callers for the `next` window.
     pub(crate) fn ask_ahead(&mut self, regulars: &[CallerId], next: Window, fleet: &Fleet) {
         let before = self.start_before(next.start());
         for &caller in regulars {

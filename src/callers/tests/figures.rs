@@ -1,4 +1,4 @@
-//! The figures that replicas show, compared with what the fleet has reserved.
+//! Tests that compare the usage that replicas report with what the fleet has actually reserved.
 
 use proptest::prelude::*;
 
@@ -21,7 +21,7 @@ impl World {
         self.on(replica, |accounts, fleet, now| accounts.figures(CALLER, was_exhausted, fleet, now)).unwrap().fleet
     }
 
-    /// Serves a request as a server does, and returns the figures for its response.
+    /// Serves a request as the server does, and returns the usage that its response would report.
     fn serve(&mut self, replica: usize, amount: u64) -> Usage {
         let (before, limit) = (self.held.len(), self.limit);
         self.request(replica, 7, amount, WAIT);
@@ -63,7 +63,7 @@ proptest! {
     }
 
     #[test]
-    fn no_figure_is_far_above_the_truth_however_requests_are_routed(
+    fn remaining_quota_is_never_far_overstated(
         replicas in 2usize..6,
         holders in holders(),
         requests in proptest::collection::vec((any::<prop::sample::Index>(), prop_oneof![1u64..5, 1u64..3_000]), 1..80),
@@ -86,7 +86,7 @@ proptest! {
 }
 
 #[test]
-fn the_share_of_a_silent_replica_is_neither_used_nor_left() {
+fn share_of_unreachable_replica_is_neither_used_nor_left() {
     let mut world = World::held_by(3, 90, Holders::All).reporting();
     let order = world.order(7);
     world.end(order[1]);
@@ -95,13 +95,13 @@ fn the_share_of_a_silent_replica_is_neither_used_nor_left() {
 }
 
 #[test]
-fn usage_beyond_a_reservation_lowers_what_is_left_before_it_is_covered() {
+fn overuse_lowers_remaining_quota_before_it_is_covered() {
     let mut world = World::new(2, 100).reporting();
     let order = world.order(7);
     world.serve(order[1], 50);
     let charge = Charge { caller: CALLER, start: world.held[0].start, reserved: 50, used: 100 };
     world.on(order[1], |accounts, fleet, now| accounts.settle(charge, fleet, now));
-    // The report arrives, and the request for rights behind it does not.
+    // Deliver the usage report, but not the rights request that follows it.
     world.deliver(0);
     assert_eq!(world.figures(order[0]), Usage { used: 100, left: 0, in_flight: 0 });
 }
@@ -160,7 +160,7 @@ fn a_replica_that_holds_the_whole_limit_sends_no_reports() {
 }
 
 #[test]
-fn a_home_that_sends_no_reports_is_waited_for_once_and_its_share_counts_as_used() {
+fn primary_without_reports_is_awaited_once_and_its_share_counts_as_used() {
     let mut world = World::new(2, 100);
     let order = world.order(7);
     world.replicas[order[1]].accounts.report_usage();

@@ -1,4 +1,4 @@
-//! Replicas whose messages are lost, doubled and reordered, and an oracle beside them that counts.
+//! A test fleet whose messages can be lost, duplicated and reordered, with an oracle that checks total usage.
 
 mod figures;
 mod model;
@@ -16,7 +16,7 @@ use crate::ledger::{Fleet, Holders, Leaving, ReplicaId, Seats, Totals};
 use crate::quota::{CallerId, Key, LimitId, Quota, Timestamp, WindowLength};
 use crate::wallet::Till;
 
-/// Windows of a second, so that many pass.
+/// One-second windows, so that a test spans many of them.
 const WINDOW: u64 = 1_000;
 const BEGIN: u64 = 1_000_000;
 const NEVER: Timestamp = Timestamp::NEVER;
@@ -32,7 +32,7 @@ struct Replica {
     first: Timestamp,
     end: Timestamp,
     lives: bool,
-    /// What it hands over, once it leaves, and what it was left.
+    /// Its outgoing handoff, once it leaves. `seats` holds the share assignments handed off to it.
     leaving: Option<Arc<Leaving>>,
     seats: Arc<Seats>,
 }
@@ -50,19 +50,19 @@ struct World {
     at: u64,
     limit: u64,
     replicas: Vec<Replica>,
-    /// Messages under way.
+    /// Messages in flight.
     mail: Vec<(usize, ReplicaId, Totals)>,
-    /// Pairs of replicas that do not hear one another.
+    /// Pairs of replicas that are partitioned from each other.
     cut: Vec<(usize, usize)>,
     parked: BTreeMap<(usize, Ticket), (CallerId, u64)>,
-    /// What the handles of each replica's callers have kept.
+    /// The wallets of retained caller handles, by replica and caller.
     tills: BTreeMap<(usize, CallerId), Arc<Till>>,
     held: Vec<Held>,
-    /// Reserved and not refunded, by window and caller, over all replicas that ever were. Below zero if more was to be given
-    /// back from outside than was charged.
+    /// The oracle: reserved and not refunded, by window and caller, over all replicas including dead ones. Negative if
+    /// external refunds exceeded the charges.
     used: BTreeMap<(Timestamp, CallerId), i64>,
     decided: Vec<Result<(), No>>,
-    /// Who has shares: as of a minute, or of an hour.
+    /// Which replicas have shares: two, as for a one-minute window, or all, as for a one-hour window.
     holders: Holders,
 }
 
@@ -93,7 +93,8 @@ impl World {
         Timestamp::from_unix_ms(self.at.saturating_add_signed(self.replicas[replica].ahead))
     }
 
-    /// Who counts for a replica: everybody for as long as it may take shares, and longer.
+    /// Returns one replica's view of the membership. Each peer is a member for all windows in which it may take a
+    /// share, and one before.
     fn fleet(&self, me: usize) -> Fleet {
         let Replica { id, first, end, .. } = self.replicas[me];
         let heirs = self
@@ -113,7 +114,7 @@ impl World {
         fleet
     }
 
-    /// Runs `act` on a replica and takes what comes of it.
+    /// Runs `act` on a replica, and collects the resulting messages and decisions.
     fn on<R>(&mut self, replica: usize, act: impl FnOnce(&mut Accounts, &Fleet, Timestamp) -> R) -> R {
         let (fleet, now) = (self.fleet(replica), self.now(replica));
         let accounts = &mut self.replicas[replica].accounts;
@@ -122,7 +123,7 @@ impl World {
         let decided = accounts.take_decided();
         self.mail.extend(sent.into_iter().map(|(to, totals)| (replica, to, totals)));
         for (ticket, decision) in decided {
-            let (caller, amount) = self.parked.remove(&(replica, ticket)).expect("it was parked");
+            let (caller, amount) = self.parked.remove(&(replica, ticket)).expect("the request was queued");
             if decision.is_ok() {
                 self.hold(Held { replica, caller, start: ticket.start, amount });
             }
@@ -156,7 +157,8 @@ impl World {
         admission
     }
 
-    /// Takes from the till of a kept handle, or from the account as it stands: every other request has a handle of its own.
+    /// Tries the fast path. Even amounts use a retained handle's wallet. Odd amounts act like a new handle and use the
+    /// account directly.
     fn hit(&mut self, replica: usize, caller: CallerId, amount: u64) -> Option<Timestamp> {
         let now = self.now(replica);
         let till = amount
@@ -168,7 +170,7 @@ impl World {
         self.replicas[replica].accounts.take((caller, self.limit), amount, till, now)
     }
 
-    /// Settles a reservation to a part of it, in the replica where it was made.
+    /// Settles a reservation, on the replica that made it, with a usage of at most the reserved amount.
     fn settle(&mut self, place: usize, used: u64) {
         let Held { replica, caller, start, amount } = self.held.swap_remove(place);
         if !self.replicas[replica].lives {
@@ -184,7 +186,7 @@ impl World {
         self.on(replica, |accounts, fleet, now| accounts.settle(charge, fleet, now));
     }
 
-    /// Gives back from outside, at any replica, and whether or not so much was charged.
+    /// Applies an external refund at any replica, whether or not that much was charged.
     fn give_back(&mut self, replica: usize, caller: u128, amount: u64) {
         let (caller, limit) = (CallerId::from_bits(caller), self.limit);
         let start = self.now(replica).unix_ms() / WINDOW * WINDOW;
@@ -209,7 +211,7 @@ impl World {
             }
             self.deliver(0);
         }
-        panic!("messages without end");
+        panic!("the replicas never stopped sending messages");
     }
 
     fn wait(&mut self, ms: u64) {
@@ -231,8 +233,8 @@ impl World {
         });
     }
 
-    /// Begins to leave: from now on a replica takes no share of windows that nobody has been dealt of. What it has dealt by its
-    /// clock was dealt of windows up to its lead ahead.
+    /// Starts a replica's departure. It takes no share of windows that have not been allocated yet. By its own clock,
+    /// it may already have allocated windows up to one lead time ahead.
     fn leave(&mut self, replica: usize, heir: usize) {
         let last = self.now(replica).plus(Duration::from_millis(WINDOW / 4)).unix_ms() / WINDOW * WINDOW;
         self.replicas[replica].end = self.replicas[replica].end.min(Timestamp::from_unix_ms(last + WINDOW));
@@ -247,22 +249,22 @@ impl World {
         self.replicas[replica].leaving = Some(Arc::new(leaving));
     }
 
-    /// Hands over so many callers. Returns whether the heir has received all.
+    /// Hands off up to this many callers. Returns whether the target has received all of them.
     fn hand_over(&mut self, replica: usize, mut room: usize) -> bool {
         self.on(replica, |accounts, fleet, now| accounts.hand_over(fleet, &mut room, now))
     }
 
-    /// Ends a replica, whether or not it has left.
+    /// Stops a replica, whether or not it has left gracefully.
     fn end(&mut self, replica: usize) {
         self.leave(replica, replica);
         self.replicas[replica].lives = false;
         self.parked.retain(|(at, _), _| *at != replica);
     }
 
-    /// A replica leaves in order, and its heir is the one that started last.
+    /// Makes a replica leave gracefully, handing off to the most recently started one.
     fn replace(&mut self, replica: usize) {
         let heir = (0..self.replicas.len()).rfind(|other| self.replicas[*other].lives && *other != replica);
-        self.leave(replica, heir.expect("somebody stays"));
+        self.leave(replica, heir.expect("another replica is alive"));
         while !self.hand_over(replica, usize::MAX) {
             self.settle_down();
             self.at += 1;
@@ -270,7 +272,7 @@ impl World {
         self.end(replica);
     }
 
-    /// Returns the replicas in the order of a caller.
+    /// Returns the replicas in a caller's rendezvous order, primary first.
     fn order(&self, caller: u128) -> Vec<usize> {
         let caller = CallerId::from_bits(caller);
         let mut left: Vec<usize> = (0..self.replicas.len()).collect();
@@ -287,7 +289,7 @@ impl World {
 }
 
 #[test]
-fn a_caller_on_one_pod_has_its_whole_limit_after_two_questions() {
+fn caller_on_one_pod_gets_its_whole_limit_after_two_waits() {
     let mut world = World::new(5, 100);
     let last = world.order(7)[4];
     let mut waits = 0;
@@ -297,20 +299,20 @@ fn a_caller_on_one_pod_has_its_whole_limit_after_two_questions() {
             world.settle_down();
         }
     }
-    assert_eq!((world.held.len(), waits), (10, 2), "the home's half, and then the other one");
+    assert_eq!((world.held.len(), waits), (10, 2), "one wait for the primary's half, and one for the other half");
     assert!(matches!(world.request(last, 7, 1, WAIT), Admission::Parked(_)));
     world.settle_down();
     assert_eq!(world.decided.pop(), Some(Err(No::Exhausted)));
-    // The home has said so: it is not asked again at once.
+    // The primary's rejection is cached, so the next request is rejected without a message.
     assert_eq!(world.request(last, 7, 1, WAIT), Admission::Denied(No::Exhausted));
     world.wait(WINDOW);
     assert!(matches!(world.request(last, 7, 60, WAIT), Admission::Parked(_)));
     world.settle_down();
-    assert_eq!(world.decided.pop(), Some(Ok(())), "more than either half has");
+    assert_eq!(world.decided.pop(), Some(Ok(())), "a request larger than either half is admitted");
 }
 
 #[test]
-fn the_second_to_come_gets_what_the_first_does_not_use() {
+fn unused_rights_move_to_other_replicas() {
     let mut world = World::new(4, 100);
     let order = world.order(7);
     for (replica, amount) in [(order[3], 10), (order[2], 60), (order[3], 10), (order[0], 10), (order[1], 10)] {
@@ -321,7 +323,7 @@ fn the_second_to_come_gets_what_the_first_does_not_use() {
 }
 
 #[test]
-fn what_is_refunded_can_be_spent_elsewhere() {
+fn refunds_can_be_spent_on_other_replicas() {
     let mut world = World::new(4, 100);
     let order = world.order(7);
     for replica in [order[3], order[2]] {
@@ -338,28 +340,28 @@ fn what_is_refunded_can_be_spent_elsewhere() {
 }
 
 #[test]
-fn a_lost_gift_is_told_again_and_not_given_again() {
+fn lost_transfer_is_resent_not_repeated() {
     let mut world = World::new(3, 100);
     let order = world.order(7);
     world.request(order[2], 7, 40, WAIT);
-    world.deliver(0); // the question
+    world.deliver(0); // the rights request
     assert_eq!(world.mail.len(), 1);
-    world.mail.clear(); // the gift
+    world.mail.clear(); // the transfer
     world.wait(20);
     world.settle_down();
     assert_eq!(world.decided, [Ok(())]);
-    // Nothing is missing: all the rest can be spent.
+    // No rights were lost, so the rest of the limit can be spent.
     world.request(order[2], 7, 60, WAIT);
     world.settle_down();
     assert_eq!(world.decided, [Ok(()), Ok(())]);
 }
 
 #[test]
-fn the_second_answers_for_a_silent_home_with_its_half() {
+fn second_holder_serves_its_half_when_the_primary_is_unreachable() {
     let mut world = World::new(3, 100);
     let order = world.order(7);
     world.end(order[0]);
-    world.replicas[order[0]].end = NEVER; // nobody has proven it
+    world.replicas[order[0]].end = NEVER; // not confirmed dead
     for amount in [50, 1] {
         world.request(order[2], 7, amount, WAIT);
         world.settle_down();
@@ -368,7 +370,7 @@ fn the_second_answers_for_a_silent_home_with_its_half() {
 }
 
 #[test]
-fn who_leaves_hands_over_what_it_does_not_use() {
+fn leaving_replica_hands_off_unused_rights() {
     for leaver in 0..3 {
         let mut world = World::new(3, 100);
         let order = world.order(7);
@@ -384,7 +386,7 @@ fn who_leaves_hands_over_what_it_does_not_use() {
     }
 }
 
-/// A window that outlives every replica: each is replaced while it runs, twice.
+/// Every replica is replaced twice within one window.
 #[test]
 fn new_callers_have_their_limit_after_all_replicas_were_replaced() {
     let mut world = World::new(3, 100);
@@ -417,7 +419,8 @@ fn new_callers_have_their_limit_after_all_replicas_were_replaced() {
     }
 }
 
-/// A third of a limit was used, at all replicas or at one, and one of them crashes. No more than its third is lost.
+/// One replica crashes after a third of the limit was used, either spread out or on one replica. At most a third of the
+/// limit is lost.
 #[test]
 fn a_crash_in_a_long_window_costs_a_part_of_each_limit() {
     for (crashed, is_spread) in (0..3).flat_map(|crashed| [(crashed, true), (crashed, false)]) {
@@ -441,7 +444,7 @@ fn a_crash_in_a_long_window_costs_a_part_of_each_limit() {
 }
 
 #[test]
-fn an_heir_with_half_the_list_deals_nothing() {
+fn incomplete_handoff_allocates_no_shares() {
     let mut world = World::new(1, 100);
     for caller in 0..10 {
         world.request(0, caller, 1, WAIT);
@@ -451,15 +454,15 @@ fn an_heir_with_half_the_list_deals_nothing() {
     world.hand_over(0, usize::MAX);
     let lost = world.mail.remove(3);
     world.settle_down();
-    assert!(!world.hand_over(0, 0), "not all has come");
+    assert!(!world.hand_over(0, 0), "the handoff is incomplete");
     world.end(0);
     let asks = |world: &mut World, caller| {
         world.request(1, caller, 1, WAIT);
         world.settle_down();
         world.held.last().is_some_and(|held| held.replica == 1 && held.caller == CallerId::from_bits(caller))
     };
-    assert!(asks(&mut world, 0), "what came can be spent");
-    assert!(!asks(&mut world, 99), "a new caller may be the one that is missing");
+    assert!(asks(&mut world, 0), "rights that have arrived can be spent");
+    assert!(!asks(&mut world, 99), "an unknown caller could be the one whose message was lost");
     world.replicas[0].lives = true;
     world.mail.push(lost);
     world.settle_down();
@@ -473,7 +476,7 @@ fn an_heir_with_half_the_list_deals_nothing() {
 }
 
 #[test]
-fn an_answer_that_never_comes_is_not_waited_for_longer_than_said() {
+fn request_times_out_without_a_reply() {
     let mut world = World::new(2, 100);
     let order = world.order(7);
     world.request(order[1], 7, 60, WAIT);
@@ -487,7 +490,7 @@ fn an_answer_that_never_comes_is_not_waited_for_longer_than_said() {
 }
 
 #[test]
-fn a_message_that_comes_again_gives_nothing_more() {
+fn duplicated_messages_add_no_rights() {
     let mut world = World::new(3, 100);
     let order = world.order(7);
     world.request(order[2], 7, 30, WAIT);
@@ -508,19 +511,19 @@ fn a_message_that_comes_again_gives_nothing_more() {
 }
 
 #[test]
-fn a_higher_limit_holds_at_once_and_adds_only_the_difference() {
+fn raised_limit_applies_immediately_and_adds_only_the_difference() {
     let mut world = World::new(1, 100);
     world.request(0, 7, 100, WAIT);
     world.limit = 130;
     assert_eq!(world.request(0, 7, 31, WAIT), Admission::Denied(No::Exhausted));
     assert!(matches!(world.request(0, 7, 30, WAIT), Admission::Admitted(_)));
-    // A lower one takes nothing back, and deals nothing.
+    // A lower limit neither revokes nor allocates rights.
     world.limit = 20;
     assert_eq!(world.request(0, 7, 1, WAIT), Admission::Denied(No::Exhausted));
 }
 
 #[test]
-fn a_window_that_is_over_is_not_opened_again() {
+fn expired_window_is_not_reopened() {
     let mut world = World::new(2, 100);
     let order = world.order(7);
     world.request(order[1], 7, 60, WAIT);
@@ -532,28 +535,30 @@ fn a_window_that_is_over_is_not_opened_again() {
     world.mail.extend(late);
     world.settle_down();
     assert!(world.held.is_empty());
-    // The clock steps back into it.
+    // The clock steps back into the expired window.
     world.at -= WINDOW + 2_000;
-    let Admission::Admitted(start) = world.request(order[0], 7, 1, WAIT) else { panic!("there is room") };
+    let Admission::Admitted(start) = world.request(order[0], 7, 1, WAIT) else {
+        panic!("expected the request to be admitted")
+    };
     assert!(start.unix_ms() > world.at);
 }
 
 #[test]
-fn a_flood_of_values_takes_no_place_of_who_was_here() {
+fn flood_of_new_callers_does_not_displace_existing_ones() {
     let mut world = World::new(1, 100);
     for known in 0..50 {
         assert!(matches!(world.request(0, known, 1, WAIT), Admission::Admitted(_)));
     }
     world.wait(WINDOW);
     let flood = (1_000..2_000).filter(|value| world.request(0, *value, 1, WAIT) == Admission::Denied(No::TooMany));
-    assert_eq!(flood.count(), 950, "there is room for 100");
+    assert_eq!(flood.count(), 950, "50 of the 100 slots are reserved for known callers");
     for known in 0..50 {
         assert!(matches!(world.request(0, known, 1, WAIT), Admission::Admitted(_)));
     }
 }
 
 #[test]
-fn what_was_owned_alone_is_not_owned_in_a_fleet() {
+fn standalone_rights_are_forfeited_on_joining() {
     let mut world = World::new(1, 100);
     world.request(0, 7, 10, WAIT);
     world.replicas[0].accounts.forfeit();
@@ -563,7 +568,7 @@ fn what_was_owned_alone_is_not_owned_in_a_fleet() {
 }
 
 #[test]
-fn what_was_used_beyond_a_reservation_is_covered_by_what_others_have() {
+fn overuse_is_covered_by_rights_of_peers() {
     let mut world = World::new(3, 100);
     let order = world.order(7);
     world.request(order[2], 7, 10, WAIT);

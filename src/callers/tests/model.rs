@@ -1,6 +1,7 @@
-//! Every state of one caller's limit on three replicas, within bounds: the real accounts, and every order of steps.
+//! Bounded model checking of one caller's limit on three replicas: the real accounts, with every order of steps.
 //!
-//! A message stays on its way for ever, and may be delivered at any step. So it can be lost, late, or come many times.
+//! Messages are never removed from the network and may be delivered at any step. This models loss, delay and
+//! duplication.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -12,27 +13,28 @@ const CALLER: u128 = 7;
 /// Odd, so that the two shares differ.
 const LIMIT: u64 = 3;
 
-/// How many steps follow a beginning.
+/// The number of steps explored from each initial state.
 const DEPTH: usize = if cfg!(debug_assertions) { 5 } else { 7 };
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Amounts are odd, so that no till is used: it holds no rights of its own.
+    /// Amounts are odd, which bypasses the wallet. A wallet only holds part of its account's rights, so it need not be
+    /// modelled.
     Request {
         replica: usize,
         amount: u64,
     },
     Deliver(usize),
     Refund,
-    /// Questions are repeated, and a replica that leaves hands over.
+    /// Time passes, so rights requests are retried and a leaving replica hands off.
     Wait,
-    /// The home leaves, and the last in the order is its heir.
+    /// The primary leaves, and hands off to the last replica in the caller's order.
     Leave,
-    /// A planted bug: a replica forgets its accounts inside their window.
+    /// A planted bug: a replica drops its accounts before their window has ended.
     Forget(usize),
 }
 
-/// Where the search begins.
+/// Builds an initial state for the search.
 type Beginning = fn() -> World;
 
 fn new_caller() -> World {
@@ -43,7 +45,7 @@ fn long_window() -> World {
     World::held_by(3, LIMIT, Holders::All)
 }
 
-/// A window has just begun, and the question that was asked ahead for it is still on its way.
+/// A window has just begun, and its prefetch request is still in flight.
 fn asked_ahead() -> World {
     let mut world = new_caller();
     for _ in 0..2 {
@@ -57,7 +59,7 @@ fn asked_ahead() -> World {
     world
 }
 
-/// The home leaves after it has given rights away.
+/// The primary leaves after it has transferred rights.
 fn handing_over() -> World {
     let mut world = new_caller();
     world.request(world.order(CALLER)[2], CALLER, 1, WAIT);
@@ -94,7 +96,7 @@ fn steps(world: &World) -> Vec<Step> {
     steps
 }
 
-/// Returns what is reserved in the running window, and what all replicas could still reserve there without a message.
+/// Returns the amount reserved in the current window, plus what all replicas could still reserve without a message.
 fn rights(world: &mut World) -> u64 {
     let caller = CallerId::from_bits(CALLER);
     let now = world.now(0);
@@ -109,7 +111,7 @@ fn fingerprint(world: &World) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((mail, world.at, format!("{accounts:?} {:?}", world.held)))
 }
 
-/// Returns how many states there are, or the first steps after which there are more rights than the limit.
+/// Searches breadth-first. Returns the number of states, or the first path after which the rights exceed the limit.
 fn search(beginning: Beginning, planted: &[Step]) -> Result<usize, Vec<Step>> {
     let mut seen = BTreeSet::new();
     let mut paths = vec![Vec::new()];
@@ -129,7 +131,7 @@ fn search(beginning: Beginning, planted: &[Step]) -> Result<usize, Vec<Step>> {
 }
 
 #[test]
-fn no_order_of_steps_makes_more_rights_than_the_limit() {
+fn rights_never_exceed_the_limit_in_any_order() {
     let beginnings: [Beginning; 4] = [new_caller, long_window, asked_ahead, handing_over];
     for beginning in beginnings {
         let states = search(beginning, &[]).unwrap();
@@ -139,12 +141,12 @@ fn no_order_of_steps_makes_more_rights_than_the_limit() {
 }
 
 #[test]
-fn an_account_that_is_forgotten_early_is_found() {
+fn dropping_an_account_early_is_detected() {
     assert!(search(new_caller, &[0, 1, 2].map(Step::Forget)).is_err());
 }
 
 #[test]
-fn replicas_that_differ_in_the_number_of_holders_are_found() {
+fn disagreement_on_the_number_of_holders_is_detected() {
     let differing = || {
         let mut world = new_caller();
         let last = world.order(CALLER)[2];

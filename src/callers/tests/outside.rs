@@ -1,8 +1,8 @@
-//! Charges from outside: who is charged, and where an amount that was not used is given back.
+//! Tests for external charges, and for routing a refund to the replica that was charged.
 
 use super::*;
 
-/// Reserves 100 and uses 10; another replica is told to give back the rest. Returns whether it was admitted.
+/// Reserves 100 on one replica and, if that is admitted, refunds 90 on another. Returns whether it was admitted.
 fn estimate(world: &mut World, charged: usize, told: usize) -> bool {
     let before = world.held.len();
     world.request(charged, 7, 100, WAIT);
@@ -16,7 +16,7 @@ fn estimate(world: &mut World, charged: usize, told: usize) -> bool {
 }
 
 #[test]
-fn what_is_given_back_elsewhere_finds_who_was_charged() {
+fn refund_reaches_the_charged_replica() {
     for (charged, told) in (0..4).flat_map(|charged| (0..4).map(move |told| (charged, told))) {
         let mut world = World::new(4, 1_000);
         let order = world.order(7);
@@ -24,27 +24,27 @@ fn what_is_given_back_elsewhere_finds_who_was_charged() {
         while admitted < 95 && estimate(&mut world, order[charged], order[told]) {
             admitted += 1;
         }
-        assert_eq!(admitted, 91, "charged at {charged}, given back at {told}");
+        assert_eq!(admitted, 91, "charged at {charged}, refunded at {told}");
         assert!(world.replicas.iter_mut().all(|replica| replica.accounts.take_unplaced() == 0));
     }
 }
 
-/// As two Envoys do it that ask pods in turn: what one pod has charged, another is told to give back.
+/// Models two Envoys that use the pods round-robin, so that a refund reaches a different pod than its charge.
 #[test]
-fn a_refund_finds_who_was_charged_whoever_holds_the_rights() {
+fn refund_reaches_the_charged_replica_under_round_robin() {
     for replicas in 3..6 {
         for told in 0..replicas {
             let mut world = World::new(replicas, 1_000);
             let turns = (0..100).filter(|turn| estimate(&mut world, turn % replicas, (turn + told) % replicas));
             let admitted = turns.count();
             let unplaced: u64 = world.replicas.iter_mut().map(|replica| replica.accounts.take_unplaced()).sum();
-            assert_eq!((admitted, unplaced), (91, 0), "{replicas} replicas, {told} further");
+            assert_eq!((admitted, unplaced), (91, 0), "{replicas} replicas, refund offset {told}");
         }
     }
 }
 
 #[test]
-fn what_was_never_charged_gives_no_rights() {
+fn refund_without_a_charge_creates_no_rights() {
     let mut world = World::new(3, 100);
     let order = world.order(7);
     world.request(order[2], 7, 30, WAIT);
@@ -62,11 +62,11 @@ fn what_was_never_charged_gives_no_rights() {
 }
 
 #[test]
-fn a_charge_beyond_the_rights_stops_everybody() {
+fn charge_beyond_the_rights_blocks_all_replicas() {
     let mut world = World::new(3, 1_000);
     let order = world.order(7);
     let (caller, mut asked) = (CallerId::from_bits(7), 0);
-    // A look first, 300 at the end.
+    // Each request first probes the limit with 1 token, and is charged 300 when it ends.
     while asked < 9 {
         world.request(order[asked % 3], 7, 1, WAIT);
         world.settle_down();
@@ -82,7 +82,7 @@ fn a_charge_beyond_the_rights_stops_everybody() {
 }
 
 #[test]
-fn who_is_refused_hears_whether_more_was_used_than_the_limit() {
+fn rejected_replica_learns_of_usage_beyond_the_limit() {
     let mut world = World::new(4, 100);
     let (order, caller) = (world.order(7), CallerId::from_bits(7));
     let charge = |world: &mut World, replica: usize, amount: u64| {
@@ -97,7 +97,7 @@ fn who_is_refused_hears_whether_more_was_used_than_the_limit() {
         world.replicas[order[replica]].accounts.left(caller, now).unwrap().owed
     };
     charge(&mut world, 3, 100);
-    assert_eq!(owed(&mut world, 1), 0, "exactly all of it");
+    assert_eq!(owed(&mut world, 1), 0, "exactly the limit was used");
     charge(&mut world, 3, 5);
     assert_eq!(owed(&mut world, 2), 5);
 }

@@ -1,11 +1,11 @@
-//! Rights that are asked for before their window starts.
+//! Tests for prefetching rights before their window starts.
 
 use super::*;
 
-/// When in a window the next one is asked for.
+/// The offset into a window at which the next one is prefetched.
 const AHEAD: u64 = WINDOW - 150;
 
-/// Sends so many requests of 10 to a replica. Returns how many were admitted, and how many had to wait for their answer.
+/// Sends this many requests of 10 tokens to a replica. Returns how many were admitted, and how many were queued.
 fn spend(world: &mut World, replica: usize, requests: usize) -> (usize, usize) {
     let before = world.held.len();
     let waits = (0..requests).filter(|_| {
@@ -17,7 +17,7 @@ fn spend(world: &mut World, replica: usize, requests: usize) -> (usize, usize) {
     (world.held.len() - before, waits)
 }
 
-/// Goes on to the next window; `meanwhile` is called when the questions ahead are on their way.
+/// Advances to the next window, and calls `meanwhile` while the prefetch requests are in flight.
 fn turn(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
     world.wait(AHEAD);
     meanwhile(world);
@@ -25,7 +25,7 @@ fn turn(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
     world.wait(WINDOW - AHEAD);
 }
 
-/// Returns a fleet whose caller has spent most of 100 at the replica with this rank, and that replica.
+/// Returns a fleet whose caller has spent 60 of 100 on the replica with this rank, and that replica.
 fn with_a_regular(rank: usize) -> (World, usize) {
     let mut world = World::new(4, 100);
     let replica = world.order(7)[rank];
@@ -34,7 +34,7 @@ fn with_a_regular(rank: usize) -> (World, usize) {
 }
 
 #[test]
-fn a_caller_that_stays_with_one_pod_waits_in_its_first_window_alone() {
+fn sticky_caller_waits_only_in_its_first_window() {
     for rank in 0..3 {
         let (mut world, replica) = with_a_regular(rank);
         for requests in [10, 1, 10] {
@@ -45,7 +45,7 @@ fn a_caller_that_stays_with_one_pod_waits_in_its_first_window_alone() {
 }
 
 #[test]
-fn nothing_is_asked_for_a_caller_that_came_once_or_to_several_pods_or_no_more() {
+fn no_prefetch_for_one_off_spread_or_idle_callers() {
     let is_quiet = |world: &mut World| assert_eq!(world.mail, []);
     let mut once = World::new(4, 100);
     let order = once.order(7);
@@ -62,7 +62,7 @@ fn nothing_is_asked_for_a_caller_that_came_once_or_to_several_pods_or_no_more() 
 }
 
 #[test]
-fn a_caller_that_moves_finds_what_was_asked_for_ahead() {
+fn prefetched_rights_follow_a_caller_that_moves() {
     for leaves in [false, true] {
         let (mut world, replica) = with_a_regular(2);
         let other = world.order(7)[3];
@@ -77,7 +77,7 @@ fn a_caller_that_moves_finds_what_was_asked_for_ahead() {
 }
 
 #[test]
-fn whichever_message_is_lost_ahead_the_limit_is_whole() {
+fn lost_prefetch_message_loses_no_rights() {
     for delivered in 0..4 {
         let (mut world, replica) = with_a_regular(2);
         turn(&mut world, |world| {
@@ -89,25 +89,25 @@ fn whichever_message_is_lost_ahead_the_limit_is_whole() {
 }
 
 #[test]
-fn a_lowered_limit_holds_from_the_next_window_on_although_more_was_asked_for() {
+fn lowered_limit_applies_despite_a_larger_prefetch() {
     let (mut world, replica) = with_a_regular(2);
     let other = world.order(7)[3];
     world.limit = 30;
     turn(&mut world, |_| {});
     assert_eq!(spend(&mut world, replica, 10).0, 3);
     world.limit = 50;
-    assert_eq!(spend(&mut world, replica, 10).0, 2, "a higher one holds at once");
+    assert_eq!(spend(&mut world, replica, 10).0, 2, "a raised limit applies immediately");
     turn(&mut world, |_| {});
     assert_eq!(spend(&mut world, other, 10).0, 5);
 }
 
 #[test]
-fn a_caller_that_has_reached_its_limit_at_one_pod_is_still_asked_for() {
+fn caller_that_reached_its_limit_is_still_prefetched() {
     let (mut world, replica) = with_a_regular(2);
     assert_eq!(spend(&mut world, replica, 5).0, 4);
     turn(&mut world, |_| {});
     assert_eq!(spend(&mut world, replica, 11), (10, 1));
-    // What it keeps of a refund is found by another pod.
+    // Another pod can recall the refund that this pod kept.
     world.settle(world.held.len() - 1, 0);
     let other = world.order(7)[3];
     assert_eq!(spend(&mut world, other, 2).0, 1);

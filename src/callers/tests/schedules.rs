@@ -1,4 +1,4 @@
-//! Schedules that nobody thought of: random steps of replicas, callers and the network.
+//! Property tests with random schedules of requests, membership changes and network faults.
 
 use std::time::Duration;
 
@@ -52,14 +52,14 @@ fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
                 world.request(replica % all, caller, amount.min(limit), if waits { WAIT } else { Duration::ZERO });
             }
             Step::Settle { place, used } if !world.held.is_empty() => {
-                // The second caller's charges are given back from outside alone.
+                // Only caller 0 is settled. Caller 1 gets external refunds only.
                 let place = place % world.held.len();
                 if world.held[place].caller == CallerId::from_bits(0) {
                     world.settle(place, used);
                 }
             }
             Step::GiveBack { replica, amount } if world.replicas[replica % all].lives => {
-                // Of more than was charged nobody could say who was given it.
+                // Refund at most what was charged. The oracle could not tell how much of a larger refund was applied.
                 let start = Timestamp::from_unix_ms(world.now(replica % all).unix_ms() / WINDOW * WINDOW);
                 let charged = world.used.get(&(start, CallerId::from_bits(1))).map_or(0, |used| *used as u64);
                 world.give_back(replica % all, 1, amount.min(charged));
@@ -83,7 +83,7 @@ fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
             }
             Step::End(replica) if world.replicas[replica % all].lives => world.end(replica % all),
             Step::Join { ahead } if all < 8 => {
-                // Its first window starts after all that anybody has dealt by now.
+                // The new replica's first window starts after every window that any replica has allocated so far.
                 let first = (world.at + 4_000) / WINDOW * WINDOW;
                 world.join(Timestamp::from_unix_ms(first), ahead);
             }
@@ -95,7 +95,7 @@ fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// [`World::hold`] asserts it after every single reservation.
+    /// [`World::hold`] asserts the limit after every reservation.
     #[test]
     fn never_more_than_the_limit_is_reserved(
         limit in 1u64..13,
@@ -108,9 +108,9 @@ proptest! {
 }
 
 proptest! {
-    /// While all answer, a request is refused only if the whole limit has no room for it.
+    /// While all replicas are reachable, a request is rejected only if it does not fit in the rest of the whole limit.
     #[test]
-    fn nothing_is_left_over_while_all_answer(
+    fn whole_limit_is_usable_without_faults(
         limit in 1u64..60,
         replicas in 1usize..6,
         holders in prop_oneof![Just(Holders::Two), Just(Holders::All)],

@@ -1,13 +1,14 @@
-//! A caller whose requests come to several replicas.
+//! Tests for a caller whose requests are spread over several replicas.
 
 use super::*;
 use crate::ledger::Say;
 
-/// Returns a fleet in which two replicas without a share have reserved 20 of 100 each, and its order.
+/// Returns a fleet in which two replicas without a share have each reserved 20 of 100, and the caller's order of
+/// replicas.
 fn with_two_askers() -> (World, Vec<usize>) {
     let mut world = World::new(5, 100);
     let order = world.order(7);
-    // In the second window the home knows that several ask.
+    // Run two windows, so that in the second the primary knows that several replicas serve the caller.
     for _ in 0..2 {
         world.wait(WINDOW);
         world.held.clear();
@@ -20,7 +21,7 @@ fn with_two_askers() -> (World, Vec<usize>) {
 }
 
 #[test]
-fn a_home_that_is_short_asks_for_the_other_share_first() {
+fn primary_recalls_the_other_share_first() {
     let (mut world, order) = with_two_askers();
     world.request(order[4], 7, 20, WAIT);
     world.deliver(0);
@@ -29,7 +30,7 @@ fn a_home_that_is_short_asks_for_the_other_share_first() {
 }
 
 #[test]
-fn a_refund_that_is_still_on_its_way_is_found_by_the_next_request() {
+fn refund_in_flight_is_available_to_the_next_request() {
     let (mut world, order) = with_two_askers();
     world.settle(0, 0);
     assert!(world.mail.pop().is_some());
@@ -39,7 +40,7 @@ fn a_refund_that_is_still_on_its_way_is_found_by_the_next_request() {
 }
 
 #[test]
-fn what_is_left_after_a_refund_has_the_other_share_in_it() {
+fn remaining_quota_after_a_refund_includes_the_other_share() {
     let (mut world, order) = with_two_askers();
     world.settle(0, 5);
     world.settle_down();

@@ -1,4 +1,4 @@
-//! What is published, what is read back, and bytes that mean nothing.
+//! Tests for publishing and reading chitchat values, including malformed ones.
 
 use proptest::prelude::*;
 
@@ -8,14 +8,14 @@ use super::*;
 use crate::ledger::{Learned, Unit};
 
 #[test]
-fn text_is_base64_of_urls_without_padding() {
+fn text_is_unpadded_base64url() {
     // The examples of RFC 4648, section 10.
     for (bytes, text) in [("", ""), ("f", "Zg"), ("fo", "Zm8"), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")] {
         assert_eq!(text::encode(bytes.as_bytes()), text);
         assert_eq!(text::decode(text).as_deref(), Some(bytes.as_bytes()));
     }
-    assert_eq!(text::decode("Zh"), None, "bits that no byte has");
-    assert_eq!(text::decode("Zm9vY"), None, "a digit alone");
+    assert_eq!(text::decode("Zh"), None, "non-zero trailing bits");
+    assert_eq!(text::decode("Zm9vY"), None, "invalid length");
     assert_eq!(text::decode("Zm=v"), None);
 }
 
@@ -31,7 +31,7 @@ fn absence_timers_survive_encoding_and_are_bounded() {
 }
 
 #[test]
-fn a_replica_keeps_its_id_through_chitchat() {
+fn replica_id_round_trips_through_chitchat_id() {
     let me = ReplicaId::from_bits(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
     let id = chitchat_id(me, 7, ([127, 0, 0, 1], 1).into());
     assert_eq!(replica_id(&id), Some(me));
@@ -39,15 +39,15 @@ fn a_replica_keeps_its_id_through_chitchat() {
 }
 
 #[test]
-fn the_digest_of_a_full_fleet_fits_a_message() {
+fn digest_of_largest_fleet_fits_one_message() {
     let id = chitchat_id(ReplicaId::from_bits(1), 1, "[::1]:1".parse().unwrap());
-    // A heartbeat and two versions of 8 bytes each; a delta wants at least 100 more.
+    // Each entry has a heartbeat and two versions of 8 bytes each. A delta needs at least 100 more bytes.
     let digest = 2 + MAX_MEMBERS * (id.serialized_len() + 24);
     assert!(digest + 100 < 65_507, "{digest}");
 }
 
 #[test]
-fn a_value_of_either_version_is_read() {
+fn values_of_every_wire_version_are_decoded() {
     let id = ReplicaId::from_bits(1);
     let quota = crate::ledger::Quota::tokens(100).per_minute();
     let row = |limit| {
@@ -81,14 +81,14 @@ fn a_value_of_either_version_is_read() {
 
 proptest! {
     #[test]
-    fn text_comes_back(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn text_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let text = text::encode(&bytes);
         prop_assert_eq!(text.len(), text::encoded_len(bytes.len()));
         prop_assert_eq!(text::decode(&text), Some(bytes));
     }
 
     #[test]
-    fn pauses_come_back_the_longest_first(ends in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..200)) {
+    fn pauses_round_trip_longest_first(ends in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..200)) {
         let told: Vec<_> =
             ends.into_iter().map(|(limit, end)| (LimitId::from_bits(limit), Timestamp::from_unix_ms(end))).collect();
         let value = pauses_value(&told);
@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn limits_come_back_whatever_a_later_release_adds(
+    fn limits_round_trip_and_ignore_extra_fields(
         parts in proptest::collection::btree_map(any::<u8>(), any::<u32>(), 0..256),
         amounts in proptest::collection::vec(1..=crate::ledger::Quota::MAX_AMOUNT, 0..=MAX_TOLD),
     ) {
@@ -129,9 +129,9 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_no_message_of_chitchat(bytes in proptest::collection::vec(any::<u8>(), 0..300), kind in 0u8..5) {
+    fn arbitrary_bytes_never_panic_chitchat_decoding(bytes in proptest::collection::vec(any::<u8>(), 0..300), kind in 0u8..5) {
         let _ = decode(&bytes);
-        // chitchat's magic and version, so that its codec gets further.
+        // Prefix chitchat's magic number and version, so that decoding gets past the header.
         let mut framed = vec![0x53, 0xb0, 0, kind];
         framed.extend_from_slice(&bytes);
         let _ = decode(&framed);
@@ -180,7 +180,7 @@ mod running {
         }
     }
 
-    /// A network of two, without sockets: hands over what each wants sent for a while.
+    /// Forwards messages between two chitchat instances for four gossip rounds, without sockets.
     async fn talk(a: &mut Membership, b: &mut Membership) {
         let until = Instant::now() + INTERVAL * INTERVALS * 4;
         while Instant::now() < until {
@@ -194,10 +194,10 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rosters_and_own_rows_reach_the_other_once() {
+    async fn roster_and_own_rows_are_delivered_once() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
-        // What is relayed by chitchat is only what its writer says about itself.
+        // Only a replica's own rows are accepted, so the row of replica 9 must be ignored.
         let rows = [row(1, 7, 3), row(9, 8, 1)];
         a.exchange(&roster(1, 1), &rows, &[], &[(ReplicaId::from_bits(2), addr(2))]);
         b.exchange(&roster(2, 1), &[], &[], &[]);
@@ -214,7 +214,7 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_each_reads_is_heard_every_time_and_what_is_published_is_of_the_oldest_version() {
+    async fn versions_are_always_reported_and_values_use_the_oldest() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let before = Identity { wire: OLDEST_WIRE_VERSION, ..identity(2) };
         let mut b = Membership::start(before, INTERVAL).await;
@@ -224,7 +224,7 @@ mod running {
         talk(&mut a, &mut b).await;
         let heard = b.exchange(&roster(2, 1), &[], &[], &[]);
         assert_eq!(heard.versions, BTreeMap::from([(one, WIRE_VERSION)]));
-        assert_eq!(heard.messages.len(), 2, "the release before reads it");
+        assert_eq!(heard.messages.len(), 2, "the previous release can read the values");
         for _ in 0..2 {
             let heard = a.exchange(&roster(1, 1), &[], &[], &[]);
             assert_eq!(heard.versions, BTreeMap::from([(two, OLDEST_WIRE_VERSION)]));
@@ -232,22 +232,22 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nonsense_is_announced_by_readers_of_the_oldest_version() {
+    async fn unparsable_version_is_treated_as_the_oldest() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
         b.exchange(&roster(2, 1), &[], &[], &[(ReplicaId::from_bits(1), addr(1))]);
         for (announced, taken_for) in [("", 1), ("two", 1), ("-1", 1), ("256", 1), ("2.0", 1), ("0", 0), ("3", 3)] {
-            let State::Running { handle, .. } = &b.state else { panic!("it runs") };
+            let State::Running { handle, .. } = &b.state else { panic!("chitchat is not running") };
             handle.chitchat().lock().await.self_node_state().set(WIRE, announced);
             talk(&mut a, &mut b).await;
             let heard = a.exchange(&roster(1, 1), &[], &[], &[]).versions;
-            // The outbox has the last word on what there is not.
+            // Unsupported versions pass through here. The outbox clamps them.
             assert_eq!(heard, BTreeMap::from([(ReplicaId::from_bits(2), taken_for)]), "{announced:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pauses_reach_the_other_and_end() {
+    async fn pauses_are_delivered_and_cleared() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
         let pause = (LimitId::of("gpt"), Timestamp::from_unix_ms(1_700_000_000_000));
@@ -261,7 +261,7 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_upstreams_said_reaches_the_other() {
+    async fn provider_limits_are_delivered() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
         let said = |unit, limit| {
@@ -283,7 +283,7 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_each_is_configured_with_reaches_the_other() {
+    async fn configuration_is_delivered_once() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
         let quotas = [Quota::tokens(100_000).per_minute(), Quota::requests(9).per_second().sliding()];
@@ -294,15 +294,15 @@ mod running {
         b.exchange(&roster(2, 1), &[], &[], &[]);
         talk(&mut a, &mut b).await;
         assert_eq!(b.exchange(&roster(2, 1), &[], &[], &[]).configured, [(ReplicaId::from_bits(1), configured)]);
-        assert_eq!(b.exchange(&roster(2, 1), &[], &[], &[]).configured, [], "once");
+        assert_eq!(b.exchange(&roster(2, 1), &[], &[], &[]).configured, [], "delivered only once");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn if_it_dies_it_is_started_again_and_heard_again() {
+    async fn chitchat_is_restarted_and_publishes_again() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         let mut b = Membership::start(identity(2), INTERVAL).await;
         let to_b = [(ReplicaId::from_bits(2), addr(2))];
-        // Many versions, so that those of the second life are below those of the first.
+        // Publish many versions, so that the restarted instance has lower versions than the first one.
         for version in 1..20 {
             a.exchange(&roster(1, version), &[row(1, 7, version)], &[], &to_b);
         }
@@ -327,7 +327,7 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn however_busy_a_replica_publishes_no_more_than_its_allowance_in_an_interval() {
+    async fn publishing_stays_within_the_allowance_under_load() {
         let mut a = Membership::start(identity(1), INTERVAL).await;
         // A fleet of fifty, in which every row changes between any two exchanges.
         let peers: Vec<_> = (2..51).map(|bits| (ReplicaId::from_bits(bits), addr(bits as u16))).collect();
@@ -336,7 +336,7 @@ mod running {
         for version in 1..=40 {
             let rows: Vec<_> = (0..2_000).map(|limit| row(1, limit * 0x9e37_79b9, version)).collect();
             a.exchange(&roster(1, 1), &rows, &[], &peers);
-            let State::Running { handle, .. } = &a.state else { panic!("it runs") };
+            let State::Running { handle, .. } = &a.state else { panic!("chitchat is not running") };
             let chitchat = handle.chitchat();
             let mut chitchat = chitchat.lock().await;
             let own = chitchat.self_node_state();

@@ -1,7 +1,6 @@
-//! A headless name: its addresses are the replicas'.
+//! Discovery through the DNS name of a headless Service.
 //!
-//! Knows how a name is asked for and how often. Must not know whose address is whose. The
-//! invariant it keeps: a question ends in time, with the whole answer or none of it.
+//! Invariant: every lookup ends within a timeout, with a complete address list or an error.
 
 use std::fmt;
 use std::io;
@@ -15,17 +14,16 @@ use super::{Answer, Discovery, Unanswered};
 use crate::cluster::socket::Net;
 use crate::ledger::{Directory, Timestamp};
 
-/// How often a headless name is asked for once every listed address has answered.
+/// Interval between DNS lookups once every listed address has replied.
 pub const LOOKUP_EVERY: Duration = Duration::from_secs(5);
 
-/// How often it is asked for while somebody is missing, or no answer lists us yet.
+/// Interval between DNS lookups while a listed address has not replied, or this replica is not listed yet.
 pub const LOOKUP_EVERY_JOINING: Duration = Duration::from_secs(1);
 
-/// An answer that takes longer than this is given up: the system's resolver retries for
-/// tens of seconds, and an old answer proves little.
+/// Timeout of a DNS lookup. The system resolver would retry for tens of seconds, and a stale result is of little use.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A headless name, which resolves to the addresses of all replicas.
+/// Discovery through a DNS name that resolves to the addresses of all replicas, such as a headless Service.
 pub struct Dns<N> {
     net: Arc<N>,
     host: String,
@@ -33,7 +31,7 @@ pub struct Dns<N> {
 }
 
 impl<N: Net> Dns<N> {
-    /// Returns what asks `net` for `host`; every replica is at this UDP port.
+    /// Creates a discovery that resolves `host` through `net`. All replicas gossip on UDP `port`.
     pub fn new(net: Arc<N>, host: &str, port: u16) -> Self {
         Self { net, host: host.to_owned(), port }
     }
@@ -58,10 +56,11 @@ impl<N: Net> Discovery for Dns<N> {
     async fn ask(&self, _: Timestamp) -> Result<Answer, Unanswered> {
         let host = &self.host;
         self.lookup().await.map(Answer::listing).map_err(|error| Unanswered {
-            why: format!("the headless name {host} gives no answer: {error}"),
+            why: format!("the DNS lookup of {host} gives no answer: {error}"),
             resolve: format!(
-                "a DNS cache can hide a new Service for about 30 s. If it lasts, check gossip.seeds. On Kubernetes, run: \
-                 kubectl get endpointslices. Elsewhere, run: getent ahosts {host}"
+                "wait about 30 s if the Service is new, because DNS caches can hide it. Otherwise check \
+                 gossip.seeds. On Kubernetes, run: kubectl get endpointslices. Elsewhere, run: getent ahosts \
+                 {host}"
             ),
         })
     }
@@ -73,6 +72,6 @@ impl<N: Net> Discovery for Dns<N> {
 
 impl<N> fmt::Debug for Dns<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the headless name {}:{}", self.host, self.port)
+        write!(f, "the DNS name {}:{}", self.host, self.port)
     }
 }

@@ -1,7 +1,6 @@
-//! Directories that never change: a list, and none.
+//! Static discovery: a fixed address list, or no peers at all.
 //!
-//! Knows addresses. Must not know who is behind them. The invariant it keeps: a list is
-//! complete by construction, so it is read once and proves nothing.
+//! Invariant: a static list is complete by definition, so it is read once and never confirms a replica dead.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,12 +11,12 @@ use async_trait::async_trait;
 use super::{Answer, Discovery, Unanswered};
 use crate::ledger::{Directory, Timestamp};
 
-/// A list that names every replica, the asker among them.
+/// A fixed list of all replicas, including this one.
 #[derive(Clone, Debug)]
 pub struct List(Vec<SocketAddr>);
 
 impl List {
-    /// Returns the directory that lists these, one address for each replica.
+    /// Creates a list with one address per replica.
     pub fn new(addrs: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self(addrs.into_iter().collect())
     }
@@ -29,7 +28,7 @@ impl Discovery for List {
         Directory::Static
     }
 
-    /// Once is enough.
+    /// The list never changes, so one lookup is enough.
     fn every(&self, _: bool) -> Option<Duration> {
         None
     }
@@ -43,7 +42,7 @@ impl Discovery for List {
     }
 }
 
-/// No directory: this replica is alone.
+/// No discovery, for a replica that runs alone.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Nowhere;
 
@@ -57,7 +56,7 @@ impl Discovery for Nowhere {
         None
     }
 
-    /// Never asked.
+    /// Never called.
     async fn ask(&self, _: Timestamp) -> Result<Answer, Unanswered> {
         Ok(Answer::default())
     }

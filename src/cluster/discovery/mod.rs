@@ -1,10 +1,9 @@
-//! Where the other replicas are, and what proves that one of them is gone: the directory of
-//! docs/algorithm.md section 1, behind one trait.
+//! Peer discovery: finding the other replicas, and evidence that one is dead. This is the directory of
+//! docs/algorithm.md section 1.
 //!
-//! Knows what a directory can say and how often it is asked. Must not know who has answered
-//! or what follows from an absence or a proof: it reports whole answers, the roster draws the
-//! conclusions. The invariant it keeps: a listing is one whole answer of the directory, never
-//! a part of one or two put together.
+//! Discovery only reports results. The roster decides what follows from them.
+//!
+//! Invariant: an address list is always one complete lookup result, never a partial or merged one.
 
 mod dns;
 #[cfg(feature = "kube")]
@@ -32,77 +31,76 @@ pub use self::seeds::{SeedError, Seeds};
 use super::socket::{Net, canonical};
 use crate::ledger::{Directory, Gone, Timestamp};
 
-/// The most addresses of an answer or a list that are looked at, as docs/algorithm.md section 1 bounds |U|.
+/// Maximum number of addresses used from a lookup or a static list: the bound on |U| in docs/algorithm.md section 1.
 pub const MAX_LISTED: usize = 4_096;
 
-/// A directory of replicas: a headless name ([`Dns`]), a list ([`List`]), nothing
-/// ([`Nowhere`]), a test's script ([`Scripted`]), or a platform.
+/// A source of replica addresses: a DNS name ([`Dns`]), a static list ([`List`]), none ([`Nowhere`]), a test script
+/// ([`Scripted`]), or a platform API.
 ///
-/// Its one duty beyond telling the truth: a replica is listed before its process looks, or an
-/// answer that lacks it does not count. So of two replicas at least one sees the other.
+/// Results must be accurate. In addition, a replica must be listed before its process does a lookup, or else a result
+/// that lacks it must not count. This guarantees that of any two replicas, at least one sees the other.
 #[async_trait]
 pub trait Discovery: fmt::Debug + Send + Sync + 'static {
-    /// Returns what a listing is worth: complete by construction ([`Directory::Static`]), or
-    /// only when it contains the asker's own address, and then an address that stays missing
-    /// is gone ([`Directory::Name`]). The same every time.
+    /// Returns how to interpret the address lists. With [`Directory::Static`] they are always complete. With
+    /// [`Directory::Name`] a list counts only if it contains this replica's address, and an address that stays missing
+    /// is considered dead. The return value must never change.
     fn directory(&self) -> Directory;
 
-    /// Returns how long to wait between an answer and the next question; `None` if there is
-    /// nothing more to ask. `settled`: the answer listed the asker, and everybody it listed
-    /// has been heard.
+    /// Returns the delay between a result and the next lookup, or `None` if no more lookups are needed. `settled` is
+    /// true if the last result listed this replica and every listed address has replied.
     fn every(&self, settled: bool) -> Option<Duration>;
 
-    /// Asks once. `now` is the replica's clock. A platform that is watched rather than asked
-    /// returns zero from [`Discovery::every`] and answers when something has happened.
+    /// Performs one lookup. `now` is the replica's clock. An implementation that watches instead of polling returns
+    /// zero from [`Discovery::every`] and waits here until something changes.
     ///
     /// # Errors
-    /// Says why there is no answer, and what resolves that; it is shown until there is one.
+    /// Returns why the lookup failed and how to fix it. The operator sees this until a lookup succeeds.
     ///
     /// # Cancel safety
-    /// Not needed: once begun it is driven to its end, unless the replica itself ends.
+    /// Not required. The future is polled to completion unless the replica shuts down.
     async fn ask(&self, now: Timestamp) -> Result<Answer, Unanswered>;
 
-    /// Returns since when and why it goes by something lesser than what it is meant to ask, if it
-    /// does now. It still answers, so nothing is held up; shown to the operator.
+    /// Returns since when and why a fallback source is in use, if one is. This is only shown to the operator: lookups
+    /// still succeed, so nothing is blocked.
     fn fallback(&self) -> Option<Fallback> {
         None
     }
 
-    /// Returns an address of the fleet, for a replica that listens everywhere and must find
-    /// out which of its own addresses faces the others; `None` if it cannot tell.
+    /// Returns any address in the fleet, or `None` if none is known. A replica that listens on all interfaces uses it
+    /// to find which local address its peers can reach.
     ///
     /// # Errors
-    /// If there is no answer now.
+    /// If the lookup fails.
     async fn towards(&self) -> io::Result<Option<SocketAddr>> {
         Ok(None)
     }
 }
 
-/// What a directory answers.
+/// The result of a discovery lookup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// The addresses of all replicas, the asker's among them; `None` if this says nothing of
-    /// who is listed. Those beyond [`MAX_LISTED`] are not looked at.
+    /// The addresses of all replicas, including this one, or `None` if this result has no address list. Addresses
+    /// beyond [`MAX_LISTED`] are ignored.
     pub listed: Option<Vec<SocketAddr>>,
-    /// Proofs that replicas are gone. A wrong one costs up to a share for each window.
+    /// Replicas that are confirmed dead. A false entry can let the fleet exceed a limit by up to one share per window.
     pub gone: Vec<Gone>,
 }
 
 impl Answer {
-    /// Returns the answer that lists these and proves nothing.
+    /// Returns a result that lists these addresses and confirms no replica dead.
     pub fn listing(addrs: impl IntoIterator<Item = SocketAddr>) -> Self {
         Self { listed: Some(addrs.into_iter().collect()), gone: Vec::new() }
     }
 
-    /// Returns the answer that proves this and lists nobody.
+    /// Returns a result that confirms these replicas dead and has no address list.
     pub fn gone(gone: impl IntoIterator<Item = Gone>) -> Self {
         Self { listed: None, gone: gone.into_iter().collect() }
     }
 }
 
-/// Why a directory did not answer.
+/// Why a discovery lookup failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}; {resolve}")]
+#[error("{why}. To fix: {resolve}")]
 pub struct Unanswered {
     /// What happened.
     pub why: String,
@@ -110,25 +108,24 @@ pub struct Unanswered {
     pub resolve: String,
 }
 
-/// What a directory goes by while what it is meant to ask gives no answer.
+/// Describes the fallback that discovery uses while its primary source is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fallback {
-    /// Since when, by the replica's clock.
+    /// When the fallback began, by the replica's clock.
     pub since: Timestamp,
-    /// What happened, as of the latest attempt.
+    /// The most recent failure of the primary source.
     pub why: String,
-    /// What it goes by meanwhile, and what that costs.
+    /// The source that is used instead, and its drawbacks.
     pub meanwhile: String,
     /// The command or change that resolves it.
     pub resolve: String,
 }
 
-/// Returns the address that peers reach this replica at, if none is configured: the bound
-/// one if it is a particular one, else the local address of a socket connected to somebody of
-/// the fleet. Nothing is sent.
+/// Returns the address to advertise when none is configured. This is the bound address, unless that is a wildcard. Then
+/// it is the local address of a socket connected to a fleet member. No packet is sent.
 ///
 /// # Errors
-/// If nobody of the fleet is known or no route leads there.
+/// If no fleet member is known, or there is no route to it.
 pub(crate) async fn advertised<N: Net>(
     net: &N,
     discovery: &dyn Discovery,
@@ -141,40 +138,40 @@ pub(crate) async fn advertised<N: Net>(
         return Ok(([127, 0, 0, 1], bound.port()).into());
     }
     let towards = discovery.towards().await?;
-    let towards = towards.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "it names no address"))?;
+    let towards = towards.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "discovery returned no address"))?;
     let ip = net.local_ip_towards(towards).await?;
     Ok(SocketAddr::new(ip.to_canonical(), bound.port()))
 }
 
-/// Asks a directory again and again.
+/// Runs discovery lookups periodically.
 pub(crate) struct Asking {
     discovery: Arc<dyn Discovery>,
-    /// The longest pause. A pod that nobody has confirmed for half of `absent_for` takes no further share, so
-    /// that several answers must fit into that time, also where one is lost.
+    /// Maximum delay between lookups. A pod that goes unconfirmed for half of `absent_for` stops taking new shares, so
+    /// several lookups must fit into that time, in case one fails.
     longest: Duration,
-    /// When to ask next; `None` if there is nothing more to ask.
+    /// When the next lookup is due, or `None` if no more are needed.
     due: Option<Instant>,
     question: Option<Question>,
 }
 
-/// A question under way.
+/// A lookup in progress.
 type Question = Pin<Box<dyn Future<Output = Result<Answer, Unanswered>> + Send>>;
 
 impl Asking {
-    /// Returns one whose first question is due at once.
+    /// Creates a poller whose first lookup is due immediately.
     pub(crate) fn new(discovery: Arc<dyn Discovery>, absent_for: Duration) -> Self {
         let due = (discovery.directory() != Directory::Alone).then(Instant::now);
         Self { discovery, longest: absent_for / 8, due, question: None }
     }
 
-    /// Waits for the next answer. Its listing is in order, without repetition. `clock` tells
-    /// the time when the question is asked.
+    /// Waits for the next lookup result, with its addresses sorted and deduplicated. `clock` is read when the lookup
+    /// starts.
     ///
     /// # Errors
-    /// Says why there was none; the next call asks again.
+    /// If the lookup failed. The next call starts another one.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, the question stays asked.
+    /// If cancelled, the next call resumes the lookup in progress.
     pub(crate) async fn next(&mut self, clock: impl Fn() -> Timestamp) -> Result<Answer, Unanswered> {
         let Some(due) = self.due else {
             return std::future::pending().await;
@@ -199,12 +196,13 @@ impl Asking {
         Ok(answer)
     }
 
-    /// Returns the directory that is asked.
+    /// Returns the discovery source.
     pub(crate) fn discovery(&self) -> &dyn Discovery {
         &*self.discovery
     }
 
-    /// Slows down: the answer listed this replica, and every listed address has answered.
+    /// Switches to the slower lookup interval. Call this when the result listed this replica and every listed address
+    /// has replied.
     pub(crate) fn settled(&mut self) {
         self.wait(true);
     }
@@ -216,7 +214,10 @@ impl Asking {
 
 impl fmt::Debug for Asking {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Asking").field("discovery", &self.discovery).field("due", &self.due).finish_non_exhaustive()
+        f.debug_struct("DiscoveryPoller")
+            .field("discovery", &self.discovery)
+            .field("due", &self.due)
+            .finish_non_exhaustive()
     }
 }
 
@@ -224,7 +225,7 @@ impl fmt::Debug for Asking {
 mod tests {
     use super::*;
 
-    /// Answers at once, and is to be asked every five seconds.
+    /// A discovery that returns immediately and has a lookup interval of five seconds.
     #[derive(Debug)]
     struct Name;
 
@@ -243,7 +244,7 @@ mod tests {
         }
     }
 
-    /// Returns how often a directory is asked in a time.
+    /// Returns the number of lookups made within `time`.
     async fn asked(absent_for: Duration, time: Duration) -> usize {
         let mut asking = Asking::new(Arc::new(Name), absent_for);
         let end = Instant::now() + time;
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn several_answers_fit_into_the_time_after_which_a_pod_takes_no_further_share() {
+    async fn several_lookups_fit_into_half_of_absent_for() {
         assert_eq!(asked(Duration::from_secs(6), Duration::from_millis(2_999)).await, 4);
         assert_eq!(asked(Duration::from_secs(60), Duration::from_millis(29_999)).await, 6);
     }

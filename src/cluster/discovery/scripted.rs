@@ -1,7 +1,6 @@
-//! A directory that says what a test says, when it says it.
+//! Scripted discovery for tests.
 //!
-//! Knows the lines of a script and their times. Must not know what they lead to. The
-//! invariant it keeps: every line is said once, in order.
+//! Invariant: each scripted result is returned exactly once, in order.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,41 +13,41 @@ use tokio::sync::Notify;
 use super::{Answer, Discovery, Unanswered};
 use crate::ledger::{Directory, Timestamp};
 
-/// A directory for tests: each line is said so long after the one before it, by tokio's
-/// clock. One for each replica, as every line is said to one asker only.
+/// A discovery for tests that returns queued results, each after a delay on tokio's clock. Use one per replica, because
+/// each result is returned only once.
 pub struct Scripted {
     directory: Directory,
     lines: Mutex<VecDeque<Line>>,
     more: Notify,
 }
 
-/// When, after the line before, and what.
+/// A result, and its delay after the previous one.
 type Line = (Duration, Result<Answer, Unanswered>);
 
 impl Scripted {
-    /// Returns a directory whose listings are worth this, and that says nothing yet.
+    /// Creates an empty script. `directory` determines how its address lists are interpreted.
     pub fn new(directory: Directory) -> Self {
         Self { directory, lines: Mutex::default(), more: Notify::new() }
     }
 
-    /// Says this at once when everything before it has been said.
+    /// Queues a result to be returned immediately after the previous ones.
     pub fn say(&self, answer: Result<Answer, Unanswered>) {
         self.then(Duration::ZERO, answer);
     }
 
-    /// Says this so long after everything before it has been said.
+    /// Queues a result to be returned this long after the previous ones.
     pub fn then(&self, after: Duration, answer: Result<Answer, Unanswered>) {
         self.lines().push_back((after, answer));
         self.more.notify_one();
     }
 
-    /// Returns how many lines have not been said yet.
+    /// Returns the number of results still queued.
     pub fn left(&self) -> usize {
         self.lines().len()
     }
 
     fn lines(&self) -> MutexGuard<'_, VecDeque<Line>> {
-        // A line is whole or not there.
+        // Every update is a single push or pop, so a poisoned lock is harmless.
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -63,12 +62,12 @@ impl Discovery for Scripted {
         self.directory
     }
 
-    /// The script says when.
+    /// No delay is needed, because the script has its own.
     fn every(&self, _: bool) -> Option<Duration> {
         Some(Duration::ZERO)
     }
 
-    /// Waits for the next line. Dropped before it is ready, the line has not been said.
+    /// Waits for the next result. If cancelled, the result stays queued.
     async fn ask(&self, _: Timestamp) -> Result<Answer, Unanswered> {
         let after = loop {
             match self.next_after() {
@@ -84,6 +83,6 @@ impl Discovery for Scripted {
 
 impl fmt::Debug for Scripted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a script of {} more lines", self.left())
+        write!(f, "a script with {} results left", self.left())
     }
 }

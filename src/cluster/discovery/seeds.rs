@@ -1,7 +1,6 @@
-//! Seeds: how a configuration says where the other replicas are.
+//! Parsing and validation of seeds, the setting that says where to find the other replicas.
 //!
-//! Knows what can be written and what is wrong with it. Must not know how anything is asked.
-//! The invariant it keeps: what it returns names no address twice and no port 0.
+//! Invariant: parsed seeds contain no duplicate address and no port 0.
 
 use std::fmt;
 use std::net::{SocketAddr, UdpSocket};
@@ -10,26 +9,26 @@ use std::sync::Arc;
 use super::{Discovery, Dns, List, MAX_LISTED, Nowhere};
 use crate::cluster::socket::{Net, canonical};
 
-/// Where the replicas of the fleet are listed.
+/// Where to find the replicas of the fleet.
 #[derive(Clone, Debug)]
 pub enum Seeds {
-    /// Nowhere: this replica is alone.
+    /// No seeds: this replica runs alone.
     Alone,
-    /// Here: every replica, this one among them, one address each.
+    /// A static list with one address per replica, including this one.
     Static(Vec<SocketAddr>),
-    /// At a headless name, which resolves to the addresses of all replicas.
+    /// A DNS name that resolves to the addresses of all replicas, such as a headless Service.
     Name {
-        /// The name.
+        /// The DNS name.
         host: String,
         /// The UDP port of every replica.
         port: u16,
     },
-    /// Wherever this says. Of one's own making, or [`Scripted`](super::Scripted) in a test.
+    /// A custom [`Discovery`], or [`Scripted`](super::Scripted) in a test.
     By(Arc<dyn Discovery>),
 }
 
 impl PartialEq for Seeds {
-    /// Two discoveries of one's own making are equal if they are one and the same.
+    /// Two custom discoveries are equal only if they are the same instance.
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Alone, Self::Alone) => true,
@@ -44,12 +43,11 @@ impl PartialEq for Seeds {
 impl Eq for Seeds {}
 
 impl Seeds {
-    /// Returns what these entries, `host:port` each, describe: exactly one entry whose host
-    /// is not an IP address is a headless name; all addresses are a static list; none is
-    /// alone.
+    /// Parses `host:port` entries. A single entry with a host name gives [`Seeds::Name`], a list of IP addresses gives
+    /// [`Seeds::Static`], and no entries give [`Seeds::Alone`].
     ///
     /// # Errors
-    /// Says which entry is wrong and what to write instead.
+    /// The error names the invalid entry and how to fix it.
     pub fn parse<S: AsRef<str>>(entries: &[S]) -> Result<Self, SeedError> {
         let mut addrs = Vec::new();
         let mut names = Vec::new();
@@ -72,25 +70,25 @@ impl Seeds {
         }
     }
 
-    /// Returns the one entry of a list that is this replica, if it listens there: the port is that
-    /// of `listen`, and the address is one of this machine's, or the one of `listen` if that is a
-    /// particular one. None if no entry is, or several are.
+    /// Finds this replica's entry in a static list. The entry must have the port of `listen` and an address of this
+    /// machine, which must be that of `listen` unless that is a wildcard. Returns `None` unless exactly one entry
+    /// matches.
     pub fn own(&self, listen: SocketAddr) -> Option<SocketAddr> {
         let Self::Static(addrs) = self else { return None };
         let listen = canonical(listen);
         let mut own = addrs.iter().filter(|addr| {
             let reached = match listen.ip() {
-                // An IPv6 socket on every address takes IPv4, too.
+                // A wildcard IPv6 socket also accepts IPv4.
                 ip if ip.is_unspecified() => ip.is_ipv6() || addr.is_ipv4(),
                 ip => ip == addr.ip(),
             };
-            // An address can be bound on the machine that has it, and on no other.
+            // Binding succeeds only if the address belongs to this machine.
             reached && addr.port() == listen.port() && UdpSocket::bind((addr.ip(), 0)).is_ok()
         });
         own.next().copied().filter(|_| own.next().is_none())
     }
 
-    /// Returns what asks there.
+    /// Returns the discovery for these seeds.
     pub(crate) fn discovery<N: Net>(&self, net: &Arc<N>) -> Arc<dyn Discovery> {
         match self {
             Self::Alone => Arc::new(Nowhere),
@@ -106,51 +104,54 @@ impl fmt::Display for Seeds {
         match self {
             Self::Alone => f.write_str("no seeds"),
             Self::Static(addrs) => write!(f, "a list of {} replicas", addrs.len()),
-            Self::Name { host, port } => write!(f, "the headless name {host}:{port}"),
+            Self::Name { host, port } => write!(f, "the DNS name {host}:{port}"),
             Self::By(discovery) => write!(f, "{discovery:?}"),
         }
     }
 }
 
-/// Why seeds were refused. The configuration is wrong; nothing was started.
+/// Why the seeds are invalid. Nothing was started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SeedError {
     /// An entry is not `host:port`.
-    #[error(
-        "the seed {0:?} is not host:port; write an address like 10.0.0.7:7946, or a name like quotum-headless:7946"
-    )]
+    #[error("the seed {0:?} is not host:port. Use an address like 10.0.0.7:7946, or a name like quotum-headless:7946")]
     Entry(String),
     /// An entry has port 0.
-    #[error("the seed {0:?} has port 0; write the UDP port that the replica gossips on, 7946 by default")]
+    #[error("the seed {0:?} has port 0. Use the pod's UDP gossip port, 7946 by default")]
     Port(String),
-    /// A name stands beside other entries.
+    /// A DNS name is combined with other entries.
     #[error(
-        "the seed {0:?} is a name beside other seeds; write either one headless name or the addresses of all replicas"
+        "the seed {0:?} is a DNS name, which cannot be combined with other seeds. Use either one headless \
+         Service name or the IP addresses of all pods"
     )]
     Mixed(String),
-    /// An address is there twice.
-    #[error("the seed {0} is there twice; write each replica once")]
+    /// An address is listed twice.
+    #[error("the seed {0} is listed twice. List each pod once")]
     Repeated(SocketAddr),
-    /// There are too many.
-    #[error("{0} seeds are more than the {MAX_LISTED} replicas a fleet can have; use a headless name")]
+    /// There are too many entries.
+    #[error("there are {0} seeds, but a fleet can have at most {MAX_LISTED} pods. Use the name of a headless Service")]
     TooMany(usize),
-    /// The list does not name this replica.
+    /// The static list does not include this replica.
     #[error(
-        "the seeds do not list this replica, {advertise}; a static list names every replica: add it, or set gossip.advertise to the listed address"
+        "the seeds do not include this pod's address, {advertise}. A static list must include every pod. Add the \
+         address, or set gossip.advertise to the one that is listed"
     )]
     NotListed {
-        /// The address this replica goes by.
+        /// This replica's advertised address.
         advertise: SocketAddr,
     },
-    /// The port is any free one, so no list can name it.
-    #[error("gossip.listen has port 0, which no list of seeds can name; write the port that the seeds name")]
+    /// The listen port is 0 (any free port), so it cannot be in a static list.
+    #[error(
+        "gossip.listen has port 0, which does not work with a static list of seeds. Use the port of this pod's \
+         entry in the seeds"
+    )]
     ListenPort,
 }
 
 fn parse_name(entry: &str) -> Result<(String, u16), SeedError> {
     let (host, port) = entry.rsplit_once(':').ok_or_else(|| SeedError::Entry(entry.into()))?;
-    // A host of digits and dots is an address with a slip in it, not a name.
+    // A host made of only digits and dots is a mistyped IP address, not a name.
     let name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
         && host.bytes().any(|byte| byte.is_ascii_alphabetic());
     if !name || host.len() > 253 {
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_a_name_or_a_list_or_nothing() {
+    fn seeds_parse_as_name_list_or_alone() {
         assert_eq!(Seeds::parse::<&str>(&[]), Ok(Seeds::Alone));
         let list = Seeds::parse(&["10.0.0.1:7946", "[::ffff:10.0.0.2]:7946"]).unwrap();
         assert_eq!(list, Seeds::Static(vec![([10, 0, 0, 1], 7946).into(), ([10, 0, 0, 2], 7946).into()]));
@@ -177,10 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn the_one_entry_that_is_this_machine_with_its_port_is_found() {
+    fn own_entry_is_found_by_local_address_and_port() {
         let listed = |seeds: &[&str]| Seeds::parse(seeds).unwrap();
         let own = |seeds: &Seeds, listen: &str| seeds.own(listen.parse().unwrap()).map(|addr| addr.to_string());
-        // 192.0.2.0/24 and 2001:db8::/32 are nobody's.
+        // 192.0.2.0/24 and 2001:db8::/32 are reserved for documentation, so they are never local.
         let apart = listed(&["192.0.2.7:7946", "127.0.0.1:7946", "[2001:db8::1]:7946"]);
         let beside = listed(&["127.0.0.1:7951", "127.0.0.1:7952", "127.0.0.1:7953"]);
         for listen in ["[::]:7946", "0.0.0.0:7946", "127.0.0.1:7946"] {
@@ -189,7 +190,7 @@ mod tests {
         for listen in ["[::]:7952", "0.0.0.0:7952", "127.0.0.1:7952", "[::ffff:127.0.0.1]:7952"] {
             assert_eq!(own(&beside, listen).as_deref(), Some("127.0.0.1:7952"), "{listen}");
         }
-        // Another port, another address, nobody's address, and two that are this machine's.
+        // No match: wrong port, wrong address, non-local address, two local addresses, and no list.
         assert_eq!(own(&beside, "[::]:7954"), None);
         assert_eq!(own(&beside, "127.0.0.2:7952"), None);
         assert_eq!(own(&listed(&["192.0.2.7:7946"]), "[::]:7946"), None);
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_that_cannot_be_are_refused_with_what_is_wrong() {
+    fn invalid_seeds_are_rejected_with_the_reason() {
         let error = |seeds: &[&str]| Seeds::parse(seeds).unwrap_err();
         assert_eq!(error(&["quotum"]), SeedError::Entry("quotum".into()));
         assert_eq!(error(&["10.0.0.256:7946"]), SeedError::Entry("10.0.0.256:7946".into()));

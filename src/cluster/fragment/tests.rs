@@ -1,4 +1,4 @@
-//! Fragments: lost, repeated, reordered, forged, and too many of them.
+//! Tests with lost, duplicated, reordered, forged and excess fragments.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ fn bytes(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_fits_is_one_payload() {
+fn small_message_is_one_payload() {
     let mut assembler = Assembler::default();
     let payloads = split(Kind::Messages, 1, &bytes(MAX_PAYLOAD - 1)).unwrap();
     assert_eq!(payloads.len(), 1);
@@ -23,7 +23,7 @@ fn what_fits_is_one_payload() {
 }
 
 #[test]
-fn sixty_four_fragments_and_no_more() {
+fn at_most_64_fragments() {
     assert_eq!(split(Kind::Chitchat, 1, &bytes(MAX_SPLIT)).unwrap().len(), MAX_FRAGMENTS);
     assert_eq!(split(Kind::Chitchat, 1, &bytes(MAX_SPLIT + 1)), Err(TooLong(MAX_SPLIT + 1)));
     let longest = split(Kind::Chitchat, 1, &bytes(MAX_SPLIT)).unwrap();
@@ -31,7 +31,7 @@ fn sixty_four_fragments_and_no_more() {
 }
 
 #[test]
-fn a_lost_fragment_loses_the_message_and_nothing_else() {
+fn lost_fragment_affects_only_its_message() {
     let mut assembler = Assembler::default();
     let lost = split(Kind::Messages, 1, &bytes(3_000)).unwrap();
     let whole = split(Kind::Messages, 2, &bytes(3_000)).unwrap();
@@ -61,7 +61,7 @@ fn fragments_of_two_versions_do_not_mix() {
 }
 
 #[test]
-fn an_unfinished_message_is_forgotten_after_five_seconds() {
+fn incomplete_message_expires_after_five_seconds() {
     let mut assembler = Assembler::default();
     let late = split(Kind::Messages, 1, &bytes(2_000)).unwrap();
     let other = split(Kind::Messages, 2, &bytes(2_000)).unwrap();
@@ -72,7 +72,7 @@ fn an_unfinished_message_is_forgotten_after_five_seconds() {
 }
 
 #[test]
-fn the_buffer_is_bounded_in_all_and_by_sender() {
+fn buffer_is_bounded_in_total_and_per_sender() {
     let mut assembler = Assembler::default();
     for id in 0..50 {
         let payloads = split(Kind::Messages, id, &bytes(2_000)).unwrap();
@@ -88,7 +88,7 @@ fn the_buffer_is_bounded_in_all_and_by_sender() {
 }
 
 #[test]
-fn fragments_that_do_not_fit_are_refused() {
+fn inconsistent_fragments_are_rejected() {
     let mut assembler = Assembler::default();
     let good = split(Kind::Messages, 1, &bytes(3_000)).unwrap();
     let mut changed = |at: usize, byte: u8| {
@@ -96,13 +96,13 @@ fn fragments_that_do_not_fit_are_refused() {
         payload[at] = byte;
         assembler.accept(PEER, WIRE_VERSION, &payload, NOW)
     };
-    assert_eq!(changed(1, 9), Err(Rejected::Fragment)); // Kind.
+    assert_eq!(changed(1, 9), Err(Rejected::Fragment)); // Unknown kind.
     assert_eq!(changed(6, 3), Err(Rejected::Fragment)); // Index beyond the count.
     assert_eq!(changed(7, 1), Err(Rejected::Fragment)); // A count of one.
-    assert_eq!(changed(7, 65), Err(Rejected::Fragment)); // A count beyond the most.
+    assert_eq!(changed(7, 65), Err(Rejected::Fragment)); // A count above the maximum.
     assert_eq!(changed(7, 3), Ok(Assembled::Partial));
-    assert_eq!(changed(7, 4), Err(Rejected::Fragment)); // Another count than before.
-    assert_eq!(changed(1, Kind::Chitchat as u8), Err(Rejected::Fragment)); // Another kind.
+    assert_eq!(changed(7, 4), Err(Rejected::Fragment)); // The count differs from the earlier fragment's.
+    assert_eq!(changed(1, Kind::Chitchat as u8), Err(Rejected::Fragment)); // The kind differs.
     assert_eq!(assembler.accept(PEER, WIRE_VERSION, &good[0][..8], NOW), Err(Rejected::Fragment)); // Empty.
     assert_eq!(assembler.accept(PEER, WIRE_VERSION, &[9], NOW), Err(Rejected::Payload));
 }

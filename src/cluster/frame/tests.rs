@@ -1,4 +1,4 @@
-//! Frames: everything that must be thrown away is, for the right reason.
+//! Tests that invalid frames are rejected, each with the right reason.
 
 use proptest::prelude::*;
 
@@ -16,7 +16,7 @@ fn frames(keys: KeyRing, me: ReplicaId) -> Frames {
     Frames::new(keys, "test", me)
 }
 
-/// A frame of `PEER` with key 1, changed by `change`, opened by `ME` with key 1.
+/// Builds a frame from `PEER`, modifies it with `change`, and decrypts it as `ME`. Both use key 1.
 fn opened_after(change: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Rejected> {
     let mut frame = frames(ring(1), PEER).seal(WIRE_VERSION, Some(ME), NOW, None, [3; 24], b"rows");
     change(&mut frame);
@@ -24,7 +24,7 @@ fn opened_after(change: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Rejected> 
 }
 
 #[test]
-fn a_sealed_payload_comes_out_with_its_header() {
+fn payload_and_header_round_trip() {
     let echo = Some(NOW.minus(Duration::from_millis(5)));
     let mut frame = frames(ring(1), PEER).seal(WIRE_VERSION, Some(ME), NOW, echo, [3; 24], b"rows");
     let ours = frames(ring(1), ME);
@@ -35,20 +35,20 @@ fn a_sealed_payload_comes_out_with_its_header() {
 
 #[test]
 fn golden_frame() {
-    // The seal is that of XChaCha20-Poly1305, so another release must write the same bytes.
+    // This is standard XChaCha20-Poly1305, so every release must produce the same bytes.
     let frame = |version| {
         let frame = frames(ring(1), PEER).seal(version, None, Timestamp::from_unix_ms(256), None, [3; 24], b"rows");
         frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     assert_eq!(frame(1), GOLDEN_1);
-    // The same but for the version, which is authenticated, and so for the tag.
+    // Version 2 differs only in the version byte and, because that byte is authenticated, in the tag.
     let [before, after] = ["71746d01", "71746d02"];
     let cut = GOLDEN_1.len() - 2 * TAG;
     assert_eq!(frame(2), GOLDEN_1[..cut].replacen(before, after, 1) + GOLDEN_2_TAG);
 }
 
 #[test]
-fn a_few_frames_for_the_process_before_are_no_warning_and_many_are() {
+fn few_frames_for_a_previous_process_cause_no_warning() {
     for usual in [Rejected::Own, Rejected::Receiver] {
         assert_eq!([1, 19, 20].map(|times| usual.follows_a_restart(times)), [true, true, false], "{usual}");
     }
@@ -70,14 +70,14 @@ fn garbage_is_foreign() {
 }
 
 #[test]
-fn a_cut_frame_is_truncated_or_its_seal_broken() {
+fn truncated_frame_is_rejected() {
     assert_eq!(opened_after(|frame| frame.truncate(HEADER - 1)), Err(Rejected::Truncated));
     assert_eq!(opened_after(|frame| frame.truncate(HEADER + TAG - 1)), Err(Rejected::Truncated));
     assert_eq!(opened_after(|frame| frame.truncate(HEADER + TAG)), Err(Rejected::Seal));
 }
 
 #[test]
-fn another_key_is_unknown_and_no_key_is_unsealed() {
+fn unknown_or_missing_key_is_rejected() {
     let ours = frames(ring(1), ME);
     let mut other = frames(ring(2), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"rows");
     assert_eq!(ours.open(&mut other, NOW), Err(Rejected::Key));
@@ -87,7 +87,7 @@ fn another_key_is_unknown_and_no_key_is_unsealed() {
 }
 
 #[test]
-fn every_key_of_the_ring_opens_and_the_first_seals() {
+fn first_key_encrypts_and_all_keys_decrypt() {
     let (one, two) = ("01".repeat(32), "02".repeat(32));
     let rotating = KeyRing::parse(&format!("# new\n{two}\n\n{one}\n")).unwrap();
     let mut old = frames(ring(1), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"rows");
@@ -97,7 +97,7 @@ fn every_key_of_the_ring_opens_and_the_first_seals() {
 }
 
 #[test]
-fn frames_of_others_for_others_and_of_ourselves_are_dropped() {
+fn wrong_cluster_wrong_receiver_and_own_frames_are_rejected() {
     let ours = frames(ring(1), ME);
     let mut cluster = Frames::new(ring(1), "staging", PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"");
     assert_eq!(ours.open(&mut cluster, NOW), Err(Rejected::Cluster));
@@ -121,13 +121,13 @@ fn frames_are_fresh_for_fourteen_seconds_either_way() {
 }
 
 #[test]
-fn another_version_is_not_read() {
+fn unsupported_version_is_rejected() {
     assert_eq!(opened_after(|frame| frame[3] = WIRE_VERSION + 1), Err(Rejected::Version));
     assert_eq!(opened_after(|frame| frame[3] = OLDEST_WIRE_VERSION - 1), Err(Rejected::Version));
 }
 
 #[test]
-fn both_versions_are_read_and_neither_passes_for_the_other() {
+fn version_byte_is_authenticated() {
     let ours = frames(ring(1), ME);
     for version in [1, 2] {
         let mut frame = frames(ring(1), PEER).seal(version, None, NOW, None, [3; 24], b"rows");
@@ -138,7 +138,7 @@ fn both_versions_are_read_and_neither_passes_for_the_other() {
 }
 
 #[test]
-fn the_release_before_reads_what_it_writes_and_nothing_newer() {
+fn previous_release_rejects_newer_versions() {
     let before = frames(ring(1), ME).up_to(1);
     let mut old = frames(ring(1), PEER).seal(1, None, NOW, None, [3; 24], b"rows");
     assert_eq!(before.open(&mut old, NOW).map(|opened| opened.version), Ok(1));
@@ -147,7 +147,7 @@ fn the_release_before_reads_what_it_writes_and_nothing_newer() {
 }
 
 #[test]
-fn errors_of_a_key_file_name_the_line_and_never_the_key() {
+fn key_file_errors_name_the_line_but_not_the_key() {
     let key = "ab".repeat(32);
     let error = |text: &str| KeyRing::parse(text).unwrap_err();
     assert_eq!(error(" \n# none\n"), KeyFileError::Empty);
@@ -162,14 +162,14 @@ fn errors_of_a_key_file_name_the_line_and_never_the_key() {
 }
 
 #[test]
-fn every_reason_has_a_name_of_its_own() {
+fn reason_names_are_unique() {
     let names: std::collections::BTreeSet<_> = Rejected::ALL.iter().map(|rejected| rejected.reason()).collect();
     assert_eq!(names.len(), Rejected::ALL.len());
 }
 
 proptest! {
     #[test]
-    fn one_changed_byte_is_never_believed(at in 0usize..HEADER + 4 + TAG, flip in 1u8..) {
+    fn any_modified_byte_is_rejected(at in 0usize..HEADER + 4 + TAG, flip in 1u8..) {
         prop_assert!(opened_after(|frame| frame[at] ^= flip).is_err());
     }
 
@@ -195,7 +195,7 @@ const GOLDEN_1: &str = concat!(
     "0000000000000100",
     "0000000000000000",                                 // sent at, echo
     "030303030303030303030303030303030303030303030303", // nonce
-    "3c6f7802",                                         // sealed payload
+    "3c6f7802",                                         // encrypted payload
     "d56acf09a0ee834e9928972595fd854f",                 // tag
 );
 

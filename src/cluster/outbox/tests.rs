@@ -59,7 +59,7 @@ fn to(to: Target, message: Message) -> Transmit {
     Transmit { to, message }
 }
 
-/// What a receiver reads out of these parcels.
+/// Reassembles and decodes these parcels, as a receiver would.
 fn read(parcels: &[Parcel]) -> Vec<Message> {
     let mut assembler = Assembler::default();
     let mut messages = Vec::new();
@@ -82,7 +82,7 @@ fn messages_of_one_peer_share_a_payload_in_order() {
 }
 
 #[test]
-fn everyone_gets_what_is_for_everyone_and_payloads_stay_in_bounds() {
+fn broadcast_reaches_every_peer_within_the_size_limit() {
     let parcels = outbox().pack((0..100).map(|version| to(Target::Everyone, row(version))));
     for id in [A, B] {
         let of: Vec<_> = parcels.iter().filter(|parcel| parcel.receiver == Some(id)).cloned().collect();
@@ -92,7 +92,7 @@ fn everyone_gets_what_is_for_everyone_and_payloads_stay_in_bounds() {
 }
 
 #[test]
-fn a_long_roster_is_split_and_keeps_its_place() {
+fn long_roster_is_fragmented_in_order() {
     let sent = [row(1), roster(200), row(2)];
     let parcels = outbox().pack(sent.clone().map(|message| to(Target::Replica(A), message)));
     assert!(parcels.len() > 3);
@@ -100,7 +100,7 @@ fn a_long_roster_is_split_and_keeps_its_place() {
 }
 
 #[test]
-fn everyone_is_written_to_in_what_it_reads() {
+fn each_peer_gets_its_own_wire_version() {
     let mut outbox = outbox();
     outbox.set_versions([(B, WIRE_VERSION)]);
     let sent: Vec<_> = (0..100).map(row).chain([roster(200), row(100)]).collect();
@@ -111,12 +111,12 @@ fn everyone_is_written_to_in_what_it_reads() {
         assert_eq!(read(&of), sent);
         of.iter().map(|parcel| parcel.payload.len()).sum::<usize>()
     });
-    // Rows after the first of a payload say neither whose they are nor of what.
+    // The newer version omits the replica, key and window from all but the first row of a payload.
     assert!(bytes[1] + 100 * 30 < bytes[0], "{bytes:?}");
 }
 
 #[test]
-fn a_peer_that_announced_nothing_is_written_to_in_the_oldest_version() {
+fn oldest_version_is_used_until_one_is_announced() {
     let mut outbox = outbox();
     outbox.set_versions([(A, WIRE_VERSION)]);
     outbox.set_address(ReplicaId::from_bits(3), || Some(addr(3)));
@@ -133,10 +133,10 @@ fn a_peer_that_announced_nothing_is_written_to_in_the_oldest_version() {
 }
 
 #[test]
-fn a_process_that_starts_again_has_announced_nothing() {
+fn restarted_peer_starts_at_the_oldest_version() {
     let mut outbox = outbox();
     outbox.set_versions([(A, WIRE_VERSION), (B, WIRE_VERSION)]);
-    // The same address, another process; and one that is away for a moment.
+    // A is replaced by a new process at the same address, and B briefly drops out.
     let again = ReplicaId::from_bits(4);
     outbox.set_peers(&[(again, addr(1))]);
     outbox.set_versions([(A, WIRE_VERSION)]);
@@ -147,11 +147,11 @@ fn a_process_that_starts_again_has_announced_nothing() {
     assert_eq!(versions(&mut outbox), [1, 1]);
     outbox.set_versions([(B, WIRE_VERSION)]);
     assert_eq!(versions(&mut outbox), [3, 1]);
-    assert_eq!(outbox.peers.len(), 2, "nobody else is remembered");
+    assert_eq!(outbox.peers.len(), 2, "former peers are forgotten");
 }
 
 #[test]
-fn whatever_is_announced_a_version_of_ours_is_written() {
+fn announced_version_is_clamped() {
     for (newest, announced, written) in
         [(3, 0, 1), (3, 2, 2), (3, 4, 3), (3, 255, 3), (2, 3, 2), (1, 2, 1), (1, 255, 1)]
     {
@@ -163,7 +163,7 @@ fn whatever_is_announced_a_version_of_ours_is_written() {
 }
 
 #[test]
-fn what_cannot_be_sent_is_counted() {
+fn unsendable_messages_are_counted() {
     let mut outbox = outbox();
     let unknown = to(Target::Replica(ReplicaId::from_bits(8)), row(1));
     let huge = to(Target::Replica(A), roster(3_000));
@@ -174,7 +174,7 @@ fn what_cannot_be_sent_is_counted() {
 }
 
 #[test]
-fn an_address_is_the_one_that_is_there() {
+fn address_target_has_no_receiver_or_echo() {
     let parcels = outbox().pack([to(Target::Address(addr(5)), row(1))]);
     assert_eq!((parcels[0].to, parcels[0].receiver, parcels[0].echo), (addr(5), None, None));
 }
@@ -192,7 +192,7 @@ fn an_idle_peer_gets_a_heartbeat_every_second_tick() {
 }
 
 #[test]
-fn chitchat_does_not_count_as_having_been_heard_of_us() {
+fn chitchat_frames_do_not_replace_heartbeats() {
     let mut outbox = outbox();
     outbox.tick();
     assert_eq!(outbox.pack_chitchat(addr(1), b"syn").len(), 1);
@@ -209,7 +209,7 @@ fn the_echo_is_the_latest_send_time() {
 }
 
 #[test]
-fn what_was_heard_is_bounded_and_the_stalest_is_forgotten() {
+fn send_times_are_bounded_and_the_oldest_is_evicted() {
     let mut outbox = Outbox::new(ME, WIRE_VERSION);
     for id in 0..5_000u64 {
         outbox.heard(ReplicaId::from_bits(u128::from(id)), Timestamp::from_unix_ms(id));

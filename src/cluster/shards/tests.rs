@@ -1,4 +1,4 @@
-//! Whatever there is to publish, it stays within its allowance and all of it comes round.
+//! Tests that publishing stays within its allowance and eventually covers every row.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ fn rows_in(value: &str) -> Vec<Row> {
         .collect()
 }
 
-/// What peers read, by limit and first gift: the highest version.
+/// The highest row version that peers have received, by limit and first transfer recipient.
 #[derive(Default)]
 struct Peers(BTreeMap<(u64, Option<ReplicaId>), u64>);
 
@@ -71,14 +71,14 @@ fn the_largest_row_fits_a_value() {
 }
 
 #[test]
-fn the_larger_the_fleet_the_less_each_publishes() {
+fn allowance_shrinks_with_fleet_size() {
     assert_eq!(allowance(INTERVAL, 49), 1_020);
     assert_eq!(allowance(INTERVAL, 2), 25_000);
     assert_eq!(allowance(INTERVAL, 0), 50_000);
 }
 
 #[test]
-fn what_does_not_change_is_published_once() {
+fn unchanged_rows_are_published_once() {
     let rows: Vec<Row> = (0..200).map(|limit| row(limit, 1)).collect();
     let mut shards = Shards::default();
     let mut peers = Peers::default();
@@ -86,13 +86,13 @@ fn what_does_not_change_is_published_once() {
         peers.read(&shards.publish(&rows, 2_000));
     }
     assert_eq!(peers.0.len(), 200);
-    // Whatever the order in which they are told.
+    // Passing the same rows in another order publishes nothing.
     let reversed: Vec<Row> = rows.into_iter().rev().collect();
     assert_eq!(shards.publish(&reversed, 100_000), []);
 }
 
 #[test]
-fn a_closed_window_leaves_its_value() {
+fn closed_window_is_removed_from_its_shard() {
     let mut shards = Shards::default();
     assert_eq!(shards.publish(&[row(5, 1)], 2_000).len(), 1);
     assert_eq!(shards.publish(&[], 2_000), [(shard_of(&row(5, 1)), String::new())]);
@@ -100,7 +100,7 @@ fn a_closed_window_leaves_its_value() {
 }
 
 #[test]
-fn rows_that_name_many_gifts_come_round_in_parts() {
+fn all_parts_of_a_split_row_are_published() {
     let part = |from: u128| Row {
         given: (from..from + Row::MAX_GIVEN as u128).map(|to| (ReplicaId::from_bits(to), u64::MAX)).collect(),
         ..row(1, 1)
@@ -115,7 +115,7 @@ fn rows_that_name_many_gifts_come_round_in_parts() {
 }
 
 #[test]
-fn only_numbered_names_are_values_with_rows() {
+fn only_numbered_keys_are_shards() {
     assert!((0..SHARDS).all(|shard| is_shard(&name(shard))));
     assert!(
         ["c", "cluster", "node", "wire", "roster", "pauses", "c1x", "C1", "cé", ""].iter().all(|key| !is_shard(key))
@@ -125,9 +125,9 @@ fn only_numbered_names_are_values_with_rows() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Every row changes before every interval: nothing can be busier.
+    /// The worst case: every row changes before every interval.
     #[test]
-    fn an_interval_stays_within_its_allowance_and_every_row_comes_round(
+    fn every_row_is_published_within_the_allowance(
         limits in proptest::collection::btree_set(any::<u64>(), 1..1_200),
         allowance in 250usize..30_000,
         busy in 1u64..5,
@@ -138,7 +138,7 @@ proptest! {
         for limit in &limits {
             spread[shard_of(&row(*limit, 1))] += 1;
         }
-        // How often the fullest has its turn before all of it was told: 14 rows a turn.
+        // The number of turns that the fullest shard needs to publish all its rows, at 14 rows per turn.
         let turns = spread.iter().max().unwrap().div_ceil(14);
         let round = Shards::round(turns, allowance);
         let mut now = 1;
@@ -156,7 +156,7 @@ proptest! {
             }
             for limit in &limits {
                 let known = peers.0.get(&(*limit, None)).copied().unwrap_or(0);
-                prop_assert!(known >= since, "{limit} is known as of {known} after {round} intervals from {since} on");
+                prop_assert!(known >= since, "limit {limit} is at version {known}, {round} intervals after version {since}");
             }
         }
         prop_assert!(published <= (now as usize - 1) * allowance + MAX_SHARD + VALUE_OVERHEAD);

@@ -1,6 +1,4 @@
-//! What messages are made of: numbers, instants, names, quotas.
-//!
-//! Knows how each is written and read back. Must not know messages or versions.
+//! Encoding and decoding of the basic wire types: numbers, timestamps, ids and quotas.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -8,46 +6,46 @@ use std::time::Duration;
 use crate::ledger::ReplicaId;
 use crate::quota::{Key, LimitId, Quota, QuotaError, Timestamp, Unit, WindowId, WindowKind, Zone};
 
-/// Why bytes are no messages. Their sender is at fault, or is a newer release.
+/// Why a payload could not be decoded. The sender is faulty or runs a newer release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// The payload is of a version that this release does not read.
-    #[error("wire version {0} is not read by this release")]
+    /// This release does not support the payload's wire version.
+    #[error("wire version {0} is not supported by this release")]
     Version(u8),
     /// The payload ends inside a message.
     #[error("the payload ends inside a message")]
     Truncated,
-    /// A number has more than 64 bits or is written longer than it needs to be.
+    /// A number has more than 64 bits or is not in its shortest encoding.
     #[error("a number has more than 64 bits or is not in its shortest form")]
     Number,
-    /// No message has this tag.
-    #[error("{0} is the tag of no message")]
+    /// The message tag is unknown.
+    #[error("unknown message tag {0}")]
     Tag(u8),
-    /// A row leaves out what no row before it says, or says what it must leave out.
-    #[error("{0:#04x} is not the tag that this row has in its place")]
+    /// A row omits a field that no earlier row supplies, or includes a field that it must omit.
+    #[error("tag {0:#04x} omits the wrong fields for this position in the payload")]
     LeftOut(u8),
-    /// No unit, or no kind of window, has this number.
-    #[error("{0:#04x} names no unit and kind of window")]
+    /// The unit or the window kind is unknown.
+    #[error("unknown unit or window kind {0:#04x}")]
     QuotaKind(u8),
-    /// The quota cannot be.
-    #[error("a quota cannot be: {0}")]
+    /// The quota is invalid.
+    #[error("invalid quota: {0}")]
     Quota(QuotaError),
-    /// No kind of request has this number.
-    #[error("{0} is no kind of rights request")]
+    /// The kind of rights request is unknown.
+    #[error("unknown rights request kind {0}")]
     RequestKind(u8),
-    /// A list is longer than it may be, or than the payload can hold.
-    #[error("a list of {0} is too long")]
+    /// A list's length exceeds its maximum, or what the payload can hold.
+    #[error("a list of {0} entries is too long")]
     Count(u64),
-    /// A flag is set that this version does not have.
-    #[error("{0:#04x} has a flag that this version does not have")]
+    /// An unknown flag is set.
+    #[error("unknown flag in {0:#04x}")]
     Flags(u8),
     /// A node's name is too long or not UTF-8.
     #[error("a node's name is over 128 bytes or not UTF-8")]
     Name,
 }
 
-/// What a message leaves out, because the one before it says the same.
+/// Flags for the fields that a message omits because they match the previous message.
 pub(super) const SAME_LIMIT: u8 = 2;
 pub(super) const SAME_QUOTA: u8 = 4;
 pub(super) const SAME_WINDOW: u8 = 8;
@@ -56,10 +54,10 @@ const KIND_FIXED: u8 = 0;
 const KIND_SLIDING: u8 = 1;
 const KIND_BUCKET: u8 = 2;
 const KIND_DAY: u8 = 3;
-/// The quota's rights come at once, however long its window.
+/// The whole quota is available from the start of the window, without gradual release.
 const FLAG_AT_ONCE: u8 = 0x80;
 
-/// Returns what is the same as in the message before.
+/// Returns the `SAME_*` flags of the fields that match the previous message.
 pub(super) fn same_as(before: Option<(Key, WindowId)>, key: Key, window: WindowId) -> u8 {
     let Some((known, then)) = before else { return 0 };
     let same =
@@ -110,7 +108,7 @@ pub(super) fn put_number(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-/// What is left to read. Every method takes from the front or fails.
+/// A cursor over the unread bytes. Every method consumes bytes from the front or fails.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -166,13 +164,13 @@ impl<'a> Reader<'a> {
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
-            // The tenth byte has room for one bit of the 64.
+            // Only one bit of the tenth byte fits in 64 bits.
             if shift == 63 && bits > 1 {
                 return Err(WireError::Number);
             }
             number |= bits << shift;
             if byte & 0x80 == 0 {
-                // A last byte of zero says nothing: there is one form of every number.
+                // Reject a trailing zero byte, so that every number has exactly one encoding.
                 return if byte == 0 && shift > 0 { Err(WireError::Number) } else { Ok(number) };
             }
         }

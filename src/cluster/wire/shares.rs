@@ -1,11 +1,9 @@
-//! What a replica says of the classes of callers that share a window, as bytes.
-//!
-//! Knows the fields of that addition. Must not know how additions are told apart.
+//! Wire encoding of the `Shares` message, which reports the usage of each caller class in a window.
 //!
 //! ```text
 //! shares = flags:1 [limit:8] [quota] [window] version [share] count class*
 //! class  = id:4 (2 x used | 1 if it is short) (asked - used) can [taken:zigzag]
-//! flags  = 2 limit, 4 quota, 8 window: as in the row before | 16 to a single peer: share and taken are there
+//! flags  = 2 limit, 4 quota, 8 window: as in the row before | 16 to a single peer: share and taken are present
 //! ```
 
 use super::fields::{
@@ -16,13 +14,13 @@ use crate::ledger::{ClassId, ClassShare, Key, MAX_CLASSES, Shares, WindowId};
 
 const TO_ONE: u8 = 0x10;
 
-/// The fewest bytes of a class.
+/// Minimum encoded size of a class.
 const MIN_CLASS: usize = 4 + 1 + 1 + 1;
 
-/// The most classes in one message: those that are configured, and as many that were before.
+/// Maximum number of classes in one message. It allows for previously configured classes as well as the current ones.
 const MOST: usize = 4 * MAX_CLASSES;
 
-/// Returns the fields; `row` is what stood in the row before.
+/// Encodes the message's fields. `row` is the key and window of the previous row in the payload.
 pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
     let left_out = same_as(row, shares.key, shares.window);
     let mut out = vec![left_out | if shares.share.is_some() { TO_ONE } else { 0 }];
@@ -51,7 +49,8 @@ pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    /// Reads the fields; `row` is what stood in the row before. `None` if a later release says something else with them.
+    /// Decodes the message. `row` is the key and window of the previous row in the payload. Returns `None` if the
+    /// message has flags from a later release.
     pub(super) fn shares(&mut self, row: Option<(Key, WindowId)>) -> Result<Option<Shares>, WireError> {
         let flags = self.byte()?;
         if flags & !(SAME_LIMIT | SAME_QUOTA | SAME_WINDOW | TO_ONE) != 0 {

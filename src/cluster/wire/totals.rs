@@ -1,11 +1,10 @@
-//! What two replicas tell one another of a caller's limit, as bytes.
+//! Wire encoding of `Message::Totals`, which two replicas exchange about one caller's limit.
 //!
-//! Knows the fields of that addition. Must not know how additions are told apart. Behind another one of
-//! the same template, limit and window they take 25 to 35 bytes.
+//! A message takes 25 to 35 bytes if the previous one has the same limit, quota and window.
 //!
 //! ```text
 //! totals = flags:1 [limit:8] [quota] [window] caller:16 given had numbers [owed, if it is not 0]
-//! flags = 2 limit, 4 quota, 8 window: as in those before
+//! flags = 2 limit, 4 quota, 8 window: as in the previous totals message
 //!         | 0 ask: need want | 16 recall | 32 give, 48 alone: left denied | 64 return: left | 80 full
 //!         | 96 unplaced: total asked | 112 hand over | 128 handed over: callers seats | 144 received: callers
 //! ```
@@ -16,7 +15,7 @@ use super::fields::{
 use crate::ledger::{Say, Totals};
 use crate::quota::{CallerId, Key, WindowId};
 
-/// What is said, in the high half of the flags.
+/// Operation codes, stored in the high four bits of the flags.
 const ASK: u8 = 0x00;
 const RECALL: u8 = 0x10;
 const GIVE: u8 = 0x20;
@@ -28,7 +27,7 @@ const HAND_OVER: u8 = 0x70;
 const HANDED_OVER: u8 = 0x80;
 const RECEIVED: u8 = 0x90;
 
-/// Returns the fields; `told` is what stood in the ones before.
+/// Encodes the message's fields. `previous` is the key and window of the previous such message in the payload.
 pub(super) fn fields(totals: &Totals, told: Option<(Key, WindowId)>) -> Vec<u8> {
     let left_out = same_as(told, totals.key, totals.window);
     let (say, numbers) = match totals.say {
@@ -60,8 +59,8 @@ pub(super) fn fields(totals: &Totals, told: Option<(Key, WindowId)>) -> Vec<u8> 
 }
 
 impl Reader<'_> {
-    /// Reads the fields; `told` is what stood in the ones before, and is what stands in these afterwards. `None` if a later
-    /// release says something else with them.
+    /// Decodes the message. `previous` holds the key and window of the previous such message, and is updated to this
+    /// one's. Returns `None` if the operation code is from a later release.
     pub(super) fn totals(&mut self, told: &mut Option<(Key, WindowId)>) -> Result<Option<Totals>, WireError> {
         let flags = self.byte()?;
         let known = told.ok_or(WireError::LeftOut(flags));

@@ -1,8 +1,9 @@
-//! The API server: how pods are listed and watched.
+//! Minimal Kubernetes API client that lists and watches pods.
 //!
-//! Knows the protocol: a consistent list, a watch from its version on, bookmarks, the version that
-//! is too old. Must not know what a pod proves. The invariants it keeps: every answer is bounded in
-//! size and every silence in time; and the pod's token goes to the API server alone.
+//! It makes a consistent list, watches from that list's resource version, and handles bookmarks and expired versions.
+//!
+//! Invariants: every response has a size limit, every wait has a timeout, and the service account token is only sent to
+//! the API server.
 
 use std::error::Error;
 use std::fmt;
@@ -26,45 +27,45 @@ use serde::Deserialize;
 
 use super::pods::{Event, Pod};
 
-/// How long the head of an answer, or a whole list, may take.
+/// Timeout for connecting, for response headers, and for reading the body of a list.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// After how long the API server is asked to end a watch, so that every pod knows how old what it
-/// knows can be: gossip fences itself off after half of `absent_for`, which is 30 s or more.
+/// Duration after which the API server is asked to end a watch. This bounds how stale a pod's view can be. A replica
+/// stops taking new shares if it is not confirmed for half of `absent_for`, which is 30 s or more.
 pub(super) const WATCH: Duration = Duration::from_secs(20);
 
-/// The largest list: 4,096 pods of 16 kB each.
+/// Maximum size of a list response: 4,096 pods of 16 kB each.
 const MAX_LIST: usize = 64 << 20;
 
-/// The longest line of a watch: far more than the 1.5 MB an object can have.
+/// Maximum length of one watch event line, well above the 1.5 MB size limit of a Kubernetes object.
 const MAX_LINE: usize = 4 << 20;
 
-/// Where the API server is, and which pods are the fleet's.
+/// How to reach the Kubernetes API server, and which pods belong to the fleet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubeConfig {
-    /// Its address: `https://10.96.0.1:443`.
+    /// The API server's URL, such as `https://10.96.0.1:443`.
     pub api: String,
     /// The namespace of the pods.
     pub namespace: String,
     /// The label selector of the pods: `app.kubernetes.io/name=quotum`.
     pub selector: String,
-    /// The file with this pod's token; read again for every request.
+    /// Path of the service account token. The file is read again for every request.
     pub token_file: Option<PathBuf>,
-    /// The file with the authority of the API server.
+    /// Path of the API server's CA certificate.
     pub ca_file: Option<PathBuf>,
 }
 
-/// Why the API server gave no answer.
+/// Why a request to the API server failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
-    /// It said no.
+    /// The API server rejected the request, for example with 403.
     #[error("the API server refuses to {what} pods: {status}")]
     Refused { what: &'static str, status: StatusCode },
-    /// The watch goes back too far: list again.
-    #[error("the version to watch from is too old")]
+    /// The resource version is too old to watch from, so the pods must be listed again.
+    #[error("the resource version of the pod watch has expired")]
     Expired,
-    /// No answer, or one that cannot be read.
-    #[error("the API server gives no answer: {0}")]
+    /// The API server is unreachable or failing, or its response is invalid.
+    #[error("the request to the API server failed: {0}")]
     Away(String),
 }
 
@@ -75,7 +76,7 @@ fn away(error: impl fmt::Display) -> ApiError {
     ApiError::Away(error.to_string())
 }
 
-/// The client of one API server.
+/// HTTP client for one API server.
 pub(super) struct Api {
     config: KubeConfig,
     client: HyperClient<HttpsConnector<HttpConnector>, Empty<Bytes>>,
@@ -115,10 +116,10 @@ fn add_certificates(roots: &mut RootCertStore, path: &Path) -> Result<(), Box<dy
 }
 
 impl Api {
-    /// Returns a client.
+    /// Creates a client.
     ///
     /// # Errors
-    /// If the authority's file cannot be used.
+    /// If the CA file cannot be read or parsed.
     pub(super) fn new(config: KubeConfig) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         if let Some(path) = &config.ca_file {
@@ -136,26 +137,28 @@ impl Api {
         Ok(Self { config, client })
     }
 
-    /// Returns what resolves this error.
+    /// Returns the action that an operator should take for this error.
     pub(super) fn resolve(&self, error: &ApiError) -> String {
         let KubeConfig { api, namespace, .. } = &self.config;
         match error {
             ApiError::Refused { .. } => format!(
-                "allow this pod's service account to list and watch pods in the namespace {namespace}: a Role and a \
-                 RoleBinding, as deploy/kubernetes/rbac.yaml has them"
+                "allow this pod's service account to list and watch pods in the namespace {namespace}. See \
+                 deploy/kubernetes/rbac.yaml for the Role and RoleBinding"
             ),
             ApiError::Expired | ApiError::Away(_) => {
-                format!("see whether the API server is up and this pod may reach {api}: it is tried again every 5 s")
+                format!(
+                    "see whether the API server is up and this pod can reach {api}. The request is retried every 5 s"
+                )
             }
         }
     }
 
-    /// Returns the API server's address, if it is not a name.
+    /// Returns the API server's socket address, or `None` if its URL has a host name.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.config.api.rsplit('/').next()?.parse().ok()
     }
 
-    /// Asks for the pods; `query` begins with `&`.
+    /// Sends a GET request for the fleet's pods. `query` is empty or starts with `&`.
     async fn get(&self, what: &'static str, query: &str) -> Result<http::Response<Incoming>, ApiError> {
         let KubeConfig { api, namespace, selector, token_file, .. } = &self.config;
         let selector = escaped(selector);
@@ -167,11 +170,12 @@ impl Api {
         }
         let request = request.body(Empty::new()).map_err(away)?;
         let answer = tokio::time::timeout(PATIENCE, self.client.request(request)).await;
-        let answer =
-            answer.map_err(|_| away("none in 5 s"))?.map_err(|error| match std::error::Error::source(&error) {
+        let answer = answer.map_err(|_| away("no response within 5 s"))?.map_err(|error| {
+            match std::error::Error::source(&error) {
                 Some(source) => away(format!("{error}: {source}")),
                 None => away(error),
-            })?;
+            }
+        })?;
         match answer.status() {
             status if status.is_success() => Ok(answer),
             StatusCode::GONE => Err(ApiError::Expired),
@@ -180,16 +184,16 @@ impl Api {
         }
     }
 
-    /// Returns all pods as they are, and the version of that. No version is asked for, so the API
-    /// server looks where they are kept and not into what it remembers of it.
+    /// Lists all pods and returns them with the list's resource version. The request names no version, so the API
+    /// server does a consistent read instead of serving from its cache.
     pub(super) async fn list(&self) -> Result<(Vec<Pod>, String), ApiError> {
         let answer = self.get("list", "").await?;
         let body = tokio::time::timeout(PATIENCE, Limited::new(answer.into_body(), MAX_LIST).collect()).await;
-        let body = body.map_err(|_| away("a list that does not end"))?.map_err(away)?.to_bytes();
+        let body = body.map_err(|_| away("timed out reading the pod list"))?.map_err(away)?.to_bytes();
         read_list(&body)
     }
 
-    /// Begins to watch from this version on.
+    /// Starts a watch from this resource version.
     pub(super) async fn watch(&self, version: &str) -> Result<Watch, ApiError> {
         let version = escaped(version);
         let seconds = WATCH.as_secs();
@@ -203,32 +207,32 @@ impl Api {
     }
 }
 
-/// A watch that is open.
+/// An open watch stream.
 #[derive(Debug)]
 pub(super) struct Watch {
     body: Incoming,
-    /// Bytes of a line that is not whole yet.
+    /// Received bytes that do not form a complete line yet.
     buffer: Vec<u8>,
-    /// When it must have ended.
+    /// The time by which the server must have ended the watch.
     deadline: tokio::time::Instant,
 }
 
-/// What a watch says.
+/// One item of a watch stream.
 #[derive(Debug)]
 pub(super) enum Said {
-    /// Something happened, and the version from which to watch afterwards.
+    /// A pod changed. Includes the resource version from which to resume.
     Event(Event, String),
-    /// Nothing happened up to this version.
+    /// Nothing changed up to this resource version.
     Bookmark(String),
-    /// It is over, in order.
+    /// The server ended the watch normally.
     End,
 }
 
 impl Watch {
-    /// Waits for what it says next.
+    /// Waits for the next item.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, nothing that was said is lost.
+    /// If cancelled, no item is lost.
     pub(super) async fn next(&mut self) -> Result<Said, ApiError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -239,10 +243,10 @@ impl Watch {
                 return read(&line);
             }
             if self.buffer.len() > MAX_LINE {
-                return Err(away("a line without an end"));
+                return Err(away("a watch event is too long"));
             }
             let frame = tokio::time::timeout_at(self.deadline, self.body.frame()).await;
-            match frame.map_err(|_| away("a watch that does not end"))? {
+            match frame.map_err(|_| away("the watch did not end within its timeout"))? {
                 Some(frame) => self.buffer.extend_from_slice(&frame.map_err(away)?.into_data().unwrap_or_default()),
                 None => return Ok(Said::End),
             }
@@ -250,13 +254,13 @@ impl Watch {
     }
 }
 
-/// Reads a list: its pods, and the version of that.
+/// Parses a list response into its pods and its resource version.
 pub(super) fn read_list(body: &[u8]) -> Result<(Vec<Pod>, String), ApiError> {
     let list: List = serde_json::from_slice(body).map_err(away)?;
     Ok((list.items, list.metadata.resource_version))
 }
 
-/// Reads a line of a watch.
+/// Parses one line of a watch stream.
 pub(super) fn read(line: &[u8]) -> Result<Said, ApiError> {
     let line: Line = serde_json::from_slice(line).map_err(away)?;
     match line.r#type.as_str() {
@@ -284,7 +288,7 @@ async fn bearer(path: &Path) -> Result<http::HeaderValue, ApiError> {
     Ok(value)
 }
 
-/// Returns the text as a part of a query.
+/// Percent-encodes text for use in a URL query.
 fn escaped(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {

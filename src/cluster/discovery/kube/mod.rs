@@ -1,8 +1,7 @@
-//! Kubernetes: the pods as the API server lists and watches them, beside a headless name or by their labels alone.
+//! Discovery through the Kubernetes API, with an optional fallback to the DNS name of a headless Service.
 //!
-//! Knows when to list, when to watch, and what to fall back to. Must not know what follows from an
-//! answer. The invariants it keeps: the first answer is a consistent list, and an answer is never
-//! older than a watch lasts; without the API server the headless name goes on alone, if there is one, and that is said.
+//! Invariants: the first result comes from a consistent list, and no result is staler than the duration of one watch.
+//! If the API server is unavailable and a DNS name is configured, discovery falls back to DNS and reports that.
 
 mod api;
 mod pods;
@@ -26,21 +25,21 @@ use super::{Answer, Discovery, Dns, Fallback, LOOKUP_EVERY, LOOKUP_EVERY_JOINING
 use crate::cluster::socket::Net;
 use crate::ledger::{Directory, Timestamp};
 
-/// How long the headless name goes on alone before the API server is asked again.
+/// Delay before the API server is retried after a failure.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// How often it is said that the API server does not answer.
+/// Minimum interval between warnings that the API server is unavailable.
 const SAID_EVERY: Duration = Duration::from_secs(600);
 
-/// What going by the headless name alone costs.
-const MEANWHILE: &str = "the headless name goes on alone: newcomers are seen within seconds, and a pod that crashed \
-    is proven gone by its absence only";
+/// The consequences of the DNS fallback, for the log and the status.
+const MEANWHILE: &str = "the headless name goes on alone (DNS-only discovery): new pods are found within seconds, but a crashed pod \
+     is confirmed dead only after it has been missing from DNS for gossip.absent_for";
 
-/// How long events are gathered before they are told: an update of a pod comes in several.
+/// How long to batch watch events before reporting them, because one pod update arrives as several events.
 const GATHER: Duration = Duration::from_millis(50);
 
-/// Returns what is known of the pods after an API server has said this: a list, or else lines of a watch, up to the
-/// first that is neither. For the fuzz target; `ask` reads the same way.
+/// Entry point for the fuzz target. Parses `bytes` as a pod list, or else as watch lines up to the first invalid one,
+/// and returns the resulting discovery result. `ask` uses the same parsers.
 #[doc(hidden)]
 pub fn read(bytes: &[u8], port: u16) -> Answer {
     let mut pods = Pods::new(port);
@@ -57,43 +56,43 @@ pub fn read(bytes: &[u8], port: u16) -> Answer {
     pods.answer()
 }
 
-/// The pods of a fleet on Kubernetes.
+/// Discovery that lists and watches the fleet's pods through the Kubernetes API.
 pub struct Kube<N> {
     api: Api,
     dns: Option<Dns<N>>,
     port: u16,
     memory: Mutex<Memory>,
-    /// Apart from the memory, which a question under way holds for seconds.
+    /// Has its own lock, because a lookup in progress holds the other one for seconds.
     fallback: StdMutex<Option<Fallback>>,
 }
 
-/// What is known from one question to the next.
+/// State kept between lookups.
 struct Memory {
     pods: Pods,
-    /// The version that is known; `None`: list first.
+    /// The latest resource version. `None` means that the pods must be listed first.
     version: Option<String>,
     watch: Option<Watch>,
     opened: Option<Instant>,
-    /// How long the API server is left alone.
+    /// After a failure, the time at which the API server is retried.
     away_until: Option<Instant>,
     said: Option<Instant>,
     joined: bool,
 }
 
 impl<N: Net> Kube<N> {
-    /// Returns the directory that asks the API server for pods, and `net` for `host` where the API
-    /// server does not answer; every replica is at this UDP port.
+    /// Creates a discovery that watches pods through the API server, and resolves `host` through `net` while the API
+    /// server is unavailable. All replicas gossip on UDP `port`.
     ///
     /// # Errors
-    /// If the file with the API server's authority cannot be used: says why.
+    /// Returns the reason if the API server's CA file cannot be used.
     pub fn new(net: Arc<N>, host: &str, port: u16, config: KubeConfig) -> Result<Self, String> {
         Ok(Self { dns: Some(Dns::new(net, host, port)), ..Self::by_labels(port, config)? })
     }
 
-    /// Returns the directory that asks the API server alone: while that does not answer, no newcomer is seen.
+    /// Creates a discovery without a DNS fallback. While the API server is unavailable, new pods are not discovered.
     ///
     /// # Errors
-    /// As [`Kube::new`].
+    /// Same as [`Kube::new`].
     pub fn by_labels(port: u16, config: KubeConfig) -> Result<Self, String> {
         let pods = Pods::new(port);
         let memory =
@@ -103,8 +102,7 @@ impl<N: Net> Kube<N> {
         Ok(Self { api: Api::new(config)?, dns: None, port, memory, fallback })
     }
 
-    /// Waits for the next thing that is worth an answer, at most as long as a headless name would
-    /// be left alone.
+    /// Waits for a relevant change, for at most the DNS lookup interval, and returns the current pods.
     async fn watched(&self, memory: &mut Memory, now: Timestamp) -> Result<Answer, ApiError> {
         let asked = Instant::now();
         memory.pods.advance(now);
@@ -113,7 +111,7 @@ impl<N: Net> Kube<N> {
         Ok(memory.pods.answer())
     }
 
-    /// Updates the pods until there is news, a pod's deadline passes, or a lookup is due.
+    /// Applies watch events until something relevant changes, a pod's deadline passes, or a lookup is due.
     async fn watch(&self, memory: &mut Memory) -> Result<(), ApiError> {
         let every = if memory.joined { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
         let every = memory.pods.until_next_deadline().map_or(every, |deadline| deadline.min(every));
@@ -127,13 +125,13 @@ impl<N: Net> Kube<N> {
         if memory.watch.is_none() {
             memory.watch = Some(self.api.watch(&version).await?);
             memory.opened = Some(Instant::now());
-            // Not before: who may list and not watch has not come back.
+            // End the fallback only once a watch is open. A service account may be allowed to list but not to watch.
             if let Some(Fallback { since, .. }) = self.fell_back().take() {
                 memory.said = None;
                 info!(
                     event = "discovery_restored",
                     since_unix_ms = since.unix_ms(),
-                    "the API server tells of the pods again"
+                    "the Kubernetes API server is available again; watching pods instead of using DNS only"
                 );
             }
         }
@@ -152,7 +150,7 @@ impl<N: Net> Kube<N> {
                     }
                 }
                 Ok(Said::Bookmark(version)) => memory.version = Some(version),
-                // The next question opens another one; not at once, if this one ended at once.
+                // The next lookup opens a new watch. If this one ended immediately, sleep first to avoid a busy loop.
                 Ok(Said::End) => {
                     memory.watch = None;
                     if memory.opened.is_some_and(|opened| opened.elapsed() < LOOKUP_EVERY_JOINING) {
@@ -167,7 +165,7 @@ impl<N: Net> Kube<N> {
         }
     }
 
-    /// The headless name's answer, for as long as the API server gives none.
+    /// Handles an API server failure: falls back to a DNS lookup, or returns the error if no DNS name is configured.
     async fn alone(&self, memory: &mut Memory, error: &ApiError, now: Timestamp) -> Result<Answer, Unanswered> {
         let resolve = self.api.resolve(error);
         memory.watch = None;
@@ -186,13 +184,13 @@ impl<N: Net> Kube<N> {
         if memory.said.is_none_or(|said| said.elapsed() >= SAID_EVERY) {
             memory.said = Some(Instant::now());
             let since_unix_ms = since.unix_ms();
-            warn!(event = "discovery_fell_back", %error, since_unix_ms, resolve, "{MEANWHILE}; {resolve}");
+            warn!(event = "discovery_fell_back", %error, since_unix_ms, resolve, "cannot watch pods through the Kubernetes API, so {MEANWHILE}. To fix: {resolve}");
         }
         dns.ask(now).await
     }
 
     fn fell_back(&self) -> MutexGuard<'_, Option<Fallback>> {
-        // It is whole or not there.
+        // The value is always replaced as a whole, so a poisoned lock is harmless.
         self.fallback.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -203,7 +201,7 @@ impl<N: Net> Discovery for Kube<N> {
         Directory::Name
     }
 
-    /// Answers come when something has happened.
+    /// No delay is needed, because `ask` itself waits for a change.
     fn every(&self, settled: bool) -> Option<Duration> {
         if settled && let Ok(mut memory) = self.memory.try_lock() {
             memory.joined = true;
@@ -221,9 +219,9 @@ impl<N: Net> Discovery for Kube<N> {
         }
         match self.watched(memory, now).await {
             Ok(answer) => Ok(answer),
-            // What broke off is watched on, and what is too old for that is listed anew.
+            // Retry once: resume a broken watch, or list the pods again if the resource version has expired.
             Err(error) if memory.version.is_some() && !matches!(error, ApiError::Refused { .. }) => {
-                debug!(%error, "the watch of the pods ended");
+                debug!(%error, "the pod watch ended; retrying");
                 if matches!(error, ApiError::Expired) {
                     memory.version = None;
                 }
@@ -250,6 +248,6 @@ impl<N: Net> Discovery for Kube<N> {
 
 impl<N> fmt::Debug for Kube<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the pods behind port {} as {:?} lists them, and {:?}", self.port, self.api, self.dns)
+        write!(f, "Kubernetes pods on port {} (API: {:?}, DNS fallback: {:?})", self.port, self.api, self.dns)
     }
 }

@@ -1,7 +1,6 @@
-//! The fleet's pods as the API server tells them: who is listed, and whose process has ended.
+//! The fleet's pods according to the Kubernetes API: which addresses are listed, and which processes have exited.
 //!
-//! Knows what a pod object says and what of it is a proof. Must not know how it is asked for. The
-//! invariant it keeps: a proof is a container's end as its kubelet reported it. That an object is
+//! Invariant: only a container termination reported by the kubelet proves that a process is dead. A pod object that is
 //! missing, deleted, on a lost node or marked as failed by a controller proves nothing. A pod past its
 //! `deletionTimestamp` is no longer listed, which starts its absence timer.
 
@@ -14,14 +13,15 @@ use serde::Deserialize;
 use crate::cluster::discovery::Answer;
 use crate::ledger::{Gone, Timestamp};
 
-/// The most ends that are remembered of pods that are no more: a rolling update of the largest
-/// fleet leaves as many as it has pods.
+/// Maximum number of terminations remembered for deleted pods. A rolling update of the largest fleet produces one per
+/// pod.
 const MAX_ENDED: usize = 1_024;
 
-/// What the kubelet writes when it did not find the container any more: that nobody saw it end.
+/// The termination reason that the kubelet sets when it cannot find a container. The exit was not observed, so it is no
+/// proof.
 const NOT_SEEN: &str = "ContainerStatusUnknown";
 
-/// A pod as the API server writes it; all that matters here of it.
+/// The fields of a Kubernetes Pod object that discovery uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Pod {
@@ -29,7 +29,7 @@ pub(super) struct Pod {
     pub(super) status: Status,
 }
 
-/// Which pod, and which version of it.
+/// A pod's identity and resource version.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Metadata {
@@ -39,7 +39,7 @@ pub(super) struct Metadata {
     deletion_timestamp: Option<String>,
 }
 
-/// What its kubelet says of it, or a controller in its place.
+/// A pod's status, written by its kubelet or by a controller.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Status {
@@ -47,13 +47,13 @@ pub(super) struct Status {
     #[serde(rename = "podIP")]
     pub(super) pod_ip: String,
     pub(super) container_statuses: Option<Vec<Container>>,
-    /// Native sidecars are among them.
+    /// Includes native sidecars.
     init_container_statuses: Option<Vec<Container>>,
-    /// What `kubectl debug` has added.
+    /// Containers added by `kubectl debug`.
     ephemeral_container_statuses: Option<Vec<Container>>,
 }
 
-/// One container.
+/// The status of one container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Container {
@@ -62,20 +62,20 @@ pub(super) struct Container {
 }
 
 impl Container {
-    /// When it ended, if it has and somebody saw it.
+    /// Returns when the container exited, if the kubelet observed that.
     fn ended(&self) -> Option<Timestamp> {
         self.state.terminated.as_ref()?.at()
     }
 }
 
-/// What it does, or did last.
+/// A container's current or previous state.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct State {
     terminated: Option<Terminated>,
 }
 
-/// How it ended.
+/// Details of a container's termination.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Terminated {
@@ -84,7 +84,7 @@ struct Terminated {
 }
 
 impl Terminated {
-    /// When it ended, if somebody saw it.
+    /// Returns the exit time, if the kubelet observed the exit.
     fn at(&self) -> Option<Timestamp> {
         if self.reason.as_deref() == Some(NOT_SEEN) {
             return None;
@@ -99,7 +99,7 @@ fn timestamp(text: &str) -> Option<Timestamp> {
 }
 
 impl Pod {
-    /// When its kubelet kills it at the latest. On a lost node the object stays beyond that.
+    /// Returns the latest time at which the kubelet kills the pod. On a lost node the object outlives this time.
     fn deadline(&self) -> Option<Timestamp> {
         timestamp(self.metadata.deletion_timestamp.as_deref()?)
     }
@@ -112,15 +112,15 @@ impl Pod {
         self.status.container_statuses.as_deref().unwrap_or_default()
     }
 
-    /// Returns what is there beside its containers, and may be a process at its address as well.
+    /// Returns the init and ephemeral containers, which can also run a process at the pod's address.
     fn others(&self) -> impl Iterator<Item = &Container> {
         let Status { init_container_statuses, ephemeral_container_statuses, .. } = &self.status;
         [init_container_statuses, ephemeral_container_statuses].into_iter().flatten().flatten()
     }
 
-    /// Whether nothing of it runs any more, and when the last container ended.
+    /// Returns when the last container exited, if all of them have.
     fn ended(&self) -> Option<Timestamp> {
-        // Init containers are over before the others have begun.
+        // Finished init containers prove nothing while the main containers have not started.
         if self.containers().is_empty() {
             return None;
         }
@@ -128,15 +128,16 @@ impl Pod {
         ends.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
-    /// Whether its kubelet has given it up for good, as one that was evicted: it is no proof of when anything ended, and
-    /// nothing of it runs. A controller that gives up a pod of a lost node leaves its containers as they were.
+    /// Returns whether the kubelet has permanently stopped the pod, as in an eviction. Nothing in it runs, but the exit
+    /// time may be unknown. When a controller fails a pod on a lost node, container states do not change and this is
+    /// false.
     fn is_over(&self) -> bool {
         matches!(&*self.status.phase, "Failed" | "Succeeded")
             && self.containers().iter().all(|container| container.state.terminated.is_some())
     }
 
-    /// Up to when every process at its address is known to have ended. Of several containers one
-    /// cannot tell which is ours, so all of them must have.
+    /// Returns a time such that every process started at the pod's address before it is known to have exited. With
+    /// several containers we cannot tell which one runs quotum, so all must have exited.
     fn ended_by(&self) -> Option<Timestamp> {
         self.ended().or_else(|| match self.containers() {
             [only] if self.others().all(|other| other.ended().is_some()) => only.last_state.terminated.as_ref()?.at(),
@@ -145,30 +146,30 @@ impl Pod {
     }
 }
 
-/// One thing that the API server said.
+/// A change to a pod, as reported by the API server.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    /// The pod is there, or changed.
+    /// The pod was added or modified.
     Is(Pod),
-    /// Its object is gone; this is how it was last.
+    /// The pod object was deleted. Holds its last state.
     Was(Pod),
 }
 
-/// What is known of the pods.
+/// The known state of the fleet's pods.
 #[derive(Debug)]
 pub(super) struct Pods {
     port: u16,
-    /// By their uid.
+    /// Existing pods, by uid.
     there: BTreeMap<String, Pod>,
-    /// At which address which processes have ended, by uid: told again with every answer, as a
-    /// replica may be heard of after its end.
+    /// Address and exit time of exited processes, by pod uid. Included in every result, because we may first learn of a
+    /// replica after it has exited.
     ended: BTreeMap<String, (SocketAddr, Timestamp)>,
-    /// The time by which deadlines are judged.
+    /// The current time, for comparison with deletion deadlines.
     now: Timestamp,
 }
 
 impl Pods {
-    /// Returns none, all of which gossip at this port.
+    /// Creates an empty set of pods that gossip on `port`.
     pub(super) fn new(port: u16) -> Self {
         Self { port, there: BTreeMap::new(), ended: BTreeMap::new(), now: Timestamp::ZERO }
     }
@@ -184,7 +185,7 @@ impl Pods {
         deadlines.min().map(|at| at.since(self.now))
     }
 
-    /// Takes the whole list. Who is not on it any more has proven nothing by that.
+    /// Replaces all pods with a new list. A pod that is missing from it is not thereby confirmed dead.
     pub(super) fn list(&mut self, pods: Vec<Pod>) {
         self.there.clear();
         for pod in pods {
@@ -192,7 +193,7 @@ impl Pods {
         }
     }
 
-    /// Takes what happened. Returns whether an answer says something new by it.
+    /// Applies an event. Returns whether the discovery result changed.
     pub(super) fn take(&mut self, event: Event) -> bool {
         let before = (self.listed(), self.ended.clone());
         let (Event::Is(pod) | Event::Was(pod)) = &event;
@@ -215,14 +216,14 @@ impl Pods {
         before != (self.listed(), self.ended.clone())
     }
 
-    /// Returns the addresses of all pods in which something may run.
+    /// Returns the addresses of all pods that may have a running process.
     fn listed(&self) -> Vec<SocketAddr> {
         let running = self.there.values().filter(|pod| pod.ended().is_none() && !pod.is_over());
         let running = running.filter(|pod| pod.deadline().is_none_or(|at| at > self.now));
         running.filter_map(|pod| Some(SocketAddr::new(pod.ip()?, self.port))).collect()
     }
 
-    /// Returns what a directory answers.
+    /// Returns the current discovery result.
     pub(super) fn answer(&self) -> Answer {
         let gone = self.ended.values().map(|(addr, by)| Gone::Address { addr: *addr, started_by: *by });
         Answer { listed: Some(self.listed()), gone: gone.collect() }
@@ -267,13 +268,13 @@ mod tests {
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", running()), pod("b", "", Value::Null), pod("c", "fd00::3", Value::Null)]);
         assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.1"), addr("fd00::3")]));
-        assert!(pods.take(Event::Is(pod("b", "10.0.0.2", Value::Null))), "the kubelet has told its address");
-        assert!(!pods.take(Event::Is(pod("b", "10.0.0.2", running()))), "nothing that matters changed");
+        assert!(pods.take(Event::Is(pod("b", "10.0.0.2", Value::Null))), "the pod got an address");
+        assert!(!pods.take(Event::Is(pod("b", "10.0.0.2", running()))), "no relevant change");
         assert_eq!(pods.answer().listed.unwrap().len(), 3);
     }
 
     #[test]
-    fn a_container_that_its_kubelet_saw_end_is_a_proof_and_stays_one() {
+    fn observed_exit_is_a_lasting_proof_of_death() {
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", running()), pod("b", "10.0.0.2", running())]);
         assert!(pods.take(Event::Is(pod("a", "10.0.0.1", terminated(AT, "Completed")))));
@@ -281,16 +282,16 @@ mod tests {
         let expected = Answer { listed: Some(vec![addr("10.0.0.2")]), gone: vec![proof] };
         assert_eq!(pods.answer(), expected);
         pods.take(Event::Was(pod("a", "10.0.0.1", terminated(AT, "Completed"))));
-        assert_eq!(pods.answer(), expected, "who is heard of later must be found dead, too");
+        assert_eq!(pods.answer(), expected, "the proof must remain for replicas that become known later");
         pods.list(vec![pod("b", "10.0.0.2", running())]);
         assert_eq!(pods.answer(), expected);
     }
 
     #[test]
-    fn an_object_that_is_gone_proves_nothing() {
+    fn deleted_pod_object_is_no_proof_of_death() {
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", running()), pod("b", "10.0.0.2", running())]);
-        // Deleted by force: its process may run on for as long as its node is cut off.
+        // Force-deleted: the process may keep running for as long as its node is partitioned.
         assert!(pods.take(Event::Was(pod("a", "10.0.0.1", running()))));
         assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.2")]));
         // Missing in a new list, after the watch broke.
@@ -299,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_and_a_controllers_verdict_prove_nothing() {
+    fn lost_node_is_no_proof_of_death() {
         let mut pods = Pods::new(7946);
         let mut failed = pod("a", "10.0.0.1", running());
         pods.list(vec![failed.clone()]);
@@ -338,9 +339,9 @@ mod tests {
     }
 
     #[test]
-    fn who_was_evicted_is_not_listed_and_proves_nothing() {
+    fn evicted_pod_is_unlisted_but_not_confirmed_dead() {
         let mut pods = Pods::new(7946);
-        // An evicted pod stays until somebody deletes it, and its kubelet mostly has not seen the container's end.
+        // An evicted pod stays until it is deleted, and its kubelet usually has not observed the container's exit.
         for (phase, containers) in
             [("Failed", terminated(AT, NOT_SEEN)), ("Failed", Value::Null), ("Succeeded", json!([]))]
         {
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_started_again_proves_that_its_last_run_ended() {
+    fn container_restart_proves_the_previous_run_ended() {
         let mut pods = Pods::new(7946);
         let again = json!([{
             "state": {"waiting": {"reason": "CrashLoopBackOff"}},
@@ -361,7 +362,7 @@ mod tests {
         pods.list(vec![pod("a", "10.0.0.1", again.clone())]);
         let proof = Gone::Address { addr: addr("10.0.0.1"), started_by: at() };
         assert_eq!(pods.answer(), Answer { listed: Some(vec![addr("10.0.0.1")]), gone: vec![proof] });
-        // Of two, nobody can tell whose end it was.
+        // With two containers, the one that restarted may not be quotum.
         let beside = json!([again[0], running()[0]]);
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", beside)]);
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_else_may_run_at_an_address_must_have_ended_as_well() {
+    fn sidecar_and_debug_containers_must_have_exited_too() {
         let last = json!({"terminated": {"exitCode": 1, "reason": "Error", "finishedAt": AT}});
         let again = json!({"state": {"running": {}}, "lastState": last});
         let proves = |main: &Value, others: &str, other: &Value| {
@@ -380,22 +381,25 @@ mod tests {
             !pods.answer().gone.is_empty()
         };
         let waits = json!([{"state": {"waiting": {"reason": "PodInitializing"}}, "lastState": last}]);
-        // A native sidecar; what `kubectl debug` has added.
+        // Native sidecars, and containers added by `kubectl debug`.
         for others in ["initContainerStatuses", "ephemeralContainerStatuses"] {
             for main in [json!([again]), terminated(AT, "Error")] {
-                assert!(!proves(&main, others, &running()), "{others}: it runs");
-                assert!(!proves(&main, others, &json!([again])), "{others}: it runs again");
-                assert!(!proves(&main, others, &waits), "{others}: it may be started by now");
-                assert!(!proves(&main, others, &terminated(AT, NOT_SEEN)), "{others}: nobody saw it end");
-                assert!(proves(&main, others, &terminated(AT, "Completed")), "{others}: it is over");
+                assert!(!proves(&main, others, &running()), "{others}: still running");
+                assert!(!proves(&main, others, &json!([again])), "{others}: restarted");
+                assert!(!proves(&main, others, &waits), "{others}: may have started since");
+                assert!(!proves(&main, others, &terminated(AT, NOT_SEEN)), "{others}: exit not observed");
+                assert!(proves(&main, others, &terminated(AT, "Completed")), "{others}: exited");
             }
-            assert!(!proves(&Value::Null, others, &terminated(AT, "Completed")), "{others}: none has begun");
-            assert!(!proves(&running(), others, &json!([again])), "{others}: the other one runs on");
+            assert!(
+                !proves(&Value::Null, others, &terminated(AT, "Completed")),
+                "{others}: no main container has started"
+            );
+            assert!(!proves(&running(), others, &json!([again])), "{others}: the main container is still running");
         }
     }
 
     #[test]
-    fn ends_of_pods_that_are_no_more_are_bounded() {
+    fn remembered_exits_are_bounded() {
         let mut pods = Pods::new(7946);
         for number in 0..=2 * MAX_ENDED {
             let ip = IpAddr::from(u32::try_from(number).unwrap().to_be_bytes()).to_string();

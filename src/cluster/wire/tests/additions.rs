@@ -1,4 +1,4 @@
-//! What wire version 3 has added: golden bytes, and what a later release says more.
+//! Tests for the messages added in wire version 3: golden bytes and forward compatibility.
 
 use super::*;
 use crate::ledger::{ClassShare, Counted, Say, Seat, Shares, Totals};
@@ -20,7 +20,7 @@ fn golden_totals() {
     ];
     let messages = say.map(|say| Message::Totals(totals(say)));
     let caller = "00000000000000000000000000000005";
-    // Limit, quota and window stand in the first one only; 300 given and 7 had in each.
+    // Only the first message includes the limit, quota and window. Each has `given` = 300 and `had` = 7.
     let golden = [
         format!("212910efcdab896745230100a08d06e0d40380c88af0aa33{caller}ac0207"),
         format!("21160e{caller}ac02070102"),
@@ -29,10 +29,10 @@ fn golden_totals() {
         format!("21154e{caller}ac020705"),
         format!("21166e{caller}ac02070603"),
     ];
-    // Older releases have no place for them.
+    // Versions 1 and 2 cannot encode these messages.
     assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
-    // What is owed stands behind that, and a later release may say more.
+    // `owed` comes last, and a later release may append more fields.
     let owing = Message::Totals(Totals { owed: 9, ..totals(Say::Recall) });
     let mut more = encoded(3, [&owing]);
     assert_eq!(more.pop(), Some(9));
@@ -62,18 +62,18 @@ fn golden_seats_and_heirs() {
     ];
     assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.clone()));
-    // A seat with a number that only a later release gives is skipped.
+    // A share assignment whose number is out of range for this release is skipped.
     let mut later = encoded(3, &messages[..1]);
     later[2] = Seat::MOST;
     assert_eq!(decode(3, SENDER, &later), Ok(Vec::new()));
 }
 
 #[test]
-fn first_totals_leave_out_nothing() {
+fn first_caller_update_omits_no_fields() {
     let mut bytes = encoded(3, [&Message::Totals(totals(Say::Recall))]);
     bytes[2] |= SAME_LIMIT;
     assert_eq!(decode(3, SENDER, &bytes), Err(WireError::LeftOut(bytes[2])));
-    // What only a later release says is skipped.
+    // An operation code from a later release is skipped.
     bytes[2] = 0xf0;
     assert_eq!(decode(3, SENDER, &bytes), Ok(Vec::new()));
 }
@@ -107,11 +107,15 @@ fn golden_shares_and_the_class_of_a_request() {
     ];
     assert_eq!(hex(3, &messages), golden.concat());
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
-    assert_eq!(decode(3, SENDER, &encoded(3, [&first])), Ok(vec![first.clone()]), "without a row it says everything");
-    // Older releases read a request of no class.
+    assert_eq!(
+        decode(3, SENDER, &encoded(3, [&first])),
+        Ok(vec![first.clone()]),
+        "without a previous row, no field is omitted"
+    );
+    // In older versions the request is sent without its class.
     let older = [messages[0].clone(), Message::Request(request)];
     assert_eq!(decode(2, SENDER, &encoded(2, &messages)), Ok(older.to_vec()));
-    // What only a later release says is skipped.
+    // A message with a flag from a later release is skipped.
     let mut later = encoded(3, [&first]);
     later[2] |= 0x20;
     assert_eq!(decode(3, SENDER, &later), Ok(Vec::new()));
@@ -122,5 +126,5 @@ fn golden_pause() {
     let messages = [Message::Pause(key().limit, Timestamp::from_unix_ms(300))];
     assert_eq!(hex(3, &messages), "260aefcdab8967452301ac02");
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
-    assert!(encoded(2, &messages).is_empty(), "older releases read it in chitchat");
+    assert!(encoded(2, &messages).is_empty(), "older releases get pauses through chitchat");
 }

@@ -1,4 +1,4 @@
-//! The wire format: golden bytes, round trips, and bytes that mean nothing.
+//! Tests for the wire format: golden bytes, round trips and malformed input.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn row() -> Row {
     }
 }
 
-/// Who sends the frames.
+/// The sender of the test frames.
 const SENDER: ReplicaId = ReplicaId::from_bits(7);
 
 const ALL: [u8; 3] = [1, 2, 3];
@@ -64,7 +64,7 @@ fn golden_row() {
             "d00f", // version, reserved, refunded
             "01",
             "00000000000000000000000000000009",
-            "8001", // one gift
+            "8001", // one transfer
             "09",
             "8407",
             "c203", // spendable, demand, typical
@@ -87,17 +87,17 @@ fn golden_rows_of_version_2() {
     assert_eq!(
         hex(2, &rows),
         [
-            concat!("11", "efcdab8967452301", "00a08d06e0d403", "80c88af0aa33"), // All but whose.
+            concat!("11", "efcdab8967452301", "00a08d06e0d403", "80c88af0aa33"), // Omits only the replica.
             counts,
-            concat!("1e", "00000000000000000000000000000008"), // Of another replica, and what the first is of.
+            concat!("1e", "00000000000000000000000000000008"), // Another replica, same key and window.
             counts,
-            concat!("1d", "0100000000000000"), // Of another limit.
+            concat!("1d", "0100000000000000"), // Another limit.
             counts,
-            concat!("1b", "01d804e0d403"), // Of another quota.
+            concat!("1b", "01d804e0d403"), // Another quota.
             counts,
-            concat!("17", "e09c8ef0aa33"), // Of another window.
+            concat!("17", "e09c8ef0aa33"), // Another window.
             counts,
-            "1f", // Of the same: another part of its gifts.
+            "1f", // The same row again, with more of its transfers.
             concat!("ac02", "a8c002", "d00f", "01", "00000000000000000000000000000009", "8001", "09", "8407", "c203"),
         ]
         .concat()
@@ -191,16 +191,16 @@ fn golden_roster() {
 }
 
 #[test]
-fn a_row_takes_about_55_bytes_and_in_version_2_less_than_half_of_it_behind_its_like() {
+fn row_sizes_by_version() {
     let rows = [row(), Row { key: Key { limit: LimitId::from_bits(1), ..key() }, ..row() }].map(Message::Row);
     let lengths = ALL.map(|version| [1, 2].map(|count| encoded(version, &rows[..count]).len()));
     let [[one, two], [short, both], newest] = lengths;
     assert_eq!([one, two - one, short, both - short], [51, 51, 35, 22]);
-    assert_eq!(newest, [short, both], "what can be skipped costs nothing where it is not used");
+    assert_eq!(newest, [short, both], "version 3 adds no overhead to rows");
 }
 
 #[test]
-fn too_many_gifts_become_several_rows() {
+fn row_with_many_transfers_is_split() {
     let mut long = row();
     long.given = (0..50).map(|id| (ReplicaId::from_bits(id), 1)).collect();
     for version in ALL {
@@ -210,7 +210,7 @@ fn too_many_gifts_become_several_rows() {
             .iter()
             .flat_map(|message| match message {
                 Message::Row(row) => row.given.clone(),
-                _ => panic!("a row became something else"),
+                _ => panic!("expected a row"),
             })
             .collect();
         assert_eq!(given, long.given);
@@ -219,9 +219,9 @@ fn too_many_gifts_become_several_rows() {
 }
 
 #[test]
-fn an_impossible_quota_is_an_error() {
-    // The amount, 100,000, is three bytes behind replica, limit and kind; a zero in its place
-    // is no quota.
+fn invalid_quota_is_an_error() {
+    // The amount, 100,000, takes the three bytes after the replica, limit and kind. Replace it with zero, which is
+    // invalid.
     for (version, amount) in [(1, 26), (2, 10)] {
         let mut bytes = encoded(version, [&Message::Row(row())]);
         bytes.splice(amount..amount + 3, [0]);
@@ -230,13 +230,13 @@ fn an_impossible_quota_is_an_error() {
 }
 
 #[test]
-fn rows_of_one_version_are_none_of_the_other() {
+fn row_of_one_version_is_invalid_in_the_other() {
     let row = [&Message::Row(row())];
     assert_eq!(decode(2, SENDER, &encoded(1, row)), Err(WireError::Tag(0x01)));
     assert_eq!(decode(1, SENDER, &encoded(2, row)), Err(WireError::Tag(0x11)));
 }
 
-/// What a later release may write between the messages of this one: tag, length, bytes.
+/// Unknown additions that a later release might send: tag, length, bytes.
 const LATER: [&[u8]; 3] = [&[40, 0], &[41, 3, 1, 2, 3], &[255, 0x80, 0x01]];
 
 fn later(kind: usize) -> Vec<u8> {
@@ -246,12 +246,12 @@ fn later(kind: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_later_release_adds_is_skipped_from_version_3_on() {
+fn unknown_additions_are_skipped_from_version_3() {
     let messages = [row(), Row { key: Key { limit: LimitId::from_bits(1), ..key() }, ..row() }].map(Message::Row);
     let first = encoded(3, &messages[..1]).len();
     for (kind, begins) in LATER.iter().enumerate() {
         let mut bytes = encoded(3, &messages);
-        // Before, between and behind: the second row leaves out what the first one says.
+        // Insert it before, between and after the rows. The second row still takes its omitted fields from the first.
         bytes.extend(later(kind));
         bytes.splice(first..first, later(kind));
         bytes.splice(0..0, later(kind));
@@ -266,7 +266,7 @@ fn what_a_later_release_adds_is_skipped_from_version_3_on() {
 fn golden_digest() {
     let digest = [&Message::Digest(0x0123_4567_89ab_cdef)];
     assert_eq!([1, 2, 3].map(|version| hex(version, digest)), ["", "", "20080123456789abcdef"]);
-    // A later release may say more of it.
+    // A later release may append more fields.
     let mut bytes = encoded(3, digest);
     bytes[1] += 2;
     bytes.extend([7, 7]);
@@ -275,13 +275,13 @@ fn golden_digest() {
 }
 
 #[test]
-fn what_is_skipped_must_be_there() {
+fn truncated_unknown_addition_is_an_error() {
     assert_eq!(decode(3, SENDER, &[40]), Err(WireError::Truncated));
     assert_eq!(decode(3, SENDER, &[40, 3, 1, 2]), Err(WireError::Count(3)));
 }
 
 #[test]
-fn a_first_row_leaves_out_nothing_but_its_sender() {
+fn first_row_may_omit_only_its_sender() {
     for left_out in [SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, LEFT_OUT] {
         let mut bytes = encoded(2, [&Message::Row(row())]);
         bytes[0] |= left_out;
@@ -290,29 +290,29 @@ fn a_first_row_leaves_out_nothing_but_its_sender() {
 }
 
 #[test]
-fn what_can_be_left_out_is_not_written() {
+fn redundant_fields_are_rejected() {
     let bytes = encoded(2, [&Message::Row(row())]);
-    // Read as of another sender, the row is whole; of its own sender it says too much.
+    // A row with an explicit replica id is valid if another replica relays it, but not if that replica sends it itself.
     let mut whole = vec![TAG_SHORT_ROW];
     put_replica(SENDER, &mut whole);
     whole.extend_from_slice(&bytes[1..]);
     assert!(decode(2, ReplicaId::from_bits(8), &whole).is_ok());
     assert_eq!(decode(2, SENDER, &whole), Err(WireError::LeftOut(TAG_SHORT_ROW)));
-    // Twice the same, the second time in full.
+    // The same row twice, where the second copy fails to omit the repeated fields.
     let twice = [bytes.clone(), bytes].concat();
     assert_eq!(decode(2, SENDER, &twice), Err(WireError::LeftOut(TAG_SHORT_ROW | OF_SENDER)));
 }
 
 #[test]
-fn a_row_of_the_sender_is_of_the_one_that_sealed_it() {
+fn omitted_replica_is_the_frame_sender() {
     let bytes = encoded(2, [&Message::Row(row())]);
     let thief = ReplicaId::from_bits(8);
-    let [Message::Row(read)] = &decode(2, thief, &bytes).unwrap()[..] else { panic!("one row") };
+    let [Message::Row(read)] = &decode(2, thief, &bytes).unwrap()[..] else { panic!("expected one row") };
     assert_eq!(*read, Row { replica: thief, ..row() });
 }
 
 #[test]
-fn a_forged_count_is_refused_before_anything_is_allocated() {
+fn forged_count_is_rejected_before_allocating() {
     let mut bytes = vec![TAG_ROSTER];
     bytes.extend_from_slice(&[0; 16]);
     bytes.extend_from_slice(&[0, 0, 0]);
@@ -321,7 +321,7 @@ fn a_forged_count_is_refused_before_anything_is_allocated() {
 }
 
 #[test]
-fn numbers_have_one_form() {
+fn numbers_have_one_encoding() {
     let read = |bytes: &[u8]| Reader(bytes).number();
     assert_eq!(read(&[0x00]), Ok(0));
     assert_eq!(read(&[0x80, 0x00]), Err(WireError::Number));
@@ -333,7 +333,7 @@ fn numbers_have_one_form() {
 }
 
 #[test]
-fn other_versions_are_not_read() {
+fn unsupported_versions_are_rejected() {
     assert_eq!(decode(0, SENDER, &[]), Err(WireError::Version(0)));
     assert_eq!(decode(WIRE_VERSION + 1, SENDER, &[]), Err(WireError::Version(WIRE_VERSION + 1)));
 }
@@ -417,7 +417,7 @@ fn any_message() -> impl Strategy<Value = Message> {
     prop_oneof![any_row(), any_request(), any_roster()]
 }
 
-/// Messages among which rows often have parts in common with the row before.
+/// Generates messages in which rows often share fields with the previous row.
 fn any_messages() -> impl Strategy<Value = Vec<Message>> {
     proptest::collection::vec((any_message(), 0u8..16), 0..8).prop_map(|drawn| {
         let mut before: Option<(Key, WindowId)> = None;
@@ -438,7 +438,7 @@ fn any_messages() -> impl Strategy<Value = Vec<Message>> {
 
 proptest! {
     #[test]
-    fn what_was_encoded_is_decoded(messages in any_messages()) {
+    fn messages_round_trip(messages in any_messages()) {
         for version in ALL {
             let bytes = encoded(version, &messages);
             prop_assert_eq!(decode(version, SENDER, &bytes), Ok(messages.clone()));
@@ -447,7 +447,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_decoded_is_encoded_to_the_same_bytes(
+    fn decoded_bytes_encode_identically(
         messages in any_messages(),
         at: prop::sample::Index,
         byte: u8,
