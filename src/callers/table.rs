@@ -9,7 +9,8 @@ use crate::quota::{CallerId, Timestamp};
 
 /// One window's accounts. They are boxed, because a table that has just grown is half empty.
 ///
-/// Caller names come from outside, so the hasher must stay the standard one, whose random key prevents chosen collisions.
+/// Caller names come from outside, so the hasher must stay the standard one, whose random key prevents chosen
+/// collisions.
 #[expect(clippy::disallowed_types, reason = "lookups are on the request path; `callers` sorts what it returns")]
 type AccountMap = std::collections::HashMap<CallerId, Box<Account>>;
 

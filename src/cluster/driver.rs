@@ -316,7 +316,11 @@ impl<N: Net> Run<N> {
                 self.send_chitchat(to, &bytes).await;
             }
             Event::Ended(why) => {
-                warn!(event = "failure_detector_restarted", %why, "the gossip failure detector stopped unexpectedly and will be restarted");
+                warn!(
+                    event = "failure_detector_restarted",
+                    %why,
+                    "the gossip failure detector stopped unexpectedly and will be restarted"
+                );
                 self.parts.shared.with(|stats| stats.healthy = false);
             }
             Event::Started => self.parts.shared.with(|stats| stats.membership_restarts += 1),
@@ -388,9 +392,12 @@ impl<N: Net> Run<N> {
             match self.complaints.note(rejected.reason(), Instant::now()) {
                 Some(times) if !rejected.follows_a_restart(times) => {
                     let event = "frame_rejected";
-                    warn!(event, %from, %rejected, times, "a frame was thrown away: an incoming gossip datagram was invalid. Check that all pods \
-                         have the same gossip key and cluster name, and synchronized clocks. Logged at most once \
-                         a minute per reason");
+                    warn!(
+                        event, %from, %rejected, times,
+                        "a frame was thrown away: an incoming gossip datagram was invalid. Check that all pods have \
+                         the same gossip key and cluster name, and synchronized clocks. Logged at most once a minute \
+                         per reason"
+                    );
                 }
                 _ => debug!(%from, %rejected, "dropped an invalid gossip datagram"),
             }
@@ -522,7 +529,8 @@ impl<N: Net> Run<N> {
         if lost {
             warn!(
                 event = "gossip_lost",
-                "the gossip socket keeps failing, so this pod has stopped admitting requests. Restart the pod and report this"
+                "the gossip socket keeps failing, so this pod has stopped admitting requests. Restart the pod, and \
+                 report this as a bug"
             );
         }
         lost

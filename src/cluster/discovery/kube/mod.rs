@@ -32,8 +32,8 @@ const AGAIN: Duration = Duration::from_secs(5);
 const SAID_EVERY: Duration = Duration::from_secs(600);
 
 /// The consequences of the DNS fallback, for the log and the status.
-const MEANWHILE: &str = "the headless name goes on alone (DNS-only discovery): new pods are found within seconds, but a crashed pod \
-     is confirmed dead only after it has been missing from DNS for gossip.absent_for";
+const MEANWHILE: &str = "the headless name goes on alone (DNS-only discovery): new pods are found within seconds, \
+    but a crashed pod is confirmed dead only after it has been missing from DNS for gossip.absent_for";
 
 /// How long to batch watch events before reporting them, because one pod update arrives as several events.
 const GATHER: Duration = Duration::from_millis(50);
@@ -184,7 +184,10 @@ impl<N: Net> Kube<N> {
         if memory.said.is_none_or(|said| said.elapsed() >= SAID_EVERY) {
             memory.said = Some(Instant::now());
             let since_unix_ms = since.unix_ms();
-            warn!(event = "discovery_fell_back", %error, since_unix_ms, resolve, "cannot watch pods through the Kubernetes API, so {MEANWHILE}. To fix: {resolve}");
+            warn!(
+                event = "discovery_fell_back", %error, since_unix_ms, resolve,
+                "cannot watch pods through the Kubernetes API, so {MEANWHILE}. To fix: {resolve}"
+            );
         }
         dns.ask(now).await
     }
