@@ -1,4 +1,4 @@
-"""The pages' examples in Python run as they stand there."""
+"""Runs every Python example in the documentation exactly as written."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ EXAMPLES = [
 
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_runs(example: str) -> None:
-    alone = {name: value for name, value in os.environ.items() if not name.startswith("QUOTUM_")}
-    subprocess.run([sys.executable, "-c", example], check=True, env=alone)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("QUOTUM_")}
+    subprocess.run([sys.executable, "-c", example], check=True, env=environment)
 
 
 def test_the_pages_have_examples() -> None:

@@ -412,7 +412,7 @@ def test_wrong_arguments_are_named(upstream):
 
 def test_the_documented_examples_run(stub):
     root = Path(__file__).parents[3]
-    pages = (root / "docs/embedding.md").read_text() + (root / "bindings/python/README.md").read_text()
+    pages = (root / "docs/python.md").read_text() + (root / "bindings/python/README.md").read_text()
     examples = re.findall(r"^```py\n(.*?)^```", pages, re.M | re.S)
     assert examples
     for example in examples:
