@@ -1,10 +1,8 @@
-//! Dates and durations as the APIs write them.
-//!
-//! Knows the calendar. Must not read a clock.
+//! Parsing and formatting of the dates and durations used in API headers.
 
 use std::time::Duration;
 
-/// Reads a duration as Go writes it, such as `6m0s`.
+/// Parses a duration in Go's format, such as `6m0s`.
 pub fn parse_go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut sum = Duration::ZERO;
@@ -29,7 +27,7 @@ pub fn parse_go_duration(text: &str) -> Option<Duration> {
     (!text.is_empty()).then_some(sum)
 }
 
-/// Returns a time as RFC 3339 writes it, in whole seconds of UTC.
+/// Formats a time as RFC 3339, in UTC and whole seconds.
 pub(super) fn rfc3339(unix_ms: u64) -> String {
     let seconds = unix_ms / 1_000;
     let days = seconds / 86_400;
@@ -41,7 +39,7 @@ pub(super) fn rfc3339(unix_ms: u64) -> String {
 /// Days from year 0, March 1, to the Unix epoch.
 const EPOCH: u64 = 719_468;
 
-/// The days of 400 years.
+/// Days in 400 years.
 const ERA: u64 = 146_097;
 
 /// Returns year, month and day of a day since the Unix epoch (Hinnant, "chrono-compatible low-level date algorithms": years
@@ -62,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_written() {
+    fn dates_are_formatted() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_400_000, "2000-02-29T00:00:00Z"),

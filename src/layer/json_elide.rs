@@ -1,23 +1,22 @@
-//! Shortens JSON by leaving out pictures, sound and vectors: long strings and long arrays.
+//! Streaming JSON filter that removes long strings and arrays, such as images, audio and embeddings.
 //!
-//! Knows where strings and arrays begin and end. Must not know what they are for. The invariants it keeps: at most
-//! [`MAX_KEPT`] bytes are kept of a text of any length, the result is valid JSON if the text was, and short values
-//! outside of long arrays stay as they were.
+//! Invariants: at most [`MAX_KEPT`] bytes are kept of any input, valid JSON stays valid, and short values outside long
+//! arrays are unchanged.
 
-/// The longest string that is kept. Every name and word that means something here is shorter.
+/// Maximum length of a string that is kept. Every key and keyword that quotum reads is shorter.
 const MAX_STRING: usize = 256;
 
-/// The longest array that is kept, counted without its long strings.
+/// Maximum size of an array that is kept, excluding its long strings.
 const MAX_ARRAY: usize = 16 << 10;
 
-/// The longest object that is kept directly below the top. In an event it holds the whole response, with its usage.
-/// Deeper objects count as arrays.
+/// Maximum size of a second-level object that is kept. In an event, such an object holds the whole response with its
+/// usage. Deeper objects are treated like arrays.
 const MAX_OBJECT: usize = 96 << 10;
 
-/// The most bytes that are kept in all. No known API sends an object with so many fields.
+/// Maximum total bytes kept. No known API sends an object with enough fields to reach this.
 const MAX_KEPT: usize = 128 << 10;
 
-/// A JSON text that is shortened while it comes in.
+/// Shortens a JSON document incrementally as its bytes arrive.
 #[derive(Debug, Default)]
 pub struct Abridged {
     kept: Vec<u8>,
@@ -25,9 +24,9 @@ pub struct Abridged {
     depth: usize,
     /// Where the outermost open array begins in `kept`, and at which depth.
     array: Option<(usize, usize)>,
-    /// Where the open object directly below the top begins in `kept`.
+    /// Where the open second-level object begins in `kept`.
     object: Option<usize>,
-    /// Whether that array is too long, so that nothing is kept until it ends.
+    /// Whether the open array is too long, so that input is discarded until it ends.
     leaving_out: bool,
 }
 
@@ -120,7 +119,7 @@ impl Abridged {
         }
     }
 
-    /// Keeps a piece of a string. If that makes the string too long, it becomes an empty one.
+    /// Appends part of a string. A string that grows too long is replaced by an empty one.
     fn string(&mut self, start: usize, piece: &[u8]) {
         if self.leaving_out || self.kept.len() == start {
             return;
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn long_strings_and_arrays_are_left_out_wherever_the_text_is_cut() {
+    fn long_values_are_removed_for_any_chunk_size() {
         let (bulk, vector) = ("A\\\"B\\u00e9".repeat(100), "0.123,".repeat(20_000));
         let text = format!(
             r#"{{"b":"{bulk}","s":"a\"]b","data":[{{"x":[1]}},"{bulk}"],"all":[[{vector}1],{{"]":2}}],"usage":{{"total_tokens":7,"iterations":[{{"n":1}}]}}}}"#
@@ -163,12 +162,12 @@ mod tests {
         let left =
             r#"{"b":"","s":"a\"]b","data":[{"x":[1]},""],"all":[],"usage":{"total_tokens":7,"iterations":[{"n":1}]}}"#;
         for size in [1, 2, 3, 7, 1_000, text.len()] {
-            assert_eq!(abridged(text.as_bytes().chunks(size)), left, "pieces of {size}");
+            assert_eq!(abridged(text.as_bytes().chunks(size)), left, "chunks of {size}");
         }
     }
 
     #[test]
-    fn usage_is_kept_behind_objects_with_many_fields() {
+    fn usage_after_large_objects_is_kept() {
         let many = format!(r#"{{{}"z":0}}"#, r#""a":{"b":"c"},"#.repeat(20_000));
         let text = format!(r#"{{"metadata":{many},"response":{{"schema":{many},"usage":{{"n":1}}}},"usage":7}}"#);
         let left = r#"{"metadata":{},"response":{"schema":{},"usage":{"n":1}},"usage":7}"#;
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_makes_it_keep_much() {
+    fn output_is_bounded_for_any_input() {
         for endless in ["[", "{", "\"a\":1,", "\\", "\"", "1"] {
             assert!(abridged([endless.repeat(3 * MAX_KEPT).as_bytes()]).len() <= MAX_KEPT, "{endless}");
         }

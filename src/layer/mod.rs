@@ -1,13 +1,11 @@
-//! The limiter as middleware for HTTP services: axum's, hyper's, anybody's.
+//! Rate-limiting middleware for tower HTTP services, such as those of axum and hyper.
 //!
-//! Knows the order of the steps: read the request, reserve, let the service answer, and settle in the answer's body.
-//! Must not know sockets or upstreams. The invariant it keeps: a request that is refused has charged nothing and has
-//! not reached the service.
+//! The middleware reads the request, reserves quota, calls the inner service, and settles while the response body is
+//! read. Invariant: a rejected request is not charged and does not reach the service.
 //!
-//! A [`LimitLayer`] wraps a service that answers one API's requests for one deployment. The permit is held by the
-//! answer's body and settled with the usage that the answer reports: at its end, when it fails, or when it is dropped
-//! in the middle. Usage that is not reported stays charged ([`Unreported`]). `quotum serve` is built from the same
-//! parts.
+//! A [`LimitLayer`] wraps a service that handles one API for one deployment. The response body holds the permit, and
+//! settles it with the reported usage when the body ends, fails or is dropped. If no usage is reported, the reservation
+//! stays charged ([`Unreported`]). `quotum serve` is built from the same components.
 //!
 //! ```
 //! use quotum::layer::{LimitLayer, Metering, OpenAiChat};
@@ -22,8 +20,8 @@
 //! # }
 //! ```
 //!
-//! Two small traits estimate a request and read an answer, [`Estimate`] and [`ReadUsage`]. Each dialect of the known
-//! APIs implements both, and so can yours.
+//! Two small traits, [`Estimate`] and [`ReadUsage`], estimate a request and read a response's usage. Each built-in API
+//! dialect implements both, and you can implement them for your own.
 
 mod date;
 mod dialect;
@@ -68,7 +66,7 @@ pub use observer::Observer;
 use refusal::Refusal;
 pub use tokenizer::Tokenizer;
 
-/// Further parts that `quotum serve` is built from. They are no part of the public API.
+/// Internal components of `quotum serve`. They are not part of the public API.
 #[doc(hidden)]
 pub mod parts {
     pub use super::date::parse_go_duration;
@@ -94,18 +92,18 @@ pub mod parts {
     pub use super::response::settle::Settle;
 }
 
-/// The largest body of a request, unless told otherwise: the proxy's default.
+/// Default maximum size of a request body, the same as in the proxy.
 const MAX_BODY: usize = 32 << 20;
 
-/// How long an answer may be silent, unless told otherwise: the proxy's default.
+/// Default idle timeout of a response, the same as in the proxy.
 const IDLE: Duration = Duration::from_secs(600);
 
-/// The body of an answer: the service's, metered, or a refusal's.
+/// A response body: either the inner service's metered body, or the body of a rejection.
 pub type Answer<B> = Either<Metered<B>, Full<Bytes>>;
 
-/// Puts a limit before a service that answers one API's requests for one deployment.
+/// A tower layer that rate-limits a service for one API and one deployment.
 ///
-/// Cheap to clone; the clones share what they learn of the deployment's outputs.
+/// Cheap to clone. Clones share the deployment's usage history.
 #[derive(Clone)]
 pub struct LimitLayer {
     shared: Arc<Shared>,
@@ -122,7 +120,7 @@ struct Shared {
 }
 
 impl LimitLayer {
-    /// Returns the layer of an API in front of a deployment, metered by default.
+    /// Creates a layer for an API and a deployment, with default metering.
     pub fn new(dialect: impl Dialect, handle: Handle) -> Self {
         let meter = Arc::new(Meter::of(&handle, Metering::default()));
         let dialect = Arc::new(dialect);
@@ -130,25 +128,25 @@ impl LimitLayer {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Sets how requests are metered. Everything that was learned before is forgotten.
+    /// Sets how requests are metered, and resets the usage history.
     #[must_use]
     pub fn metering(self, metering: Metering) -> Self {
         self.with(|shared| shared.meter = Arc::new(Meter::of(&shared.handle, metering)))
     }
 
-    /// Sets who is told how good the estimates are; by default nobody is.
+    /// Sets the observer that receives reports on estimate accuracy. There is none by default.
     #[must_use]
     pub fn observer(self, observer: impl Observer + 'static) -> Self {
         self.with(|shared| shared.observer = Arc::new(observer))
     }
 
-    /// Refuses larger bodies of requests with 413; by default 32 MiB.
+    /// Sets the maximum size of a request body. Larger ones are rejected with 413. The default is 32 MiB.
     #[must_use]
     pub fn max_body(self, bytes: usize) -> Self {
         self.with(|shared| shared.max_body = bytes)
     }
 
-    /// Breaks off answers that pause for longer; by default ten minutes.
+    /// Sets the idle timeout, after which a stalled response is aborted. The default is ten minutes.
     #[must_use]
     pub fn idle(self, idle: Duration) -> Self {
         self.with(|shared| shared.idle = idle)
@@ -175,11 +173,11 @@ impl<S> Layer<S> for LimitLayer {
     }
 }
 
-/// A service behind a limit: see [`LimitLayer`].
+/// A rate-limited service. See [`LimitLayer`].
 ///
-/// Needs a tokio runtime with time, and a body of requests that can be made of bytes: axum's
-/// and `http_body_util::Full` can, hyper's `Incoming` is collected before. A future that is dropped before the service was called
-/// has charged nothing; after that, what may have been used stays charged.
+/// Requires a tokio runtime with timers, and a request body type that implements `From<Bytes>`. axum's body and
+/// `http_body_util::Full` do, but hyper's `Incoming` must be collected first. A future that is dropped before the inner
+/// service is called charges nothing. After that, any tokens that may have been used stay charged.
 #[derive(Clone)]
 pub struct Limit<S> {
     shared: Arc<Shared>,
@@ -256,7 +254,7 @@ impl Shared {
         Ok(Response::from_parts(head, Either::Left(metered)))
     }
 
-    /// Reads a request and reserves what it may use.
+    /// Parses a request and reserves quota for it.
     async fn reserve<B>(&self, headers: &HeaderMap, body: B) -> Result<(Call, Charge), Refusal>
     where
         B: Body<Data = Bytes>,
@@ -287,11 +285,18 @@ impl Shared {
         match Limited::new(body, self.max_body).collect().await {
             Ok(body) => Ok(body.to_bytes()),
             Err(error) if error.is::<LengthLimitError>() => {
-                let message =
-                    format!("The request's body is larger than {} bytes, the most that is taken here.", self.max_body);
+                let message = format!(
+                    "The request body is larger than the maximum of {} bytes. Send a smaller request.",
+                    self.max_body
+                );
                 Err(Refusal::invalid(StatusCode::PAYLOAD_TOO_LARGE, message, None, Some("request_too_large")))
             }
-            Err(_) => Err(Refusal::invalid(StatusCode::BAD_REQUEST, "The request's body broke off.", None, None)),
+            Err(_) => Err(Refusal::invalid(
+                StatusCode::BAD_REQUEST,
+                "The request body was not received completely. Send the request again.",
+                None,
+                None,
+            )),
         }
     }
 

@@ -1,23 +1,22 @@
-//! Who is told how requests are charged.
-//!
-//! Knows what may be told: counts, and names that may be shown. Must not know who listens.
+//! Observer hooks for metrics on how requests are charged. They receive only counts and names that are safe to display.
 
 use std::fmt;
 
 use crate::Claim;
 
-/// Is told how good the estimates were.
+/// Receives reports on estimate accuracy and on per-caller usage.
 pub trait Observer: Send + Sync + fmt::Debug {
-    /// Notes what was reserved for an answer, and what it used.
+    /// Records the tokens reserved for a request, and the tokens it used.
     fn estimated(&self, reserved: u64, used: u64);
 
-    /// Notes an answer whose usage is not known, and why: `lie`, `silent` or `encoded`.
+    /// Records a response with unknown usage. `why` is `lie` (implausible), `silent` (missing) or `encoded`
+    /// (compressed).
     fn unreported(&self, why: &'static str);
 
-    /// Notes what a caller with limits of its own was charged. `each` says what it is, such as `key`.
+    /// Records the amount charged to a caller that has its own limits. `each` is the kind of caller, such as `key`.
     fn used_by(&self, _each: &str, _who: &str, _used: Claim) {}
 
-    /// Notes that a limit of its own refused a caller.
+    /// Records that a per-caller limit rejected a caller's request.
     fn refused_to(&self, _each: &str, _who: &str) {}
 }
 

@@ -1,4 +1,4 @@
-//! Blocking threads for parsing and tokenizing, so that a long request delays no other connection.
+//! Offloading of parsing and tokenizing to blocking threads, so that a large request does not delay other connections.
 
 use std::sync::{Arc, LazyLock};
 
@@ -7,14 +7,15 @@ use tokio::sync::Semaphore;
 /// Bodies above this size are parsed on a blocking thread. Ordinary text of this size takes less than a millisecond.
 pub const LARGE: usize = 256 << 10;
 
-/// How many jobs of one lane run at a time: half of the processors.
+/// Maximum concurrent jobs per lane: half the number of processors.
 static WIDTH: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, |all| all.get().div_ceil(2)));
 
-/// One lane for large bodies and one for the others, which so never wait for a large one.
+/// Separate lanes for small and large bodies, so that a small body never waits for a large one.
 static LANES: LazyLock<[Semaphore; 2]> = LazyLock::new(|| [*WIDTH; 2].map(Semaphore::new));
 
-/// Limits one caller's jobs in the lanes to one round, so that the rest of its backlog waits behind other callers.
+/// Per-caller semaphore that admits only as many of a caller's jobs as one lane can run. The rest of its backlog waits
+/// behind other callers.
 #[derive(Clone, Debug)]
 pub struct Turns(Arc<Semaphore>);
 
@@ -24,7 +25,8 @@ impl Default for Turns {
     }
 }
 
-/// Runs a job on a body of so many bytes. Returns `None` if the runtime is shutting down.
+/// Runs a job on a blocking thread. `bytes` is the body size, which selects the lane. Returns `None` if the runtime is
+/// shutting down.
 pub async fn offload<T: Send + 'static>(
     bytes: usize,
     turns: Option<Turns>,

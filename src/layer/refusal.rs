@@ -1,7 +1,7 @@
-//! Refusals: the forms of errors that the APIs have, and quotum's headers.
+//! Error responses in OpenAI's and Anthropic's formats, and quotum's response headers.
 //!
-//! Knows what callers' SDKs read. Must not know why a limit refused beyond what the refusal says. The invariant it
-//! keeps: every refusal says who refused, what to do and, if trying again can help, when.
+//! Invariant: every rejection states its source (quotum or the upstream), what to do, and when to retry if a retry can
+//! help.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::date;
 use super::rejected::Rejected;
 use super::shortfall::{self, Scope};
 
-/// The provider whose forms of errors, credentials and headers an API has.
+/// The provider whose error format, credentials and headers an API uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
     OpenAi,
@@ -22,27 +22,27 @@ pub enum Family {
 }
 
 impl Family {
-    /// Returns whose API a caller speaks at a path that both have. Anthropic's SDKs send a header of their own.
+    /// Detects the caller's API for a path that both providers have. Anthropic's SDKs send `anthropic-version`.
     pub fn of_caller(headers: &HeaderMap) -> Self {
         if headers.contains_key("anthropic-version") { Self::Anthropic } else { Self::OpenAi }
     }
 }
 
-/// A refusal before it has the form of an API.
+/// An error response that has not yet been rendered in an API's format.
 #[derive(Debug)]
 pub struct Refusal {
     status: StatusCode,
     message: String,
-    /// The error's type as OpenAI calls it; Anthropic's follows from the status.
+    /// The error's `type` in OpenAI's format. Anthropic's is derived from the status.
     kind: &'static str,
     param: Option<&'static str>,
     code: Option<&'static str>,
-    /// Boxed, because refusals are rare, and every result that may hold one would be larger.
+    /// Boxed to keep every `Result` that can hold a `Refusal` small. Rejections are rare.
     pub headers: Box<HeaderMap>,
 }
 
 impl Refusal {
-    /// Returns an error that the caller has to correct.
+    /// Returns a client error, which the caller has to correct.
     pub fn invalid(
         status: StatusCode,
         message: impl Into<String>,
@@ -53,7 +53,7 @@ impl Refusal {
         Self { status, message: message.into(), kind, param, code, headers: Box::default() }
     }
 
-    /// Returns an error that the upstream has caused.
+    /// Returns an error caused by the upstream.
     pub fn upstream(status: StatusCode, message: &str, code: &'static str) -> Self {
         Self {
             status,
@@ -65,7 +65,7 @@ impl Refusal {
         }
     }
 
-    /// Returns the refusal as the API's SDKs read it.
+    /// Renders the error in the format that the API's SDKs expect.
     pub fn response<B: From<String>>(mut self, family: Family) -> Response<B> {
         let body = match family {
             Family::OpenAi => openai_error(&self.message, self.kind, self.param, self.code),
@@ -79,7 +79,7 @@ impl Refusal {
     }
 
     fn retry_after(mut self, after: Duration) -> Self {
-        // Rounded up, because a caller that comes a moment too early is refused again.
+        // Round up, because a caller that retries slightly too early is rejected again.
         let ms = u64::try_from(after.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1);
         self.headers.insert(header::RETRY_AFTER, HeaderValue::from(ms.div_ceil(1_000)));
         self.headers.insert(RETRY_AFTER_MS, HeaderValue::from(ms));
@@ -87,12 +87,12 @@ impl Refusal {
     }
 }
 
-/// Returns the body of an error in OpenAI's shape.
+/// Returns an error body in OpenAI's format.
 pub fn openai_error(message: &str, kind: &str, param: Option<&str>, code: Option<&str>) -> String {
     json!({"error": {"message": message, "type": kind, "param": param, "code": code}}).to_string()
 }
 
-/// Returns the body of an error in Anthropic's shape.
+/// Returns an error body in Anthropic's format.
 pub fn anthropic_error(message: &str, kind: &str) -> String {
     json!({"type": "error", "error": {"type": kind, "message": message}}).to_string()
 }
@@ -110,7 +110,7 @@ fn anthropic_kind(status: StatusCode) -> &'static str {
     }
 }
 
-/// Returns an error in OpenAI's form that the caller has to correct.
+/// Returns a client error response in OpenAI's format.
 pub fn invalid<B: From<String>>(
     status: StatusCode,
     message: &str,
@@ -120,10 +120,11 @@ pub fn invalid<B: From<String>>(
     Refusal::invalid(status, message, param, code).response(Family::OpenAi)
 }
 
-/// Returns the answer to a request whose body cannot be read as it is.
+/// Returns the 415 for a request body with an unsupported content encoding.
 pub fn encoded(encoding: &[u8]) -> Refusal {
     let message = format!(
-        "The request's body is encoded as {}, which is not understood here: send it without content-encoding.",
+        "The request body is encoded as {}, which is not supported. Send it uncompressed, without \
+         content-encoding.",
         String::from_utf8_lossy(encoding)
     );
     let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
@@ -132,12 +133,12 @@ pub fn encoded(encoding: &[u8]) -> Refusal {
     refusal
 }
 
-/// Returns the answer to a request that a limit refused.
+/// Returns the 429 for a request that a deployment's limit rejected.
 pub fn denied(denied: &Denied, model: &str, deployment: &str, claim: Claim) -> Refusal {
     denied_in_flight(denied, (model, deployment), claim, Claim::NOTHING)
 }
 
-/// Does the same for a deployment whose requests in flight at this pod may still refund so much.
+/// Like [`denied`], where the deployment's requests in flight on this pod may still refund up to `refundable`.
 pub(crate) fn denied_in_flight(
     denied: &Denied,
     (model, deployment): (&str, &str),
@@ -148,7 +149,7 @@ pub(crate) fn denied_in_flight(
     refused(denied, model, (Scope::Deployment { refundable }, deployment), claim)
 }
 
-/// Returns the answer to a request that a limit of its caller refused.
+/// Returns the 429 for a request that a per-caller limit rejected.
 pub fn denied_caller(
     Rejected { denied, explanation }: &Rejected,
     model: &str,
@@ -157,16 +158,16 @@ pub fn denied_caller(
 ) -> Refusal {
     let mut refusal = refused(&denied.denied, model, (Scope::Caller, &denied.template), claim);
     refusal.message.extend(explanation.iter().flat_map(|explanation| [" ", *explanation]));
-    // Quota that is out of reach does not count as remaining.
+    // Unreachable quota does not count as remaining.
     let standing = denied.denied.standing();
     let used = standing.used.saturating_add(standing.margin_unreachable);
     set_standings(&mut refusal.headers, &[Standing { used, ..*standing }], family);
     refusal
 }
 
-/// Returns the refusal of a deployment's limit, or of the limit that each of something has.
+/// Builds the 429 for a deployment's limit or a per-caller limit.
 fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim) -> Refusal {
-    let what = if of == Scope::Caller { "each" } else { "deployment" };
+    let (label, what) = if of == Scope::Caller { ("limit for each", "each") } else { ("deployment", "deployment") };
     let quota = denied.by();
     let standing = denied.standing();
     let kind = if quota.unit() == Unit::Requests { "requests" } else { "tokens" };
@@ -177,11 +178,11 @@ fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim
     let retry_after = shortfall::retry_after(denied, requested, of);
     let message = match denied {
         Denied::TooLarge { .. } => format!(
-            "Request too large for {model} ({what} {name}) on {on}: Limit {limit}, Requested {requested}. \
+            "Request too large for {model} ({label} {name}) on {on}: Limit {limit}, Requested {requested}. \
              The input or output tokens must be reduced in order to run successfully."
         ),
         _ => format!(
-            "Rate limit reached for {model} ({what} {name}) on {on}: Limit {limit}, Used {used}, Requested \
+            "Rate limit reached for {model} ({label} {name}) on {on}: Limit {limit}, Used {used}, Requested \
              {requested}{}. Please try again in {}.",
             shortfall::explain(denied, requested, of),
             go_duration(retry_after.unwrap_or_default())
@@ -197,21 +198,23 @@ fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim
         headers.insert(LIMIT, which);
     }
     let code = Some("rate_limit_exceeded");
-    // This status is used even if the request can never fit: after a 413 Claude Code says that images must be removed.
+    // Use 429 even if the request can never fit. After a 413, Claude Code tells its user to remove images.
     let status = StatusCode::TOO_MANY_REQUESTS;
     let mut refusal = Refusal { status, message, kind, param: None, code, headers };
     if let Some(after) = retry_after {
         return refusal.retry_after(after);
     }
-    // OpenAI's SDKs repeat a request after every 429, unless this header says that they should not.
+    // Without this header, OpenAI's SDKs retry after every 429.
     refusal.headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
     refusal
 }
 
-/// Returns the refusal of a request that is larger than the upstream's own limit.
+/// Returns the 429 for a request that is larger than the upstream's own limit.
 pub fn over_upstreams_limit(model: &str) -> Refusal {
-    let message =
-        format!("Request too large for {model}: it asks for more tokens than the upstream's rate limit ever admits.");
+    let message = format!(
+        "Request too large for {model}: it needs more tokens than the upstream's rate limit allows. Shorten \
+             the prompt or lower max_tokens."
+    );
     let status = StatusCode::TOO_MANY_REQUESTS;
     let mut refusal = Refusal { kind: "tokens", ..Refusal::upstream(status, &message, "rate_limit_exceeded") };
     refusal.headers.insert(REFUSED_BY, HeaderValue::from_static("upstream"));
@@ -219,7 +222,7 @@ pub fn over_upstreams_limit(model: &str) -> Refusal {
     refusal
 }
 
-/// Returns the limit as a refusal names it: its window, and how much may be used at once if that is less.
+/// Describes a quota for the 429 message: its window and, if lower than the quota, the most that can be used at once.
 fn scope(quota: &Quota, at_once: u64) -> String {
     if at_once == quota.amount() {
         return format!("{} per {:?}", quota.unit(), quota.window());
@@ -227,12 +230,11 @@ fn scope(quota: &Quota, at_once: u64) -> String {
     format!("{} ({quota}, of which at most {at_once} at once)", quota.unit())
 }
 
-/// Returns the answer to a request that is not sent because the upstream asked for a
-/// pause.
+/// Returns the 429 for a request that is not sent because the upstream requested a backoff.
 pub fn cooling(model: &str, deployment: &str, after: Duration) -> Refusal {
     let message = format!(
-        "The upstream of {model} (deployment {deployment}) refuses requests for now and asked for a pause; nothing \
-         was sent. Please try again in {}.",
+        "The upstream of {model} (deployment {deployment}) is rejecting requests and has asked clients to back \
+         off, so nothing was sent to it. Please try again in {}.",
         go_duration(after)
     );
     let status = StatusCode::TOO_MANY_REQUESTS;
@@ -242,12 +244,11 @@ pub fn cooling(model: &str, deployment: &str, after: Duration) -> Refusal {
     Refusal { status, message, kind: "requests", param: None, code, headers }.retry_after(after)
 }
 
-/// Returns the answer to a request that is not sent because the upstream could not be
-/// reached a moment ago.
+/// Returns the 502 for a request that is not sent because the upstream was recently unreachable.
 pub fn down(model: &str, deployment: &str, after: Duration) -> Refusal {
     let message = format!(
-        "The upstream of {model} (deployment {deployment}) cannot be reached and is tried again in {}; nothing was \
-         sent.",
+        "The upstream of {model} (deployment {deployment}) cannot be reached, so nothing was sent to it. Please \
+         try again in {}.",
         go_duration(after)
     );
     let mut refusal = Refusal::upstream(StatusCode::BAD_GATEWAY, &message, "upstream_unreachable");
@@ -255,16 +256,16 @@ pub fn down(model: &str, deployment: &str, after: Duration) -> Refusal {
     refusal.retry_after(after)
 }
 
-/// Who refused.
+/// The source of a rejection: `quotum` or `upstream`.
 pub const REFUSED_BY: HeaderName = HeaderName::from_static("x-quotum-refused-by");
-/// Which limit refused.
+/// The limit that rejected the request.
 const LIMIT: HeaderName = HeaderName::from_static("x-quotum-limit");
-/// How long the request was parked.
+/// How long the request was queued.
 const WAIT_MS: HeaderName = HeaderName::from_static("x-quotum-wait-ms");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
 const SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 
-/// Adds how long the request was parked, if it was.
+/// Adds a header with the time that the request was queued, unless that is zero.
 pub fn set_wait(headers: &mut HeaderMap, waited: Duration) {
     if waited > Duration::ZERO {
         let ms = u64::try_from(waited.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
@@ -277,9 +278,9 @@ pub fn is_rate_limit(name: &HeaderName) -> bool {
     name.as_str().starts_with("x-ratelimit-") || name.as_str().starts_with("anthropic-ratelimit-")
 }
 
-/// Adds how much of our limits is left, in the headers of the API.
+/// Adds rate-limit headers, in the API's format, that show the remaining quota.
 ///
-/// If a unit has several quotas, the one with the least left is shown.
+/// If a unit has several quotas, the one with the least remaining is shown.
 pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Family) {
     for (unit, ours, theirs) in &HEADERS {
         let of_unit = standings.iter().filter(|standing| standing.quota.unit() == *unit);
@@ -295,7 +296,7 @@ pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Fa
 /// Adds the period that a limit header refers to, in seconds, unless it is the minute that clients assume.
 fn set_period(headers: &mut HeaderMap, standing: &Standing) {
     let quota = standing.quota;
-    // A bucket's header has its size, which is refilled within the lifetime of its slices.
+    // For a token bucket the limit header shows its capacity, which refills over the lifetime of its slices.
     let period = standing.window_end.since(standing.window_start).saturating_mul(quota.lifetime() as u32);
     if period == Duration::from_secs(60) {
         return;
@@ -310,7 +311,8 @@ fn set_period(headers: &mut HeaderMap, standing: &Standing) {
     headers.insert(HeaderName::from_static(name), HeaderValue::from(seconds));
 }
 
-/// Sets the three headers of a unit. Their values share one allocation, because every answer has them.
+/// Sets a unit's limit, remaining and reset headers. The values share one allocation, because this runs for every
+/// response.
 fn set(headers: &mut HeaderMap, names: &[HeaderName; 3], standing: &Standing, resets: impl FnOnce(&mut String)) {
     let mut text = String::with_capacity(48);
     let [limit, remaining] = [standing.limit, standing.remaining()].map(|number| {
@@ -379,7 +381,7 @@ static HEADERS: [(Unit, [HeaderName; 3], [HeaderName; 3]); 4] = [
     ),
 ];
 
-/// Returns a duration as OpenAI's headers write it: `84ms`, `1.146s`, `6m0s`.
+/// Formats a duration as in OpenAI's headers: `84ms`, `1.146s`, `6m0s`.
 fn go_duration(duration: Duration) -> String {
     let mut text = String::new();
     write_duration(&mut text, duration);
@@ -401,7 +403,7 @@ fn write_duration(text: &mut String, duration: Duration) {
     write_number(text, seconds % 60, "");
     if ms > 0 {
         text.push('.');
-        // The leading 1 keeps the zeros before the first digit.
+        // Adding 1,000 preserves the leading zeros of the milliseconds.
         text.push_str(itoa::Buffer::new().format(1_000 + ms)[1..].trim_end_matches('0'));
     }
     text.push('s');
@@ -417,7 +419,7 @@ mod tests {
     use super::*;
     use crate::{Clock, Limiter, Obstacle, Timestamp};
 
-    /// Twenty minutes into a window of an hour.
+    /// A clock stopped 20 minutes into a one-hour window.
     struct Third;
 
     impl Clock for Third {
@@ -427,19 +429,19 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_vests_says_so() {
+    fn gradual_release_is_explained() {
         let hour = Quota::tokens(100_000).per(Duration::from_secs(3_600));
         let limiter = Limiter::builder().clock(Third).deployment("d", [hour]).build().unwrap();
         let claim = Claim::tokens(90_000);
         let refused = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
         let message = denied(&refused, "m", "d", claim).message;
-        // A quarter, and three of the six parts of the rest.
+        // 25% is released at the start, and three of the six steps of the remainder have followed.
         assert!(message.contains("Limit 100000, Used 0, Requested 90000; of the limit 62500 have vested"), "{message}");
         assert!(message.ends_with("comes in instalments. Please try again in 30m0s."), "{message}");
     }
 
     #[test]
-    fn a_refusal_names_the_limit_that_was_configured_and_what_of_it_fits_at_once() {
+    fn rejection_names_configured_limit_and_largest_burst() {
         for (quota, on, which) in [
             (
                 Quota::tokens(1_000).per_minute(),
@@ -461,7 +463,7 @@ mod tests {
         }
     }
 
-    /// Returns the standing of 3,000 tokens an hour, with so much used, spendable, reachable and unreachable.
+    /// Returns the status of a quota of 3,000 tokens per hour, with the given amounts.
     fn standing([used, spendable, margin_reachable, margin_unreachable]: [u64; 4]) -> Box<Standing> {
         let hour = Quota::tokens(3_000).per(Duration::from_secs(3_600)).at_once();
         let limiter = Limiter::builder().clock(Third).deployment("d", [hour]).build().unwrap();
@@ -470,13 +472,16 @@ mod tests {
     }
 
     #[test]
-    fn figures_that_leave_room_for_the_request_are_explained() {
+    fn rejection_with_quota_remaining_is_explained() {
         for (figures, text) in [
             ([2_950, 50, 0, 0], "Used 2950, Requested 100. Please"),
-            ([1_000, 0, 0, 0], "Requested 100; 2000 of the rest are reserved for other classes. Please"),
-            ([2_000, 0, 1_000, 0], "Requested 100; the rest is held by other pods and has not arrived yet. Please"),
-            ([2_000, 1_000, 0, 0], "Requested 100; the rest is held for requests that are waiting"),
-            ([2_000, 10, 0, 990], "Requested 100; 990 of the rest are in transit"),
+            ([1_000, 0, 0, 0], "Requested 100; 2000 of the remaining quota is reserved for other classes. Please"),
+            (
+                [2_000, 0, 1_000, 0],
+                "Requested 100; the remaining quota is held by other pods and has not arrived yet. Please",
+            ),
+            ([2_000, 1_000, 0, 0], "Requested 100; the remaining quota is held for requests that are queued"),
+            ([2_000, 10, 0, 990], "Requested 100; 990 of the remaining quota is in transit"),
         ] {
             let refused = Denied::Exhausted { standing: standing(figures), retry_after: Duration::from_secs(1) };
             let message = denied(&refused, "m", "d", Claim::tokens(100)).message;
@@ -485,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn reservations_in_flight_are_named_if_their_refund_can_make_room() {
+    fn in_flight_reservations_are_mentioned_if_refunds_can_help() {
         let standing = standing([3_000, 0, 0, 0]);
         let refused = Denied::Exhausted { retry_after: standing.resets_in, standing };
         let text = |held| denied_in_flight(&refused, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
@@ -494,17 +499,20 @@ mod tests {
     }
 
     #[test]
-    fn a_callers_quota_that_is_out_of_reach_is_neither_used_nor_remaining() {
+    fn unreachable_caller_quota_is_neither_used_nor_remaining() {
         let denied = Denied::Exhausted { standing: standing([0, 0, 0, 3_000]), retry_after: Duration::from_secs(1) };
         let refused = crate::CallerDenied { template: "team".into(), denied }.into();
         let Refusal { message, headers, .. } = denied_caller(&refused, "m", Claim::tokens(100), Family::Anthropic);
-        assert!(message.contains("Used 0, Requested 100; 3000 of the rest are held or were used by pods"), "{message}");
+        assert!(
+            message.contains("Used 0, Requested 100; 3000 of the remaining quota is held or was used by pods"),
+            "{message}"
+        );
         assert_eq!(headers["x-ratelimit-remaining-tokens"], "0");
         assert_eq!(headers["anthropic-ratelimit-tokens-remaining"], "0");
     }
 
     #[test]
-    fn a_pod_that_cannot_reach_quota_does_not_send_clients_away_until_the_window_ends() {
+    fn unreachable_quota_gives_a_short_retry_after() {
         for (why, seconds) in [(Obstacle::Leaving, "1"), (Obstacle::NotJoined, "1"), (Obstacle::PeersSilent, "5")] {
             let standing = standing([0, 0, 0, 3_000]);
             let refused = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
@@ -515,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_written_as_openai_writes_them() {
+    fn durations_use_openai_format() {
         for (ms, text) in [
             (0, "0ms"),
             (84, "84ms"),

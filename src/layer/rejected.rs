@@ -1,14 +1,14 @@
-//! The rejection of a request by one of its caller's limits.
+//! Rejection of a request by a per-caller limit.
 
 use crate::CallerDenied;
 
-/// A rejection by a caller's limit.
+/// A rejection by a per-caller limit.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Rejected {
-    /// The limit, and when to try again.
+    /// The limit that rejected the request, and when to retry.
     pub denied: CallerDenied,
-    /// Sentences to append to the message, where the figures alone would mislead.
+    /// Text to append to the error message when the numbers alone would be misleading.
     pub explanation: Option<&'static str>,
 }
 

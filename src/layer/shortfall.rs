@@ -1,25 +1,26 @@
-//! The cause of a 429 where Limit, Used and Requested do not show it, and the time to retry that follows from it.
+//! Explanation and retry time for a 429 whose cause is not evident from Limit, Used and Requested.
 
 use std::time::Duration;
 
 use crate::{Denied, Obstacle, Standing};
 
-/// When to retry after a pod that is joining or leaving has rejected a request. The next one may reach another pod.
+/// Retry delay after a rejection by a pod that is joining or leaving. The retry may reach another pod.
 const RETRY_ELSEWHERE: Duration = Duration::from_secs(1);
 
-/// When to retry while quota is held by a pod that does not respond, which may end at any moment.
+/// Retry delay while an unreachable pod holds the quota. That pod may come back at any moment.
 const RETRY_UNREACHABLE: Duration = Duration::from_secs(5);
 
-/// The earliest retry while quota is reserved for other classes. A long window uses a tenth of its length instead.
+/// Retry delay while quota is reserved for other classes. Long windows use 10% of their length instead.
 const RETRY_AFTER_LENDING: Duration = Duration::from_secs(5);
 
-/// The latest retry while refunds may make room: a minute and its spread, so only longer windows are affected.
+/// Maximum retry delay while refunds may free enough quota. It is one minute plus jitter, so only longer windows are
+/// affected.
 const RETRY_AFTER_REFUNDS: Duration = Duration::from_secs(66);
 
 /// The kind of limit that rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// A deployment's, of which requests in flight at this pod may refund so much.
+    /// A deployment's limit. Requests in flight on this pod may still refund up to `refundable`.
     Deployment {
         refundable: u64,
     },
@@ -32,7 +33,7 @@ pub(super) fn retry_after(denied: &Denied, requested: u64, scope: Scope) -> Opti
         Denied::Unreachable { why: Obstacle::NotJoined | Obstacle::Leaving, .. } => RETRY_ELSEWHERE,
         Denied::Unreachable { why: Obstacle::PeersSilent, .. } => RETRY_UNREACHABLE,
         _ if refunds_can_make_room(denied, requested, scope) => RETRY_AFTER_REFUNDS,
-        // What other classes leave unused is lent as the window passes.
+        // Other classes lend out their unused quota as the window passes.
         _ if scope != Scope::Caller && is_held_for_classes(denied.standing(), requested) => {
             RETRY_AFTER_LENDING.max(denied.standing().quota.window().duration() / 10)
         }
@@ -47,7 +48,7 @@ fn for_classes(standing: &Standing) -> u64 {
     standing.remaining().saturating_sub(available).saturating_sub(standing.margin_unreachable)
 }
 
-/// Returns whether the request would fit if other classes lent what is reserved for them.
+/// Returns whether the request would fit if other classes lent out their reserved quota.
 fn is_held_for_classes(standing: &Standing, requested: u64) -> bool {
     for_classes(standing) > 0 && standing.remaining().saturating_sub(standing.margin_unreachable) >= requested.max(1)
 }
@@ -58,18 +59,19 @@ fn refunds_can_make_room(denied: &Denied, requested: u64, scope: Scope) -> bool 
         Scope::Deployment { refundable } => {
             refundable > 0 && standing.used.saturating_sub(refundable).saturating_add(requested) <= standing.vested
         }
-        // A caller's limit names an earlier time than the end of its window only in that case.
+        // A per-caller limit returns a retry time before the end of its window only if refunds can help.
         Scope::Caller => denied.retry_after().is_some_and(|after| after < standing.resets_in),
     }
 }
 
-/// Returns the clause that follows the figures. It is empty if `Used + Requested > Limit` says everything.
+/// Returns the explanation that follows the numbers in a 429. It is empty if `Used + Requested > Limit` is the whole
+/// reason.
 pub(super) fn explain(denied: &Denied, requested: u64, scope: Scope) -> String {
     let standing = denied.standing();
     if let Denied::Unreachable { why, .. } = denied {
-        return format!("; the rest cannot be reached now ({why})");
+        return format!("; the remaining quota is currently unavailable ({why})");
     }
-    // A caller's request may be admitted with less than it asks for, once the quota that is out of reach is back.
+    // Once the unreachable quota is back, a caller's request may be admitted even with a reduced reservation.
     let is_missing_some =
         scope == Scope::Caller && standing.margin_unreachable > 0 && denied.retry_after() < Some(standing.resets_in);
     if is_missing_some || standing.vested.saturating_sub(standing.used) >= requested.max(1) {
@@ -86,26 +88,26 @@ pub(super) fn explain(denied: &Denied, requested: u64, scope: Scope) -> String {
 fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
     let available = standing.spendable.saturating_add(standing.margin_reachable);
     if standing.spendable >= requested.max(1) {
-        return "; the rest is held for requests that are waiting ahead of this one".to_owned();
+        return "; the remaining quota is held for requests that are queued ahead of this one".to_owned();
     }
     if available >= requested.max(1) {
-        return "; the rest is held by other pods and has not arrived yet".to_owned();
+        return "; the remaining quota is held by other pods and has not arrived yet".to_owned();
     }
     let for_classes = for_classes(standing);
     let out_of_reach = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
     let mut text = String::new();
     if for_classes > 0 {
-        text += &format!("; {for_classes} of the rest are reserved for other classes");
+        text += &format!("; {for_classes} of the remaining quota is reserved for other classes");
     }
     if out_of_reach > 0 {
         let cause = match scope {
-            Scope::Caller => "are held or were used by pods that are restarting, have stopped or cannot be reached",
+            Scope::Caller => "is held or was used by pods that are restarting, have stopped or cannot be reached",
             Scope::Deployment { .. } => {
-                "are in transit between pods, belong to a pod that has stopped, or are held back as a safety margin or \
-                 to match the upstream's own limit"
+                "is in transit between pods, belongs to a pod that has stopped, or is held back as a safety \
+                 margin or to match the upstream's own limit"
             }
         };
-        text += &format!("; {out_of_reach} of the rest {cause}");
+        text += &format!("; {out_of_reach} of the remaining quota {cause}");
     }
     text + &standing.vesting()
 }

@@ -1,12 +1,10 @@
-//! An upper bound of the tokens that OpenAI's models make of a text.
+//! Upper bound on a text's token count, using OpenAI's published encodings.
 //!
-//! Knows which models use which of OpenAI's published encodings, and how much is added to a count to be sure. Must not
-//! know requests. The invariant it keeps: the bound is never more than the text's bytes, and counting takes time in
-//! proportion to them, whatever the text is.
+//! Invariants: the bound never exceeds the text's length in bytes, and counting takes linear time for any text.
 //!
-//! Only models whose tokenizer is published can be counted. Anthropic publishes none for Claude 3 and later, only an
-//! endpoint that counts (platform.claude.com, "Token counting"), and other providers add undocumented text to a prompt.
-//! For those the text's bytes are the bound, because every token is at least one byte.
+//! Only models with a published tokenizer can be counted. Anthropic publishes none for Claude 3 and later, only a
+//! counting endpoint (platform.claude.com, "Token counting"), and other providers add undocumented text to a prompt.
+//! For those models the byte count is the bound, because every token is at least one byte.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Tokenizer {
-    /// Bytes, which bound the tokens of every byte-level tokenizer.
+    /// One token per byte, which is an upper bound for every byte-level tokenizer.
     #[default]
     Bytes,
     /// `o200k_base`: gpt-4o, gpt-4.1, gpt-5, o1, o3 and o4-mini.
@@ -25,8 +23,8 @@ pub enum Tokenizer {
     Cl100k,
 }
 
-/// The tokenizer of each model, as in tiktoken's own table (`tiktoken/model.py` of 0.14). A name also stands for longer
-/// names that go on with a hyphen or, for fine-tuned models, a colon.
+/// The tokenizer of each model, as in tiktoken's own table (`tiktoken/model.py` of 0.14). An entry also matches names
+/// that continue with a hyphen or, for fine-tuned models, a colon.
 const MODELS: [(&str, Tokenizer); 16] = [
     ("gpt-5", Tokenizer::O200k),
     ("gpt-4.5", Tokenizer::O200k),
@@ -46,29 +44,27 @@ const MODELS: [(&str, Tokenizer); 16] = [
     ("babbage-002", Tokenizer::Cl100k),
 ];
 
-/// One token in sixteen is added to a count, because OpenAI calls its own recipe for messages an estimate. Before a
-/// text is counted it may be joined to its neighbours, or its line ends may change, and both change the count by a few
-/// tokens.
+/// Divisor of the safety margin: 1/16 is added to each count, because OpenAI calls its own method for counting messages
+/// an estimate. The upstream may join adjacent texts or change line endings, which shifts the count by a few tokens.
 const ALLOWANCE: usize = 16;
 
-/// How many bytes are counted in one piece. The time for a text without spaces grows faster than its length, and pieces
-/// keep it in proportion.
+/// Maximum bytes tokenized in one call. Tokenizing text without spaces takes superlinear time, and chunking keeps the
+/// total linear.
 pub(super) const PIECE: usize = 4 << 10;
 
-/// How many bytes of one request are counted. The rest counts with its bytes. 256 KiB of ASCII, which are 60,000 tokens
-/// and more, take at most 40 ms of a core; see [`cost`] for other text.
+/// Maximum bytes tokenized per request. The rest counts as one token per byte. 256 KiB of ASCII (60,000 tokens or more)
+/// takes at most 40 ms of CPU time. See [`cost`] for non-ASCII text.
 pub(super) const MAX_COUNTED: usize = 256 << 10;
 
-/// One byte of other text costs as much as so many bytes of ASCII. A mix of characters of all scripts takes 4,500
-/// us/kB, where no ASCII takes more than 152 (docs/decisions/0010). So 51 KiB of the worst text are counted, in 240 ms.
+/// Weight of a non-ASCII byte against [`MAX_COUNTED`]. A mix of all scripts takes 4,500 us/kB, while ASCII takes at
+/// most 152 (docs/decisions/0010). With this weight, at most 51 KiB of worst-case text is tokenized, in 240 ms.
 const OTHER_TEXT: usize = 5;
 
 impl Tokenizer {
-    /// Whether texts can be counted: the cargo feature `tokenizer`. Without it bytes are the
-    /// bound of every tokenizer.
+    /// Whether the Cargo feature `tokenizer` is enabled. Without it, every tokenizer counts bytes.
     pub const IS_BUILT_IN: bool = cfg!(feature = "tokenizer");
 
-    /// Returns the tokenizer of a model by its name at OpenAI; [`Tokenizer::Bytes`] if this is none of OpenAI's names.
+    /// Returns the tokenizer for an OpenAI model name, or [`Tokenizer::Bytes`] for any other name.
     pub fn of_model(name: &str) -> Self {
         let base = name.strip_prefix("ft:").unwrap_or(name);
         let found = MODELS.iter().find(|(model, _)| {
@@ -80,13 +76,13 @@ impl Tokenizer {
         found.map_or(Self::Bytes, |(_, tokenizer)| *tokenizer)
     }
 
-    /// Reads the encoding's table, so that the first count need not: 83 ms and 24 MB for `o200k_base`, 36 ms and 13 MB
-    /// for `cl100k_base`, once in a process (docs/decisions/0010).
+    /// Preloads the encoding's table, so that the first count is fast. Loading happens once per process, and takes 83
+    /// ms and 24 MB for `o200k_base`, or 36 ms and 13 MB for `cl100k_base` (docs/decisions/0010).
     pub fn load(self) {
         self.count("");
     }
 
-    /// Returns whether the table was read.
+    /// Returns whether the encoding's table is loaded.
     pub(super) fn is_loaded(self) -> bool {
         self.loaded().is_none_or(|loaded| loaded.load(Ordering::Relaxed))
     }
@@ -101,8 +97,8 @@ impl Tokenizer {
         }
     }
 
-    /// Returns an upper bound of the tokens of a text. `left` is how many bytes may still be counted, and is reduced by
-    /// those that are.
+    /// Returns an upper bound on the tokens in `text`. `left` is the remaining budget of bytes to tokenize, and is
+    /// reduced accordingly.
     pub(super) fn bound(self, text: &str, left: &mut usize) -> u64 {
         let mut rest = text;
         let mut tokens = 0;
@@ -137,14 +133,14 @@ impl Tokenizer {
     }
 }
 
-/// Returns how much counting a piece takes of the bytes that may be counted.
+/// Returns how much of the tokenizing budget a chunk consumes.
 fn cost(piece: &str) -> usize {
     let other = piece.bytes().filter(|byte| !byte.is_ascii()).count();
     piece.len() + other * (OTHER_TEXT - 1)
 }
 
-/// Returns where the first piece of a text ends: before a space if possible, because the encodings put the space at the
-/// beginning of the next word.
+/// Returns the end of a text's first chunk. Splits before a space if possible, because the encodings attach a space to
+/// the following word.
 fn end_of_piece(text: &str) -> usize {
     if text.len() <= PIECE {
         return text.len();

@@ -7,59 +7,61 @@
 /// would gain little. Workload: responses of 50 to 250 tokens with `max_tokens` of 300, under a limit of 10,000.
 pub(super) const SMALL: u64 = 20;
 
-/// Divisor of the limit: before anything is learned, a large request's output is estimated at no more than 2%.
+/// Divisor of the limit: with no usage history, a large request's output is estimated at no more than 2% of the limit.
 /// Workload: 30 simultaneous chats at a new fleet with a limit of 4,000.
 pub(super) const AT_FIRST: u64 = 50;
 
-/// Tokens of that first estimate, at most. Workload: chats with a median output of 130 tokens, most of which are shorter.
+/// Maximum output estimate with no usage history, in tokens. Workload: chats with a median output of 130 tokens, most
+/// of which stay below this.
 pub(super) const FIRST_OUTPUT: u64 = 500;
 
-/// Divisor of the limit: input that only the upstream sees is estimated at no more than a third. Workload: one long
-/// conversation with `previous_response_id`, which must not block all others.
+/// Divisor of the limit: input stored at the upstream is estimated at no more than a third of the limit. Workload: one
+/// long conversation with `previous_response_id`, which must not block all others.
 pub(super) const UNSEEN: u64 = 3;
 
-/// Divisor of an estimated prompt: it may exceed the limit by 20% of itself and is still tried, because estimates are
-/// a little above the mean. Not tuned on a workload.
+/// Divisor of a prompt estimate: a request is still attempted if 80% of its estimate fits the limit, because estimates
+/// are slightly above the mean. Not tuned on a workload.
 pub(super) const DOUBT: u64 = 5;
 
-/// Divisor of a caller's limit: while 10% of it is left, a request that reserves an estimate is admitted even if the
-/// estimate is larger. So a caller that sends one request at a time reaches 90% with requests of any size.
+/// Divisor of a per-caller limit: while 10% of it remains, a request that reserves an estimate is admitted even if the
+/// estimate is larger. A caller that sends one request at a time can thus reach 90% with requests of any size.
 pub(super) const LAST_PART: u64 = 10;
 
-/// Output tokens of one choice that a hang-up costs a deployment at most. Few models generate more, and one request with
-/// an absurd `max_tokens` must not use up everybody's limit.
+/// Maximum output tokens per choice that a deployment is charged when the client disconnects. Few models generate more,
+/// and one request with an absurd `max_tokens` must not use up the shared limit.
 pub(super) const LONGEST_OUTPUT: u64 = 128_000;
 
-/// Responses that are remembered. Workload: 8% of responses are 80 times as long as the others.
+/// Number of responses in the usage history. Workload: 8% of responses are 80 times as long as the others.
 pub(super) const HISTORY: usize = 1_000;
 
-/// Responses that must be known before their 90th percentile is used. Not tuned on a workload.
+/// Minimum number of responses before their 90th percentile is used. Not tuned on a workload.
 pub(super) const MIN_HISTORY: usize = 20;
 
-/// Responses between two updates of the percentile. It spreads the cost of an update and was not tuned on a workload.
+/// Number of responses between updates of the percentile, to amortize the cost. Not tuned on a workload.
 pub(super) const RELEARN_EVERY: u64 = 16;
 
-/// Responses that the first estimate counts as until the history is full. Workload: a new fleet's first window, in
+/// Weight of the initial estimate, in responses, until the history is full. Workload: a new fleet's first window, in
 /// which the short responses end first.
 pub(super) const GUESSED: f64 = 4.0;
 
-/// The prompt size of each of those responses, in the unit of its kind (bytes for text). Workload: coding agents, whose
-/// first real prompts must outweigh it.
+/// Prompt size assumed for the initial estimate, in the unit of its content kind (bytes for text). Workload: coding
+/// agents, whose first real prompts must outweigh it.
 pub(super) const GUESSED_PROMPT: f64 = 1_000.0;
 
-/// Mean output tokens assumed before any response has ended. Workload: a burst at a new fleet. It is low, because a
-/// waiting request can still be rejected when more is known.
+/// Mean output tokens assumed before any response has ended. Workload: a burst at a new fleet. It is deliberately low,
+/// because a queued request can still be rejected once more is known.
 pub(super) const FIRST_MEAN_OUTPUT: u64 = 16;
 
-/// Prompt tokens per token of the prompt's upper bound, assumed at the same time and low for the same reason.
+/// Ratio of a prompt's tokens to its upper bound, assumed before any response has ended. Low for the same reason as
+/// [`FIRST_MEAN_OUTPUT`].
 pub(super) const FIRST_MEAN_DENSITY: f64 = 0.2;
 
-/// Tokens per byte of text before any is learned. English and code have 0.25, Chinese and Japanese up to 0.5.
+/// Initial estimate of tokens per byte of text. English and code have 0.25, Chinese and Japanese up to 0.5.
 pub(super) const TOKENS_PER_BYTE: f64 = 0.3;
 
-/// Tokens per byte of a file before any is learned. A PDF has 0.004 to 0.2 per byte of its base64.
+/// Initial estimate of tokens per byte of a file. A PDF has 0.004 to 0.2 per byte of base64.
 pub(super) const TOKENS_PER_FILE_BYTE: f64 = 0.05;
 
-/// The fraction of a prompt that one kind of content must exceed to be learned from it. Errors in the other kinds would
-/// hide a smaller part. Workload: prompts that mix text with images or documents.
+/// A prompt updates the estimate for a content kind only if that kind exceeds this fraction of it. For a smaller
+/// fraction, errors in the other kinds would dominate. Workload: prompts that mix text with images or documents.
 pub(super) const DOMINANT_KIND: f64 = 0.75;

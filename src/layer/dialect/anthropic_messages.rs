@@ -1,8 +1,7 @@
-//! Anthropic's messages.
+//! Dialect for Anthropic's Messages API.
 //!
-//! Knows the request's prompt fields and the events of a stream. Must not know limits. The invariant it keeps: tokens
-//! that are read from or written to the cache are part of the prompt. Whether they count less is a setting of the
-//! deployment.
+//! Invariant: tokens read from or written to the cache count as part of the prompt. Any discount for them is a setting
+//! of the deployment.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -14,14 +13,14 @@ use super::text::TextBytes;
 use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
 use crate::layer::refusal::{self, Family};
 
-/// The most tokens that the prompt template adds to each message.
+/// Upper bound on the tokens that the prompt template adds to each message.
 const TOKENS_PER_MESSAGE: u64 = 8;
 
-/// The most tokens that tools add beside their own text: Anthropic's system prompt for them (up to 530), and the
-/// definition of each tool that Anthropic brings (up to 735).
+/// Upper bound on the token overhead of tools: Anthropic's system prompt for tool use (up to 530), or the definition of
+/// one built-in tool (up to 735).
 const TOKENS_OF_TOOLS: u64 = 1_024;
 
-/// Fields that become part of the prompt as JSON, with punctuation and names.
+/// Fields that are included in the prompt as JSON, with their punctuation and keys.
 const WRITTEN: [&str; 4] = ["tools", "tool_choice", "output_format", "output_config"];
 
 /// `POST /v1/messages`.
@@ -37,7 +36,7 @@ impl Estimate for AnthropicMessages {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
-        // A cap of zero is allowed: it only caches the prompt.
+        // `max_tokens: 0` is allowed. Such a request only caches the prompt.
         let output = request::output(&fields, 0)?;
         let prompt = prompt(&fields)?.noting_litellm_fields(&fields, self.path());
         Ok((
@@ -71,7 +70,7 @@ impl ReadUsage for AnthropicMessages {
         }
         let Ok(sent) = serde_json::from_slice::<Sent<'_>>(event) else { return Event::unread(event) };
         let report = match &*sent.kind {
-            // Its output tokens are those of the first token only, so they do not count.
+            // Ignore the output count here, because it covers only the first token.
             "message_start" => sent
                 .message
                 .map_or(Report::None, |message| Report::in_answer(message.get().as_bytes()))
@@ -106,7 +105,7 @@ impl Dialect for AnthropicMessages {
     }
 }
 
-/// The text that the model wrote in a block, or in a piece of one.
+/// The generated text in a content block or a delta.
 #[derive(Deserialize)]
 struct Generated {
     #[serde(default)]
@@ -130,7 +129,7 @@ impl Generated {
 
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "messages: Field required"))?;
-    // The upstream skips all that comes before the last summary.
+    // The upstream ignores everything before the last compaction summary.
     let (mut summed_up, mut read) = (Prompt::default(), Prompt::default());
     let count = Prompt::each_message(messages.get(), |message| {
         if message.is_compacted {
@@ -139,7 +138,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         read = read.plus(message).plus(Prompt::text(TOKENS_PER_MESSAGE));
     });
     let count = count.ok_or_else(|| {
-        BadRequest::new("messages", "messages: Input should be an array, valid Unicode and not too deeply nested")
+        BadRequest::new("messages", "messages: Input should be an array with valid Unicode and no excessive nesting")
     })?;
     if count == 0 {
         return Err(BadRequest::new("messages", "messages: at least one message is required"));
@@ -148,8 +147,8 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         None => Prompt::default(),
         Some(Some(system)) => system.plus(Prompt::text(TOKENS_PER_MESSAGE)),
         Some(None) => {
-            let message =
-                "system: Input should be a text or an array of blocks, valid Unicode and not too deeply nested";
+            let message = "system: Input should be a string or an array of blocks, with valid Unicode and no excessive \
+                 nesting";
             return Err(BadRequest::new("system", message));
         }
     };
@@ -182,13 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn tools_count_with_the_prompt_that_comes_with_them() {
+    fn tools_count_with_their_overhead() {
         let asked = call(r#"{"model":"m","max_tokens":9,"tools":[{"name":"x"}],"messages":[{"content":""}]}"#).unwrap();
         assert_eq!(asked.prompt, 8 + r#"[{"name":"x"}]"#.len() as u64 + 2 * TOKENS_OF_TOOLS);
     }
 
     #[test]
-    fn a_wrong_field_is_named() {
+    fn invalid_field_is_named() {
         for (body, param) in [
             (r#"{"model":"m"}"#, "messages"),
             (r#"{"model":"m","messages":[]}"#, "messages"),
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_comes_at_both_ends_of_a_stream() {
+    fn usage_is_reported_at_start_and_end_of_stream() {
         let told = |text: &str| match AnthropicMessages.event(text.as_bytes()).report {
             Report::Told(tally) => tally,
             other => panic!("{other:?}"),
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_model_wrote_counts() {
+    fn generated_text_is_counted() {
         let bytes = |text: &str| AnthropicMessages.event(text.as_bytes()).text_bytes;
         assert_eq!(bytes(r#"{"type":"content_block_delta","delta":{"type":"text_delta","text":"abc"}}"#), 3);
         assert_eq!(

@@ -1,26 +1,26 @@
-//! The long values of a request body, and the markers that stand for them in its outline.
+//! Storage for the long values of a request body, which are replaced by short markers in the body's *outline*.
 //!
-//! The proxy edits bodies (model, `stream_options`, defaults, LiteLLM's fields), and for each attempt differently. It
-//! edits the outline, and sends the long values as slices of the original, so a body is in memory only once.
+//! The proxy edits bodies (model, `stream_options`, defaults, LiteLLM's fields), differently for each attempt. It edits
+//! only the outline and sends the long values as slices of the original, so each body is in memory only once.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// The longest body that is its own outline.
+/// Bodies up to this size are used as they are, without markers.
 pub const MAX_INLINE: usize = 16 << 10;
 
-/// How many hexadecimal digits of a marker number its value.
+/// Number of hexadecimal digits in a marker that hold the index of its value.
 const DIGITS: usize = 4;
 
-/// The values that were taken out of a body. Cheap to clone. The default has none.
+/// The long values extracted from a body. Cheap to clone. Empty by default.
 #[derive(Clone, Debug, Default)]
 pub struct Bulk(Option<Arc<Values>>);
 
 #[derive(Debug)]
 pub(super) struct Values {
-    /// The beginning of each marker, which is a JSON string. It is random, so that a body cannot contain it.
+    /// The common prefix of the markers, which are JSON strings. It is random, so that a body cannot contain it.
     prefix: String,
     values: Vec<Bytes>,
     body: Bytes,
@@ -53,29 +53,29 @@ impl Values {
 }
 
 impl Bulk {
-    /// Returns the outline of a body that cannot be edited: one marker.
+    /// Returns an outline that is a single marker, for a body that cannot be edited.
     pub fn opaque(body: &Bytes) -> (Bytes, Self) {
         let mut values = Values::new(body);
         let marker = values.take(body);
         values.with_outline(marker.into())
     }
 
-    /// Returns the JSON that a value of an outline stands for, if it is a marker.
+    /// Returns the original JSON if `json` is a marker.
     pub(super) fn resolve(&self, json: &str) -> Option<&str> {
         str::from_utf8(self.0.as_ref()?.get(json.as_bytes())?).ok()
     }
 
-    /// Returns the length of the body that an outline stands for.
+    /// Returns the length of an outline with its markers expanded.
     pub fn length(&self, outline: &Bytes) -> usize {
         self.0.as_ref().map_or(outline.len(), |_| self.pieces(outline.clone()).iter().map(Bytes::len).sum())
     }
 
-    /// Returns whether the body is its own outline.
+    /// Returns whether no values were extracted, so that the outline is the whole body.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// Returns the body that an outline stands for, in pieces. Without an edit it is the original, byte for byte.
+    /// Expands an outline into the chunks of the full body. An unedited outline yields the original, byte for byte.
     pub fn pieces(&self, mut outline: Bytes) -> Vec<Bytes> {
         let Some(bulk) = &self.0 else { return vec![outline] };
         if outline == bulk.outline {

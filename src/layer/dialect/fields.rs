@@ -1,7 +1,7 @@
-//! A JSON object whose values are left as they were written.
+//! A JSON object parsed into keys and raw values.
 //!
-//! Knows JSON. Must not know any API. The invariant it keeps: every byte of a value can be passed on unchanged, and no
-//! name occurs twice, because nobody could know which of two values an upstream uses.
+//! Invariants: every value can be forwarded byte for byte. Duplicate keys are rejected, because it is unknown which
+//! value an upstream would use.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -13,14 +13,14 @@ use serde_json::value::RawValue;
 
 use super::json::Text;
 
-/// The fields, in the order in which they were written.
+/// An object's fields, in their original order.
 #[derive(Debug)]
 pub(super) struct Fields<'a>(Vec<Field<'a>>);
 
 #[derive(Debug)]
 struct Field<'a> {
     name: Cow<'a, str>,
-    /// The JSON in the object. In an outline it may be a marker.
+    /// The raw JSON of the value. In an outline it may be a marker.
     written: &'a str,
     value: Json<'a>,
 }
@@ -43,7 +43,7 @@ impl<'a> Fields<'a> {
         serde_json::from_str(if is_long_string { "\"\"" } else { json })
     }
 
-    /// Makes the values of an outline's markers readable. Edits still write the markers.
+    /// Resolves an outline's markers for reading. Edits still write the markers.
     pub(super) fn resolved(mut self, resolve: impl Fn(&str) -> Option<&'a str>) -> Self {
         for field in &mut self.0 {
             field.value = resolve(field.written).map_or(field.value, Json);
@@ -63,17 +63,17 @@ impl<'a> Fields<'a> {
         (field.written != "null").then_some(field.value)
     }
 
-    /// Returns the object as text with one field set. All other values keep every byte.
+    /// Serializes the object with one field set. All other values are preserved byte for byte.
     pub(super) fn with(&self, name: &str, value: &str) -> Bytes {
         self.written(name, Some(value))
     }
 
-    /// Returns the object as text without a field; `None` if it has no such field.
+    /// Serializes the object without a field. Returns `None` if it has no such field.
     pub(super) fn without(&self, name: &str) -> Option<Bytes> {
         self.0.iter().any(|field| field.name == name).then(|| self.written(name, None))
     }
 
-    /// Returns each name with its JSON as it is written.
+    /// Returns each name with its raw JSON, without resolving markers.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.0.iter().map(|field| (&*field.name, field.written))
     }
@@ -89,7 +89,7 @@ impl<'a> Fields<'a> {
 
     /// Returns the text of an object with these names and JSON values.
     pub(super) fn object<'b>(fields: impl Iterator<Item = (&'b str, &'b str)> + Clone) -> Bytes {
-        // Only an estimate: names with escapes are longer. Most have none.
+        // Only an estimate, because the rare names that need escapes are longer.
         let length: usize = fields.clone().map(|(field, value)| field.len() + value.len() + r#""":,"#.len()).sum();
         let mut text = Vec::with_capacity(2 + length);
         for (field, value) in fields {
@@ -139,30 +139,30 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
     }
 }
 
-/// Reads JSON. Text that is UTF-8 as a whole is not checked again for each name and value.
+/// Parses JSON. Validates UTF-8 once up front, to avoid checking each name and value separately.
 pub(super) fn from_bytes<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::Result<T> {
     std::str::from_utf8(json).map_or_else(|_| serde_json::from_slice(json), serde_json::from_str)
 }
 
-/// The most fields of one object: far above every API's, and few enough to compare.
+/// Maximum number of fields in an object. Far more than any API uses, and few enough to check for duplicates pairwise.
 pub(super) const MAX_FIELDS: usize = 256;
 
-/// The longest name of a field, in bytes.
+/// Maximum length of a field name, in bytes.
 const MAX_NAME: usize = 1 << 10;
 
-/// Room for so many fields is enough for most requests and answers.
+/// Initial capacity for fields, enough for most requests and responses.
 const USUAL_FIELDS: usize = 8;
 
-const TWICE: &str = "a field stands twice";
-const BAD_NAME: &str = "a bad name";
+const TWICE: &str = "duplicate field";
+const BAD_NAME: &str = "invalid field name";
 const TOO_MANY: &str = "too many fields";
 
-/// Says what is wrong with a valid JSON text that is no object of fields. None of its text is repeated.
+/// Describes why valid JSON could not be parsed as [`Fields`], without quoting any of the input.
 pub(super) fn not_fields(error: &serde_json::Error) -> String {
     let said = error.to_string();
-    // An error about a value begins otherwise.
+    // Match the prefix, because an error about a value may quote the same words later in its text.
     if said.starts_with(TWICE) {
-        "has a field twice".to_owned()
+        "has a duplicate field".to_owned()
     } else if said.starts_with(TOO_MANY) {
         format!("is an object of more than {MAX_FIELDS} fields")
     } else if said.starts_with(BAD_NAME) {
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_is_set_and_the_others_stay_as_they_were_written() {
+    fn setting_a_field_preserves_the_others() {
         let fields: Fields<'_> = serde_json::from_str(r#"{"a": 1.50, "b" : {"c":  [1e2]}, "a\u0062": null}"#).unwrap();
         assert_eq!(&fields.with("d", "true")[..], br#"{"a":1.50,"b":{"c":  [1e2]},"ab":null,"d":true}"#);
         assert_eq!(&fields.with("b", "0")[..], br#"{"a":1.50,"ab":null,"b":0}"#);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_stands_twice_is_refused() {
+    fn duplicate_name_is_rejected() {
         assert!(serde_json::from_str::<Fields<'_>>(r#"{"max_tokens":1,"max\u005ftokens":2}"#).is_err());
     }
 }

@@ -1,23 +1,23 @@
-//! Forms: `multipart/form-data`, as browsers, SDKs and .NET write it (RFC 2046, 2183, 7578).
+//! Minimal `multipart/form-data` parser for the forms that browsers, SDKs and .NET send (RFC 2046, 2183, 7578).
 //!
-//! Knows parts and their parameters. Must not know what a form is for. The invariant it keeps: a file in a form is
-//! never searched for text that looks like a field, and every byte is looked at a bounded number of times.
+//! Invariants: text inside an uploaded file is never taken for a field, and each byte is scanned a bounded number of
+//! times.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-/// The most bytes of a field that are read.
+/// Maximum length of a field value that is read, in bytes.
 const MAX_FIELD: usize = 256;
 
-/// The most parts that are looked at, and the most bytes of a part's head.
+/// Maximum number of parts that are inspected, and maximum size of a part's headers in bytes.
 const MAX_PARTS: usize = 1_024;
 const MAX_HEAD: usize = 4 << 10;
 
-/// The longest boundary (RFC 2046, 5.1.1).
+/// Maximum length of a boundary (RFC 2046, 5.1.1).
 const MAX_BOUNDARY: usize = 70;
 
-/// Returns the text that separates the parts of a form; `None` if this content type is no form.
+/// Returns the multipart boundary, or `None` if the content type is not a form.
 pub fn boundary(content_type: &str) -> Option<String> {
     let (media_type, parameters) = content_type.split_once(';')?;
     if !media_type.trim().eq_ignore_ascii_case("multipart/form-data") {
@@ -36,8 +36,8 @@ pub(super) fn has(body: &[u8], name: &str) -> bool {
     boundary_of(body).is_some_and(|boundary| place(body, boundary, name).is_some())
 }
 
-/// Returns the form with this text in a field. If there is no such field, it is put first. The boundary is read from
-/// the form's first line.
+/// Returns the form with a field set to `text`. A missing field is inserted first. The boundary is read from the form's
+/// first line.
 pub(super) fn with(body: &[u8], name: &str, text: &str) -> Option<Bytes> {
     let boundary = boundary_of(body)?;
     if let Some(place) = place(body, boundary, name) {
@@ -54,13 +54,13 @@ fn boundary_of(body: &[u8]) -> Option<&str> {
     Some(std::str::from_utf8(line.strip_prefix(b"--")?).ok()?.trim_ascii_end())
 }
 
-/// Returns where the text of a field stands.
+/// Returns the byte range of a field's value.
 fn place(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
     let delimiter = format!("--{boundary}");
     let mut rest = body;
     for _ in 0..MAX_PARTS {
         rest = &rest[find(rest, delimiter.as_bytes())? + delimiter.len()..];
-        // Blanks may follow the boundary. After the last one there is no part.
+        // Whitespace may follow a boundary. The final boundary is not followed by a part.
         let blanks = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
         let Some(part) = rest[blanks..].strip_prefix(b"\r\n") else { continue };
         let head_end = find(&part[..part.len().min(MAX_HEAD)], b"\r\n\r\n")?;
@@ -75,8 +75,8 @@ fn place(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
     None
 }
 
-/// Returns, in order, the ranges of a form that the functions here do not look at: each part's content after its first
-/// [`MAX_FIELD`] bytes, and all that follows the last part that is read.
+/// Returns, in order, the byte ranges that this module never reads: each part's content beyond its first [`MAX_FIELD`]
+/// bytes, and everything after the last inspected part.
 pub(super) fn contents<'a>(body: &'a [u8], boundary: &str) -> impl Iterator<Item = Range<usize>> + 'a {
     let delimiter = format!("--{boundary}");
     // The first line is kept, because the boundary is read from it.
@@ -96,7 +96,7 @@ pub(super) fn contents<'a>(body: &'a [u8], boundary: &str) -> impl Iterator<Item
     })
 }
 
-/// Returns whether a part with this head is the field.
+/// Returns whether a part's headers declare it as the field `name`.
 fn names(head: &[u8], name: &str) -> bool {
     let head = std::str::from_utf8(head).unwrap_or_default();
     head.lines().filter_map(|line| line.split_once(':')).any(|(header, value)| {
@@ -106,8 +106,7 @@ fn names(head: &[u8], name: &str) -> bool {
     })
 }
 
-/// Returns the value of a parameter. Upper and lower case are the same in its name, and quotes around its value are
-/// removed.
+/// Returns the unquoted value of a header parameter. Names are case-insensitive.
 fn parameter(text: &str, wanted: &str) -> Option<String> {
     let mut rest = text;
     loop {
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boundary_is_found_however_it_is_written() {
+    fn boundary_is_parsed_in_any_notation() {
         for text in [
             "multipart/form-data; boundary=a-b",
             "multipart/form-data; boundary=\"a-b\"",
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_found_however_its_name_is_written() {
+    fn field_name_is_parsed_in_any_notation() {
         for head in [
             "Content-Disposition: form-data; name=\"model\"",
             "Content-Type: text/plain; charset=utf-8\r\nContent-Disposition: form-data; name=model",
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_replaced_or_put_first() {
+    fn field_is_replaced_or_prepended() {
         let replaced = with(form("Content-Disposition: form-data; name=model").as_bytes(), "model", "x").unwrap();
         assert_eq!(field(&replaced, "a-b", "model").as_deref(), Some("x"));
         assert_eq!(replaced.len() + "whisper-1".len() - 1, form("Content-Disposition: form-data; name=model").len());
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_field_is_filled_also_behind_an_empty_line() {
+    fn empty_field_is_set_after_leading_blank_line() {
         let whole = format!("\r\n{}", form("Content-Disposition: form-data; name=model"));
         let empty = whole.replace("whisper-1", "");
         assert_eq!(field(empty.as_bytes(), "a-b", "model"), None);

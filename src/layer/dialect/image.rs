@@ -1,22 +1,20 @@
-//! The most tokens that an image of a prompt can be.
+//! Upper bounds on the tokens of an image, by model family and detail level.
 //!
-//! Knows how many tokens each family of models makes of an image, for each detail. Must not know how a request asks for
-//! a detail. The invariant it keeps: for an unknown model an image counts as much as for the dearest known family,
-//! without the few that are far dearer.
+//! Invariant: for an unknown model, an image counts as much as for the most expensive known family, ignoring a few
+//! extreme outliers.
 //!
-//! OpenAI's models count tiles of 512 pixels or patches of 32 (platform.openai.com, "Images and
-//! vision"), Anthropic's patches of 28. An image is scaled down first, except where a model looks
-//! at the original.
+//! OpenAI's models count 512-pixel tiles or 32-pixel patches (platform.openai.com, "Images and vision"), and
+//! Anthropic's count 28-pixel patches. Images are scaled down first, unless the model processes the original.
 
 use serde::{Deserialize, Serialize};
 
-/// How closely a model is to look at an image.
+/// The `detail` level that a request sets for an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Detail {
     Low,
     High,
     Original,
-    /// As the model chooses.
+    /// Chosen by the model.
     #[default]
     Auto,
 }
@@ -33,32 +31,32 @@ impl Detail {
     }
 }
 
-/// How many images there are of each detail.
+/// The number of images at each detail level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::layer) struct Images([u32; 4]);
 
-/// How a model sees images: the place of its family among those that are known, or none.
+/// A model's image token rule: an index into `FAMILIES`, or `None` for an unknown model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::layer) struct Sight(Option<u8>);
 
-/// A family of models, and the most tokens of one image for each detail.
+/// A model family, and the maximum tokens of one image at each detail level.
 struct Family {
-    /// The beginnings of the models' names, without the provider's name.
+    /// Prefixes of the model names, without the provider.
     names: &'static [&'static str],
     tokens: [u64; 4],
 }
 
-/// The tokens of an original that is not scaled down: the largest number that LiteLLM's counter assumes.
+/// Tokens of an image that is not scaled down. This is the largest value that LiteLLM's counter assumes.
 const ORIGINAL: u64 = 30_000 * 6 / 5;
 
-/// The first entry that fits counts, so longer names come first.
+/// The first match wins, so longer prefixes come first.
 const FAMILIES: [Family; 10] = [
     Family { names: &["gpt-4o-mini"], tokens: tiles(2_833, 5_667) },
     Family { names: &["gpt-4.1-mini"], tokens: [6_636; 4] },
     Family { names: &["gpt-4.1-nano", "o4-mini", "gpt-5-mini", "gpt-5-nano"], tokens: [3_779; 4] },
     Family { names: &["gpt-5.1"], tokens: tiles(85, 170) },
     Family { names: &["gpt-5.2", "gpt-5.3"], tokens: [4_916, 4_916, ORIGINAL, 4_916] },
-    // At most 10,000 patches of an original.
+    // An original has at most 10,000 patches.
     Family { names: &["gpt-5.4"], tokens: [4_916, 3_000, 12_000, 3_000] },
     Family { names: &["gpt-5.5"], tokens: [308, 3_000, 12_000, 12_000] },
     // gpt-5.6 and later.
@@ -67,10 +65,10 @@ const FAMILIES: [Family; 10] = [
     Family { names: &["claude"], tokens: [4_784; 4] },
 ];
 
-/// The tokens for all other models, and for names that only their operators know.
+/// Tokens for all other models, including custom names chosen by an operator.
 const UNKNOWN: [u64; 4] = [5_000, 5_000, ORIGINAL, 5_000];
 
-/// Returns the tokens for models that see a small picture and up to eight tiles of a larger one.
+/// Returns the tokens for models that process a thumbnail plus up to eight tiles.
 const fn tiles(picture: u64, tile: u64) -> [u64; 4] {
     let all = picture + 8 * tile;
     [picture, all, all, all]
@@ -89,12 +87,13 @@ impl Images {
         Self(std::array::from_fn(|detail| self.0[detail].saturating_add(other.0[detail])))
     }
 
-    /// Returns the most tokens that a model makes of the images.
+    /// Returns an upper bound on the images' tokens under a model's rule.
     pub(in crate::layer) fn tokens(self, sight: Sight) -> u64 {
         self.0.iter().zip(sight.tokens()).map(|(images, tokens)| u64::from(*images) * tokens).sum()
     }
 
-    /// Returns the same for images of a usual size: few are so large that a model which chooses sees more than with `high`.
+    /// Returns the expected tokens for images of typical size. `auto` counts as `high`, because few images are large
+    /// enough to cost more.
     pub(in crate::layer) fn usual_tokens(self, sight: Sight) -> u64 {
         let [low, high, original, auto] = self.0;
         Self([low, high.saturating_add(auto), original, 0]).tokens(sight).min(self.tokens(sight))
@@ -108,7 +107,7 @@ impl Sight {
         Self(place.map(|place| place as u8))
     }
 
-    /// Returns this one, or the other one if the model is of no known family.
+    /// Returns this rule, or `other` if the model's family is unknown.
     pub(in crate::layer) fn or(self, other: Self) -> Self {
         Self(self.0.or(other.0))
     }

@@ -26,11 +26,11 @@ pub(super) struct Text<'a> {
     pub(super) length: Option<usize>,
 }
 
-/// The longest string that [`Text::word`] returns. Every name and type that the dialects know is shorter.
+/// Maximum length of a string that [`Text::word`] returns. Every field name and type that the dialects use is shorter.
 const MAX_WORD: usize = 64;
 
 impl<'a> Text<'a> {
-    /// Returns the string that a JSON value is, if it is valid Unicode.
+    /// Returns the JSON value as a string, if it is one and is valid Unicode.
     pub(super) fn of(json: &'a str) -> Option<Self> {
         match Tokens::new(json).next()? {
             Token::Text(text) if text.length.is_some() => Some(text),
@@ -43,7 +43,7 @@ impl<'a> Text<'a> {
         if self.length.is_some_and(|length| length <= MAX_WORD) { self.prefix(MAX_WORD) } else { Cow::default() }
     }
 
-    /// Decodes as many characters as fit into `most` bytes.
+    /// Decodes as many characters as fit into `max` bytes.
     pub(super) fn prefix(self, most: usize) -> Cow<'a, str> {
         if self.length == Some(self.raw.len()) {
             return truncated(self.raw, most).into();
@@ -89,7 +89,7 @@ fn escape(bytes: &[u8]) -> Option<(char, usize)> {
     Some((char, 2))
 }
 
-/// Returns the number of the escape `\uXXXX` that `bytes` begin with.
+/// Returns the code unit of the `\uXXXX` escape at the start of `bytes`.
 pub(super) fn code_unit(bytes: &[u8]) -> Option<u16> {
     let digits = bytes.get(..6)?.strip_prefix(br"\u")?;
     digits.iter().try_fold(0, |unit, digit| Some((unit << 4) | char::from(*digit).to_digit(16)? as u16))
@@ -168,14 +168,14 @@ impl<'a> Iterator for Tokens<'a> {
     }
 }
 
-/// Returns the JSON of each element, or `None` if this is no array.
+/// Returns the JSON of each element, or `None` if this is not an array.
 pub(super) fn elements(json: &str) -> Option<impl Iterator<Item = &str>> {
     let mut tokens = json.starts_with('[').then(|| Tokens::new(&json[1..]))?;
     Some(std::iter::from_fn(move || tokens.value()))
 }
 
-/// Returns the JSON of these fields, unless they are absent or `null`. Returns `None` if this is no object, or if it has
-/// one of them twice.
+/// Returns the JSON of the named fields, unless they are absent or `null`. Returns `None` if this is not an object, or
+/// if one of the fields is duplicated.
 pub(super) fn pick<'a, const N: usize>(json: &'a str, names: [&str; N]) -> Option<[Option<&'a str>; N]> {
     let mut tokens = json.starts_with('{').then(|| Tokens::new(&json[1..]))?;
     let mut picked = [None; N];
@@ -190,7 +190,7 @@ pub(super) fn pick<'a, const N: usize>(json: &'a str, names: [&str; N]) -> Optio
     Some(picked.map(|value| value.filter(|value| *value != "null")))
 }
 
-/// Returns whether arrays and objects are nested more than `most` deep.
+/// Returns whether arrays and objects are nested more than `max` levels deep.
 pub(super) fn is_deeper(json: &str, most: usize) -> bool {
     let mut depth = 0_usize;
     Tokens::new(json).any(|token| {

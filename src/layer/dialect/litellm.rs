@@ -15,13 +15,13 @@ static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     lines.flat_map(str::split_whitespace).collect()
 });
 
-/// The one name under which LiteLLM's many price fields are returned.
+/// The single name under which all of LiteLLM's price fields are reported.
 const PRICES: &str = "*_cost_*";
 
-/// Returns the name of a field if it is LiteLLM's own in a request to this path.
+/// Returns the field's name if, at this path, the field is specific to LiteLLM.
 fn own_name(name: &str, fields: &Fields<'_>, path: &str) -> Option<&'static str> {
     if name == "metadata" {
-        // The other APIs have a field of this name, and so does a chat completion that is stored.
+        // `metadata` is a real field in the other APIs, and in chat completions with `store: true`.
         let is_stored = fields.get("store").is_some_and(|store| store.get() == "true");
         let is_own = !is_stored && matches!(path, "/chat/completions" | "/completions" | "/embeddings");
         return is_own.then_some("metadata");
@@ -35,8 +35,8 @@ impl Prompt {
         Self { has_litellm_fields: fields.iter().any(|(name, _)| own_name(name, fields, path).is_some()), ..self }
     }
 
-    /// Removes LiteLLM's fields from the body that this prompt was read from. Returns those that are not `null`, with
-    /// their JSON.
+    /// Removes LiteLLM's fields from the body that this prompt was parsed from. Returns the non-null ones with their
+    /// JSON.
     pub fn take_litellm_fields(&self, body: &mut Bytes, path: &str) -> Vec<(&'static str, Bytes)> {
         if !self.has_litellm_fields {
             return Vec::new();

@@ -1,8 +1,6 @@
-//! Reads from an API's requests and answers how many tokens they use. Each API has its own implementation.
+//! API dialects, which parse each API's requests for an upper bound on their tokens, and its responses for usage.
 //!
-//! Knows how to read the most that a request may use, and what an answer has used. Must not know limits, permits or
-//! sockets. The invariant it keeps: a request is either understood or refused with a sentence for the caller, and no
-//! estimate is too low.
+//! Invariants: a request is either parsed or rejected with a message for the caller, and no estimate is too low.
 
 mod anthropic_messages;
 mod bulk;
@@ -47,25 +45,26 @@ use super::refusal;
 pub use super::refusal::Family;
 use super::tokenizer::Tokenizer;
 
-/// What one request asks for.
+/// A parsed request, with the values needed to meter it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// The name the caller uses for the model.
+    /// The model name that the caller used.
     pub model: String,
-    /// An upper bound of the prompt's tokens, in which text counts with its bytes.
+    /// An upper bound on the prompt's tokens, counting one token per byte of text.
     pub prompt: u64,
-    /// The largest cap on the output of one choice, if the request names one; 0 if the API has no output.
+    /// The request's `max_tokens` per choice, or the largest of its equivalents. 0 if the API has no output.
     pub cap: Option<u64>,
-    /// How many choices are asked for.
+    /// The number of choices requested.
     pub choices: u64,
-    /// The body for the upstream: the caller's, with a wish for usage if that is needed.
+    /// The body to send upstream: the caller's, with `include_usage` added if necessary.
     pub body: Bytes,
-    /// Whether only the proxy has asked for usage, so that the caller must not get the event with it.
+    /// Whether the proxy added `include_usage`, so that the usage event must be hidden from the caller.
     pub hide_usage: bool,
 }
 
 impl Call {
-    /// Returns the body with the upstream's own name for the model, if it has one. All other values keep every byte.
+    /// Returns the body with the model replaced by `upstream_model`, if given. All other values are preserved byte for
+    /// byte.
     pub fn body_for(&self, upstream_model: Option<&str>) -> Bytes {
         let renamed = upstream_model.and_then(|model| with_model(&self.body, model));
         renamed.unwrap_or_else(|| self.body.clone())
@@ -76,12 +75,12 @@ impl Call {
         request::fields(&self.body).is_ok_and(|fields| fields.get(field).is_some())
     }
 
-    /// Returns whether the request asks LiteLLM for guardrails, in any of the ways that it reads.
+    /// Returns whether the request asks for LiteLLM guardrails, in any field that LiteLLM reads them from.
     pub fn asks_for_guardrails(&self) -> bool {
         self.outline_asks_for_guardrails(&Bulk::default())
     }
 
-    /// Returns the same for a call whose body is an outline.
+    /// Like [`Call::asks_for_guardrails`], for a call whose body is an outline.
     #[doc(hidden)]
     pub fn outline_asks_for_guardrails(&self, bulk: &Bulk) -> bool {
         let names = ["guardrails", "guardrail_config", "policies"];
@@ -96,7 +95,7 @@ impl Call {
         asked.any(|value| !matches!(value.get(), "[]" | "{}" | "\"\""))
     }
 
-    /// Returns whether the answer is asked for as a stream.
+    /// Returns whether the request asks for a streaming response.
     pub fn streams(&self) -> bool {
         field(&self.body, "stream").as_deref() == Some("true")
     }
@@ -108,7 +107,7 @@ impl Call {
         options.as_deref() == Some(r#"{"include_usage":true}"#)
     }
 
-    /// Returns the call without `stream_options`, which some upstreams do not know; `None` if it has none.
+    /// Returns the call without `stream_options`, which some upstreams do not support. Returns `None` if it has none.
     #[must_use]
     pub fn without_stream_options(&self) -> Option<Self> {
         let body = request::fields(&self.body).ok()?.without("stream_options")?;
@@ -116,15 +115,15 @@ impl Call {
     }
 }
 
-/// Reads a request. One that cannot be read as it is has its slips mended.
+/// Parses a request. If that fails, repairs common encoding errors and tries again.
 ///
 /// # Errors
-/// Says what the caller has to correct.
+/// If the request is invalid. The error describes what the caller has to correct.
 pub fn read(dialect: &dyn Estimate, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
     dialect.read(body.clone()).or_else(|bad| repair::mended(&body).map_or(Err(bad), |body| dialect.read(body)))
 }
 
-/// Returns a request's body with this model in the place of the one it names; `None` if it is neither JSON nor a form.
+/// Returns a request body with its model replaced, or `None` if the body is neither JSON nor a form.
 pub fn with_model(body: &Bytes, model: &str) -> Option<Bytes> {
     match request::fields(&body.slice_ref(repair::unmarked(body))) {
         Ok(fields) => Some(fields.with("model", &serde_json::Value::from(model).to_string())),
@@ -132,8 +131,8 @@ pub fn with_model(body: &Bytes, model: &str) -> Option<Bytes> {
     }
 }
 
-/// Returns a request's body with those of these fields that it does not set itself, each with its JSON. A body that is
-/// no JSON object stays as it is.
+/// Returns a request body with these defaults (name and JSON value) added for fields that it does not set. A body that
+/// is not a JSON object is returned unchanged.
 #[must_use]
 pub fn with_unset<'a>(body: &Bytes, fields: impl Iterator<Item = (&'a str, &'a str)>) -> Bytes {
     fields.fold(body.clone(), |body, (name, json)| match request::fields(&body) {
@@ -147,64 +146,65 @@ pub fn field(body: &Bytes, name: &str) -> Option<String> {
     request::fields(body).ok()?.get(name).map(|value| value.get().to_owned())
 }
 
-/// Returns a request's body without a field; `None` if it has none.
+/// Returns a request body without a field, or `None` if it has no such field.
 pub fn without(body: &Bytes, name: &str) -> Option<Bytes> {
     request::fields(body).ok()?.without(name)
 }
 
-/// A request that cannot be understood, and that its caller can correct.
+/// An invalid request that the caller can correct.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadRequest {
-    /// What is wrong, for the caller.
+    /// The error message for the caller.
     pub message: String,
-    /// The field that is wrong.
+    /// The name of the invalid field.
     pub param: Option<&'static str>,
 }
 
 impl BadRequest {
-    /// Returns what is wrong with a field, or with the whole request.
+    /// Creates an error for a field, or for the whole request if `param` is `None`.
     pub fn new(param: impl Into<Option<&'static str>>, message: impl Into<String>) -> Self {
         Self { message: message.into(), param: param.into() }
     }
 }
 
-/// What one server-sent event tells about usage.
+/// The usage information in one server-sent event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Event {
     /// The usage that it reports.
     pub report: Report,
-    /// The bytes of generated text, which are at least as many as its tokens.
+    /// Bytes of generated text, which are an upper bound on its tokens.
     pub text_bytes: u64,
     /// Whether it holds usage and nothing else.
     pub only_usage: bool,
-    /// Whether no event after it adds usage.
+    /// Whether this is the last event that can add usage.
     pub last: bool,
     /// Whether the upstream reports an error.
     pub failed: bool,
 }
 
 impl Event {
-    /// Returns what an event counts that is not understood: all of it may be text.
+    /// Returns the result for an event that cannot be parsed. All of its bytes count as generated text.
     pub fn unread(event: &[u8]) -> Self {
         Self { text_bytes: event.len() as u64, ..Self::default() }
     }
 }
 
-/// Reads how much a request may use: its prompt and, if it names one, its cap.
+/// Parses a request to find the most it can use: its prompt size and its `max_tokens`, if set.
 pub trait Estimate: fmt::Debug + Send + Sync + 'static {
-    /// Returns what the request asks for.
+    /// Parses a request body.
     ///
     /// # Errors
-    /// Says what the caller has to correct. Nothing was charged or sent.
+    /// If the request is invalid. The error describes what the caller has to correct. Nothing was charged or sent.
     fn call(&self, body: Bytes) -> Result<Call, BadRequest>;
 
-    /// Returns the same, and what the prompt consists of: by default text alone.
+    /// Like [`Estimate::call`], and also returns the prompt's breakdown by content kind. By default it is all text.
     #[doc(hidden)]
     fn read(&self, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
         self.read_outline(body, &Bulk::default())
     }
 
-    /// Reads the outline of a body. The call's body is an outline too. By default the long values are copied back in.
+    /// Parses the outline of a body. The returned call's body is an outline too. The default implementation first
+    /// copies the long values back in.
     #[doc(hidden)]
     fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
         let call = self.call(if bulk.is_empty() { body } else { bulk.pieces(body).concat().into() })?;
@@ -212,14 +212,14 @@ pub trait Estimate: fmt::Debug + Send + Sync + 'static {
         Ok((call, prompt))
     }
 
-    /// Returns [`Estimate::prompt`] of a call from [`Estimate::read_outline`].
+    /// Like [`Estimate::prompt`], for a call from [`Estimate::read_outline`].
     #[doc(hidden)]
     fn outline_prompt(&self, call: &Call, bulk: &Bulk, tokenizer: Tokenizer) -> u64 {
         let _ = bulk;
         self.prompt(call, tokenizer)
     }
 
-    /// Returns an upper bound of the prompt's tokens with text counted by a tokenizer. It is at most `call.prompt`,
+    /// Returns an upper bound on the prompt's tokens, counting text with a tokenizer. It is at most `call.prompt`,
     /// which is also the default.
     fn prompt(&self, call: &Call, tokenizer: Tokenizer) -> u64 {
         let _ = tokenizer;
@@ -227,32 +227,32 @@ pub trait Estimate: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// Reads how much an answer used.
+/// Parses the token usage of a response.
 pub trait ReadUsage: Send + Sync + 'static {
-    /// Returns what a whole answer says it used.
+    /// Returns the usage reported in a non-streaming response.
     fn report(&self, answer: &[u8]) -> Report {
         Report::in_answer(answer)
     }
 
-    /// Returns what the data of one server-sent event means.
+    /// Parses the data of one server-sent event.
     fn event(&self, event: &[u8]) -> Event;
 
-    /// Returns an upper bound of the tokens generated in a whole answer; `u64::MAX` if the upstream still works on it.
+    /// Returns an upper bound on the tokens generated in a non-streaming response, or `u64::MAX` if the upstream is
+    /// still generating in the background.
     fn text_bytes(&self, answer: &[u8]) -> u64;
 }
 
-/// One API: how it is metered, at which path it is, and how it reports errors.
+/// One API: its metering, its path and its error format.
 pub trait Dialect: Estimate + ReadUsage {
-    /// Returns the path below the API's base.
+    /// Returns the path relative to the API's base URL.
     fn path(&self) -> &str;
 
-    /// Returns the provider whose forms of errors and credentials the API has.
+    /// Returns the provider whose error format and credentials the API uses.
     fn family(&self) -> Family {
         Family::OpenAi
     }
 
-    /// Returns whether the path is known to be one of the API's. A request to an unknown path that names no model is
-    /// answered with 404.
+    /// Returns whether the path is a known endpoint. A request to an unknown path without a model gets a 404.
     fn is_known(&self) -> bool {
         true
     }
@@ -262,7 +262,7 @@ pub trait Dialect: Estimate + ReadUsage {
         false
     }
 
-    /// Returns the error event that ends a stream which the upstream broke off.
+    /// Returns the error event that ends a stream after the upstream has cut it off.
     fn cut(&self, why: &str) -> String {
         format!("data: {}\n\n", refusal::openai_error(why, "server_error", None, Some("upstream_cut")))
     }

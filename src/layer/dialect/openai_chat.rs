@@ -1,7 +1,7 @@
-//! OpenAI's chat completions.
+//! Dialect for OpenAI's Chat Completions API.
 //!
-//! Knows the request's prompt fields and the chunks of a stream. Must not know limits. The invariant it keeps: the
-//! prompt's tokens and the cap are upper bounds, except for parts that only the upstream can see (`prompt.rs`).
+//! Invariant: the prompt size and `max_tokens` are upper bounds, except for content stored at the upstream
+//! (`prompt.rs`).
 
 use std::fmt;
 
@@ -17,13 +17,13 @@ use super::text::TextBytes;
 use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
 use crate::layer::tokenizer::Tokenizer;
 
-/// The most tokens that the chat template adds to each message: role, separators and a name.
+/// Upper bound on the tokens that the chat template adds to each message: role, separators and a name.
 const TOKENS_PER_MESSAGE: u64 = 8;
 
-/// The tokens that the chat template adds once, to begin the answer.
+/// Tokens that the chat template adds once, to start the response.
 const TOKENS_PER_PROMPT: u64 = 3;
 
-/// Fields that become part of the prompt as JSON, with punctuation and names.
+/// Fields that are included in the prompt as JSON, with their punctuation and keys.
 const WRITTEN: [&str; 6] = ["tools", "functions", "tool_choice", "function_call", "response_format", "prediction"];
 
 /// `POST /v1/chat/completions`.
@@ -81,17 +81,17 @@ impl Dialect for OpenAiChat {
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let messages = fields.get("messages").ok_or_else(|| BadRequest::new("messages", "'messages' is required"))?;
     let (messages, count) = Prompt::of_messages(messages.get(), TOKENS_PER_MESSAGE).ok_or_else(|| {
-        BadRequest::new("messages", "'messages' must be an array of messages, valid Unicode and not too deeply nested")
+        BadRequest::new("messages", "'messages' must be an array with valid Unicode and no excessive nesting")
     })?;
     if count == 0 {
-        return Err(BadRequest::new("messages", "'messages' must hold at least one message"));
+        return Err(BadRequest::new("messages", "'messages' must contain at least one message"));
     }
     let beside = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_PROMPT));
     let searches = fields.get("web_search_options").or(fields.get("data_sources")).is_some();
     Ok(Prompt { searches, ..messages.plus(beside) })
 }
 
-/// Returns what a chunk of a stream tells about usage, in chat and text completions.
+/// Parses the usage information in a streamed chunk of a chat or text completion.
 pub(super) fn chunk(event: &[u8]) -> Event {
     #[derive(Deserialize)]
     struct Chunk<'a> {
@@ -113,14 +113,13 @@ pub(super) fn chunk(event: &[u8]) -> Event {
         report,
         text_bytes: choices.bytes,
         only_usage,
-        // Some upstreams report the usage so far with every chunk. The last report counts, and that is the one without
-        // text.
+        // Some upstreams report running usage in every chunk. The final report is the one without text.
         last: only_usage,
         failed: chunk.error.is_some(),
     }
 }
 
-/// Returns an upper bound of the tokens generated in all choices of an answer.
+/// Returns an upper bound on the tokens generated in all choices of a response.
 pub(super) fn choices_bytes(answer: &[u8]) -> u64 {
     #[derive(Deserialize)]
     struct Answer {
@@ -185,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_cap_counts() {
+    fn largest_max_tokens_applies() {
         let call = call(r#"{"model":"m","messages":[{"role":"user","content":"hello"}],"max_tokens":5,"max_completion_tokens":9,"n":2}"#).unwrap();
         assert_eq!((call.cap, call.choices), (Some(9), 2));
         assert_eq!(call.prompt, 4 + 5 + 8 + 3);
     }
 
     #[test]
-    fn a_body_that_is_not_streamed_passes_as_it_is() {
+    fn non_streaming_body_is_unchanged() {
         let body = r#"{ "model":"m" , "messages":[{"content":"x"}], "unknown": 1.0e5 }"#;
         let call = call(body).unwrap();
         assert_eq!(&call.body[..], body.as_bytes());
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_json_is_refused_without_being_repeated() {
+    fn invalid_json_is_rejected_without_quoting_it() {
         for wrong in ["", "{", "[]", "5", "{\"secret prompt", "{\"a\":1,\"a\":2}", "nul", "\u{feff}{}"] {
             let refusal = call(wrong).unwrap_err();
             assert!(!refusal.message.contains("secret"), "{wrong}");
@@ -225,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_chunk_without_choices_is_nothing_but_usage() {
+    fn only_a_chunk_without_choices_is_usage_only() {
         let event = OpenAiChat.event(br#"{"choices":[],"usage":{"total_tokens":7}}"#);
         assert!(event.only_usage && event.last && event.report.is_told());
         let event = OpenAiChat.event(br#"{"choices":[{"delta":{"content":"abc"}}],"usage":null}"#);

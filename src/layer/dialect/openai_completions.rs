@@ -1,8 +1,6 @@
-//! OpenAI's text completions.
+//! Dialect for OpenAI's legacy Completions API, whose prompt may be text or token ids, single or batched.
 //!
-//! Knows the ways a prompt may be written: text or tokens, one or many. Must not know
-//! limits. The invariant it keeps: each prompt is completed as often as the larger of
-//! `n` and `best_of` says.
+//! Invariant: each prompt counts as `max(n, best_of)` choices.
 
 use bytes::Bytes;
 
@@ -30,7 +28,7 @@ impl Estimate for OpenAiCompletions {
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
         let output = request::output(&fields, 0)?;
-        // The prompt may be missing, and then the model begins a new document.
+        // The prompt is optional. Without one, the model starts a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
         let prompt = texts.prompt.plus(Prompt::text(request::written(&fields, &["suffix"])));
         let prompt = prompt.noting_litellm_fields(&fields, self.path());
@@ -69,7 +67,7 @@ impl Dialect for OpenAiCompletions {
     }
 }
 
-/// One text or many, as text or as tokens.
+/// One or more inputs, given as strings or as token ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Texts {
     pub(super) prompt: Prompt,
@@ -79,8 +77,9 @@ pub(super) struct Texts {
 impl Texts {
     pub(super) fn of(value: &str, param: &'static str) -> Result<Self, BadRequest> {
         let texts = Self::read(&mut Tokens::new(value)).ok_or_else(|| {
-            let message =
-                format!("'{param}' must be a text of valid Unicode, tokens, or a non-empty array of one of them");
+            let message = format!(
+                "'{param}' must be a valid Unicode string, an array of token ids, or a non-empty array of either"
+            );
             BadRequest::new(param, message)
         })?;
         Ok(Self { prompt: texts.prompt.plus(Prompt::text(texts.count * TOKENS_PER_TEXT)), ..texts })
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_count_with_their_bytes_and_tokens_with_their_number() {
+    fn strings_count_bytes_and_token_ids_count_once() {
         for (prompt, tokens, count) in [
             (r#""héllo""#, 6 + 2, 1),
             (r#"["ab","cde"]"#, 5 + 4, 2),
@@ -145,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_prompt_is_completed_as_often_as_asked_for() {
+    fn choices_are_multiplied_by_prompts() {
         let asked = call(r#"{"model":"m","prompt":["a","b"],"n":2,"best_of":3,"max_tokens":10}"#).unwrap();
         assert_eq!((asked.cap, asked.choices), (Some(10), 6));
         assert_eq!(call(r#"{"model":"m","max_tokens":0,"echo":true}"#).unwrap().cap, Some(0));

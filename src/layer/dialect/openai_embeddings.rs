@@ -1,7 +1,4 @@
-//! OpenAI's embeddings.
-//!
-//! Knows that there is a prompt and no output. Must not know limits. The invariant it
-//! keeps: nothing is reserved for an output that cannot come.
+//! Dialect for OpenAI's Embeddings API. It has a prompt but no output, so no output tokens are reserved.
 
 use bytes::Bytes;
 
@@ -84,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_alone_is_all_the_usage_there_is() {
+    fn prompt_tokens_alone_are_complete_usage() {
         for usage in [r#"{"prompt_tokens":5,"total_tokens":5}"#, r#"{"prompt_tokens":5}"#, r#"{"total_tokens":5}"#] {
             let Report::Told(tally) = OpenAiEmbeddings.report(format!(r#"{{"usage":{usage}}}"#).as_bytes()) else {
                 panic!("{usage}")

@@ -1,7 +1,6 @@
-//! OpenAI's responses.
+//! Dialect for OpenAI's Responses API.
 //!
-//! Knows the request's input and the events of a stream. Must not know limits. The invariant it keeps: text counts when
-//! it is generated, and not again when a later event repeats it.
+//! Invariant: streamed text is counted once, and not again when a later event repeats it.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -15,13 +14,13 @@ use super::text::TextBytes;
 use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
 use crate::layer::tokenizer::Tokenizer;
 
-/// The most tokens that the prompt template adds to each item: role, separators and a name.
+/// Upper bound on the tokens that the prompt template adds to each item: role, separators and a name.
 const TOKENS_PER_ITEM: u64 = 8;
 
-/// Fields that become part of the prompt as JSON, with punctuation and names.
+/// Fields that are included in the prompt as JSON, with their punctuation and keys.
 const WRITTEN: [&str; 4] = ["instructions", "tools", "tool_choice", "text"];
 
-/// Fields that add a prompt which only the upstream knows.
+/// Fields that refer to prompt content stored at the upstream.
 const REMEMBERED: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
 
 /// `POST /v1/responses`.
@@ -116,7 +115,7 @@ impl Dialect for OpenAiResponses {
     }
 }
 
-/// Returns whether the upstream goes on with a response after its caller has gone.
+/// Returns whether the response runs in background mode, in which the upstream continues after the caller disconnects.
 fn is_in_background(response: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Response {
@@ -138,12 +137,12 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     Ok(input.plus(Prompt { unseen, searches, ..written }))
 }
 
-/// Reads a text or items.
+/// Parses `input`, which is a string or an array of items.
 fn input(input: &str) -> Result<Prompt, BadRequest> {
     if let Some(length) = Text::of(input).and_then(|text| text.length) {
         return Ok(Prompt::text(length as u64 + TOKENS_PER_ITEM));
     }
-    let message = "'input' must be a text or an array of items, valid Unicode and not too deeply nested";
+    let message = "'input' must be a string or an array of items, with valid Unicode and no excessive nesting";
     let (items, _) = Prompt::of_messages(input, TOKENS_PER_ITEM).ok_or_else(|| BadRequest::new("input", message))?;
     Ok(items)
 }
@@ -169,20 +168,20 @@ mod tests {
     }
 
     #[test]
-    fn what_the_upstream_remembers_counts_with_the_default() {
+    fn server_side_history_counts_as_the_default_size() {
         let asked = call(r#"{"model":"m","input":"","previous_response_id":"resp_1"}"#).unwrap();
         assert_eq!(asked.prompt, UNSEEN_TOKENS + 16);
     }
 
     #[test]
-    fn an_upstream_that_gives_up_is_heard() {
+    fn upstream_failure_is_detected() {
         for text in [r#"{"type":"error","message":"x"}"#, r#"{"type":"response.failed","response":{"usage":null}}"#] {
             assert!(OpenAiResponses.event(text.as_bytes()).failed, "{text}");
         }
     }
 
     #[test]
-    fn text_counts_once_and_the_end_reports() {
+    fn text_is_counted_once_and_last_event_reports_usage() {
         let event = |text: &str| OpenAiResponses.event(text.as_bytes());
         assert_eq!(event(r#"{"type":"response.output_text.delta","delta":"abc"}"#).text_bytes, 3);
         assert_eq!(event(r#"{"type":"response.output_text.done","text":"abc"}"#), Event::default());

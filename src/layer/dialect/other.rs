@@ -1,10 +1,8 @@
-//! All other paths of the APIs: requests and answers pass byte for byte.
+//! Pass-through dialect for all other API paths. Requests and responses are forwarded byte for byte.
 //!
-//! Knows where a body names its model, and the caps and usage objects of all APIs. Must
-//! not know what the request is for. The invariant it keeps: not a byte of the request or
-//! the answer is changed. What is reserved is an estimate, not a bound: the bytes of the
-//! body, and what is reserved for an output without a cap if the body names none. Where
-//! the answer carries a usage object of any shape it is charged, else the estimate stays.
+//! The reservation is an estimate, not an upper bound: the body's size in bytes, plus `max_tokens` or the default for
+//! requests without it. If the response has a usage object in any known format, that usage is charged. Otherwise the
+//! estimate stays charged.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -15,7 +13,7 @@ use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report,
 use crate::layer::json_elide::without_bulk;
 use crate::layer::refusal::Family;
 
-/// What OpenAI's API takes at an endpoint where a request names no model, which its SDKs leave out.
+/// OpenAI's default model for each endpoint whose SDK methods may omit the model.
 const USUAL_MODELS: [(&str, &str); 5] = [
     ("/moderations", "omni-moderation-latest"),
     ("/images/generations", "dall-e-2"),
@@ -24,24 +22,24 @@ const USUAL_MODELS: [(&str, &str); 5] = [
     ("/videos", "sora-2"),
 ];
 
-/// The endpoints whose answers have no tokens that a limit counts.
+/// Endpoints whose responses have no output tokens that count against a limit.
 const WITHOUT_OUTPUT: [&str; 3] = ["/moderations", "/rerank", "/audio/speech"];
 
-/// A path that has no dialect of its own.
+/// The dialect for paths that have no specific one.
 #[derive(Clone, Debug)]
 pub struct Other {
     path: String,
-    /// The text that separates the parts, if the body is a form.
+    /// The multipart boundary, if the body is a form.
     boundary: Option<String>,
 }
 
 impl Other {
-    /// Returns the dialect of a path below the base. `content_type` is that of the request.
+    /// Creates the dialect for a path relative to the base URL. `content_type` is the request's.
     pub fn new(path: &str, content_type: &str) -> Self {
         Self { path: path.to_owned(), boundary: form::boundary(content_type) }
     }
 
-    /// Returns the model that a request to this path below the base means if it names none.
+    /// Returns the default model for requests to this path that specify none.
     pub fn usual_model(path: &str) -> Option<&'static str> {
         USUAL_MODELS.iter().find(|(endpoint, _)| *endpoint == path).map(|(_, model)| *model)
     }
@@ -56,8 +54,8 @@ impl Estimate for Other {
         if let Some(call) = self.named(&body, bulk)? {
             return Ok(call);
         }
-        // Read once more as a request that names the usual model. A form whose own first line is another boundary than
-        // its content type says names none then either.
+        // Retry with the default model added. That still finds no model if a form's first line and its content type
+        // have different boundaries.
         let usual = Self::usual_model(&self.path).and_then(|model| super::with_model(&body, model));
         let call = usual.map(|body| self.named(&body, bulk)).transpose()?.flatten();
         call.ok_or_else(|| BadRequest::new("model", "you must provide a model parameter"))
@@ -65,14 +63,14 @@ impl Estimate for Other {
 }
 
 impl Other {
-    /// Reads a request; `None` if it names no model.
+    /// Parses a request. Returns `None` if it specifies no model.
     fn named(&self, body: &Bytes, bulk: &Bulk) -> Result<Option<(Call, Prompt)>, BadRequest> {
         let call = |model: String, prompt: Prompt, cap, choices| {
             let cap = if WITHOUT_OUTPUT.contains(&&*self.path) { Some(0) } else { cap };
             (Call { prompt: prompt.bound(&model), model, cap, choices, body: body.clone(), hide_usage: false }, prompt)
         };
         if let Some(boundary) = &self.boundary {
-            // Forms hold audio and images, because text would be sent as JSON.
+            // Assume that a form holds audio or images, because text would be sent as JSON.
             let prompt = Prompt::text(bulk.length(body) as u64).packed(AUDIO_BYTES_PER_TOKEN);
             return Ok(form::field(body, boundary, "model").map(|model| call(model, prompt, None, 1)));
         }
@@ -109,7 +107,7 @@ impl ReadUsage for Other {
         if event == b"[DONE]" {
             return Event { last: true, ..Event::default() };
         }
-        // It is not known which part is text, but pictures are left out.
+        // The format is unknown, so count everything as text except long values such as images.
         Event { report: self.report(event), text_bytes: without_bulk(event), ..Event::default() }
     }
 
@@ -143,7 +141,7 @@ mod tests {
     const JSON: &str = "application/json";
 
     #[test]
-    fn nothing_is_changed_and_all_of_it_counts() {
+    fn body_is_unchanged_and_fully_counted() {
         let text = r#"{ "model":"m", "new":{"field":"abc"}, "stream": true, "max_output_tokens":7, "n":2 }"#;
         let call = super::super::call(&Other::new("/new", JSON), text).unwrap();
         assert_eq!(&call.body[..], text.as_bytes());
@@ -152,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_form_names_its_model_too() {
+    fn model_is_read_from_a_form() {
         let form = "--xyz\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a\"\r\nContent-Type: audio/mpeg\r\n\r\n\u{0}name=\"model\"\r\n--xyz\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\nwhisper-1\r\n--xyz--\r\n";
         let other = Other::new("/audio/transcriptions", "multipart/form-data; boundary=xyz");
         let call = super::super::call(&other, form).unwrap();
@@ -166,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_that_sdks_leave_out_is_the_usual_one() {
+    fn omitted_model_gets_the_default() {
         let call = super::super::call(&Other::new("/moderations", JSON), r#"{"input":"x"}"#).unwrap();
         assert_eq!(
             (&*call.model, &call.body[..]),
@@ -175,7 +173,11 @@ mod tests {
         let form = "--b\r\nContent-Disposition: form-data; name=image; filename=a\r\n\r\nPNG\r\n--b--\r\n";
         let edits = Other::new("/images/edits", "multipart/form-data; boundary=b");
         assert_eq!(super::super::call(&edits, form).unwrap().model, "dall-e-2");
-        assert_eq!(super::super::call(&edits, "--c\r\n\r\n").unwrap_err().param, Some("model"), "another boundary");
+        assert_eq!(
+            super::super::call(&edits, "--c\r\n\r\n").unwrap_err().param,
+            Some("model"),
+            "the boundaries differ"
+        );
         assert_eq!(
             super::super::call(&Other::new("/moderations", JSON), r#"{"model":5}"#).unwrap_err().param,
             Some("model")

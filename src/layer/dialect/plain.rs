@@ -1,18 +1,17 @@
-//! How many tokens a prompt has less if its plain text is counted by a tokenizer and not by bytes.
+//! Tightening of a prompt's byte-based upper bound by tokenizing its plain text.
 //!
-//! Knows the texts that reach the model as they were written: contents, roles and names of messages, texts of their
-//! parts, prompts. Must not know what else counts. The invariant it keeps: only texts that `prompt.rs` and its callers
-//! count with all bytes are counted again, so the result is still an upper bound; a text that is not understood keeps
-//! its bytes.
+//! Plain text reaches the model verbatim: message contents, roles and names, text parts, and prompts. Invariant: only
+//! text that `prompt.rs` and its callers counted in full is recounted, so the result is still an upper bound.
+//! Unrecognized text keeps its byte count.
 //!
-//! Tools, schemas, arguments and results of tools reach the model in a form that no provider documents, so they keep
-//! their bytes. Images, audio and files keep their own bounds.
+//! Tools, schemas, tool arguments and tool results reach the model in an undocumented format, so they keep their byte
+//! counts. Images, audio and files keep their own bounds.
 
 use super::fields::Json;
 use super::json::{Text, elements, pick};
 use crate::layer::tokenizer::{MAX_COUNTED, PIECE, Tokenizer};
 
-/// The tokens that were saved so far, and the bytes that may still be counted.
+/// Tracks by how many tokens the byte-based bound can be lowered, and the remaining tokenizing budget.
 #[derive(Debug)]
 pub(super) struct Saving {
     tokenizer: Tokenizer,
@@ -20,10 +19,10 @@ pub(super) struct Saving {
     saved: u64,
 }
 
-/// The roles whose contents reach the model as they are. Results of tools do not.
+/// Roles whose content reaches the model verbatim, unlike tool results.
 const SPEAKERS: [&str; 4] = ["system", "developer", "user", "assistant"];
 
-/// The types of parts that are plain text.
+/// Content part types that are plain text.
 const TEXTS: [&str; 3] = ["text", "input_text", "output_text"];
 
 impl Saving {
@@ -31,25 +30,25 @@ impl Saving {
         Self { tokenizer, left: MAX_COUNTED, saved: 0 }
     }
 
-    /// Returns the bound of a prompt, less the tokens that were saved in it.
+    /// Returns a prompt's byte-based bound minus the tokens saved by tokenizing.
     pub(super) fn of(&self, prompt: u64) -> u64 {
         prompt.saturating_sub(self.saved)
     }
 
     fn text(&mut self, text: Text<'_>) {
-        // No more is decoded than can be counted. The rest keeps its bytes.
+        // Decode only as much as the budget allows. The rest keeps its byte count.
         let text = text.prefix(self.left + PIECE);
         self.saved += (text.len() as u64).saturating_sub(self.tokenizer.bound(&text, &mut self.left));
     }
 
-    /// Counts one text or several. A prompt that is written as tokens saves nothing.
+    /// Tokenizes a string or an array of strings. A prompt given as token ids saves nothing.
     pub(super) fn texts(&mut self, value: Option<Json<'_>>) {
         let Some(json) = value.map(Json::get) else { return };
         let many = elements(json).into_iter().flatten().map_while(Text::of);
         Text::of(json).into_iter().chain(many).for_each(|text| self.text(text));
     }
 
-    /// Counts the contents of messages.
+    /// Tokenizes the contents of messages.
     pub(super) fn messages(&mut self, value: Option<Json<'_>>) {
         for message in value.and_then(|value| elements(value.get())).into_iter().flatten() {
             let Some([Some(role), name, Some(content)]) = pick(message, ["role", "name", "content"]) else { continue };
@@ -80,14 +79,14 @@ mod tests {
         (call, bound)
     }
 
-    /// Returns how much less a body is by tokens than by bytes.
+    /// Returns by how much tokenizing lowers a body's byte-based bound.
     fn saved(dialect: &dyn Dialect, body: &str) -> u64 {
         let (call, bound) = bounds(dialect, body);
         call.prompt - bound
     }
 
     #[test]
-    fn the_conversation_of_the_cookbook_is_bounded() {
+    fn cookbook_conversation_is_bounded() {
         // OpenAI's API counted 129 tokens in it ("How to count tokens with tiktoken", section 6).
         let body = r#"{"model":"gpt-4","messages":[
             {"role":"system","content":"You are a helpful, pattern-following assistant that translates corporate jargon into plain English."},
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_save_wherever_an_api_takes_them() {
+    fn plain_text_is_tokenized_in_every_api() {
         let text = serde_json::to_string(PROSE).unwrap();
         let one = saved(&OpenAiCompletions, &format!(r#"{{"model":"m","prompt":{text}}}"#));
         assert!(one > PROSE.len() as u64 / 2, "{one}");
@@ -126,14 +125,14 @@ mod tests {
                 1,
             ),
         ] {
-            // Roles are words, too.
+            // Role names are tokenized too, which saves a little more.
             let saved = saved(dialect, &body);
             assert!((one * times..one * times + 20).contains(&saved), "{saved} of {one} x {times}: {body}");
         }
     }
 
     #[test]
-    fn what_is_written_out_anew_or_is_no_text_keeps_its_bound() {
+    fn reformatted_and_non_text_content_keeps_its_bound() {
         let text = serde_json::to_string(PROSE).unwrap();
         let message = |message: String| format!(r#"{{"model":"m","messages":[{message}]}}"#);
         for body in [

@@ -1,8 +1,7 @@
-//! An upper bound of the tokens of a prompt, whatever its parts are.
+//! Upper bound on the tokens of a prompt with any mix of text, images, audio and references.
 //!
-//! Knows how the APIs mark images, audio and references among the parts of a message. Need not know which API it is,
-//! because no mark has two meanings. The invariant it keeps: text counts with its bytes, images and audio with the
-//! bounds that are written down here, and unknown parts as text.
+//! One parser serves all APIs, because no part type means different things in different APIs. Invariant: text counts
+//! one token per byte, images and audio count with the bounds defined here, and unknown parts count as text.
 
 use std::borrow::Cow;
 
@@ -12,62 +11,62 @@ use super::json::{Text, Token, Tokens};
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
 use crate::layer::dialect::prompt_size::Sizes;
 
-/// One token of audio takes at least so many bytes of base64. The lowest bit rate of mp3 is 8 kbit/s, in base64 1,333
-/// bytes a second, of which the densest tokenizer (Gemini's) makes 32 tokens. The result is halved to be sure.
+/// Minimum bytes of base64 per audio token. The lowest mp3 bit rate is 8 kbit/s, or 1,333 bytes of base64 per second,
+/// which the densest tokenizer (Gemini's) turns into 32 tokens. The ratio is halved for safety.
 pub(super) const AUDIO_BYTES_PER_TOKEN: u64 = 20;
 
-/// The tokens that are assumed for a part that only the upstream can see: a file by its id or address, an item or a
-/// conversation that it remembers. This is no upper bound, because there is none. What the part really was is charged
-/// when the answer reports it.
+/// Tokens assumed for content stored at the upstream: a file given by id or URL, or a stored item or conversation. Such
+/// content has no upper bound, so this is a guess. The actual size is charged when the response reports it.
 pub(super) const UNSEEN_TOKENS: u64 = 4_096;
 
-/// A prompt or a part of it, counted by kinds. It is no part of the public API.
+/// The size of a prompt or part of one, by content kind. Not part of the public API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Prompt {
-    /// Bytes of text, and tokens of the template.
+    /// Bytes of text, plus the tokens added by the template.
     pub(super) text: u64,
-    /// What is written as tokens.
+    /// Input given as token ids.
     pub(super) tokens: u64,
-    /// Bytes of files and of encrypted reasoning, and tokens of audio. They are seldom more than a twentieth of that.
+    /// Bytes of files and encrypted reasoning, plus the upper bound of audio. Actual tokens are rarely more than 5% of
+    /// this.
     pub(super) files: u64,
     pub(in crate::layer) images: Images,
-    /// Parts that only the upstream can see.
+    /// Number of parts whose content is stored at the upstream.
     pub(super) unseen: u32,
-    /// What the bound has room for and the prompt most likely lacks.
+    /// Tokens that are included in the upper bound but that the prompt probably does not use.
     pub(super) spare: u64,
-    /// Whether the upstream has tools whose results it adds, such as a web search.
+    /// Whether the request has server-side tools, such as web search, whose results are added to the prompt.
     pub(super) searches: bool,
-    /// Whether it holds a summary that takes the place of all that comes before.
+    /// Whether it contains a compaction summary that replaces all earlier messages.
     pub(super) is_compacted: bool,
-    /// Whether the request around it has fields that only LiteLLM understands.
+    /// Whether the request has fields that only LiteLLM understands.
     pub(super) has_litellm_fields: bool,
 }
 
 impl Prompt {
-    /// Returns a prompt of so many bytes of text.
+    /// Returns a prompt with this many bytes of text.
     pub fn text(text: u64) -> Self {
         Self { text, ..Self::default() }
     }
 
-    /// Returns an upper bound of the tokens that this model makes of it.
+    /// Returns an upper bound on the prompt's tokens for a model.
     pub(super) fn bound(self, model: &str) -> u64 {
         let images = self.images.tokens(self.sight(model));
         let all = [self.text, self.tokens, self.files, images, u64::from(self.unseen) * UNSEEN_TOKENS, self.spare];
         all.into_iter().fold(0, u64::saturating_add)
     }
 
-    /// Returns how a model sees the images, if there are any.
+    /// Returns the model's image token rule, skipping the lookup if the prompt has no images.
     pub(in crate::layer) fn sight(&self, model: &str) -> Sight {
         if self.images == Images::NONE { Sight::default() } else { Sight::of(model) }
     }
 
-    /// Returns how much there is of each kind but images, which depend on the model.
+    /// Returns the size of each content kind except images, which depend on the model.
     pub(in crate::layer) fn sizes(&self) -> Sizes {
         let unseen = (u64::from(self.unseen) + u64::from(self.searches)) * UNSEEN_TOKENS;
         Sizes { tokens: self.tokens, of: [self.text, 0, self.files, unseen] }
     }
 
-    /// Returns the prompt with another part.
+    /// Returns the sum of two parts.
     #[inline]
     pub(super) fn plus(self, other: Self) -> Self {
         Self {
@@ -83,12 +82,12 @@ impl Prompt {
         }
     }
 
-    /// Returns the prompt where the upstream does not read it.
+    /// Marks the text as ignored by the upstream. It still counts towards the upper bound, but not the estimate.
     pub(super) fn skipped(self) -> Self {
         Self { text: 0, spare: self.spare.saturating_add(self.text), ..self }
     }
 
-    /// Returns the prompt with its text taken for a file, of which so many bytes are one token at least.
+    /// Reclassifies the text as file data with at least `bytes_per_token` bytes per token.
     pub(super) fn packed(self, bytes_per_token: u64) -> Self {
         Self { text: 0, files: self.files.saturating_add(self.text.div_ceil(bytes_per_token)), ..self }
     }
@@ -98,17 +97,17 @@ impl Prompt {
     }
 }
 
-/// A JSON object in the prompt while its fields are read. What they count is decided at the end, because its `type` may
-/// come last.
+/// Accumulator for the fields of one JSON object in the prompt. They are classified at the end, because `type` may come
+/// last.
 #[derive(Default)]
 struct Part<'a> {
     kind: Cow<'a, str>,
-    /// What the fields in [`PAYLOAD`] count as text. `kind` may say that they are none.
+    /// The [`PAYLOAD`] fields counted as text. Depending on `kind`, they are reclassified.
     payload: Prompt,
     others: Prompt,
     refers: bool,
     has_url: bool,
-    /// The detail of an image, which stands beside the image or beside its address.
+    /// An image's `detail`, which may be next to the image or next to its URL.
     detail: Option<Detail>,
 }
 
@@ -116,7 +115,7 @@ impl<'a> Part<'a> {
     fn add(&mut self, name: &str, value: Seen<'a>) {
         let Seen { prompt, word, detail } = value;
         match name {
-            // In the arguments of a tool `type` may be any value.
+            // In tool arguments, `type` may be any JSON value.
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
             "detail" => self.detail = word.and_then(|word| Detail::of(&word.word())).or(self.detail),
             "image_url" => self.detail = self.detail.or(detail),
@@ -144,11 +143,11 @@ impl<'a> Part<'a> {
             }
             "input_audio" | "audio" => Prompt::text(self.payload.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
             "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
-            // There is no bound for a video, wherever it is.
+            // A video has no upper bound, whether it is inline or referenced.
             "video_url" | "video" | "item_reference" => self.payload.packed(1).with_unseen(),
             "image_generation_call" => return self.payload.plus(self.others).packed(1),
             "compaction" => return Prompt { is_compacted: true, ..self.payload.plus(self.others) },
-            // This is the source of a document. An image has a source, too, but counts as an image above.
+            // This is a document's `source`. An image's `source` is covered by the image case above.
             "url" if self.has_url => self.payload.with_unseen(),
             _ if self.refers => Prompt { unseen: self.payload.unseen.saturating_add(1), ..self.payload },
             _ => self.payload,
@@ -157,14 +156,14 @@ impl<'a> Part<'a> {
     }
 }
 
-/// The fields that hold the image, sound or file which the part's type names.
+/// Fields that hold the image, audio or file of a part with such a type.
 const PAYLOAD: [&str; 10] =
     ["image_url", "source", "url", "data", "input_audio", "audio", "audio_url", "file_id", "file_url", "video_url"];
 
 /// The fields that hold a file or encrypted reasoning, whatever the part's type.
 const PACKED: [&str; 5] = ["file_data", "encrypted_content", "encrypted_index", "signature", "thought_signature"];
 
-/// The deepest nesting that is read. It bounds the stack.
+/// Maximum nesting depth, which bounds stack usage.
 const MAX_DEPTH: usize = 127;
 
 impl Prompt {
@@ -173,7 +172,7 @@ impl Prompt {
         Seen::parse(json).map(|seen| seen.prompt)
     }
 
-    /// Reads the fields of a request as one part.
+    /// Parses a request's top-level fields as a single part.
     pub(super) fn of_fields(fields: &Fields<'_>) -> Option<Self> {
         let mut part = Part::default();
         for (name, value) in fields.values() {
@@ -196,7 +195,8 @@ impl Prompt {
         }
     }
 
-    /// Returns the sum of an array of messages, to each of which the template adds so many tokens, and their number.
+    /// Returns the total size and the number of the messages in an array. `added` is the template's overhead per
+    /// message.
     pub(super) fn of_messages(json: &str, added: u64) -> Option<(Self, u64)> {
         let mut sum = Self::default();
         let count = Self::each_message(json, |message| sum = sum.plus(message))?;
@@ -204,13 +204,13 @@ impl Prompt {
     }
 }
 
-/// A JSON value after it was read.
+/// The result of parsing a JSON value.
 #[derive(Default)]
 struct Seen<'a> {
     prompt: Prompt,
-    /// The value itself, if it is a string, which may be a `type`.
+    /// The value, if it is a string. It may be the value of a `type` field.
     word: Option<Text<'a>>,
-    /// The `detail` in an object that stands for an image.
+    /// The `detail` field, if the value is an image object.
     detail: Option<Detail>,
 }
 
@@ -229,7 +229,7 @@ impl<'a> Seen<'a> {
         Some(match first {
             Token::Text(text) => Self { word: Some(text), ..Self::text(text.length? as u64) },
             Token::Word("null") => Self::default(),
-            // In tools numbers and words become text for the model.
+            // In tool definitions, numbers and booleans reach the model as text.
             Token::Word("true" | "false") => Self::text(BOOL_BYTES),
             Token::Word(number) if number.parse::<u64>().is_ok() || number.parse::<i64>().is_ok() => {
                 Self::text(INTEGER_BYTES)
@@ -265,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn text_counts_with_its_bytes_once_decoded() {
+    fn text_counts_its_decoded_bytes() {
         assert_eq!(tokens(r#"[{"content":"h\u00e9","parts":[{"text":"abc"}]}, null]"#), 3 + 3);
     }
 
     #[test]
-    fn an_image_counts_as_one_however_large_it_is_written() {
+    fn image_tokens_do_not_depend_on_encoded_size() {
         let data = "A".repeat(100_000);
         for (kind, image) in [
             ("image_url", format!(r#"{{"type":"image_url","image_url":{{"url":"data:image/png;base64,{data}"}}}}"#)),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_counts_as_closely_as_it_is_looked_at() {
+    fn image_tokens_depend_on_detail() {
         let tokens = |text: &str| Prompt::parse(text).unwrap().bound("gpt-5.6-mini");
         for (detail, image) in [("low", 308), ("high", 3_000), ("original", 36_000), ("auto", 36_000), ("new", 36_000)]
         {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_the_upstream_can_see_counts_with_the_default() {
+    fn content_stored_upstream_counts_as_the_default_size() {
         for part in [
             r#"{"type":"file","file":{"file_id":""}}"#,
             r#"{"type":"document","source":{"type":"url","url":""}}"#,
@@ -323,12 +323,12 @@ mod tests {
         ] {
             assert!((UNSEEN_TOKENS..UNSEEN_TOKENS + 20).contains(&tokens(part)), "{part}: {}", tokens(part));
         }
-        // A document that is here counts with its bytes.
+        // An inline document counts one token per byte.
         assert!(tokens(r#"{"type":"file","file":{"file_data":"0123456789"}}"#) < 20);
     }
 
     #[test]
-    fn a_type_that_is_no_word_is_text() {
+    fn non_string_type_counts_as_text() {
         assert_eq!(tokens(r#"{"type":{"deep":["abc"]},"x":"y"}"#), 4);
         let deep = format!("{}{}", r#"{"type":"#.repeat(100_000), "}".repeat(100_000));
         assert!(Prompt::parse(&deep).is_none());

@@ -1,6 +1,7 @@
-//! JSON that clients write by a slip: behind a byte order mark, or with half of an emoji where a text was cut.
+//! Repair of two common client errors in JSON: a leading byte order mark, and unpaired surrogates from text that was
+//! truncated in the middle of an emoji.
 //!
-//! Knows JSON's escapes. Must not know any API. The invariant it keeps: every other byte stays as it is.
+//! Invariant: all other bytes are unchanged.
 
 use bytes::Bytes;
 
@@ -11,14 +12,16 @@ pub(super) fn unmarked(body: &[u8]) -> &[u8] {
     body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
 }
 
-/// Returns an object without its mark, and with U+FFFD for each surrogate that lacks its other half; `None` if it has neither.
+/// Returns a JSON object with its byte order mark removed and each unpaired surrogate replaced by U+FFFD. Returns
+/// `None` if it needs no repair.
 pub(super) fn mended(body: &[u8]) -> Option<Bytes> {
     let mut json = body.to_vec();
     let start = mend(&mut json)?;
     Some(Bytes::from(json).slice(start..))
 }
 
-/// Does the same in place, and returns where the object starts after its mark.
+/// Repairs a JSON object in place, and returns its offset after the byte order mark. Returns `None` if it needs no
+/// repair.
 pub fn mend(body: &mut [u8]) -> Option<usize> {
     let start = body.len() - unmarked(body).len();
     if !body[start..].trim_ascii_start().starts_with(b"{") {
@@ -45,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_mark_and_halves_of_pairs_are_changed() {
+    fn only_bom_and_unpaired_surrogates_are_changed() {
         let mended = |text: &str| mended(text.as_bytes()).map(|json| String::from_utf8(json.into()).unwrap());
         assert_eq!(mended("\u{feff}{}").as_deref(), Some("{}"));
         assert_eq!(

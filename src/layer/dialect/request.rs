@@ -1,8 +1,7 @@
-//! What the APIs' requests have in common.
+//! Parsing of the request fields that all APIs share: model, flags, `max_tokens` and `stream_options`.
 //!
-//! Knows how a model, a flag, a cap and the wish for usage are written. Must not know prompts or answers. The invariant
-//! it keeps: of several caps the largest counts, because it is not known which one an upstream obeys, and a value that
-//! is no cap is refused with its field's name.
+//! Invariants: if several fields limit the output, the largest applies, because it is unknown which one an upstream
+//! obeys. An invalid value is rejected with its field's name.
 
 use bytes::Bytes;
 
@@ -11,19 +10,19 @@ use super::bulk::{Bulk, MAX_INLINE};
 use super::fields::{Fields, Json, not_fields};
 use super::json::{self, Text};
 
-/// The largest cap that is accepted. Every model's is far lower.
+/// The largest accepted `max_tokens`, far above any model's maximum.
 const MAX_CAP: u64 = i32::MAX as u64;
 
-/// The most choices: OpenAI's own limit.
+/// Maximum number of choices, the same as OpenAI's.
 const MAX_CHOICES: u64 = 128;
 
-/// The fields of a request that cap its output, whichever API it is for.
+/// The names of `max_tokens` in the various APIs.
 const CAPS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
 
 /// How much output a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Output {
-    /// The largest cap of one choice, if the request names one.
+    /// The largest `max_tokens` per choice, if the request sets one.
     pub(super) cap: Option<u64>,
     pub(super) choices: u64,
 }
@@ -39,16 +38,17 @@ pub(super) fn resolved<'a>(body: &'a Bytes, bulk: &'a Bulk) -> Result<Fields<'a>
     Ok(fields(body)?.resolved(|json| bulk.resolve(json)))
 }
 
-/// Returns the error for a body that stops being UTF-8 after these bytes.
+/// Returns the error for a body with invalid UTF-8 after the bytes in `valid`.
 pub(super) fn not_utf8(valid: &[u8]) -> BadRequest {
     let line = 1 + memchr::memchr_iter(b'\n', valid).count();
     unparsed("is not valid JSON", line, valid.len() + 1 - memchr::memrchr(b'\n', valid).map_or(0, |at| at + 1))
 }
 
-/// Says why a body is no JSON. The text is not repeated, because it may be a prompt.
+/// Returns the error for a body that is not a valid JSON object. The body is not quoted, because it may contain a
+/// prompt.
 fn not_json(error: &serde_json::Error) -> BadRequest {
     let what = match error.classify() {
-        serde_json::error::Category::Eof => "ends too early".to_owned(),
+        serde_json::error::Category::Eof => "is incomplete".to_owned(),
         serde_json::error::Category::Data => not_fields(error),
         _ => "is not valid JSON".to_owned(),
     };
@@ -79,8 +79,8 @@ pub(super) fn flag(value: Option<Json<'_>>, param: &'static str) -> Result<bool,
     }
 }
 
-/// Returns how much output is asked for. `least` is the smallest cap that is allowed, because some APIs take a cap of
-/// zero to score or cache a prompt.
+/// Parses the requested output size. `min` is the smallest allowed `max_tokens`, because some APIs accept zero to score
+/// or cache a prompt.
 pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadRequest> {
     let mut cap = None;
     let mut choices = None;
@@ -101,18 +101,18 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
     Ok(Output { cap, choices: choices.unwrap_or(1) })
 }
 
-/// Reads a whole number between two bounds.
+/// Parses an integer within inclusive bounds.
 fn count(value: Option<Json<'_>>, param: &'static str, (least, most): (u64, u64)) -> Result<Option<u64>, BadRequest> {
     let Some(value) = value else { return Ok(None) };
-    // Languages with one type of numbers write 100 as 100.0.
+    // Languages with a single number type write 100 as 100.0.
     let number: Option<u64> = value.get().strip_suffix(".0").unwrap_or(value.get()).parse().ok();
     match number {
         Some(number) if (least..=most).contains(&number) => Ok(Some(number)),
-        _ => Err(BadRequest::new(param, format!("'{param}' must be a whole number between {least} and {most}"))),
+        _ => Err(BadRequest::new(param, format!("'{param}' must be an integer between {least} and {most}"))),
     }
 }
 
-/// Returns the bytes of fields that become part of the prompt as JSON.
+/// Returns the total size of the named fields' raw JSON, in bytes.
 pub(super) fn written(fields: &Fields<'_>, names: &[&str]) -> u64 {
     let written = names.iter().filter_map(|name| fields.get(name)).map(|value| value.get().len() as u64);
     written.fold(0, u64::saturating_add)
@@ -122,16 +122,16 @@ pub(super) fn written(fields: &Fields<'_>, names: &[&str]) -> u64 {
 #[derive(Default)]
 pub(super) struct Tools {
     pub(super) count: u64,
-    /// How many the caller defines. The others are the provider's, and have a type.
+    /// Number of tools that the caller defines. The others are built in and have their own `type`.
     pub(super) custom: u64,
-    /// Whether the upstream runs any, and adds the results to the prompt.
+    /// Whether any tool runs at the upstream and adds its results to the prompt.
     pub(super) searches: bool,
 }
 
-/// The beginnings of the types of tools that the upstream runs.
+/// Type prefixes of server-side tools.
 const SERVER_TOOLS: [&str; 6] = ["web_search", "web_fetch", "file_search", "code_execution", "code_interpreter", "mcp"];
 
-/// Returns a request's tools; `None` if they are no array of objects.
+/// Summarizes a request's tools. Returns `None` if `tools` is not an array of objects.
 pub(super) fn tools(fields: &Fields<'_>) -> Option<Tools> {
     let mut tools = Tools::default();
     for tool in json::elements(fields.get("tools").map_or("[]", Json::get))? {
@@ -144,7 +144,7 @@ pub(super) fn tools(fields: &Fields<'_>) -> Option<Tools> {
     Some(tools)
 }
 
-/// Returns the body with a wish for usage; `None` if the caller's body has it.
+/// Returns the body with `stream_options.include_usage` set, or `None` if the caller already set it.
 pub(super) fn ask_for_usage(fields: &Fields<'_>) -> Result<Option<Bytes>, BadRequest> {
     let Some(options) = fields.get("stream_options") else {
         return Ok(Some(fields.with("stream_options", r#"{"include_usage":true}"#)));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_of_all_caps_counts() {
+    fn largest_output_limit_applies() {
         let text = r#"{"max_tokens":5,"max_completion_tokens":7,"max_output_tokens":6,"generationConfig":{"maxOutputTokens":9}}"#;
         assert_eq!(asked(text), Ok(Output { cap: Some(9), choices: 1 }));
         assert_eq!(asked(r#"{"max_tokens":5,"max_completion_tokens":null}"#).unwrap().cap, Some(5));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_told_what_it_is() {
+    fn invalid_body_error_names_the_cause() {
         let many = |count: usize| {
             let fields: Vec<String> = (0..count).map(|i| format!(r#""f{i}":{i}"#)).collect();
             format!("{{{}}}", fields.join(","))
@@ -192,24 +192,24 @@ mod tests {
         assert_eq!(told(&many(256)), "");
         for (text, what) in [
             (many(257), "it is an object of more than 256 fields (line 1, column "),
-            (r#"{"a":1,"a":2}"#.into(), "it has a field twice (line 1, column "),
+            (r#"{"a":1,"a":2}"#.into(), "it has a duplicate field (line 1, column "),
             ("[1]".into(), "it is not an object (line 1, column "),
             (r#""too many fields""#.into(), "it is not an object (line 1, column "),
             ("{} {}".into(), "it is not valid JSON (line 1, column 4)"),
-            (r#"{"a":"#.into(), "it ends too early (line 1, column 5)"),
+            (r#"{"a":"#.into(), "it is incomplete (line 1, column 5)"),
         ] {
             assert!(told(&text).contains(what), "{what}: {}", told(&text));
         }
     }
 
     #[test]
-    fn the_most_choices_count() {
+    fn largest_choice_count_applies() {
         assert_eq!(asked(r#"{"n":2,"best_of":5}"#).unwrap().choices, 5);
         assert_eq!(asked(r#"{"n":6,"generationConfig":{"candidateCount":3}}"#).unwrap().choices, 6);
     }
 
     #[test]
-    fn what_is_no_cap_is_refused_by_its_name() {
+    fn invalid_count_is_rejected_with_its_field_name() {
         for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of"] {
             for wrong in ["-1", "0", "1.5", "100.01", "99999999999", "\"5\"", "[]", "1e30", "true"] {
                 let refusal = asked(&format!(r#"{{"{name}":{wrong}}}"#)).unwrap_err();

@@ -1,4 +1,5 @@
-//! Outline of a large request body: the body with a short marker in the place of each long value (see `bulk.rs`).
+//! Construction of a large request body's outline, in which each long value is replaced by a short marker (see
+//! `bulk.rs`).
 
 use bytes::Bytes;
 
@@ -9,16 +10,17 @@ use super::{BadRequest, form, json, request};
 /// The longest value that stays in an outline.
 const MAX_VALUE: usize = 128;
 
-/// Fields that are read from the outline. They stay in it up to [`MAX_INLINE`] bytes, and are refused if longer.
+/// Fields that are read from the outline. They stay inline up to [`MAX_INLINE`] bytes, and are rejected if longer.
 const READ: [&str; 3] = ["model", "stream_options", "fallbacks"];
 
-/// The deepest nesting in a large body. `serde_json` needs a byte for each level to skip a value.
+/// Maximum nesting depth of a large body. To skip a value, `serde_json` allocates one byte per level.
 const MAX_DEPTH: usize = 1 << 20;
 
-/// Splits a body into its outline and its long values. `boundary` is that of a form; without one it must be JSON.
+/// Splits a body into its outline and its long values. `boundary` is set for a multipart form. Otherwise the body must
+/// be JSON.
 ///
 /// # Errors
-/// If a large body is no JSON object, or is nested too deeply.
+/// If a large body is not a JSON object, or is nested too deeply.
 pub fn outline(body: &Bytes, boundary: Option<&str>) -> Result<(Bytes, Bulk), BadRequest> {
     if body.len() <= MAX_INLINE {
         return Ok((body.clone(), Bulk::default()));

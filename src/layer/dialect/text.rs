@@ -1,18 +1,17 @@
-//! How many bytes of text a JSON value holds.
+//! Counter of the text bytes in a JSON value.
 //!
-//! Knows JSON strings. Must not know any API. The invariant it keeps: the sum is an upper bound of the text's tokens,
-//! because every token is at least one byte.
+//! The count is an upper bound on the text's tokens, because every token is at least one byte.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-/// The most bytes that a word or a number has in JSON.
+/// Maximum length in JSON of a boolean, an integer and a float.
 pub(super) const BOOL_BYTES: u64 = 5;
 pub(super) const INTEGER_BYTES: u64 = 20;
 pub(super) const FLOAT_BYTES: u64 = 24;
 
-/// The UTF-8 bytes of every string inside a value, names of fields not counted.
+/// Total UTF-8 bytes of all strings in a value, excluding object keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TextBytes(pub(super) u64);
 
@@ -31,7 +30,7 @@ impl<'de> Deserialize<'de> for TextBytes {
                 Ok(text.len() as u64)
             }
 
-            // In tools numbers and words become text for the model.
+            // In tool calls, numbers and booleans are text to the model.
             fn visit_bool<E>(self, _: bool) -> Result<u64, E> {
                 Ok(BOOL_BYTES)
             }
@@ -78,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_string_counts_with_its_bytes_once_decoded() {
+    fn strings_count_their_decoded_bytes() {
         let text = r#"[{"content":"h\u00e9","parts":[{"text":"abc"}]}, null]"#;
         assert_eq!(serde_json::from_str::<TextBytes>(text).unwrap(), TextBytes(3 + 3));
     }

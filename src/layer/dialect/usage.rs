@@ -1,8 +1,7 @@
-//! The usage that an answer reports, in the forms of all providers.
+//! Parser for the usage objects of OpenAI (chat and responses), Anthropic, Bedrock and Gemini.
 //!
-//! Knows the usage objects of OpenAI (chat and responses), Anthropic, Bedrock and Gemini, in which no name has two
-//! meanings. Must not know what is charged. The invariant it keeps: if one number cannot be true, nothing in the object
-//! is believed.
+//! One parser serves all of them, because no field name has two meanings. Invariant: if one number is implausible, the
+//! whole object is distrusted.
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -11,16 +10,16 @@ use serde_json::value::RawValue;
 use super::fields::{Fields, from_bytes};
 use super::json;
 
-/// The most tokens that an answer may report: 128 choices of a million, and over ten times the largest context there
-/// is. A larger number is a mistake, and would use up a window for everybody.
+/// Maximum token count that a response may report: 128 choices of a million tokens, plus over ten times the largest
+/// context window. A larger number is an error, and would use up the window for all callers.
 const MAX_TOKENS: u64 = 1 << 28;
 
-/// The tokens that an answer has used.
+/// The tokens that a request used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
     /// Tokens of the prompt, including cached ones.
     pub prompt: u64,
-    /// How many of them were read from the cache.
+    /// Prompt tokens that were read from the cache.
     pub cached: u64,
     /// Tokens of the output, including reasoning.
     pub completion: u64,
@@ -28,19 +27,18 @@ pub struct Usage {
     pub total: u64,
 }
 
-/// The numbers that an answer has reported so far. Streams report them one after the other.
+/// The usage numbers reported so far. A stream reports them across several events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     input: Option<u64>,
-    /// Tokens that were written to the cache. Anthropic and Bedrock do not include them in `input`, nor those of
-    /// `cache_read`.
+    /// Tokens written to the cache. Anthropic and Bedrock exclude these and `cache_read` from `input`.
     cache_written: Option<u64>,
     cache_read: Option<u64>,
     /// Tokens that were read from the cache. OpenAI and Gemini include them in `input`.
     cached: Option<u64>,
     output: Option<u64>,
     total: Option<u64>,
-    /// The tokens that Anthropic used to shorten the conversation before it answered. No other number includes them.
+    /// Tokens that Anthropic spent on compacting the conversation. No other number includes them.
     compaction: Option<Compaction>,
 }
 
@@ -52,7 +50,7 @@ struct Compaction {
 }
 
 impl Tally {
-    /// Returns the tally with later numbers, which replace earlier ones.
+    /// Merges a later report into this one. Its numbers replace the earlier ones.
     pub fn then(self, later: Self) -> Self {
         Self {
             input: later.input.or(self.input),
@@ -65,7 +63,7 @@ impl Tally {
         }
     }
 
-    /// Returns the tally without its output, which is only the first token's.
+    /// Drops the output and total counts, for a report that covers only the first token.
     pub(super) fn without_output(self) -> Self {
         Self { output: None, total: None, ..self }
     }
@@ -81,8 +79,8 @@ impl Tally {
         self.input.map(|input| input + self.cache_written.unwrap_or(0) + self.cache_read.unwrap_or(0) + compacted)
     }
 
-    /// Returns the usage if all of it is known. A missing part is the rest of the total. If there is only a total,
-    /// prompt and output are both taken to be all of it.
+    /// Returns the usage if enough numbers are known. A missing prompt or output count is derived from the total. If
+    /// only the total is known, both are set to it.
     pub fn usage(self) -> Option<Usage> {
         let compaction = self.compaction.unwrap_or_default();
         let output = self.output.map(|output| output + compaction.output);
@@ -99,15 +97,15 @@ impl Tally {
     }
 }
 
-/// What an answer or an event reports about its usage.
+/// The usage report of a response or an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Report {
-    /// Nothing.
+    /// No usage was reported.
     #[default]
     None,
-    /// Numbers that cannot be true: negative, unreadable, far too large, or twice.
+    /// The report is implausible: a number is negative, unparsable, far too large or duplicated.
     Lie,
-    /// These numbers.
+    /// A valid report.
     Told(Tally),
 }
 
@@ -134,13 +132,13 @@ impl Report {
         }
         match from_bytes::<Answer<Fields<'_>>>(answer) {
             Ok(answer) => answer.usage.as_ref().map_or(Self::None, Self::of_fields),
-            // Only its usage cannot be read.
+            // The response is valid JSON, but its usage is malformed.
             Err(_) if from_bytes::<Answer<IgnoredAny>>(answer).is_ok() => Self::Lie,
             Err(_) => Self::None,
         }
     }
 
-    /// Returns the report with its tally changed.
+    /// Applies `change` to the tally, if there is one.
     pub(super) fn map(self, change: impl FnOnce(Tally) -> Tally) -> Self {
         match self {
             Self::Told(tally) => Self::Told(change(tally)),
@@ -148,7 +146,7 @@ impl Report {
         }
     }
 
-    /// Returns whether there are numbers.
+    /// Returns whether this is a valid report.
     #[cfg(test)]
     pub(super) fn is_told(self) -> bool {
         matches!(self, Self::Told(_))
@@ -170,7 +168,7 @@ impl From<Usage> for Report {
 
 struct Lie;
 
-/// Inlined, so that each of some twenty names is compared as a constant.
+/// Parses a token count. Inlined, so that each of about twenty names is compared as a constant.
 #[inline(always)]
 fn number(fields: &Fields<'_>, name: &str) -> Result<Option<u64>, Lie> {
     match fields.get(name).map(|value| value.get().parse::<u64>()) {
@@ -180,7 +178,7 @@ fn number(fields: &Fields<'_>, name: &str) -> Result<Option<u64>, Lie> {
     }
 }
 
-/// Adds up those of the fields that are there.
+/// Sums the named fields that are present.
 fn sum(fields: &Fields<'_>, names: &[&str]) -> Result<Option<u64>, Lie> {
     names.iter().try_fold(None, |sum: Option<u64>, name| {
         let number = number(fields, name)?;
@@ -188,8 +186,8 @@ fn sum(fields: &Fields<'_>, names: &[&str]) -> Result<Option<u64>, Lie> {
     })
 }
 
-/// Sums up the steps that are missing in the other numbers: those that shorten the conversation. Steps that answered
-/// are included there, and an adviser's steps belong to another model.
+/// Sums the compaction steps in `iterations`, which the top-level numbers exclude. Message steps are already included
+/// there, and advisor steps belong to another model.
 fn compaction(fields: &Fields<'_>) -> Result<Option<Compaction>, Lie> {
     let steps = fields.get("iterations").and_then(|steps| json::elements(steps.get()));
     let mut sum = None;
@@ -214,8 +212,8 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
         let details: Fields<'_> = serde_json::from_str(fields.get(details)?.get()).ok()?;
         serde_json::from_str::<u64>(details.get("cached_tokens")?.get()).ok()
     });
-    // `prompt_tokens` includes cached tokens and compaction. Some answers repeat those in fields of their own, which must
-    // not be added then.
+    // `prompt_tokens` includes cached tokens and compaction. Some responses repeat those in separate fields, which must
+    // not be added again.
     let inclusive = number(fields, "prompt_tokens")?;
     let exclusive = number(fields, "input_tokens")?.or(number(fields, "inputTokens")?);
     let gemini = sum(fields, &["promptTokenCount", "toolUsePromptTokenCount"])?;
@@ -286,7 +284,7 @@ mod tests {
                 cached(of(30, 4, 34), 30),
             ),
             (
-                "a lie about the cache forgives nothing",
+                "an invalid cached count is ignored",
                 r#"{"prompt_tokens":30,"completion_tokens":4,"prompt_tokens_details":{"cached_tokens":-20}}"#,
                 of(30, 4, 34),
             ),
@@ -298,7 +296,7 @@ mod tests {
                     {"type":"advisor_message","input_tokens":9,"output_tokens":9}]}"#,
                 cached(of(203_050, 4_500, 207_550), 50),
             ),
-            // LiteLLM repeats the cache beside a prompt that includes it.
+            // LiteLLM reports cached tokens separately although `prompt_tokens` includes them.
             ("repeated", r#"{"prompt_tokens":30,"completion_tokens":4,"cache_read_input_tokens":20}"#, of(30, 4, 34)),
             (
                 "repeated steps",
@@ -312,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_is_left_out_is_never_guessed_low() {
+    fn missing_count_is_never_underestimated() {
         assert_eq!(usage(r#"{"prompt_tokens":3,"total_tokens":7}"#), of(3, 4, 7));
         assert_eq!(usage(r#"{"completion_tokens":3,"total_tokens":7}"#), of(4, 3, 7));
         assert_eq!(usage(r#"{"total_tokens":7}"#), of(7, 7, 7));
@@ -321,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lie_is_told_from_silence() {
+    fn implausible_usage_differs_from_missing_usage() {
         let report = |text: &str| Report::in_answer(format!(r#"{{"usage":{text}}}"#).as_bytes());
         for lie in [
             "[]",
@@ -343,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_on_each_number_counts() {
+    fn latest_value_of_each_count_wins() {
         let tally = |text: &str| match Report::in_answer(format!(r#"{{"usage":{text}}}"#).as_bytes()) {
             Report::Told(tally) => tally,
             other => panic!("{other:?}"),

@@ -1,4 +1,4 @@
-//! Upper bound and estimate of what one request uses of its callers' token limits.
+//! Upper bound and estimate of a request's usage, for per-caller token limits.
 //!
 //! Both depend only on the request and the configuration, so one caller's traffic never changes what another reserves.
 
@@ -13,15 +13,15 @@ use crate::{Claim, Quota, Unit};
 /// The units that count tokens.
 const TOKENS: [Unit; 3] = [Unit::Tokens, Unit::InputTokens, Unit::OutputTokens];
 
-/// What a request may use at any of the deployments that may serve it.
+/// A request's possible usage across all deployments that may serve it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Demand {
     /// The upper bound of the prompt.
     pub(in crate::layer) prompt: u64,
     expected_prompt: u64,
-    /// The prompt can hardly have fewer tokens.
+    /// A likely lower bound on the prompt's tokens.
     least_prompt: u64,
-    /// The most tokens of one choice: `max_tokens`, or else the deployments' `default_max_tokens`.
+    /// Maximum tokens per choice: `max_tokens`, or else the deployments' `default_max_tokens`.
     cap: u64,
     /// Whether the request sets `max_tokens`. Otherwise its output has no true bound.
     pub(in crate::layer) is_capped: bool,
@@ -32,7 +32,7 @@ pub struct Demand {
     pub(in crate::layer) is_free: bool,
 }
 
-/// The most that one request can reserve in a caller's limits, for each unit.
+/// The largest claim that a caller's limits can admit, for each unit.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::layer) struct Room(Claim);
 
@@ -59,7 +59,7 @@ impl Room {
         TOKENS.iter().all(|unit| claim.amount(*unit) <= self.0.amount(*unit) / SMALL)
     }
 
-    /// Returns the room for a prompt or an output, which `unit` and the total both limit.
+    /// Returns the capacity for a prompt or an output, which is limited by both `unit` and the total.
     fn for_part(self, unit: Unit) -> u64 {
         self.0.amount(unit).min(self.0.amount(Unit::Tokens))
     }
@@ -89,15 +89,15 @@ impl Demand {
         }
     }
 
-    /// Returns the most tokens of all choices together.
+    /// Returns the maximum output tokens across all choices.
     pub(in crate::layer) fn output(&self) -> u64 {
         self.cap.saturating_mul(self.choices)
     }
 
-    /// Returns what the request reserves unless it may reserve an estimate.
+    /// Returns the upper bound, which the request reserves unless it is allowed to reserve an estimate.
     ///
-    /// Without `max_tokens` there is no true bound to keep. So by default a choice counts at most 5% of the limit, which
-    /// leaves room for concurrent requests under small limits.
+    /// Without `max_tokens` there is no true bound. By default a choice then counts as at most 5% of the limit, so that
+    /// concurrent requests fit under small limits.
     pub(in crate::layer) fn bound(&self, room: Room) -> Claim {
         let cap = match self.is_capped || self.is_strict {
             true => self.cap,
@@ -106,7 +106,7 @@ impl Demand {
         Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
     }
 
-    /// Returns what the request is expected to use. That exceeds the room only if the prompt can hardly fit.
+    /// Returns the expected usage. It is clamped to the capacity, unless the prompt is very unlikely to fit.
     pub(in crate::layer) fn estimate(&self, room: Room) -> Claim {
         let output = (room.for_part(Unit::OutputTokens) / AT_FIRST).clamp(1, FIRST_OUTPUT).min(self.cap);
         let estimate = Claim::prompt_and_output(self.expected_prompt, output.saturating_mul(self.choices));

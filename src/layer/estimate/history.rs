@@ -1,11 +1,11 @@
-//! What a deployment's answers have used, and what is expected of the next one.
+//! Usage history of a deployment's last 1,000 responses, and the estimates derived from it.
 //!
-//! Knows the last thousand answers. Must not know limits or requests. The invariant it keeps: an expectation is never
-//! below the mean of the answers it was learned from, so that answers go beyond it by chance and not as a rule.
+//! Invariant: an estimate is never below the mean of the responses it is based on, so responses exceed it only by
+//! chance and not systematically.
 //!
-//! Short answers end first and make room for others, so most of the requests that are in flight when a window ends have
-//! long answers. A mean of all answers, or their 90th percentile, would be too little for those. So each answer counts
-//! with the cube of its length (docs/decisions/0028).
+//! Short responses finish first and free quota for others, so most requests still in flight at the end of a window have
+//! long responses. A plain mean or the 90th percentile would underestimate those. Each response is therefore weighted
+//! by the cube of its length (docs/decisions/0028).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,36 +15,36 @@ use crate::layer::tuning::{
     FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, GUESSED, GUESSED_PROMPT, HISTORY, MIN_HISTORY, RELEARN_EVERY,
 };
 
-/// The usage of one answer, as far as it is learned from.
+/// One response's usage, as recorded in the history.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::layer) struct Used {
     /// The upper bound of its prompt.
     pub(in crate::layer) bound: u64,
-    /// The tokens that its prompt was charged.
+    /// The prompt tokens charged.
     pub(in crate::layer) prompt: u64,
-    /// The tokens of one of its choices; `None` if its API has no output.
+    /// Output tokens per choice, or `None` if the API has no output.
     pub(in crate::layer) output: Option<u64>,
 }
 
-/// What answers use in the mean.
+/// The mean usage of recent responses.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::layer) struct Mean {
-    /// The tokens of one choice.
+    /// Output tokens per choice.
     pub(in crate::layer) output: u64,
-    /// How many tokens a prompt is charged for each token of its bound.
+    /// Ratio of the prompt tokens charged to the prompt's upper bound.
     pub(in crate::layer) density: f64,
 }
 
-/// What is known of a deployment's answers.
+/// A deployment's recent usage, with cached estimates that can be read without a lock.
 #[derive(Debug)]
 pub(in crate::layer) struct Experience {
     answers: Mutex<Answers>,
-    /// The first guess of an output.
+    /// The initial output estimate.
     guess: u64,
-    /// The 90th percentile of the outputs, or zero before there are enough.
+    /// The 90th percentile of the outputs, or zero until there are enough samples.
     long_output: AtomicU64,
     output: AtomicU64,
-    /// Each as the bits of an `f64`.
+    /// Tokens per unit of size for each content kind, stored as the bits of an `f64`.
     densities: [AtomicU64; KINDS.len()],
 }
 
@@ -54,7 +54,7 @@ struct Answers {
     seen: u64,
     outputs: Cubed,
     prompts: [Cubed; KINDS.len()],
-    /// The plain sums of outputs, of prompts and of their bounds.
+    /// Unweighted sums of outputs, prompts and prompt bounds.
     sums: [i128; 3],
 }
 
@@ -71,7 +71,7 @@ impl Answers {
         self.seen += 1;
     }
 
-    /// Returns as how many answers a first guess counts.
+    /// Returns the weight of the initial estimate, in responses.
     fn guessed(&self) -> f64 {
         if self.ring.len() == HISTORY { 0.0 } else { GUESSED }
     }
@@ -94,7 +94,8 @@ impl Answers {
     }
 }
 
-/// The sums of uses and of their measures, where every use counts with its cube. They are exact, so that one can be taken out again.
+/// Sums of token counts and of their sizes, each sample weighted by the cube of its token count. The sums are exact
+/// integers, so that a sample can be removed again.
 #[derive(Clone, Debug, Default)]
 struct Cubed {
     used: i128,
@@ -102,7 +103,8 @@ struct Cubed {
 }
 
 impl Cubed {
-    /// A thousand fourth powers of this fit into a sum. No answer uses as much.
+    /// Samples are clamped to this, so that the sum of 1,000 fourth powers cannot overflow. No real response is this
+    /// large.
     const LARGEST: u64 = 1 << 29;
 
     fn add(&mut self, times: i128, amount: u64, measure: u64) {
@@ -112,7 +114,7 @@ impl Cubed {
         self.measured += weight * measure;
     }
 
-    /// Returns how much was used for each unit of the measure, with so many guessed uses among them.
+    /// Returns the weighted tokens per unit of size, after adding `times` samples of an initial estimate.
     fn with(&self, times: f64, amount: f64, measure: f64) -> Option<f64> {
         let weight = times * amount.powi(3);
         let measured = self.measured as f64 + weight * measure;
@@ -121,7 +123,7 @@ impl Cubed {
 }
 
 impl Experience {
-    /// Returns an experience that is only this guess of an output.
+    /// Creates an empty history with an initial output estimate.
     pub(in crate::layer) fn new(guess: u64) -> Self {
         Self {
             answers: Mutex::default(),
@@ -132,7 +134,7 @@ impl Experience {
         }
     }
 
-    /// Takes over what another one has learned.
+    /// Copies the samples of an earlier history.
     pub(in crate::layer) fn take_over(&self, before: &Self) {
         let answers = before.lock().clone();
         if !answers.ring.is_empty() {
@@ -145,23 +147,23 @@ impl Experience {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the 90th percentile of the outputs, once there are enough.
+    /// Returns the 90th percentile of the outputs, once there are enough samples.
     pub(in crate::layer) fn long_output(&self) -> Option<u64> {
         let output = self.long_output.load(Ordering::Relaxed);
         (output > 0).then_some(output)
     }
 
-    /// Returns the tokens that one choice of the next answer is expected to have.
+    /// Returns the expected output tokens per choice.
     pub(in crate::layer) fn output(&self) -> u64 {
         self.output.load(Ordering::Relaxed)
     }
 
-    /// Returns what is expected of the next prompt.
+    /// Returns the expected tokens per unit of size for each kind of prompt content.
     pub(in crate::layer) fn densities(&self) -> Densities {
         self.densities.each_ref().map(|density| f64::from_bits(density.load(Ordering::Relaxed)))
     }
 
-    /// Returns what answers use in the mean. Nothing is reserved by it.
+    /// Returns the mean usage. It predicts refunds and is never used to size a reservation.
     pub(in crate::layer) fn mean(&self) -> Mean {
         let answers = self.lock();
         let ([outputs, prompts, bounds], count) = (answers.sums.map(|sum| sum as f64), answers.ring.len() as f64);
@@ -170,11 +172,13 @@ impl Experience {
         Mean { output: output as u64, density }
     }
 
-    /// Returns a long output, up to `most`, for a request that waits behind so many answers in flight, from the first answer on.
+    /// Returns a high output estimate, at most `max`, for a request that is queued behind `in_flight` choices. It is
+    /// available from the first response on.
     ///
-    /// The first answers to end are the short ones. So it is up to ten times as much while only one in ten has ended. With fewer
-    /// than [`MIN_HISTORY`] the factor is at least the square root of how many times fewer they are: 2 for 5 answers. What the
-    /// factor adds shrinks to nothing at half of `most`, because an answer of that length is no short one.
+    /// Short responses finish first, so the observed outputs are scaled up, by as much as 10 if only one in ten has
+    /// finished. With fewer than [`MIN_HISTORY`] samples the factor is at least `sqrt(MIN_HISTORY / samples)`, which is
+    /// 2 for 5 samples. The increase fades to zero as the output approaches half of `max`, because such a response is
+    /// not a short one.
     pub(in crate::layer) fn long_output_behind(&self, in_flight: u64, most: u64) -> Option<u64> {
         let answers = self.lock();
         let longest = || answers.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
@@ -185,7 +189,7 @@ impl Experience {
         Some(((output + output * (factor - 1.0) * shortness).round() as u64).min(most))
     }
 
-    /// Remembers an answer to a prompt of these sizes.
+    /// Records the usage of a response to a prompt with these sizes.
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
         let sample = sizes.sample(used.prompt, &self.densities());
         let mut answers = self.lock();
@@ -193,7 +197,7 @@ impl Experience {
         if answers.seen <= MIN_HISTORY as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
             self.look_at(&answers);
         } else if sample.is_some_and(|sample| sample.kind != Kind::Text) {
-            // They may be too rare to wait for more.
+            // Update immediately, because samples of other kinds than text may be too rare to batch.
             self.look_at_prompts(&answers);
         }
     }
@@ -203,7 +207,7 @@ impl Experience {
             self.long_output.store(long_output, Ordering::Relaxed);
         }
         let output = answers.outputs.with(answers.guessed(), self.guess as f64, 1.0).unwrap_or(0.0);
-        // Less a rounding error, so that answers which are all alike give their length.
+        // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
         self.look_at_prompts(answers);
     }
@@ -231,7 +235,7 @@ mod tests {
         experience.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] });
     }
 
-    /// Returns the output that is expected, and the density of text.
+    /// Returns the expected output and the tokens per byte of text.
     fn expected(experience: &Experience) -> (u64, f64) {
         (experience.output(), experience.densities()[Kind::Text as usize])
     }
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_answers_move_a_guess_and_a_thousand_replace_it() {
+    fn initial_estimate_fades_as_history_fills() {
         let experience = experience();
         assert_eq!(expected(&experience), (100, 0.3));
         learn(&experience, 1, 400);
@@ -255,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_in_flight_are_taken_to_be_longer_only_after_short_ones() {
+    fn in_flight_estimate_is_scaled_up_only_after_short_responses() {
         let behind = |ended, output, in_flight| {
             let experience = experience();
             learn(&experience, ended, output);
@@ -268,16 +272,16 @@ mod tests {
     }
 
     #[test]
-    fn a_few_long_answers_count_for_what_they_use() {
+    fn few_long_responses_dominate_the_estimate() {
         let experience = experience();
         learn(&experience, 92, 100);
         learn(&experience, 20, 8_000);
-        // The 90th percentile would be 100 with eight of them; the mean is 732.
+        // With eight long responses, the 90th percentile would be 100 and the plain mean 732.
         assert!((7_900..=8_000).contains(&experience.output()), "{:?}", expected(&experience));
     }
 
     #[test]
-    fn only_the_last_thousand_answers_count() {
+    fn only_the_last_thousand_responses_count() {
         let experience = experience();
         learn(&experience, 1_000, 900);
         learn(&experience, 896, 5);
@@ -287,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_numbers_leave_no_trace() {
+    fn extreme_values_are_fully_evicted() {
         let experience = experience();
         (0..1_008).for_each(|_| text(&experience, Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
         assert_eq!(expected(&experience), (Cubed::LARGEST, 1.0));
@@ -296,14 +300,14 @@ mod tests {
     }
 
     #[test]
-    fn large_prompts_decide_how_dense_prompts_are() {
+    fn large_prompts_dominate_the_density() {
         let experience = experience();
         for _ in 0..50 {
             text(&experience, Used { bound: 16, prompt: 8, output: None });
             text(&experience, Used { bound: 80_000, prompt: 20_000, output: None });
         }
         assert!((expected(&experience).1 - 0.25).abs() < 0.001);
-        // Nothing is known of outputs.
+        // No output was recorded, so the initial estimate still applies.
         assert_eq!((experience.output(), experience.long_output()), (100, None));
     }
 }

@@ -1,22 +1,22 @@
-//! A deployment's requests that are in flight at this pod, in sum.
+//! Running totals of a deployment's requests in flight on this pod.
 //!
-//! Knows what they have reserved and how large they are. Must not know what they use. The invariant it keeps: a request
-//! that has ended leaves no trace in the sum, whatever its numbers.
+//! Invariant: ending a request exactly undoes its contribution, even if the totals overflowed (they use wrapping
+//! arithmetic).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::Claim;
 
-/// One request, or the sum of several.
+/// The reservation and size of one request, or the sum for several.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::layer) struct Load {
     pub(in crate::layer) reserved: Claim,
-    /// The upper bound of the prompts, by their bytes.
+    /// Upper bound on the prompt tokens, counting one token per byte.
     pub(in crate::layer) bound: u64,
     pub(in crate::layer) choices: u64,
 }
 
-/// See the [file's docs](self).
+/// The total [`Load`] of a deployment's requests in flight on this pod.
 #[derive(Debug)]
 pub(in crate::layer) struct Flight(Mutex<Load>);
 

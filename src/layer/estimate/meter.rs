@@ -1,7 +1,6 @@
-//! How much is reserved for a request.
+//! Sizing of a request's reservation from the limits, its upper bound (docs/algorithm.md section 4) and past usage.
 //!
-//! Knows limits, what a request may use at most (docs/algorithm.md section 4), and what answers have used. Must not
-//! know HTTP, or what becomes of a reservation. The invariant it keeps: a guess refuses no request that may fit.
+//! Invariant: an estimate never causes a request that may fit to be rejected as too large.
 
 use std::sync::Arc;
 
@@ -24,12 +23,12 @@ pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reserve {
-    /// As [`Reserve::Bound`] where the request names a cap and as [`Reserve::Learned`] where it
-    /// names none, if that is at most a twentieth of each limit. Of a larger request what this
-    /// deployment's prompts and answers are known to use, and of output limits always.
+    /// Acts as [`Reserve::Bound`] if the request sets `max_tokens` and as [`Reserve::Learned`] otherwise, provided that
+    /// the result is at most 5% of each limit. A larger request reserves its expected usage, based on this deployment's
+    /// history. Output token limits always use the expected usage.
     #[default]
     Auto,
-    /// The largest cap, or [`Metering::default_max_tokens`].
+    /// The request's `max_tokens`, or else [`Metering::default_max_tokens`].
     Bound,
     /// The 90th percentile of this deployment's last 1,000 outputs, once there are 20.
     Learned,
@@ -42,7 +41,7 @@ pub enum Unreported {
     /// Everything that was reserved.
     #[default]
     Reserved,
-    /// The prompt's bound and what could be counted in the response.
+    /// The prompt's upper bound plus the text counted in the response.
     Counted,
 }
 
@@ -53,19 +52,18 @@ pub struct Metering {
     pub reserve: Reserve,
     /// What a response without authoritative usage is charged.
     pub unreported: Unreported,
-    /// The tokens of one output if a request names no cap and nothing was learned yet.
+    /// Output tokens assumed per choice if a request sets no `max_tokens` and there is no usage history yet.
     pub default_max_tokens: u64,
-    /// How much a prompt token counts that was read from the provider's cache: with `None` as much as any other, with
-    /// [`Portion::ZERO`] nothing. Providers differ in this: Anthropic leaves such tokens out of the limits of most
-    /// models.
+    /// The weight of a prompt token that was read from the provider's cache. `None` means full weight, and
+    /// [`Portion::ZERO`] means free. Providers differ: Anthropic excludes cached tokens from the limits of most models.
     pub cached_input: Option<Portion>,
-    /// How the text of a prompt is counted: by default with its bytes, which are some four times its tokens. A
-    /// tokenizer must be the upstream's, or the result is no upper bound.
+    /// How prompt text is counted. The default is one token per byte, about four times the real count. A tokenizer must
+    /// match the upstream's, or the result is not an upper bound.
     pub tokenizer: Tokenizer,
 }
 
 impl Default for Metering {
-    /// Returns [`Reserve::Auto`], [`Unreported::Reserved`], 4,096 tokens, no weight and bytes.
+    /// Returns [`Reserve::Auto`], [`Unreported::Reserved`], 4,096 tokens, no cache discount and [`Tokenizer::Bytes`].
     fn default() -> Self {
         Self {
             reserve: Reserve::Auto,
@@ -77,7 +75,7 @@ impl Default for Metering {
     }
 }
 
-/// Decides how much is reserved for a deployment's requests, and learns from their answers.
+/// Sizes the reservations of a deployment's requests, and learns from their responses.
 #[derive(Debug)]
 pub struct Meter {
     metering: Metering,
@@ -111,17 +109,17 @@ impl Meter {
         Self::new(metering, handle.policy().mode, handle.quotas().collect())
     }
 
-    /// Returns the meter of a provider that counts otherwise than by what was used.
+    /// Sets the provider's accounting rules.
     pub fn counting(self, counting: Counting) -> Self {
         Self { counting, ..self }
     }
 
-    /// Returns the meter of a model that its upstream calls so. If that name is known, images count by it, too.
+    /// Sets the upstream's name for the model. If the name is recognized, its image token rule applies too.
     pub fn of_model(self, model: &str) -> Self {
         Self { sight: Sight::of(model), ..self }
     }
 
-    /// Returns the meter with everything that an earlier one has learnt of the same deployment.
+    /// Carries over the usage history and in-flight totals from the same deployment's previous meter.
     pub fn after(mut self, before: Option<&Self>) -> Self {
         if let Some(before) = before {
             self.experience.take_over(&before.experience);
@@ -135,12 +133,12 @@ impl Meter {
         &self.metering
     }
 
-    /// Returns how the provider counts.
+    /// Returns the provider's accounting rules.
     pub(in crate::layer) const fn counts(&self) -> Counting {
         self.counting
     }
 
-    /// Learns from an answer.
+    /// Records a response's usage in the history.
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
         self.experience.learn(used, sizes);
     }
@@ -149,7 +147,8 @@ impl Meter {
         prompts.sizes(self.sight)
     }
 
-    /// Returns the tokenizer that prompts must be counted with: none, which is bytes, if no limit counts their tokens.
+    /// Returns the tokenizer for prompts. It is [`Tokenizer::Bytes`] if no limit counts prompt tokens, to avoid
+    /// needless work.
     pub fn tokenizer(&self) -> Tokenizer {
         match self.quotas.iter().any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens)) {
             true => self.metering.tokenizer,
@@ -157,7 +156,7 @@ impl Meter {
         }
     }
 
-    /// Returns the tokenizer of the deployment's model, which callers' token limits need in any case.
+    /// Returns the model's tokenizer regardless of the deployment's limits. Per-caller token limits need it.
     pub const fn model_tokenizer(&self) -> Tokenizer {
         self.metering.tokenizer
     }
@@ -172,7 +171,7 @@ impl Meter {
         self.claim_by(call, prompts, self.experience.long_output())
     }
 
-    /// Returns the same, where an answer without a cap is taken to have `long_output` tokens if that is known.
+    /// Like [`Meter::claim`], assuming `long_output` tokens, if given, for a request without `max_tokens`.
     fn claim_by(&self, call: &Call, prompts: &Prompts, long_output: Option<u64>) -> Claim {
         if prompts.are_only_counted() {
             return NOTHING;
@@ -180,7 +179,7 @@ impl Meter {
         let prompt = self.prompt(prompts);
         let most = call.cap.map(|cap| cap.saturating_mul(call.choices));
         let claim = self.used(call, prompt, most, long_output);
-        // Providers estimate the prompt from its text, too.
+        // Providers that count on arrival also estimate the prompt from its text, so use our estimate.
         let asked = |prompt| self.counting.asked(prompt, most.unwrap_or(0));
         match asked(prompt.estimated).zip(asked(prompt.least)) {
             Some((asked, least)) => claim.with(Unit::Tokens, tried(asked, least, self.room(&[Unit::Tokens]))),
@@ -194,7 +193,8 @@ impl Meter {
         reserved.each(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
     }
 
-    /// Returns what is known of a request that does not fit now, for [`Acquire::in_bursts`](crate::Acquire::in_bursts).
+    /// Returns the usage estimate for a request that does not fit now, for
+    /// [`Acquire::in_bursts`](crate::Acquire::in_bursts).
     pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
         let (mean, in_flight) = (self.experience.mean(), self.flight.sum());
         let most = self.metering.default_max_tokens.max(self.experience.long_output().unwrap_or(0));
@@ -212,7 +212,7 @@ impl Meter {
         }
     }
 
-    /// Returns the claim of what a request may use.
+    /// Returns the claim for a request's possible usage, according to the `reserve` setting.
     fn used(&self, call: &Call, prompt: Tokens, most: Option<u64>, long_output: Option<u64>) -> Claim {
         let output = match (self.metering.reserve, most) {
             (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
@@ -227,12 +227,12 @@ impl Meter {
             return claim;
         }
         let expected = self.expected(call, prompt, most);
-        // Output limits count generated tokens and not caps, so the expected output is reserved.
+        // Output limits count generated tokens rather than `max_tokens`, so reserve the expected output.
         let output = expected.amount(Unit::OutputTokens);
         if self.is_small(&claim) { claim.with(Unit::OutputTokens, output) } else { expected }
     }
 
-    /// Returns whether a reservation is at most a twentieth of every limit.
+    /// Returns whether a reservation is at most 5% of every total and input token limit.
     fn is_small(&self, claim: &Claim) -> bool {
         self.quotas.iter().all(|quota| match quota.unit() {
             unit @ (Unit::Tokens | Unit::InputTokens) => claim.amount(unit) <= quota.amount() / SMALL,
@@ -240,7 +240,7 @@ impl Meter {
         })
     }
 
-    /// Returns the claim that such a request is expected to use, by this deployment's answers.
+    /// Returns the claim for a request's expected usage, based on this deployment's history.
     fn expected(&self, call: &Call, prompt: Tokens, most: Option<u64>) -> Claim {
         let prompt = tried(prompt.expected, prompt.least, self.room(&[Unit::Tokens, Unit::InputTokens]));
         let output = self.experience.output().saturating_mul(call.choices).min(most.unwrap_or(u64::MAX));
@@ -253,25 +253,26 @@ impl Meter {
         let (bound, sizes) = (self.prompt_bound(prompts), self.sizes(prompts));
         let (learned, room) = (self.experience.densities(), self.room(&[Unit::Tokens, Unit::InputTokens]));
         let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
-        // What was learned may be of other requests. It neither refuses one nor is charged for good.
+        // The history may come from very different requests. Where an estimate can reject a request or is never
+        // refunded, use the lower of the learned and the initial value.
         let lower = |kind, learned: u64| learned.min(sizes.expected_of(kind, &FIRST_DENSITIES));
         let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
         let guessed = lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(room / SMALL);
         let least = lower(Kind::Text, text).min(bound);
-        // What is unseen has no true bound, so what is known of it counts for small requests, too.
+        // Content stored at the upstream has no true bound, so its learned size applies to small requests too.
         let unseen = unseen.min((room / UNSEEN).max(lower(Kind::Unseen, unseen)));
         let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower(Kind::Unseen, unseen) } else { 0 };
         Tokens {
             bound: bound.saturating_add(beyond),
             expected: sum(&[text, images, files, unseen]).min(bound.saturating_add(beyond)),
             estimated: sum(&[text, images, guessed]).min(bound),
-            // Text that is read from the cache may count for nothing.
+            // Cached text may be free.
             least: sum(&[if self.metering.cached_input.is_some() { 0 } else { least - least / DOUBT }]),
         }
     }
 
-    /// Returns the estimate, reduced if it would make the request too large for a limit: a guess must not refuse a
-    /// request that may fit.
+    /// Clamps an output estimate so that the request fits the limits. An estimate must not cause a request that may fit
+    /// to be rejected.
     fn fitting(&self, prompt: u64, estimate: u64) -> u64 {
         let room = self.room(&[Unit::Tokens]).saturating_sub(prompt) / self.counting.output;
         estimate.min(room).min(self.room(&[Unit::OutputTokens]))
@@ -284,18 +285,18 @@ impl Meter {
     }
 }
 
-/// The tokens of a prompt at one deployment.
+/// Bounds and estimates of a prompt's tokens at one deployment.
 #[derive(Clone, Copy, Debug)]
 struct Tokens {
     bound: u64,
     expected: u64,
-    /// What a provider counts that goes by the request alone.
+    /// The count expected from a provider that estimates tokens from the request alone.
     estimated: u64,
-    /// It can hardly have fewer.
+    /// A likely lower bound.
     least: u64,
 }
 
-/// Returns an expected amount, reduced to the room that there is if the request may fit.
+/// Clamps an estimate to the capacity if the request may fit, that is, if its lower bound does.
 fn tried(expected: u64, least: u64, room: u64) -> u64 {
     if least <= room { expected.min(room) } else { expected }
 }
@@ -338,15 +339,15 @@ mod tests {
     }
 
     #[test]
-    fn a_cap_is_the_bound_of_every_choice() {
+    fn max_tokens_bounds_each_choice() {
         assert_eq!(output(&meter(Reserve::Bound), &call(10, Some(50), 3)), 150);
         assert_eq!(output(&meter(Reserve::Bound), &call(10, None, 1)), 4_096);
     }
 
     #[test]
-    fn a_small_request_keeps_its_bound_and_a_larger_one_what_is_known() {
+    fn small_request_reserves_its_bound_and_large_one_an_estimate() {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(10_000).per_minute()]);
-        // A twentieth of the limit, and a token more.
+        // Exactly 5% of the limit, then one token more.
         assert_eq!(claim(&meter, &call(200, Some(300), 1)).amount(Unit::Tokens), 500);
         assert_eq!(claim(&meter, &call(201, Some(300), 1)).amount(Unit::Tokens), 61 + 200);
         learn(&meter, 1_008, 150);
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn many_callers_without_a_cap_fit_into_a_small_limit_at_once() {
+    fn many_requests_without_max_tokens_fit_a_small_limit() {
         for limit in [1_000, 4_000, 50_000, 80_000, 1_000_000] {
             let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(limit).per_minute()]);
             assert!(30 * claim(&meter, &call(limit / 200, None, 1)).amount(Unit::Tokens) <= limit, "{limit}");
@@ -365,10 +366,10 @@ mod tests {
     }
 
     #[test]
-    fn a_small_request_without_a_cap_reserves_the_default_until_twenty_answers_are_known() {
+    fn default_output_applies_until_twenty_responses_are_known() {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
         let tokens = |bytes: u64| claim(&meter, &call(bytes, None, 1)).amount(Unit::Tokens);
-        // A twentieth of the limit, and a token more.
+        // Exactly 5% of the limit, then one token more.
         assert_eq!([904, 905].map(tokens), [904 + 4_096, 272 + 500]);
         learn(&meter, 19, 400);
         assert_eq!(tokens(200), 200 + 4_096);
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_waits_trusts_answers_as_far_as_they_have_ended() {
+    fn queued_request_estimate_depends_on_finished_responses() {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(1_000_000).per_minute()]);
         let output = |cap| {
             let call = call(200, cap, 1);
@@ -385,7 +386,7 @@ mod tests {
         };
         assert_eq!(output(None), 4_096);
         learn(&meter, 5, 100);
-        // Twice as much, less a twentieth of what is added: 100 is a twentieth of half of 4,096.
+        // The factor of 2 adds 100, reduced by 5% because the output of 100 is 5% of half of 4,096.
         assert_eq!(output(None), 195);
         learn(&meter, 15, 100);
         assert_eq!(output(None), 100);
@@ -396,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_flight_comes_back_also_after_a_reload_and_not_where_what_is_asked_counts() {
+    fn expected_refunds_survive_reload_and_follow_provider_accounting() {
         let (before, call) = (meter(Reserve::Bound), call(100, Some(300), 1));
         let load = Load { reserved: claim(&before, &call), bound: 100, choices: 1 };
         let back = |counted| {
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cap_is_reserved_against_an_output_limit() {
+    fn output_limit_reserves_expected_output() {
         let quotas = [Quota::tokens(10_000_000).per_minute(), Quota::output_tokens(8_000).per_minute()];
         let meter = metered(Mode::Strict, Reserve::Auto, quotas);
         let claim = claim(&meter, &call(1_000, Some(32_000), 1));
@@ -421,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_as_its_provider_counts() {
+    fn claim_follows_provider_accounting() {
         let counted = |counted: Counted, output: u64, cap: Option<u64>| {
             let meter = metered(Mode::Strict, Reserve::Bound, [Quota::tokens(10_000).per_minute()]);
             claim(&meter.counting(Counting { counted, output }), &call(1_000, cap, 2)).amount(Unit::Tokens)
@@ -435,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_request_reserves_its_cap_once_where_the_provider_holds_that() {
+    fn held_max_tokens_is_reserved_without_output_weight() {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(200_000).per_minute()]);
         let meter = meter.counting(Counting { counted: Counted::Held, output: 5 });
         let tokens = |bytes, cap| claim(&meter, &call(bytes, Some(cap), 1)).amount(Unit::Tokens);
@@ -444,13 +445,13 @@ mod tests {
     }
 
     #[test]
-    fn a_guess_fits_also_where_output_counts_more() {
+    fn estimate_fits_with_weighted_output() {
         let meter = meter(Reserve::Learned).counting(Counting { output: 5, ..Counting::default() });
         assert_eq!(claim(&meter, &call(100, None, 1)).amount(Unit::Tokens), 100 + 5 * 180);
     }
 
     #[test]
-    fn a_prompt_is_refused_only_if_it_can_hardly_fit() {
+    fn prompt_is_rejected_only_if_unlikely_to_fit() {
         let meter = metered(Mode::Strict, Reserve::Auto, [Quota::tokens(100_000).per_minute()]);
         let tokens = |bytes: u64| claim(&meter, &call(bytes, Some(32_000), 1)).amount(Unit::Tokens);
         assert_eq!(tokens(87_000), 26_100 + 500);
@@ -459,16 +460,16 @@ mod tests {
     }
 
     #[test]
-    fn a_guess_never_makes_a_request_too_large() {
+    fn estimate_never_makes_a_request_too_large() {
         assert_eq!(output(&meter(Reserve::Learned), &call(100, None, 2)), 900);
         let sum = Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) };
         assert_eq!(output(&meter_in(sum, Reserve::Learned), &call(100, None, 1)), 800);
-        // The bound keeps its promise instead.
+        // `Reserve::Bound` is never clamped, because it must remain an upper bound.
         assert_eq!(output(&meter(Reserve::Bound), &call(100, None, 1)), 4_096);
     }
 
     #[test]
-    fn a_learnt_output_is_no_more_than_the_cap_and_no_less_than_nothing() {
+    fn learned_output_is_between_one_and_max_tokens() {
         let meter = meter(Reserve::Learned);
         learn(&meter, 20, 100);
         assert_eq!(output(&meter, &call(0, Some(500), 1)), 100);
@@ -476,6 +477,6 @@ mod tests {
         assert_eq!(output(&meter, &call(0, Some(50), 3)), 150);
         let nothing = self::meter(Reserve::Learned);
         learn(&nothing, 20, 0);
-        assert_eq!(output(&nothing, &call(0, None, 1)), 1, "an answer is never nothing");
+        assert_eq!(output(&nothing, &call(0, None, 1)), 1, "the output estimate is at least one token");
     }
 }

@@ -1,7 +1,6 @@
-//! The upper bounds of a request's prompt, one for each tokenizer that a deployment counts with.
+//! Upper bounds on a request's prompt, one for each tokenizer that its deployments use.
 //!
-//! Knows in which threads text may be counted. Must not know how text is counted or who asks. The invariant it keeps: a
-//! runtime thread never counts for longer than a short prompt takes, and longer ones are offloaded.
+//! Invariant: only short prompts are tokenized on a runtime thread. Longer ones are offloaded.
 
 use std::sync::Arc;
 
@@ -12,19 +11,19 @@ use crate::layer::dialect::{Bulk, Call, Dialect, Images, Prompt, Sight};
 use crate::layer::offload::{Turns, offload};
 use crate::layer::tokenizer::Tokenizer;
 
-/// The most bytes that are counted on the runtime's thread, which saves two thread switches. That takes at most 1 ms
-/// for English and 5 ms for the worst text (docs/decisions/0010). Longer bodies are counted on a blocking thread.
+/// Maximum bytes tokenized on the runtime thread, which saves two thread switches. This takes at most 1 ms for English
+/// and 5 ms for worst-case text (docs/decisions/0010). Longer bodies are tokenized on a blocking thread.
 const INLINE_BYTES: usize = 30 << 10;
 
-/// How many times as long the worst non-ASCII text takes per byte as the worst ASCII.
+/// Ratio of the worst-case tokenizing time per byte of non-ASCII text to that of ASCII.
 const NON_ASCII_FACTOR: usize = 30;
 
-/// The bounds of one prompt.
+/// The upper bounds of one prompt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prompts {
     sizes: Sizes,
     images: Images,
-    /// That of the model which the caller names. Images count by it in the three bounds.
+    /// The image token rule of the model that the caller named. All three bounds include images by this rule.
     sight: Sight,
     bytes: u64,
     o200k: Option<u64>,
@@ -33,12 +32,12 @@ pub struct Prompts {
 }
 
 impl Prompts {
-    /// Returns the bound of a prompt of text, by its bytes alone.
+    /// Returns the bound of a text-only prompt, counting one token per byte.
     pub fn new(call: &Call) -> Self {
         Self { sizes: Prompt::text(call.prompt).sizes(), bytes: call.prompt, ..Self::default() }
     }
 
-    /// Returns the bounds of a text: by bytes, by `o200k` and by `cl100k`.
+    /// Returns the bounds of a text from precomputed counts: bytes, `o200k` and `cl100k`.
     pub fn found([bytes, o200k, cl100k]: [u64; 3]) -> Self {
         Self { sizes: Prompt::text(bytes).sizes(), bytes, o200k: Some(o200k), cl100k: Some(cl100k), ..Self::default() }
     }
@@ -48,7 +47,7 @@ impl Prompts {
         self.only_counted
     }
 
-    /// Returns the bounds by these tokenizers. Dropping the future changes nothing.
+    /// Computes the bounds with the `wanted` tokenizers. This is cancel safe.
     pub async fn count(
         dialect: &Arc<dyn Dialect>,
         (call, prompt): (&Call, Prompt),
@@ -57,7 +56,8 @@ impl Prompts {
         Self::count_outline(dialect, (call, prompt), &Bulk::default(), wanted, || None).await
     }
 
-    /// Returns the same for a call whose body is an outline. `turns` returns its caller's, if counting takes long.
+    /// Like [`Prompts::count`], for a call whose body is an outline. `turns` returns the caller's semaphore, and is
+    /// called only if the work is offloaded.
     pub async fn count_outline(
         dialect: &Arc<dyn Dialect>,
         (call, prompt): (&Call, Prompt),
@@ -85,7 +85,7 @@ impl Prompts {
         prompts
     }
 
-    /// Returns the bound by a tokenizer; by bytes if it was not counted.
+    /// Returns the bound for a tokenizer, or the byte-based bound if that tokenizer was not run.
     pub fn by(&self, tokenizer: Tokenizer) -> u64 {
         let counted = match tokenizer {
             Tokenizer::Bytes => None,
@@ -95,13 +95,14 @@ impl Prompts {
         counted.unwrap_or(self.bytes)
     }
 
-    /// Returns the bound by a tokenizer for a deployment whose model sees images so. Names can mislead, so the larger one counts.
+    /// Returns the bound for a deployment with this tokenizer and image token rule. The caller's model name may imply a
+    /// different rule, so the larger result applies.
     pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, sight: Sight) -> u64 {
         let [named, real] = [self.sight, sight.or(self.sight)].map(|sight| self.images.tokens(sight));
         self.by(tokenizer).saturating_add(real.saturating_sub(named))
     }
 
-    /// Returns how much the prompt has of each kind, for such a deployment.
+    /// Returns the size of each content kind, for a deployment with this image token rule.
     pub(in crate::layer) fn sizes(&self, sight: Sight) -> Sizes {
         let mut sizes = self.sizes;
         sizes.of[Kind::Images as usize] = self.images.usual_tokens(sight.or(self.sight));
@@ -127,7 +128,7 @@ async fn count(
     Box::pin(offload(length, turns(), move || dialect.outline_prompt(&call, &bulk, tokenizer))).await
 }
 
-/// Returns how many bytes of ASCII take as long to count as this body may.
+/// Returns the worst-case cost of tokenizing this body, in equivalent bytes of ASCII.
 fn cost(body: &[u8]) -> usize {
     // A JSON escape such as `\u4e2d` stands for up to three bytes.
     let escapes = body.windows(2).filter(|pair| pair == br"\u").count();
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_that_may_be_slow_to_count_leaves_the_runtimes_thread() {
+    fn slow_text_is_offloaded() {
         for (unit, quick, slow) in [("a", 30_000, 31_000), ("中", 340, 350), (r"\u4e2d", 330, 340)] {
             assert_eq!([quick, slow].map(|times| cost(unit.repeat(times).as_bytes()) <= INLINE_BYTES), [true, false]);
         }

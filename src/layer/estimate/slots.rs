@@ -1,8 +1,9 @@
-//! Each caller's requests in flight on this pod, and its one slot for a request that reserves only an estimate.
+//! Per-caller state on this pod: requests in flight, debts, and one slot for a request that reserves only an estimate.
 //!
 //! Only the slot's holder can use more than it reserved, so a pod exceeds a caller's limit by at most one request's
-//! bound. The ledger stops a caller in debt until its window ends. Sliding windows and buckets are kept as several short
-//! windows, each of which would allow that excess again, so their debts are kept here until later parts have paid them.
+//! upper bound. The ledger blocks a caller in debt until its window ends. Sliding windows and token buckets consist of
+//! several short slices, each of which would allow that excess again, so their debts are kept here until later slices
+//! repay them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +21,7 @@ struct Table {
     /// Only callers with requests in flight or with debts.
     callers: BTreeMap<CallerId, State>,
     last_ticket: u64,
-    /// The number of callers at which expired debts are removed next.
+    /// Table size that triggers the next sweep of expired debts.
     sweep_at: usize,
 }
 
@@ -28,7 +29,7 @@ struct Table {
 struct State {
     requests: usize,
     reserved: Claim,
-    /// The ticket that holds the slot, and the time after which its request counts in no running window.
+    /// The ticket that holds the slot, and the time after which its request counts in no current window.
     slot: Option<(u64, Timestamp)>,
     debts: Vec<Debt>,
 }
@@ -49,7 +50,7 @@ pub(in crate::layer) struct Ticket {
     reserved: Claim,
 }
 
-/// Returns for how long use counts against a sliding window or a bucket.
+/// Returns how long usage counts against a sliding window or a token bucket.
 pub(in crate::layer) fn span(quota: Quota) -> Duration {
     quota.window().duration().max(quota.looks_back())
 }
@@ -75,7 +76,7 @@ impl Slots {
 }
 
 impl Ticket {
-    /// A caller's state exists as long as one of its tickets does.
+    /// Runs `act` on the caller's state, which exists as long as any of its tickets does.
     fn with<T: Default>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         self.slots.lock().callers.get_mut(&self.caller).map(act).unwrap_or_default()
     }
@@ -91,8 +92,8 @@ impl Ticket {
         })
     }
 
-    /// Records the reservation. If it has the slot, it loses it at `until`, so a request that is never settled does not
-    /// block later windows.
+    /// Records the reservation. If this ticket holds the slot, the slot expires at `until`, so that a request that is
+    /// never settled does not block later windows.
     pub(in crate::layer) fn hold(&mut self, claim: Claim, until: Timestamp) {
         self.reserved = claim;
         self.with(|state| {
@@ -108,7 +109,7 @@ impl Ticket {
         self.with(|state| Some(state.reserved)).unwrap_or(Claim::NOTHING)
     }
 
-    /// Records use that a sliding window or a bucket had no room for.
+    /// Records a debt: usage that exceeded a sliding window or a token bucket.
     pub(in crate::layer) fn owe(&self, quota: Quota, amount: u64, now: Timestamp) {
         self.with(|state| state.debts.push(Debt { quota, amount, until: now.plus(span(quota)) }));
     }
@@ -118,7 +119,7 @@ impl Ticket {
         self.with(|state| state.debts.first().map(|debt| (debt.quota, debt.amount)))
     }
 
-    /// Reduces the oldest debt in a quota by at most `most`, and returns by how much.
+    /// Reduces the oldest debt for a quota by at most `max`, and returns the amount repaid.
     pub(in crate::layer) fn repay(&self, quota: Quota, most: u64) -> u64 {
         self.with(|state| {
             let Some(debt) = state.debts.iter_mut().find(|debt| debt.quota == quota) else { return 0 };
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_are_forgotten_once_their_requests_have_ended_and_their_debts_expired() {
+    fn idle_callers_without_debts_are_removed() {
         let (slots, quota) = (Arc::new(Slots::default()), Quota::tokens(100).per_minute());
         drop(slots.enter(CallerId::from_bits(0), Timestamp::ZERO));
         assert!(slots.lock().callers.is_empty());

@@ -1,30 +1,29 @@
-//! How much of a token limit a provider counts for a request.
+//! Provider accounting rules: how many tokens a request counts against the provider's limit.
 //!
-//! Knows that some providers count what a request asks for, as it comes, and never what it uses. Must not know which of
-//! them does so. The invariant it keeps: by default a request counts the tokens that it has used.
+//! By default a request counts its actual usage. Some providers instead count the requested size on arrival.
 
 use crate::{Claim, Unit};
 
-/// What of a request counts against its provider's token limit.
+/// The tokens that a provider counts against its limit for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Counted {
-    /// What it has used, once its answer has ended.
+    /// Actual usage, once the response has ended.
     #[default]
     Used,
-    /// As `Used`, and until then its prompt and its cap.
+    /// The prompt plus `max_tokens` while in flight, then actual usage.
     Held,
-    /// Its prompt and its cap, as soon as it comes. Nothing of that comes back before the window ends.
+    /// The prompt plus `max_tokens`, on arrival. Nothing is refunded before the window ends.
     Asked,
-    /// As `Asked`, but only the larger of the two.
+    /// Like `Asked`, but only the larger of the prompt and `max_tokens`.
     Larger,
 }
 
-/// How a provider counts.
+/// A provider's accounting rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counting {
-    /// What counts.
+    /// Which tokens are counted.
     pub counted: Counted,
-    /// How many tokens of the limit a token of output counts.
+    /// The weight of an output token against the limit.
     pub output: u64,
 }
 
@@ -35,13 +34,13 @@ impl Default for Counting {
 }
 
 impl Counting {
-    /// Returns the claim of a prompt and an output.
+    /// Returns the claim for a prompt and an output, with the output weight applied.
     pub(in crate::layer) const fn claim(self, prompt: u64, output: u64) -> Claim {
         let tokens = prompt.saturating_add(output.saturating_mul(self.output));
         Claim::prompt_and_output(prompt, output).with(Unit::Tokens, tokens)
     }
 
-    /// Returns what a request counts by what it asks for; `None` if that does not count.
+    /// Returns the tokens counted on arrival, or `None` if the provider counts actual usage.
     pub(in crate::layer) fn asked(self, prompt: u64, cap: u64) -> Option<u64> {
         match self.counted {
             Counted::Used | Counted::Held => None,
@@ -50,18 +49,18 @@ impl Counting {
         }
     }
 
-    /// Returns what the provider holds until an answer has ended.
+    /// Returns the tokens that the provider reserves while the request is in flight.
     pub(in crate::layer) fn held(self, prompt: u64, cap: u64) -> u64 {
         if self.counted == Counted::Held { prompt.saturating_add(cap) } else { 0 }
     }
 
-    /// Returns a reservation as if each token counted once.
+    /// Returns the reservation with the output weight removed.
     pub(in crate::layer) const fn plain(self, reserved: Claim) -> Claim {
         let more = reserved.amount(Unit::OutputTokens).saturating_mul(self.output - 1);
         reserved.with(Unit::Tokens, reserved.amount(Unit::Tokens).saturating_sub(more))
     }
 
-    /// Returns what a reservation becomes, once it is known what was used.
+    /// Returns the final charge for a reservation, given the actual usage.
     pub(in crate::layer) fn settled(self, reserved: Claim, used: Claim) -> Claim {
         let tokens = match self.counted {
             Counted::Used | Counted::Held => {

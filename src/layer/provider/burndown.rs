@@ -1,6 +1,6 @@
 //! Bedrock's output token multiplier ("burndown rate") for each model.
 //!
-//! The figures are those of AWS's page "How tokens are counted in Amazon Bedrock". docs/configuration.md lists them.
+//! The figures are those of AWS's page "How tokens are counted in Amazon Bedrock". docs/providers.md lists them.
 
 use std::ops::RangeInclusive;
 
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_a_model_has_its_multiplier() {
+    fn every_model_id_format_is_recognized() {
         for (id, expected) in [
             ("anthropic.claude-3-haiku-20240307-v1:0:200k", 5),
             ("us.anthropic.claude-3-7-sonnet-20250219-v1:0", 5),

@@ -1,7 +1,6 @@
-//! What upstreams say of their own limits: in the headers of an answer, or in the text of a refusal.
+//! Parsing of the rate limits that upstreams report in response headers or in the text of a 429.
 //!
-//! Knows how each provider writes it. Must not know what follows from it. The invariant it keeps: what cannot be read, or is not
-//! of a minute, is not told.
+//! Invariant: unparsable values and limits that are not per minute are ignored.
 
 use std::time::Duration;
 
@@ -11,23 +10,23 @@ use crate::layer::date::parse_go_duration;
 use crate::ledger::Told;
 use crate::{Timestamp, Unit};
 
-/// What a provider says of its limits.
+/// The format in which a provider reports its rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Says {
-    /// Nothing but its refusals.
+    /// No rate-limit headers. Only 429s reveal the limit.
     Nothing,
-    /// `x-ratelimit-*`: what it lets through and what is left.
+    /// `x-ratelimit-*` headers with the limit and the remaining amount.
     RateLimits {
-        /// Whether the header of requests is of a minute, and not of a day.
+        /// Whether the request headers describe a per-minute limit rather than a daily one.
         requests: bool,
     },
     /// `anthropic-ratelimit-*`.
     Anthropic,
-    /// How much of what was bought is in use, in percent.
+    /// Utilization of the provisioned capacity, in percent.
     Utilization,
 }
 
-/// The headers of what is let through and of what is left, by unit.
+/// The names of the limit and remaining headers for each unit.
 const RATE_LIMITS: [(Unit, &str, &str); 2] = [
     (Unit::Tokens, "x-ratelimit-limit-tokens", "x-ratelimit-remaining-tokens"),
     (Unit::Requests, "x-ratelimit-limit-requests", "x-ratelimit-remaining-requests"),
@@ -40,14 +39,15 @@ const ANTHROPIC: [(Unit, &str, &str); 4] = [
     (Unit::OutputTokens, "anthropic-ratelimit-output-tokens-limit", "anthropic-ratelimit-output-tokens-remaining"),
 ];
 
-/// A per-minute limit is full again within this time, even if it is overdrawn.
+/// A per-minute limit resets within this time, even if it is overdrawn.
 const LONGEST_RESET: Duration = Duration::from_secs(120);
 
-/// The part of a minute that is further from its ends than rounding, transit time and clock differences explain.
+/// Offsets within a minute that are too far from the minute boundary to be due to rounding, latency or clock skew.
 const OFF_THE_MINUTE_MS: std::ops::Range<u64> = 3_000..57_000;
 
 impl Says {
-    /// Returns what an answer says. `bought`: what a minute lets through of what was bought, where only a part of that is told.
+    /// Parses the limits in a response's headers. `provisioned` is the capacity in tokens per minute, for providers
+    /// that report only a percentage.
     pub fn in_headers(self, headers: &HeaderMap, refills: bool, bought: u64) -> Vec<Told> {
         let told = |(unit, limit, left): &(Unit, &str, &str)| {
             let limit = number_in(headers, limit).filter(|limit| *limit > 0 && is_per_minute(headers, *unit))?;
@@ -71,7 +71,8 @@ impl Says {
         }
     }
 
-    /// Returns what the text of a refusal says, as in "on tokens per min (TPM): Limit 30000, Used 29000, Requested 1500".
+    /// Parses the limit in the text of a 429, such as "on tokens per min (TPM): Limit 30000, Used 29000, Requested
+    /// 1500".
     pub fn in_refusal(self, text: &str, refills: bool) -> Option<Told> {
         let Self::RateLimits { .. } = self else { return None };
         let unit = if text.contains("(TPM)") {
@@ -86,8 +87,8 @@ impl Says {
     }
 }
 
-/// Returns whether a unit's headers describe a per-minute limit. They do unless they state another period, as Azure and
-/// quotum do, or a reset that is too far away, as daily limits have.
+/// Returns whether a unit's headers describe a per-minute limit. That is assumed unless they state another period (as
+/// Azure and quotum do) or a reset that is too far away (as for daily limits).
 fn is_per_minute(headers: &HeaderMap, unit: Unit) -> bool {
     let [period, reset] = time_headers(unit);
     match seconds_in(headers, period) {
@@ -127,7 +128,7 @@ fn number_in(headers: &HeaderMap, name: &str) -> Option<u64> {
     amount(headers.get(name)?.to_str().ok()?)
 }
 
-/// Reads the amount behind a word of a text.
+/// Parses the amount that follows `word` in `text`.
 fn after(word: &str, text: &str) -> Option<u64> {
     let rest = text.split_once(word)?.1.trim_start_matches([':', ' ']);
     amount(rest.split([',', '.', ' ']).next()?)
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_read_as_each_provider_writes_it() {
+    fn each_providers_headers_are_parsed() {
         let openai = headers(&[
             ("x-ratelimit-limit-tokens", "150000"),
             ("x-ratelimit-remaining-tokens", "149984"),
@@ -161,7 +162,11 @@ mod tests {
         ]);
         let all = [told(Unit::Tokens, 150_000, 149_984), told(Unit::Requests, 60, 59)];
         assert_eq!(Says::RateLimits { requests: true }.in_headers(&openai, true, 9), all);
-        assert_eq!(Says::RateLimits { requests: false }.in_headers(&openai, true, 9), all[..1], "those of a day");
+        assert_eq!(
+            Says::RateLimits { requests: false }.in_headers(&openai, true, 9),
+            all[..1],
+            "daily request limits are ignored"
+        );
         assert_eq!(Says::Nothing.in_headers(&openai, true, 9), []);
         let anthropic = headers(&[
             ("anthropic-ratelimit-input-tokens-limit", "50000"),
@@ -209,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_not_told() {
+    fn invalid_values_are_ignored() {
         for (limit, left) in [("0", "0"), ("-1", "5"), ("100", "-1"), ("many", "5"), ("100", "NaN"), ("1e40", "5")] {
             let lines = [("x-ratelimit-limit-tokens", limit), ("x-ratelimit-remaining-tokens", left)];
             assert_eq!(Says::RateLimits { requests: true }.in_headers(&headers(&lines), true, 9), [], "{limit} {left}");
@@ -219,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_of_a_refusal_says_what_is_used() {
+    fn limit_is_parsed_from_429_text() {
         let says = Says::RateLimits { requests: true };
         let text = "Rate limit reached for gpt-4o on tokens per min (TPM): Limit 30000, Used 29000, Requested 1500. Please try again in 1s.";
         assert_eq!(says.in_refusal(text, true), Some(told(Unit::Tokens, 30_000, 1_000)));

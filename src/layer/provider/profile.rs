@@ -1,7 +1,6 @@
-//! How each provider counts, as data.
+//! Provider profiles: each provider's documented rate-limit behaviour, as a table. docs/providers.md cites the sources.
 //!
-//! Knows what providers document of their limits; docs/configuration.md names the pages. Must not know whose deployments they
-//! are. The invariant it keeps: the first profile, `none`, changes nothing.
+//! Invariant: the first profile, `none`, changes nothing.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -16,31 +15,32 @@ use crate::limiter::rejections::Spread;
 use crate::quota::WindowKind;
 use crate::{Claim, Handle, Portion, Quota, Timestamp, Unit};
 
-/// For so long a provider is left alone that has nothing left, or refuses and does not say why, but not beyond the minute that it counts.
+/// Backoff when a provider has no quota left or returns a 429 without details. It never extends beyond the current
+/// minute.
 const UNTOLD_PAUSE: Duration = Duration::from_secs(10);
 
-/// The same where a limit refills all the time: a sixtieth of it comes back.
+/// Backoff for a limit that refills continuously. In this time, 1/60 of the limit is refilled.
 const REFILLING: Duration = Duration::from_secs(1);
 
-/// From this percentage of a per-minute limit on, a single rejection means that the limit is used up.
+/// Usage of a per-minute limit, in percent, at or above which a single 429 means that the limit is exhausted.
 const NEARLY_USED: u64 = 75;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What one provider documents.
+/// One provider's documented rate-limit behaviour.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Profile {
-    /// How a configuration names it.
+    /// The profile's name in the configuration.
     pub name: &'static str,
-    /// Whether limits refill continuously. They hold as much as a window lets through.
+    /// Whether limits are token buckets that refill continuously. A bucket's capacity is one window's quota.
     pub refills: bool,
     /// How a request counts against the limit. [`Profile::output_weight`] overrides the weight for known models.
     pub counting: Counting,
-    /// How much a prompt token counts that was read from the cache.
+    /// The weight of a prompt token that was read from the cache.
     pub cached_input: Option<Portion>,
-    /// What its answers say of its limits.
+    /// The format in which responses report rate limits.
     pub says: Says,
-    /// Its API's hosts: whole ones or their ends; or their first name alone.
+    /// The API's hosts. Each entry matches a full host name, a domain suffix, or the first label.
     pub hosts: &'static [&'static str],
 }
 
@@ -50,8 +50,8 @@ pub struct Profile {
 pub struct Shortage {
     /// When to send again, unless the response gives a time itself.
     pub until: Timestamp,
-    /// Set if the only evidence is one caller's 429s without figures, so that only that caller should pause. If a
-    /// second caller confirms it, pass this to [`Handle::learn`].
+    /// Set if the only evidence is one caller's 429s without limit details, in which case only that caller should
+    /// pause. If a second caller confirms it, pass this to [`Handle::learn`].
     pub unconfirmed: Option<Mark>,
 }
 
@@ -64,7 +64,7 @@ static ALL: [Profile; 8] = {
     use Counted::{Asked, Held, Larger, Used};
     use Says::{Anthropic, Nothing, Utilization};
     const MINUTES: Says = Says::RateLimits { requests: true };
-    // Its header of requests is of a day.
+    // Groq's request headers describe a daily limit.
     const TOKENS: Says = Says::RateLimits { requests: false };
     const FREE: Option<Portion> = Some(Portion::ZERO);
     [
@@ -80,12 +80,12 @@ static ALL: [Profile; 8] = {
 };
 
 impl Profile {
-    /// Returns all of them.
+    /// Returns all profiles.
     pub const fn all() -> &'static [Self; 8] {
         &ALL
     }
 
-    /// Returns that of a deployment that names none: what was used counts, in windows of the clock.
+    /// Returns the default profile, which counts actual usage in fixed, clock-aligned windows.
     pub const fn none() -> &'static Self {
         &ALL[0]
     }
@@ -95,7 +95,8 @@ impl Profile {
         ALL.iter().find(|profile| profile.name == name)
     }
 
-    /// Returns a limit whose kind nobody has named as this provider counts it: refilled continuously, if it can be.
+    /// Applies the provider's default window kind to a quota that specifies none. That is a token bucket if the
+    /// provider refills continuously and the quota can be one.
     pub fn usual(&self, quota: Quota) -> Quota {
         let burst = NonZeroU64::new(quota.amount()).filter(|_| self.refills);
         burst.and_then(|burst| quota.of_kind(WindowKind::Bucket { burst }).ok()).unwrap_or(quota)
@@ -133,9 +134,9 @@ impl Profile {
 
     /// Learns the upstream's current limit from the response to a request for `asked`. `refusal` is the text of a 429.
     ///
-    /// Returns until when to pause, unless the response gives a time itself. A pause is due if less is left than two
-    /// such requests need. After a 429 without figures it is due only if the limit is nearly used or rejections are
-    /// frequent.
+    /// Returns the time until which to pause, which applies unless the response gives a time itself. A pause is needed
+    /// if the remaining quota is less than two such requests. After a 429 without limit details, it is needed only if
+    /// the limit is nearly used up or rejections are frequent.
     pub fn learn(
         &self,
         handle: &Handle,
@@ -147,8 +148,8 @@ impl Profile {
         self.learn_from(None, handle, mark, (headers, refusal), asked).map(|shortage| shortage.until)
     }
 
-    /// Like [`Profile::learn`], for the request of one of several callers. A 429 without figures may be about that
-    /// request alone, so it lowers the limit only if other callers get such responses too.
+    /// Like [`Profile::learn`], for a request from one of several callers. A 429 without limit details may be specific
+    /// to that request, so it lowers the limit only if other callers get such responses too.
     pub fn learn_from(
         &self,
         caller: Option<u64>,
@@ -182,21 +183,21 @@ impl Profile {
             };
         }
         if self.pairs_buckets() {
-            // The reset time shows in which way the provider counts.
+            // The reset time reveals whether the provider uses fixed minutes or a token bucket.
             let sent = mark.map_or_else(|| handle.now(), |mark| mark.sent_at());
             told.iter_mut().for_each(|told| told.refills = resets_off_the_minute(headers, told.unit, sent));
         }
         if let Some(mark) = mark.filter(|_| !told.is_empty()) {
             handle.learn(mark, &told);
         }
-        // A request for most of a limit leaves little, and others may still fit.
+        // Pause only below 10% of the limit. Otherwise one very large request would pause others that still fit.
         let low = told.iter().filter(|told| told.left < (2 * asked.amount(told.unit)).min(told.limit / 10));
         let until = low.map(|told| pause_end(handle.now(), told.refills, false)).max()?;
         Some(Shortage { until, unconfirmed: None })
     }
 }
 
-/// Returns when a pause that starts now ends. A fixed minute that `is_used_up` has no room until the next one.
+/// Returns the end of a pause that starts now. A fixed per-minute limit that `is_used_up` pauses until the next minute.
 fn pause_end(now: Timestamp, refills: bool, is_used_up: bool) -> Timestamp {
     let rest = Duration::from_millis(60_000 - now.unix_ms() % 60_000);
     now.plus(match refills {
@@ -218,14 +219,14 @@ pub fn is_paired_bucket(quota: Quota, all: impl IntoIterator<Item = Quota>) -> b
     all.into_iter().any(|other| paired_bucket(other) == Some(quota))
 }
 
-/// Returns whether the fleet had nearly used one of its per-minute limits when a request was sent.
+/// Returns whether the fleet had nearly used up one of its per-minute limits when a request was sent.
 fn is_nearly_used(handle: &Handle, mark: Mark) -> bool {
     handle.quotas().filter(|quota| quota.window().duration() == MINUTE).any(|quota| {
         mark.used_of(quota.unit()).is_some_and(|used| used.saturating_mul(100) >= quota.amount() * NEARLY_USED)
     })
 }
 
-/// Returns what a minute lets through of a deployment's tokens.
+/// Returns a deployment's token limit per minute.
 fn by_the_minute(handle: &Handle) -> u64 {
     handle.quotas().find(|quota| quota.unit() == Unit::Tokens).map_or(0, Quota::by_the_minute)
 }
@@ -235,7 +236,7 @@ mod tests {
     use super::*;
     use crate::{Clock, Limiter};
 
-    /// Twenty seconds after a minute has begun.
+    /// A clock stopped 20 seconds into a minute.
     struct Still;
 
     impl Clock for Still {
@@ -245,15 +246,15 @@ mod tests {
     }
 
     #[test]
-    fn a_429_without_figures_counts_only_near_the_limit_or_when_it_repeats() {
+    fn bare_429_counts_only_near_the_limit_or_when_repeated() {
         for (tokens, requests, rejections, pause_s) in
             [(740, 1, 4, None), (740, 1, 5, Some(10)), (750, 1, 1, Some(40)), (10, 75, 1, Some(40))]
         {
             let quotas = [Quota::tokens(1_000).per_minute(), Quota::requests(100).per_minute()];
             let limiter = Limiter::builder().clock(Still).deployment("d", quotas).build().expect("valid");
             let handle = limiter.handle("d").expect("configured");
-            handle.try_acquire(Claim::tokens(tokens).with(Unit::Requests, requests)).expect("it fits").start();
-            let vertex = Profile::named("vertex").expect("there is one");
+            handle.try_acquire(Claim::tokens(tokens).with(Unit::Requests, requests)).expect("the claim fits").start();
+            let vertex = Profile::named("vertex").expect("the profile exists");
             let mut pause = None;
             for _ in 0..rejections {
                 let mark = vertex.mark(&handle);

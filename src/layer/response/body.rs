@@ -1,7 +1,6 @@
-//! The body of an answer, which holds the reservation of its request and settles it.
+//! Response body wrapper that holds the request's reservation and settles it.
 //!
-//! Knows when an answer has ended, broken off or been dropped. Must not know how it is sent. The invariant it keeps:
-//! the reservation is settled as soon as the usage is known, and at the latest when the body is dropped.
+//! Invariant: the reservation is settled as soon as the usage is known, and at the latest when the body is dropped.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,39 +18,39 @@ use super::sse::Events;
 use crate::layer::dialect::Dialect;
 use crate::layer::json_elide::{Abridged, without_bulk};
 
-/// Why a body broke off.
+/// The error of a response body that failed.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The longest response of which every byte is kept, to read its usage at the end. A longer one is shortened, as
-/// [`Abridged`] does, and so is one that the [`Allowance`] has no room for.
+/// Maximum size of a response that is buffered in full, to read its usage at the end. A response that is longer, or
+/// does not fit the [`Allowance`], is shortened by [`JsonElider`].
 const MAX_ANSWER: usize = 1 << 20;
 
-/// How long a broken answer stays open after its last words. When a body fails, hyper throws away everything that it
-/// has not written yet, even the head; on a connection that is read this is long enough to write it.
+/// Delay between the last bytes of a failed response and the body error. When a body fails, hyper discards everything
+/// it has not written yet, even the headers. This delay is enough to flush them if the client is reading.
 const LAST_WORDS: Duration = Duration::from_millis(100);
 
-/// How the answer is read.
+/// How a response body is parsed for usage.
 #[derive(Debug)]
 pub enum Form {
-    /// As one JSON text, with the usage in it.
+    /// As a single JSON document that contains the usage.
     Whole {
-        /// What has come so far.
+        /// The body received so far.
         answer: Came,
-        /// Whether its status says that it failed.
+        /// Whether the response has an error status.
         failed: bool,
     },
     /// As server-sent events.
     Stream {
-        /// Finds the events in the stream.
+        /// Splits the stream into events.
         events: Events,
-        /// Whether the caller did not ask for the event that holds only the usage, and does not get it.
+        /// Whether to drop the usage-only event, because the caller did not request it.
         hide_usage: bool,
     },
-    /// Not at all: it is compressed, although that was not asked for.
+    /// Not parsed, because the body is compressed although compression was not requested.
     Unreadable,
 }
 
-/// The part of an answer in one piece that has come. A long one is shortened.
+/// The part of a non-streaming response received so far. Long responses are shortened.
 #[derive(Debug, Default)]
 pub struct Came {
     text: Vec<u8>,
@@ -78,7 +77,7 @@ impl Came {
         self.long.as_ref().map_or(&self.text, Abridged::text)
     }
 
-    /// Returns an upper bound of the tokens that were generated.
+    /// Returns an upper bound on the generated tokens.
     fn text_bytes(&self, dialect: &dyn Dialect) -> u64 {
         let kept = dialect.text_bytes(self.text());
         if self.long.is_some() { kept.max(self.bytes) } else { kept }
@@ -86,17 +85,17 @@ impl Came {
 }
 
 impl Form {
-    /// Returns the form of an answer in one piece.
+    /// Returns the parser for a non-streaming response.
     pub fn whole(failed: bool) -> Self {
         Self::Whole { answer: Came::default(), failed }
     }
 
-    /// Returns the form of an answer in events.
+    /// Returns the parser for a streaming response.
     pub fn stream(hide_usage: bool) -> Self {
         Self::Stream { events: Events::default(), hide_usage }
     }
 
-    /// Reads a piece of the answer, and returns the part of it that the caller gets.
+    /// Parses a chunk of the response, and returns the part to forward to the caller.
     pub(in crate::layer) fn read(&mut self, charge: &mut impl Settle, dialect: &dyn Dialect, bytes: Bytes) -> Bytes {
         match self {
             Self::Whole { answer, .. } => {
@@ -112,7 +111,7 @@ impl Form {
         }
     }
 
-    /// Settles an answer that has ended, and returns the bytes that were held back.
+    /// Settles the charge at the end of the response, and returns any bytes that are still buffered.
     pub(in crate::layer) fn ended(&mut self, charge: &mut impl Settle, dialect: &dyn Dialect) -> Bytes {
         let mut rest = Bytes::new();
         match self {
@@ -138,8 +137,8 @@ impl Form {
     }
 }
 
-/// An answer's body with its reservation. It is settled as soon as the usage is known, and at the latest when the body
-/// ends, fails or is dropped.
+/// A response body that holds its request's reservation. The reservation is settled as soon as the usage is known, and
+/// at the latest when the body ends, fails or is dropped.
 #[derive(Debug)]
 pub struct Metered<B> {
     inner: B,
@@ -147,14 +146,13 @@ pub struct Metered<B> {
     dialect: Arc<dyn Dialect>,
     form: Form,
     silence: Silence,
-    /// Whether the body has ended, or will fail once its last words are written.
+    /// Whether the body has ended, or will fail once its last bytes are flushed.
     end: End,
 }
 
-/// Measures how long no piece has come.
+/// Idle timeout between chunks.
 ///
-/// The timer is set at the first wait, and again only when it runs out. So most pieces cost no more than reading the
-/// clock.
+/// The timer is armed on the first wait and re-armed only when it fires, so most chunks cost just one clock read.
 #[derive(Debug)]
 struct Silence {
     most: Duration,
@@ -167,12 +165,12 @@ impl Silence {
         Self { most, since: Instant::now(), timer: None }
     }
 
-    /// Notes that a piece came.
+    /// Restarts the timeout because a chunk arrived.
     fn broken(&mut self) {
         self.since = Instant::now();
     }
 
-    /// Resolves once no piece has come for too long.
+    /// Resolves when the timeout has elapsed since the last chunk.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(ends) = self.since.checked_add(self.most) else { return Poll::Pending };
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(ends)));
@@ -194,7 +192,7 @@ enum End {
 }
 
 impl<B: Body<Data = Bytes>> Metered<B> {
-    /// Returns the body with the reservation that pays for it.
+    /// Wraps a body together with its request's reservation.
     #[doc(hidden)]
     pub fn new(inner: B, mut charge: Charge, dialect: Arc<dyn Dialect>, form: Form, idle: Duration) -> Self {
         let is_stream = matches!(form, Form::Stream { .. });
@@ -219,8 +217,8 @@ impl<B> Metered<B> {
         self.form.ended(&mut self.charge, &*self.dialect)
     }
 
-    /// Settles an answer that broke off. Returns an error event for the caller if the answer is a stream. The body
-    /// fails a moment later, so that the head is written, too.
+    /// Settles a response that was cut off. For a stream, returns an error event for the caller. The body fails after a
+    /// short delay, so that hyper writes the headers first.
     fn broke(&mut self, why: &'static str) -> Option<Bytes> {
         let words = match &self.form {
             Form::Stream { .. } => {
@@ -228,8 +226,7 @@ impl<B> Metered<B> {
                 Some(self.dialect.cut(why).into())
             }
             Form::Whole { answer, .. } => {
-                // The proxy does not know whether this path answers with text, so half a picture must not count as
-                // text.
+                // On an unknown path the body may not be text, and a partial image must not be charged as text.
                 let came = if self.dialect.is_known() { answer.bytes } else { without_bulk(answer.text()) };
                 self.charge.streamed(came);
                 self.charge.settle_failed();
@@ -246,7 +243,7 @@ impl<B> Metered<B> {
     }
 }
 
-/// Notes the usage in an event, and returns whether the caller gets the event.
+/// Records the usage in an event, and returns whether to forward the event to the caller.
 fn note(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, event: &[u8]) -> bool {
     let event = dialect.event(event);
     charge.streamed(event.text_bytes);
@@ -254,8 +251,7 @@ fn note(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, event
     if event.failed {
         charge.settle_failed();
     } else if event.last {
-        // Settled before the last event is sent, so that the caller's next request finds the tokens that this one gives
-        // back.
+        // Settle before sending the last event, so that the refund is available to the caller's next request.
         charge.settle();
     }
     !(event.only_usage && hide_usage)
@@ -286,8 +282,8 @@ where
                     let Ok(bytes) = frame.into_data() else { continue };
                     let passed = this.read(bytes);
                     if !matches!(this.form, Form::Stream { .. }) && this.inner.is_end_stream() {
-                        // Settled before the last byte is sent, so that the caller's next request finds the tokens that
-                        // this one gives back.
+                        // Settle before sending the last byte, so that the refund is available to the caller's next
+                        // request.
                         this.ended();
                     }
                     if passed.is_empty() {
@@ -300,10 +296,10 @@ where
                     this.end = End::Done;
                     return Poll::Ready((!rest.is_empty()).then(|| Ok(Frame::data(rest))));
                 }
-                Poll::Ready(Some(Err(_))) => "the upstream broke off its answer",
+                Poll::Ready(Some(Err(_))) => "the connection to the upstream failed before the response was complete",
                 Poll::Pending => {
                     ready!(this.silence.poll(cx));
-                    "the upstream stopped in the middle of its answer"
+                    "the upstream stopped sending data in the middle of its response"
                 }
             };
             if let Some(words) = this.broke(why) {
@@ -337,7 +333,7 @@ mod tests {
     use crate::layer::{OpenAiChat, ReadUsage, Report};
 
     #[test]
-    fn a_long_response_is_not_held_and_its_usage_is_read() {
+    fn long_response_is_not_buffered_and_its_usage_is_read() {
         for (allowance, bytes, most) in
             [(Allowance::default(), 7 << 20, 2 << 20), (Allowance::exhausted(), 900_000, 80_000)]
         {

@@ -1,6 +1,7 @@
-//! Reservations of a request in its callers' limits: in all of them, or in none.
+//! All-or-nothing reservation of a request in its per-caller limits.
 //!
-//! A request reserves its upper bound, unless it holds its caller's slot on this pod (`slots.rs`, docs/decisions/0057).
+//! A request reserves its upper bound. Only the request that holds its caller's slot on this pod may reserve an
+//! estimate instead (`slots.rs`, docs/decisions/0057).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,35 +14,35 @@ use crate::layer::tuning::LAST_PART;
 use crate::limiter::InFlight;
 use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Standing, Timestamp, Unit};
 
-/// When to try again if the caller's own requests in flight are in the way.
+/// Retry delay when a request is blocked by the same caller's requests in flight.
 const RETRY_BEHIND_OWN: Duration = Duration::from_secs(1);
 
-/// A caller with limits.
+/// A caller whose limits a request is charged to.
 #[derive(Clone, Debug)]
 pub struct Payer {
-    /// Who it is.
+    /// The caller's identity and limits.
     pub caller: Caller,
     /// The slots of this pod's callers.
     pub slots: Arc<Slots>,
-    /// What it is, such as `key`, and the name that operators are shown.
+    /// The caller's kind and display name, for metrics and status.
     pub shown: Shown,
 }
 
-/// A caller as operators are shown it.
+/// Labels that identify a caller to operators.
 #[derive(Clone, Debug)]
 pub struct Shown {
-    /// What it is: `key`, `team x model`.
+    /// The kind of caller, such as `key` or `team x model`.
     pub each: Arc<str>,
-    /// Its name. Of a key that is no part of the key.
+    /// The caller's display name. For an API key, it contains no part of the secret.
     pub who: Arc<str>,
 }
 
-/// What a request holds of one payer's limits.
+/// A request's reservation in one payer's limits.
 #[derive(Debug)]
 pub struct Paid {
-    /// Before `ticket`, so that it is refunded before the slot is freed.
+    /// Declared before `ticket`, so that on drop it is refunded before the slot is freed.
     permit: CallerPermit,
-    /// After `permit`, so that its report includes the refund.
+    /// Declared after `permit`, so that the report it makes on drop includes the refund.
     _in_flight: Option<InFlight>,
     /// `None` if the payer has no token limits.
     ticket: Option<Ticket>,
@@ -53,10 +54,11 @@ const BEHIND_OWN: &str = "Requests of this caller that are still in flight hold 
                           reserves the upper bound of its prompt plus max_tokens. Wait for a response, or lower max_tokens.";
 const STRICT: &str = "With `reserve: bound`, a request reserves the upper bound of its prompt plus max_tokens.";
 
-/// Reserves in the limits of all payers of a request. Dropped before it is sent, what is held gives itself back.
+/// Reserves in the limits of all payers of a request. Reservations that are dropped before the request is sent are
+/// refunded.
 ///
 /// # Errors
-/// Which limit rejected the request, and what was asked of it. Nothing is charged.
+/// Returns the limit that rejected the request, and the claim made against it. Nothing is charged.
 pub async fn reserve(
     payers: &[Payer],
     demand: &Demand,
@@ -79,7 +81,7 @@ impl Payer {
     async fn reserve(&self, demand: &Demand) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
         let (caller, room) = (&self.caller, Room::of(self.caller.quotas()));
         let bound = demand.bound(room);
-        // What the request reserves if no other is in flight.
+        // The reservation if the caller has no other request in flight.
         let alone = if demand.is_strict || room.is_small(bound) { bound } else { demand.estimate(room) };
         if !room.limits_tokens() || !room.fits(alone) {
             let explain = |denied: CallerDenied| {
@@ -91,7 +93,7 @@ impl Payer {
         let now = caller.now();
         let mut ticket = self.slots.enter(caller.id(), now);
         if ticket.debt().is_some() {
-            // Boxed, because every request would carry the memory of what few need.
+            // Boxed, so that this rare path does not enlarge every request's future.
             Box::pin(repay(caller, &ticket)).await.map_err(|denied| (denied.into(), alone))?;
         }
         let may_estimate = !demand.is_strict && !room.is_small(bound);
@@ -116,22 +118,24 @@ impl Payer {
                 let in_flight = ticket.in_flight().amount(unit);
                 let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= least;
                 let is_behind_own = may_fit && (in_flight > 0 || (may_estimate && !has_slot));
-                // The figures show what is in the way: the bound only if the request would be admitted later.
+                // Report the upper bound as Requested only if the request would fit once the caller's other requests
+                // end.
                 return Err((exhausted(denied, is_behind_own), if is_behind_own { claim } else { alone }));
             }
-            // The estimate does not fit, so the request takes what is left. That figure may be out of date.
+            // The estimate does not fit, so try to reserve the remaining quota instead. That amount may be stale.
             let left = Some(standing.remaining()).filter(|left| *left < tried.amount(unit));
             tried = tried.with(unit, left.unwrap_or(0).max(least));
         }
     }
 }
 
-/// Returns how much of a limit must be left for the slot's holder to be admitted, whatever its estimate.
+/// Returns the remaining quota at or above which the slot's holder is admitted, however large its estimate.
 fn last_part(standing: &Standing) -> u64 {
     (standing.limit / LAST_PART).max(1)
 }
 
-/// Returns the rejection of a request that fits the limit when it is alone, so it is never too large.
+/// Builds the rejection of a request that would fit the limit on its own. It is reported as `Exhausted`, never as
+/// `TooLarge`.
 fn exhausted(CallerDenied { template, denied }: CallerDenied, is_behind_own: bool) -> Rejected {
     let standing = Box::new(*denied.standing());
     let later = denied.retry_after().unwrap_or(standing.resets_in);
@@ -140,18 +144,18 @@ fn exhausted(CallerDenied { template, denied }: CallerDenied, is_behind_own: boo
     Rejected { denied, explanation: is_behind_own.then_some(BEHIND_OWN) }
 }
 
-/// Pays the caller's debts on this pod from the running parts of its sliding windows and buckets.
+/// Repays the caller's debts on this pod from the current slices of its sliding windows and token buckets.
 async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
     while let Some((quota, owed)) = ticket.debt() {
         let Some(limit) = caller.only(quota) else {
-            // The limit is no longer configured.
+            // The limit has been removed from the configuration.
             ticket.repay(quota, owed);
             continue;
         };
         let left = limit.standings().iter().map(Standing::remaining).fold(owed, u64::min);
         let (claim, amount) = (|amount| Claim::NOTHING.with(quota.unit(), amount), left.max(1));
         match limit.acquire(claim(amount)).await {
-            // A concurrent request may have paid meanwhile.
+            // A concurrent request may have repaid some of the debt in the meantime.
             Ok(permit) => permit.settle_claim(claim(ticket.repay(quota, amount))),
             Err(denied) if (1..amount).contains(&denied.denied.standing().remaining()) => {}
             Err(denied) => return Err(denied),
@@ -160,7 +164,7 @@ async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
     Ok(())
 }
 
-/// Returns when a request that has reserved now no longer counts in any token limit.
+/// Returns the time at which a reservation made now stops counting against any token limit.
 fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
     let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.looks_back().is_zero()) {
@@ -171,18 +175,18 @@ fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
 }
 
 impl Paid {
-    /// Returns what was reserved.
+    /// Returns the reserved amounts.
     pub fn claim(&self) -> Claim {
         self.permit.claim()
     }
 
-    /// Returns whether none of the windows that it was charged to has ended.
+    /// Returns whether all windows that the reservation was charged to are still current.
     #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
         self.permit.is_current()
     }
 
-    /// Replaces what was reserved by what was used.
+    /// Replaces the reservation with the actual usage.
     pub(in crate::layer) fn settle(self, actual: Claim, observer: &dyn Observer) {
         observer.used_by(&self.shown.each, &self.shown.who, actual);
         match &self.ticket {
@@ -191,8 +195,8 @@ impl Paid {
         }
     }
 
-    /// Returns what the upstream may have used. `prompt` is its own count, if it has reported one. `seen` is the output
-    /// that is known, which matters only without `max_tokens`.
+    /// Returns the maximum that the upstream may have used. `prompt` is the upstream's prompt token count, if reported.
+    /// `seen` is the output observed so far, which matters only without `max_tokens`.
     pub(in crate::layer) fn most(&self, prompt: Option<u64>, seen: u64) -> Claim {
         let output = if self.demand.is_capped { self.demand.output() } else { self.demand.output().max(seen) };
         Claim::prompt_and_output(prompt.unwrap_or(self.demand.prompt), output)

@@ -1,7 +1,6 @@
-//! What becomes of a reservation.
+//! Settlement of a reservation: the rules for refunding and charging (docs/algorithm.md section 4).
 //!
-//! Knows what is refunded and what stays charged (docs/algorithm.md section 4). Must not know HTTP. The invariant it
-//! keeps: a reservation is settled once, and tokens that may have been used are given back only if the upstream reports
+//! Invariant: a reservation is settled once. Tokens that may have been used are refunded only if the upstream reports
 //! that they were not.
 
 use std::sync::Arc;
@@ -19,35 +18,35 @@ use crate::layer::provider::accounting::Counting;
 use crate::layer::tuning::{LONGEST_OUTPUT, TOKENS_PER_BYTE};
 use crate::{Claim, Mode, Permit, Unit};
 
-/// The permit of a request that is under way, and the usage that is known so far.
+/// The permits of a request in flight, and the usage observed so far.
 ///
-/// Dropped before it is settled, it charges nothing if nothing was sent. Otherwise the deployment is charged the text so
-/// far if a stream was under way, and else the whole output. Callers are charged their bound whenever the upstream may
-/// have generated output that it has not reported.
+/// If dropped unsettled before the request was sent, it charges nothing. After that, the deployment is charged for the
+/// text received so far if the response is a stream, and for the maximum output otherwise. Callers are charged their
+/// upper bound whenever the upstream may have generated output that it has not reported.
 #[derive(Debug)]
 pub struct Charge {
-    /// What it holds of a deployment's limits.
+    /// The reservation in the deployment's limits.
     permit: Option<Permit<'static>>,
-    /// What it holds of its caller's limits.
+    /// The reservations in per-caller limits.
     callers: Vec<Paid>,
     is_settled: bool,
     meter: Arc<Meter>,
     observer: Arc<dyn Observer>,
     reserved: Claim,
-    /// The upper bound of the prompt, by its bytes.
+    /// Upper bound on the prompt's tokens, counting one token per byte.
     bound: u64,
     sizes: Sizes,
-    /// The most tokens of all choices together, if the request names a cap.
+    /// Maximum output tokens across all choices, if the request sets `max_tokens`.
     most: Option<u64>,
     choices: u64,
-    /// Set once bytes of the request may have left for the upstream.
+    /// Set once any part of the request may have been sent to the upstream.
     written: Arc<AtomicBool>,
-    /// Upper bound of the tokens received so far.
+    /// Upper bound on the output tokens received so far.
     streamed: u64,
     streaming: bool,
-    /// The usage that the answer has reported so far.
+    /// The usage that the response has reported so far.
     tally: Tally,
-    /// Whether it has reported numbers that cannot be true.
+    /// Whether the response has reported implausible usage.
     lied: bool,
     /// Whether the latest event had text. Usage in such an event is a running count.
     had_text: bool,
@@ -68,7 +67,7 @@ enum Failure {
 }
 
 impl Charge {
-    /// Returns the charge of a call that was admitted.
+    /// Creates the charge for an admitted request.
     pub fn new(
         permit: Permit<'static>,
         meter: Arc<Meter>,
@@ -85,7 +84,7 @@ impl Charge {
         charge
     }
 
-    /// Returns the charge of a call whose caller alone has limits.
+    /// Creates the charge for a request that is subject only to per-caller limits.
     pub fn of_callers(callers: Vec<Paid>, observer: Arc<dyn Observer>, call: (&Call, &Prompts)) -> Self {
         let meter = Arc::new(Meter::new(Metering::default(), Mode::Strict, Vec::new()));
         let reserved = callers.first().map_or(NOTHING, Paid::claim);
@@ -122,23 +121,24 @@ impl Charge {
         }
     }
 
-    /// Pays from its caller's limits, too: what they are charged follows the use, unless that is settled already.
+    /// Attaches the request's per-caller reservations. They are settled together with this charge, unless it is already
+    /// settled.
     pub fn pay_for_callers(&mut self, permits: Vec<Paid>) {
         self.callers = permits;
     }
 
-    /// Returns what it holds of its caller's limits, for the next attempt.
+    /// Detaches the per-caller reservations, so that the next attempt can reuse them.
     pub fn take_callers(&mut self) -> Vec<Paid> {
         std::mem::take(&mut self.callers)
     }
 
-    /// Returns whether a request that leaves now arrives in the windows that the deployment was charged for.
+    /// Returns whether a request sent now would arrive within the windows that the deployment's permit was charged to.
     #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
         self.is_settled || self.permit.as_ref().is_none_or(Permit::is_current)
     }
 
-    /// Returns whether it is settled only now.
+    /// Marks the charge as settled. Returns false if it already was.
     fn ends(&mut self) -> bool {
         let ends = !std::mem::replace(&mut self.is_settled, true);
         if ends && self.permit.is_some() {
@@ -156,9 +156,11 @@ impl Charge {
         if let Some(permit) = self.permit.take() {
             permit.settle_claim(counting.settled(self.reserved, actual));
         }
-        // Some providers count `max_tokens` whatever the request uses. Its caller pays that too, up to its bound.
+        // Some providers count `max_tokens` regardless of actual usage. Charge the caller the same, up to its upper
+        // bound.
         let on_arrival = counting.settled(self.reserved, Claim::tokens(0)).amount(Unit::Tokens);
-        // The deployment's estimate of the prompt is no bound, and a caller can provoke any number of failures.
+        // After a 5xx without usage, charge callers the prompt's upper bound. The deployment's estimate may be too low,
+        // and a caller can provoke any number of failures.
         let is_unreported = self.failure == Some(Failure::Internal) && self.tally.prompt().is_none();
         for caller in self.callers.drain(..) {
             let bound = caller.most(None, 0);
@@ -169,8 +171,8 @@ impl Charge {
         }
     }
 
-    /// Charges callers the most that the upstream may have generated, unless it responded with an error. Reasoning and
-    /// text in socket buffers are invisible, so the text that came is only a lower bound.
+    /// Charges callers the maximum that the upstream may have generated, unless it returned an error status. The text
+    /// received is only a lower bound, because it excludes reasoning and text still in socket buffers.
     fn charge_callers_their_bound(&mut self, seen: u64) {
         if self.is_settled || matches!(self.failure, Some(Failure::Error | Failure::Internal)) {
             return;
@@ -181,7 +183,7 @@ impl Charge {
         }
     }
 
-    /// Notes the status of the upstream's response, or that none arrived.
+    /// Records the upstream's response status, or `None` if no response arrived.
     pub fn responded(&mut self, status: Option<u16>) {
         self.failure = match status {
             Some(200..=299) => None,
@@ -197,49 +199,50 @@ impl Charge {
         self.written.clone()
     }
 
-    /// Notes that the request is sent, so that from now on its tokens may be used.
+    /// Marks the request as sent. From now on it may consume tokens.
     pub fn start(&mut self) {
         self.written.store(true, Ordering::Release);
     }
 
-    /// Returns whether bytes of the request may have left for the upstream.
+    /// Returns whether any part of the request may have been sent to the upstream.
     pub fn was_written(&self) -> bool {
         self.written.load(Ordering::Acquire)
     }
 
-    /// Notes that the answer is a stream. If it breaks off, only the text that has come is charged.
+    /// Marks the response as a stream. If it is cut off, only the text received is charged.
     pub fn stream(&mut self) {
         self.streaming = true;
     }
 
-    /// Notes text that was received.
+    /// Records generated text that was received.
     pub fn streamed(&mut self, text_bytes: u64) {
         self.streamed = self.streamed.saturating_add(text_bytes);
         self.had_text = text_bytes > 0;
         self.is_usage_final &= !self.had_text;
     }
 
-    /// Notes the usage that the answer reports.
+    /// Records a usage report from the response.
     pub fn told(&mut self, report: Report) {
         match report {
             Report::None => {}
             Report::Told(tally) => (self.tally, self.is_usage_final) = (self.tally.then(tally), !self.had_text),
-            // If one report cannot be true, the earlier ones are not believed either.
+            // One implausible report invalidates the earlier ones too.
             Report::Lie => (self.tally, self.lied) = (Tally::default(), true),
         }
     }
 
-    /// Returns whether the answer has reported its usage, so that its text need not be counted.
+    /// Returns whether the response has reported its usage, so that its text need not be counted.
     pub fn is_told(&self) -> bool {
         self.tally.usage().is_some()
     }
 
-    /// Returns whether it is settled. Later reports change nothing.
+    /// Returns whether the charge is settled. Later reports have no effect.
     pub fn is_settled(&self) -> bool {
         self.is_settled
     }
 
-    /// Charges an answer that has ended: the usage that it reported, or else as [`Metering::unreported`](crate::layer::Metering::unreported) says.
+    /// Settles a complete response with its reported usage. Without a report,
+    /// [`Metering::unreported`](crate::layer::Metering::unreported) applies.
     pub fn settle(&mut self) {
         if let Some(usage) = self.tally.usage() {
             return self.settle_usage(usage);
@@ -247,12 +250,12 @@ impl Charge {
         self.unreported(if self.lied { "lie" } else { "silent" });
         match self.meter.terms().unreported {
             Unreported::Counted => self.settle_counted(),
-            // The reservation may be less than the text that came, because it may have been an expectation.
+            // The reservation may have been an estimate, and thus smaller than the text received.
             Unreported::Reserved => self.keep_what_came(),
         }
     }
 
-    /// Charges an answer that cannot be read: everything that was reserved.
+    /// Settles a response that cannot be parsed. The whole reservation stays charged.
     pub fn settle_unreadable(&mut self) {
         self.unreported("encoded");
         self.keep();
@@ -262,7 +265,7 @@ impl Charge {
         if !self.ends() {
             return;
         }
-        // What a caller's limits reserve is the same estimate once more.
+        // Report only the deployment's estimate. Per-caller reservations would count the same request twice.
         if self.permit.is_some() && self.meter.counts() == Counting::default() {
             self.observer.estimated(self.reserved.amount(Unit::Tokens), usage.total);
         }
@@ -282,8 +285,8 @@ impl Charge {
         }
     }
 
-    /// Charges an answer that failed or broke off: the usage that it reported, or else the prompt and the text that
-    /// came. Callers pay their bound unless the usage is final.
+    /// Settles a response that failed or was cut off. Charges the reported usage, or else the prompt plus the text
+    /// received. Callers are charged their upper bound unless the usage is final.
     pub fn settle_failed(&mut self) {
         let usage = self.tally.usage();
         if !usage.is_some_and(|usage| self.is_usage_final && (usage.completion > 0 || !self.streaming)) {
@@ -295,7 +298,7 @@ impl Charge {
         }
     }
 
-    /// Charges the prompt and the text that came.
+    /// Charges the prompt plus the text received.
     fn settle_counted(&mut self) {
         if self.ends() {
             let prompt = self.tally.prompt().unwrap_or(self.reserved.amount(Unit::InputTokens));
@@ -303,24 +306,25 @@ impl Charge {
         }
     }
 
-    /// Returns an upper bound of the output that came: its bytes, or the cap.
+    /// Returns an upper bound on the output tokens: the bytes received, limited to `max_tokens`.
     fn counted(&self) -> u64 {
         self.streamed.min(if self.is_unheard() { self.most() } else { self.most.unwrap_or(u64::MAX) })
     }
 
-    /// Charges one request and no tokens, because the upstream refused to work on it.
+    /// Charges one request and no tokens, because the upstream rejected the request.
     pub fn settle_rejected(&mut self) {
         if self.ends() {
             self.settle_to(Claim::tokens(0));
         }
     }
 
-    /// Charges the caller one request, although deployments are paid already: the last one has refused what it asks.
+    /// Charges the callers one request and no tokens. Used when the last deployment rejected the request and the
+    /// deployments' charges are already settled.
     pub fn settle_callers(&mut self) {
         self.callers.drain(..).for_each(|caller| caller.settle(Claim::tokens(0), &*self.observer));
     }
 
-    /// Gives everything back, because no upstream looked at the request.
+    /// Refunds everything, because no upstream processed the request.
     pub fn refund(&mut self) {
         if self.ends() {
             self.callers.clear();
@@ -330,7 +334,7 @@ impl Charge {
         }
     }
 
-    /// Charges a request that got no answer: nothing if nothing was sent, and else the prompt.
+    /// Settles a request that got no response. Charges the prompt if the request was sent, and nothing otherwise.
     pub fn settle_unanswered(&mut self) {
         if self.was_written() {
             self.settle_failed();
@@ -339,24 +343,24 @@ impl Charge {
         }
     }
 
-    /// Returns whether the upstream works on without the caller, so that nobody will hear what that uses.
+    /// Returns whether the upstream keeps generating in the background, so that its usage will never be reported here.
     fn is_unheard(&self) -> bool {
         self.streamed == u64::MAX
     }
 
-    /// Returns the most tokens of the output; without a cap the deployment's default.
+    /// Returns the maximum output tokens, using the deployment's default if the request sets no `max_tokens`.
     fn most(&self) -> u64 {
         self.most.unwrap_or(self.meter.terms().default_max_tokens.saturating_mul(self.choices))
     }
 
-    /// Leaves everything charged, and more if more text came than was expected.
+    /// Charges the whole reservation, or more if the text received exceeds it.
     fn keep_what_came(&mut self) {
         let tokens = |bytes: u64| (bytes as f64 * TOKENS_PER_BYTE) as u64;
         self.charge_callers_their_bound(tokens(self.counted()));
         self.keep_at_least(tokens(self.streamed).min(self.most()));
     }
 
-    /// Leaves everything charged, and at least the prompt with this output.
+    /// Charges the whole reservation, and at least the prompt plus `output`.
     fn keep_at_least(&mut self, output: u64) {
         let least = Claim::prompt_and_output(self.reserved.amount(Unit::InputTokens), output);
         let mut charged = self.meter.counts().plain(self.reserved);
@@ -368,12 +372,12 @@ impl Charge {
         }
     }
 
-    /// Leaves everything charged.
+    /// Charges the whole reservation.
     fn keep(&mut self) {
         self.charge_callers_their_bound(0);
         if self.ends() {
             self.permit.take().iter_mut().for_each(Permit::start);
-            // Callers that are left got an error, which costs them what it costs the deployment.
+            // Any callers not yet settled got an error response. Charge them the same as the deployment.
             let [prompt, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| self.reserved.amount(unit));
             self.settle_to(Claim::prompt_and_output(prompt, output));
         }
@@ -389,7 +393,7 @@ impl Drop for Charge {
         } else if self.failure.is_some() {
             self.keep();
         } else {
-            // The caller hung up, which does not stop the upstream: it may generate the whole output.
+            // The caller disconnected. The upstream does not stop, and may generate the maximum output.
             self.charge_callers_their_bound(0);
             self.keep_at_least(self.most().min(LONGEST_OUTPUT.saturating_mul(self.choices)));
         }
@@ -409,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_does_not_tell_its_use_is_charged_what_came_if_that_is_more() {
+    fn response_without_usage_is_charged_for_text_beyond_the_reservation() {
         // A window that does not end in the middle of the test.
         let quotas = [Quota::tokens(10_000).per(std::time::Duration::from_secs(100 * 86_400)).at_once()];
         let limiter = crate::Limiter::builder().deployment("d", quotas).build().unwrap();
@@ -424,7 +428,8 @@ mod tests {
             charge.settle();
             handle.standings()[0].used - before
         };
-        // The bound covers whatever comes; what was expected is 200 tokens behind a prompt of 60.
+        // The first request reserves its upper bound, which covers any output. The others reserve an estimate of 60
+        // prompt and 200 output tokens.
         assert_eq!(charged(&call(100, Some(300), 1), 10_000), 400);
         assert_eq!(charged(&call(200, Some(4_000), 1), 100), 260);
         assert_eq!(charged(&call(200, Some(4_000), 1), 5_000), 1_560);

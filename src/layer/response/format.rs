@@ -1,7 +1,6 @@
-//! How an answer will be read, which its head decides.
+//! Selection of the response parser from the status and headers.
 //!
-//! Knows what a status and a content type mean for the charge. Must not know bodies. The invariant it keeps: a request
-//! that an upstream refused costs one request and no tokens.
+//! Invariant: a request that the upstream rejected costs one request and no tokens.
 
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
@@ -9,9 +8,9 @@ use super::body::Form;
 use super::settle::Settle;
 use crate::layer::dialect::Call;
 
-/// Returns how an answer is to be read. If its status already decides the charge, settles that.
+/// Returns the parser for a response, and settles the charge if the status alone determines it.
 ///
-/// The header `content-length` of a stream is removed, because hiding an event changes the length.
+/// Removes `content-length` from a stream, because dropping an event changes the length.
 pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settle, call: &Call) -> Form {
     let may_have_worked = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
     if status.is_client_error() && !may_have_worked {
@@ -33,7 +32,7 @@ pub fn encoding(headers: &HeaderMap) -> Option<&[u8]> {
     encodings.map(<[u8]>::trim_ascii).find(|encoding| !encoding.eq_ignore_ascii_case(b"identity"))
 }
 
-/// Some upstreams send a stream without a type, or as plain text.
+/// Returns whether the response is an event stream. Some upstreams send streams with no content type, or as plain text.
 fn is_event_stream(headers: &HeaderMap, call: &Call) -> bool {
     let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let is = |kind: &str| media_type(content_type).eq_ignore_ascii_case(kind.as_bytes());

@@ -1,16 +1,17 @@
-//! Process-wide bound on the response bytes that are held to read their usage.
+//! Process-wide limit on the response bytes that are buffered to read their usage.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How many bytes every response may hold. Most are shorter, and never touch the shared counter.
+/// Bytes that any response may buffer without counting against the limit. Most are shorter, and never touch the shared
+/// counter.
 const FREE: usize = 32 << 10;
 
-/// How many bytes the longer ones may hold together. Their buffers may have room for twice as many.
+/// Total bytes that longer responses may buffer. The capacity of their buffers may be twice as large.
 const SHARED: usize = 16 << 20;
 
 static USED: AtomicUsize = AtomicUsize::new(0);
 
-/// One response's part of the bound. Dropping it returns the part.
+/// One response's share of the memory limit, released on drop.
 #[derive(Debug)]
 pub(in crate::layer) struct Allowance {
     bytes: usize,
@@ -24,7 +25,7 @@ impl Default for Allowance {
 }
 
 impl Allowance {
-    /// Covers this many bytes from now on. Returns false, and changes nothing, if there is no room.
+    /// Resizes the share to `bytes`. Returns false, and changes nothing, if that would exceed the limit.
     pub(in crate::layer) fn resize(&mut self, bytes: usize) -> bool {
         let bytes = if bytes <= FREE { 0 } else { bytes };
         let resized = |used: usize| Some(used - self.bytes + bytes).filter(|used| *used <= SHARED);
@@ -35,7 +36,7 @@ impl Allowance {
         fits
     }
 
-    /// Covers at least this many bytes, if there is room.
+    /// Grows the share to at least `bytes`. Returns false if that would exceed the limit.
     pub(in crate::layer) fn grow_to(&mut self, bytes: usize) -> bool {
         self.resize(bytes.max(self.bytes))
     }
@@ -49,7 +50,7 @@ impl Drop for Allowance {
 
 #[cfg(test)]
 impl Allowance {
-    /// Returns one of a bound that other responses have used up.
+    /// Returns an empty share of a limit that other responses have used up.
     pub(in crate::layer) fn exhausted() -> Self {
         static FULL: AtomicUsize = AtomicUsize::new(SHARED);
         Self { bytes: 0, used: &FULL }
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_responses_share_the_bound_and_short_ones_need_none_of_it() {
+    fn only_long_responses_count_against_the_limit() {
         static USED: AtomicUsize = AtomicUsize::new(0);
         let [mut first, mut second] = [0; 2].map(|bytes| Allowance { bytes, used: &USED });
         assert!(first.resize(SHARED) && second.resize(FREE) && !second.resize(FREE + 1));

@@ -1,4 +1,5 @@
-//! Reading a response that arrives in pieces from a foreign HTTP client, possibly in another process than its charge.
+//! Usage metering for responses that an external HTTP client receives in chunks, possibly in a different process from
+//! the one that holds the charge.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub struct Reader {
     receipt: Receipt,
 }
 
-/// What a response has reported, and how it ended. The default leaves the whole reservation charged.
+/// A response's reported usage and outcome. The default leaves the whole reservation charged.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Receipt {
     streamed: u64,
@@ -38,7 +39,7 @@ enum Ending {
 }
 
 impl Reader {
-    /// Starts to read the response to a call.
+    /// Creates a reader for the response to `call`.
     pub fn new(dialect: Arc<dyn Dialect>, call: &Call, status: StatusCode, mut headers: HeaderMap) -> Self {
         let mut receipt = Receipt::default();
         if status == StatusCode::TOO_MANY_REQUESTS {
@@ -48,12 +49,12 @@ impl Reader {
         Self { dialect, form, receipt }
     }
 
-    /// Reads a piece of the body, and returns the part of it that the caller gets.
+    /// Parses a chunk of the body, and returns the part to forward to the caller.
     pub fn read(&mut self, bytes: Bytes) -> Bytes {
         self.form.read(&mut self.receipt, &*self.dialect, bytes)
     }
 
-    /// Ends a complete body, and returns the bytes that were held back.
+    /// Finishes a complete body, and returns any bytes that are still buffered.
     pub fn end(&mut self) -> Bytes {
         self.form.ended(&mut self.receipt, &*self.dialect)
     }
@@ -63,9 +64,9 @@ impl Reader {
         self.receipt.is_settled().then_some(self.receipt)
     }
 
-    /// Returns the receipt of a response that is not read to its end.
+    /// Returns the receipt for a response that is abandoned before its end.
     ///
-    /// Closing a stream stops the upstream. A response in one piece has already been generated, so it stays charged.
+    /// Closing a stream stops the upstream. A non-streaming response has already been generated, so it stays charged.
     pub fn abandon(mut self) -> Receipt {
         if matches!(self.form, Form::Stream { .. } | Form::Whole { failed: true, .. }) {
             self.receipt.settle_failed();
@@ -81,7 +82,7 @@ impl fmt::Debug for Reader {
 }
 
 impl Receipt {
-    /// Settles the charge of the request, which was sent.
+    /// Settles the charge of a request that was sent, according to this receipt.
     pub fn apply(self, mut charge: Charge) {
         charge.start();
         charge.streamed(self.streamed);

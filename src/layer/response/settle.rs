@@ -1,10 +1,10 @@
-//! The operations by which a response settles its reservation.
+//! Interface through which a response parser settles a reservation.
 
 use super::charge::Charge;
 use crate::layer::dialect::Report;
 
-/// The receiver of what a response reports: a [`Charge`], or a record for a charge in another process. Each method
-/// means the same as the method of [`Charge`] with that name.
+/// A sink for a response's usage and outcome: a [`Charge`], or a record for a charge in another process. Each method
+/// has the same meaning as the [`Charge`] method of that name.
 #[expect(missing_docs, reason = "they are documented on Charge")]
 pub trait Settle {
     fn streamed(&mut self, text_bytes: u64);

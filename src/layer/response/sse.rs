@@ -1,7 +1,6 @@
-//! Server-sent events, cut out of a stream of bytes.
+//! Incremental parser and filter for server-sent events.
 //!
-//! Knows where an event ends and what its data is. Must not know what it means. The invariants it keeps: bytes pass
-//! unchanged and in order, and at most one event is held back, up to a bound.
+//! Invariants: bytes are forwarded unchanged and in order. At most one event is buffered, up to a size limit.
 
 use std::borrow::Cow;
 
@@ -10,37 +9,38 @@ use bytes::Bytes;
 use super::memory_limit::Allowance;
 use crate::layer::json_elide::Abridged;
 
-/// The longest event that is held back until it is complete. A longer one passes as it comes, and is read in a
-/// shortened form. So does one that the [`Allowance`] has no room for.
+/// Maximum size of an event that is buffered until it is complete. An event that is longer, or does not fit the
+/// [`Allowance`], is forwarded as it arrives and parsed in shortened form.
 const MAX_EVENT: usize = 1 << 20;
 
-/// Cuts a stream into events.
+/// Splits a byte stream into events.
 #[derive(Debug, Default)]
 pub struct Events {
-    /// The beginning of an event that has not ended yet.
+    /// The start of an incomplete event.
     pending: Vec<u8>,
-    /// Set when the last event ended in CR at the end of a piece. An LF that comes next belongs to that event, and is
-    /// passed on or dropped as the event was.
+    /// Set if the previous chunk ended with the CR that completed an event. Holds whether that event was forwarded,
+    /// because an LF at the start of the next chunk belongs to it and is treated the same way.
     half: Option<bool>,
-    /// An event that is too long to be held back.
+    /// The current event, if it is too long to buffer.
     long: Option<Long>,
-    /// Covers `pending`, and a completed event until the next piece is read, because its reader may not take it.
+    /// Accounts for `pending`. Also covers a completed event until the next chunk is read, because the client may be
+    /// slow to consume it.
     allowance: Allowance,
 }
 
-/// What is known of an event that is too long to be held back.
+/// Parser state for an event that is too long to buffer.
 #[derive(Debug, Default)]
 struct Long {
     data: Abridged,
     line: Line,
-    /// Whether the last byte was a CR, so that an LF that comes next ends no further line.
+    /// Whether the last byte was a CR, in which case a following LF is part of the same line ending.
     after_cr: bool,
 }
 
-/// Which part of a line in a long event comes next.
+/// Position within the current line of a long event.
 #[derive(Clone, Copy, Debug)]
 enum Line {
-    /// The beginning: so many bytes have come, and all of them are those of [`LEADER`].
+    /// At the start of the line, with this many bytes of [`DATA_PREFIX`] matched.
     Start(usize),
     Data,
     Other,
@@ -52,11 +52,11 @@ impl Default for Line {
     }
 }
 
-/// The beginning of a line that holds data.
+/// The prefix of a data line.
 const LEADER: &[u8] = b"data:";
 
 impl Long {
-    /// Reads the next bytes, and returns where the event ends in them.
+    /// Parses the next bytes, and returns the offset at which the event ends, if it ends in them.
     fn push(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
         while let Some(&byte) = bytes.get(at) {
@@ -94,11 +94,10 @@ impl Long {
 }
 
 impl Events {
-    /// Reads the next bytes, and returns the events that are complete, without those that `keep` refuses. `keep` is
-    /// shown the data of each event. An event that is too long is shown without its long strings and arrays, and passes
-    /// in any case.
+    /// Parses the next chunk, and returns the complete events that `keep` accepts. `keep` receives each event's data.
+    /// An oversized event is given to `keep` without its long strings and arrays, and is always forwarded.
     ///
-    /// However small the pieces are, each byte is searched once for an end and copied a few times at most.
+    /// However small the chunks are, each byte is scanned once and copied only a few times.
     pub fn push(&mut self, mut bytes: Bytes, mut keep: impl FnMut(&[u8]) -> bool) -> Bytes {
         let Some(long) = &mut self.long else { return self.push_short(bytes, keep) };
         let Some(end) = long.push(&bytes) else { return bytes };
@@ -111,7 +110,7 @@ impl Events {
 
     fn push_short(&mut self, mut bytes: Bytes, mut keep: impl FnMut(&[u8]) -> bool) -> Bytes {
         let mut next = None;
-        // Most pieces are whole events that all pass, and those are not copied.
+        // Most chunks consist of complete events that are all forwarded, and are not copied.
         let seen = self.pending.len();
         let may_hold = self.allowance.resize(if seen > 0 { seen + bytes.len() } else { 0 });
         if seen > 0 {
@@ -122,7 +121,7 @@ impl Events {
             }
             bytes = Bytes::from(std::mem::take(&mut self.pending));
         }
-        // Set once an event was refused: the bytes that pass, which then have to be copied.
+        // The bytes to forward. Allocated only once an event has been dropped.
         let mut rest = None::<Vec<u8>>;
         let mut start = 0;
         if seen == 0 {
@@ -150,7 +149,7 @@ impl Events {
         }
         let unfinished = bytes.len() - start;
         if unfinished > MAX_EVENT || !self.allowance.grow_to(unfinished) {
-            // It passes even if `keep` would refuse it, because the rest of it will.
+            // Forward it even if `keep` would drop it, because the rest of the event will be forwarded.
             let mut long = Long::default();
             long.push(&bytes[start..]);
             self.long = Some(long);
@@ -164,8 +163,8 @@ impl Events {
         rest.map_or(bytes, Bytes::from)
     }
 
-    /// Returns the bytes that are held back at the end of the stream. They may be an event without its empty line,
-    /// which `keep` is shown, too.
+    /// Returns the bytes still buffered at the end of the stream. They may be an event that lacks its final empty line,
+    /// and `keep` is applied to it too.
     pub fn rest(&mut self, mut keep: impl FnMut(&[u8]) -> bool) -> Bytes {
         if let Some(long) = self.long.take() {
             keep(long.data.text());
@@ -176,8 +175,8 @@ impl Events {
     }
 }
 
-/// Returns where the event that begins at `start` ends: after its first empty line. There is none before `scanned`.
-/// Lines end in LF, CR or both.
+/// Returns the end of the event that begins at `start`, just after its first empty line. The bytes before `scanned` are
+/// known to have none. Lines end in LF, CR or CRLF.
 fn event_end(bytes: &[u8], start: usize, scanned: usize) -> Option<usize> {
     let at = (scanned..bytes.len()).find(|&at| match bytes[at] {
         // After a CR the LF belongs to the same line end.
@@ -191,7 +190,7 @@ fn event_end(bytes: &[u8], start: usize, scanned: usize) -> Option<usize> {
 /// Returns the data of an event: its `data` lines, joined.
 fn data(event: &[u8]) -> Cow<'_, [u8]> {
     let mut lines = event
-        // Between a CR and its LF this finds an empty line, which does no harm.
+        // Splitting CRLF yields an empty line, which is harmless.
         .split(|byte| matches!(byte, b'\n' | b'\r'))
         .filter_map(|line| line.strip_prefix(b"data:"))
         .map(|line| line.strip_prefix(b" ").unwrap_or(line));
@@ -214,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns what passes and the data seen when these pieces arrive, but for the end of the stream.
+    /// Pushes the chunks without ending the stream. Returns the forwarded text and the data of each event.
     fn pushed<'a>(
         events: &mut Events,
         pieces: impl IntoIterator<Item = &'a [u8]>,
@@ -231,7 +230,7 @@ mod tests {
         (String::from_utf8(passed).unwrap(), seen)
     }
 
-    /// Returns what passes and the data seen of a whole stream that comes in these pieces.
+    /// Pushes the chunks and ends the stream. Returns the forwarded text and the data of each event.
     fn run<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, hide: &str) -> (String, Vec<String>) {
         let mut events = Events::default();
         let (mut passed, mut seen) = pushed(&mut events, pieces, hide);
@@ -243,7 +242,7 @@ mod tests {
         (passed, seen)
     }
 
-    /// Returns the data of every event of a stream, by the standard and not by what is tested.
+    /// Reference implementation of the SSE standard. Returns the data of every event in a stream.
     fn read(text: &str) -> Vec<String> {
         let plain = text.replace("\r\n", "\n").replace('\r', "\n");
         let (mut seen, mut data) = (Vec::new(), Vec::new());
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn events_pass_unchanged_however_they_arrive() {
+    fn events_are_forwarded_unchanged_for_any_chunk_size() {
         let text = ": comment\n\nevent: a\ndata: one\n\ndata:two\r\n\r\ndata: th\ndata: ree\n\n\n\ndata: cut";
         for size in 1..text.len() {
             let (passed, seen) = run(text.as_bytes().chunks(size), "nothing");
@@ -269,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_event_is_taken_out_whole() {
+    fn filtered_event_is_removed_entirely() {
         for (end, size) in ["\n", "\r", "\r\n"].into_iter().flat_map(|end| (1..20).map(move |size| (end, size))) {
             let text = "data: a\n\ndata: b\n\ndata: c\n\n".replace('\n', end);
             let (passed, _) = run(text.as_bytes().chunks(size), "b");
@@ -278,18 +277,18 @@ mod tests {
     }
 
     #[test]
-    fn an_event_whose_lines_end_in_bare_carriage_returns_is_not_held_back() {
+    fn event_ending_in_bare_cr_is_not_buffered() {
         let mut events = Events::default();
         let (passed, seen) = pushed(&mut events, [&b"data: a\r\rdata:"[..], b" b\r", b"\r"], "");
         assert_eq!((passed.as_str(), seen), ("data: a\r\rdata: b\r\r", vec!["a".into(), "b".into()]));
-        // What follows is a new event, unless it is the other half of a line's end.
+        // The next byte starts a new event, unless it is the LF of a CRLF.
         let (passed, seen) = pushed(&mut events, [&b"\ndata: c\n\r"[..], b"\n"], "");
         assert_eq!((passed.as_str(), seen), ("\ndata: c\n\r\n", vec!["c".into()]));
     }
 
     proptest! {
         #[test]
-        fn any_cut_gives_the_same_events_and_every_byte(
+        fn any_chunking_yields_the_same_events_and_bytes(
             parts in prop::collection::vec(
                 prop::sample::select(vec!["\n", "\r", "\r\n", "data: a", "data:", "data", " ", "b", "data: hide", ":c", "id: 7"]),
                 0..60,
@@ -309,7 +308,7 @@ mod tests {
         }
     }
 
-    /// Returns a stream in which a picture of this many bytes stands before its usage.
+    /// Returns a stream with an event that has an image of `bytes` bytes before its usage.
     fn picture(bytes: usize, end: &str) -> String {
         let bulk = "A".repeat(bytes);
         let (first, last) = ("data: {\"a\":1}", "data: [DONE]");
@@ -318,23 +317,23 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_any_size_passes_at_once_and_is_read_without_its_bulk() {
+    fn oversized_event_is_forwarded_and_parsed_in_shortened_form() {
         for end in ["\n", "\r\n", "\r"] {
             let text = picture(3 * MAX_EVENT, end);
             let bytes = text.as_bytes();
             for size in [1_000_003, 65_536, bytes.len() - 3, bytes.len()] {
                 let (passed, seen) = run(bytes.chunks(size), "{\"a\":1}");
-                assert!(passed == text.split_once(&end.repeat(2)).unwrap().1, "pieces of {size}");
+                assert!(passed == text.split_once(&end.repeat(2)).unwrap().1, "chunks of {size}");
                 let whole = size + 3 >= bytes.len();
                 let long = if whole { 3 * MAX_EVENT } else { 0 };
-                assert_eq!(seen.len(), 3, "pieces of {size}");
+                assert_eq!(seen.len(), 3, "chunks of {size}");
                 assert!(seen[1].len() <= long + 60 && seen[1].ends_with("\"usage\":{\"total_tokens\":7}}"), "{size}");
             }
         }
     }
 
     #[test]
-    fn an_event_is_not_held_while_other_responses_use_the_allowance() {
+    fn event_is_not_buffered_when_the_memory_limit_is_reached() {
         let text = picture(MAX_EVENT / 2, "\n");
         let mut events = Events { allowance: Allowance::exhausted(), ..Events::default() };
         let (passed, seen) = pushed(&mut events, text.as_bytes().chunks(10_000), "");
@@ -343,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_event_passes_and_is_not_held() {
+    fn endless_event_is_forwarded_without_buffering() {
         let mut events = Events::default();
         for _ in 0..3 {
             let bytes = events.push(vec![b'x'; MAX_EVENT + 1].into(), |_| false);
@@ -352,7 +351,7 @@ mod tests {
         assert!(events.pending.is_empty() && events.rest(|data| data.is_empty()).is_empty());
     }
 
-    /// Returns how many allocations it takes to read a stream in these pieces, and of how many bytes.
+    /// Returns the number and total size of the allocations needed to read a stream in chunks of `size` bytes.
     fn allocated(text: &str, size: usize) -> (u64, u64) {
         let source = Bytes::copy_from_slice(text.as_bytes());
         let pieces: Vec<_> =
@@ -368,18 +367,19 @@ mod tests {
     }
 
     #[test]
-    fn a_long_event_in_small_pieces_is_not_copied_with_every_piece() {
+    fn long_event_is_not_copied_for_every_chunk() {
         let length: u64 = 64 << 10;
         let text = format!("data: {}\n\n", "x".repeat(64 << 10));
         for size in [1, 7, 1_024] {
             let (_, bytes) = allocated(&text, size);
-            // A buffer that doubles: all of them are twice the last, which is twice its contents at most.
-            assert!(bytes < 5 * length, "{bytes} bytes in pieces of {size}");
+            // The buffer doubles as it grows. All allocations add up to twice the last, which is at most twice the
+            // event.
+            assert!(bytes < 5 * length, "{bytes} bytes in chunks of {size}");
         }
     }
 
     #[test]
-    fn whole_events_are_passed_on_without_an_allocation() {
+    fn complete_events_are_forwarded_without_allocating() {
         let delta = "event: delta\ndata: {\"text\":\"hello\"}\n\n";
         assert_eq!(allocated(&delta.repeat(100), delta.len()), (0, 0));
         assert_eq!(allocated(&delta.repeat(100), 4 * delta.len()), (0, 0));

@@ -1,4 +1,4 @@
-//! What a bound by tokens keeps to.
+//! Tests of the tokenizer's upper bound.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ fn bound(tokenizer: Tokenizer, text: &str) -> u64 {
 }
 
 #[test]
-fn a_model_is_known_by_its_name() {
+fn tokenizer_is_chosen_by_model_name() {
     for (name, expected) in [
         ("gpt-4o", Tokenizer::O200k),
         ("gpt-4o-mini-2024-07-18", Tokenizer::O200k),
@@ -25,7 +25,7 @@ fn a_model_is_known_by_its_name() {
         ("gpt-3.5-turbo-0125", Tokenizer::Cl100k),
         ("ft:gpt-3.5-turbo:org::x", Tokenizer::Cl100k),
         ("text-embedding-3-large", Tokenizer::Cl100k),
-        // Names like theirs, and those of others.
+        // Names that only resemble OpenAI's, and other vendors' models.
         ("gpt-4.9", Tokenizer::Bytes),
         ("gpt-50", Tokenizer::Bytes),
         ("gpt-6", Tokenizer::Bytes),
@@ -40,10 +40,10 @@ fn a_model_is_known_by_its_name() {
     }
 }
 
-/// The figures of OpenAI's cookbook, "How to count tokens with tiktoken".
+/// The expected counts are from OpenAI's cookbook, "How to count tokens with tiktoken".
 #[cfg(feature = "tokenizer")]
 #[test]
-fn counts_are_those_of_the_cookbook() {
+fn counts_match_the_cookbook() {
     for (text, tokens) in [("antidisestablishmentarianism", 6), ("2 + 2 = 4", 7), ("お誕生日おめでとう", 9)] {
         assert_eq!(Tokenizer::Cl100k.count(text), tokens, "{text}");
     }
@@ -52,7 +52,7 @@ fn counts_are_those_of_the_cookbook() {
 
 #[cfg(feature = "tokenizer")]
 #[test]
-fn what_looks_like_a_special_token_counts_as_more_than_it() {
+fn special_tokens_are_counted_as_ordinary_text() {
     for text in ["<|endoftext|>", "<|im_start|>", "<|endofprompt|>"] {
         assert!(Tokenizer::O200k.count(text) > 1 && Tokenizer::Cl100k.count(text) > 1, "{text}");
     }
@@ -60,13 +60,13 @@ fn what_looks_like_a_special_token_counts_as_more_than_it() {
 
 #[cfg(feature = "tokenizer")]
 #[test]
-fn prose_counts_with_a_quarter_of_its_bytes() {
+fn prose_has_far_fewer_tokens_than_bytes() {
     let prose = include_str!("../../../docs/algorithm.md");
     assert!(bound(Tokenizer::O200k, prose) * 3 < prose.len() as u64);
 }
 
 #[test]
-fn what_is_too_long_to_count_counts_with_its_bytes() {
+fn text_beyond_the_budget_is_counted_in_bytes() {
     let word = " word";
     let text = word.repeat(1_000);
     let mut left = text.len() / 2;
@@ -77,7 +77,7 @@ fn what_is_too_long_to_count_counts_with_its_bytes() {
 }
 
 #[test]
-fn other_text_than_ascii_takes_more_of_what_may_be_counted() {
+fn non_ascii_text_uses_more_of_the_budget() {
     for (word, times) in [("word", 1), ("слов", OTHER_TEXT)] {
         let (text, mut left) = (word.repeat(PIECE / word.len()), MAX_COUNTED);
         Tokenizer::O200k.bound(&text, &mut left);
@@ -85,8 +85,7 @@ fn other_text_than_ascii_takes_more_of_what_may_be_counted() {
     }
 }
 
-/// Texts that encodings part badly: runs of one letter, of spaces and line ends, marks that
-/// combine, letters of all scripts.
+/// Generates texts that tokenize badly: runs of one letter, whitespace, combining marks and mixed scripts.
 fn texts() -> impl Strategy<Value = String> {
     let piece = prop_oneof![
         any::<String>(),
@@ -103,17 +102,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn a_bound_lies_between_the_count_and_the_bytes(text in texts()) {
+    fn bound_is_between_token_count_and_byte_count(text in texts()) {
         for tokenizer in [Tokenizer::O200k, Tokenizer::Cl100k, Tokenizer::Bytes] {
             let bound = bound(tokenizer, &text);
             prop_assert!(bound <= text.len() as u64);
-            // The whole text in one piece, as the upstream counts it.
+            // Compare with the count of the unsplit text, which is how the upstream counts.
             prop_assert!(bound >= tokenizer.count(&text) as u64, "{bound} < {}", tokenizer.count(&text));
         }
     }
 
     #[test]
-    fn pieces_lose_nothing(text in texts()) {
+    fn chunking_loses_nothing(text in texts()) {
         let (mut rest, mut pieces) = (&*text, Vec::new());
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(end_of_piece(rest));

@@ -1,4 +1,4 @@
-//! Reading and editing a request takes little memory, whatever its JSON looks like.
+//! Tests that parsing and editing a request takes little memory, whatever the shape of its JSON.
 
 use allocation_counter::measure;
 use serde_json::Value;
@@ -18,13 +18,13 @@ fn dialects() -> [Box<dyn Dialect>; 6] {
     ]
 }
 
-/// Returns a request that every dialect takes, with one field set to this JSON.
+/// Returns a request that every dialect accepts, with one field set to `json`.
 fn request(name: &str, json: &str) -> Bytes {
     let usual = r#"{"model":"m","stream":true,"messages":[{}],"prompt":"p","input":"i","tags":[]}"#;
     fields::Fields::parse(usual).unwrap().with(name, json)
 }
 
-/// Does all that the proxy does with a body, and returns the call and the pieces that it sends.
+/// Processes a body as the proxy does, and returns the call and the chunks to send.
 fn pass(dialect: &dyn Dialect, body: &Bytes, boundary: Option<&str>) -> Option<(Call, Vec<Bytes>)> {
     let (outline, bulk) = outline(body, boundary).ok()?;
     let (mut call, prompt) = dialect.read_outline(outline, &bulk).ok()?;
@@ -35,7 +35,7 @@ fn pass(dialect: &dyn Dialect, body: &Bytes, boundary: Option<&str>) -> Option<(
 }
 
 #[test]
-fn no_shape_of_a_field_takes_memory() {
+fn memory_is_bounded_for_any_field_shape() {
     let many = |element: &str| format!("[{}{element}]", format!("{element},").repeat(SIZE / (element.len() + 1)));
     let escaped = format!(r#""\n{}""#, "a".repeat(SIZE));
     let shapes = [
@@ -70,7 +70,7 @@ fn no_shape_of_a_field_takes_memory() {
 }
 
 #[test]
-fn only_what_can_be_tokenized_is_decoded() {
+fn only_the_tokenized_prefix_is_decoded() {
     let text = format!(r#""\n{}""#, "a".repeat(16 * SIZE));
     let body = request("messages", &format!(r#"[{{"role":"user","content":{text}}}]"#));
     let call = OpenAiChat.call(body).unwrap();
@@ -113,7 +113,7 @@ fn a_file_in_a_form_is_not_copied() {
 }
 
 #[test]
-fn many_steps_in_a_usage_object_take_no_memory() {
+fn many_usage_iterations_take_little_memory() {
     let answer = format!(r#"{{"usage":{{"input_tokens":1,"iterations":[{}{{}}]}}}}"#, "{},".repeat(10_000));
     assert!(measure(|| assert!(AnthropicMessages.report(answer.as_bytes()).is_told())).bytes_max < 32 << 10);
 }

@@ -1,4 +1,4 @@
-//! What holds for every dialect.
+//! Tests that apply to every dialect.
 
 mod memory;
 
@@ -22,12 +22,12 @@ fn all() -> [Box<dyn Dialect>; 7] {
     ]
 }
 
-/// A body that every dialect for JSON takes.
+/// A body that every JSON dialect accepts.
 const BODY: &str =
     r#"{"model":"m","messages":[{"role":"user","content":"a secret"}],"prompt":"p","input":["i"],"max_tokens":5}"#;
 
 #[test]
-fn a_truncated_body_is_refused_at_every_byte_and_not_repeated() {
+fn truncated_body_is_rejected_without_quoting_it() {
     for dialect in all() {
         for end in 0..BODY.len() {
             let refusal = call(&*dialect, &BODY[..end]).unwrap_err();
@@ -37,7 +37,7 @@ fn a_truncated_body_is_refused_at_every_byte_and_not_repeated() {
 }
 
 #[test]
-fn a_field_that_stands_twice_is_refused() {
+fn duplicate_field_is_rejected() {
     let twice = format!(r#"{},"max_tokens":6}}"#, &BODY[..BODY.len() - 1]);
     for dialect in all() {
         assert!(call(&*dialect, &twice).is_err(), "{}", dialect.path());
@@ -45,8 +45,8 @@ fn a_field_that_stands_twice_is_refused() {
 }
 
 #[test]
-fn half_a_pair_of_surrogates_is_refused_by_its_name() {
-    // What is left of an emoji where a text was cut between its halves.
+fn unpaired_surrogate_is_rejected_as_invalid_unicode() {
+    // The first half of an emoji, as left by truncating a string.
     let half = r#"{"model":"m","messages":[{"role":"user","content":"\ud83d"}],"prompt":"\ud83d","input":"\ud83d","max_tokens":5}"#;
     for dialect in all() {
         if dialect.is_known() {
@@ -57,13 +57,13 @@ fn half_a_pair_of_surrogates_is_refused_by_its_name() {
 }
 
 #[test]
-fn nesting_without_end_is_refused() {
+fn excessive_nesting_is_rejected() {
     for (open, close) in [("[", "]"), (r#"{"type":"#, "}"), (r#"{"content":"#, "}")] {
         let deep = format!("[{}0{}]", open.repeat(50_000), close.repeat(50_000));
         for dialect in all() {
             let body = format!(r#"{{"model":"m","messages":{deep},"prompt":{deep},"input":{deep},"system":{deep}}}"#);
             assert!(call(&*dialect, &body).is_err(), "{}", dialect.path());
-            // In an answer it is garbage like any other.
+            // In a response, it must be tolerated like any other invalid JSON.
             dialect.event(body.as_bytes());
             dialect.text_bytes(body.as_bytes());
             dialect.report(format!(r#"{{"usage":{deep}}}"#).as_bytes());
@@ -71,7 +71,7 @@ fn nesting_without_end_is_refused() {
     }
 }
 
-/// Pieces of requests, answers and events, in any order.
+/// Generates random sequences of fragments of requests, responses and events.
 fn pieces() -> impl Strategy<Value = String> {
     let piece = prop::sample::select(vec![
         "{",
@@ -112,7 +112,7 @@ fn pieces() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn nothing_that_is_read_panics(text in pieces()) {
+    fn parsing_never_panics(text in pieces()) {
         for dialect in all() {
             let _ = call(&*dialect, &text);
             dialect.event(text.as_bytes());
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn usage_is_what_was_said_or_a_lie(input in -9i64..1 << 29, output in -9i64..1 << 29, cached in -9i64..1 << 29) {
+    fn usage_is_exact_or_flagged_implausible(input in -9i64..1 << 29, output in -9i64..1 << 29, cached in -9i64..1 << 29) {
         let answer = format!(r#"{{"usage":{{"input_tokens":{input},"output_tokens":{output},"cache_read_input_tokens":{cached}}}}}"#);
         let possible = |number: i64| (0..=1 << 28).contains(&number);
         match AnthropicMessages.report(answer.as_bytes()) {
@@ -142,7 +142,7 @@ proptest! {
 }
 
 #[test]
-fn an_upstream_is_asked_for_the_model_by_its_own_name() {
+fn model_is_renamed_for_the_upstream() {
     let json = call(&OpenAiChat, r#"{"model":"m", "messages":[{"role":"user","content":"x"}],"n": 1}"#).unwrap();
     assert_eq!(json.body_for(None), json.body);
     let expected = r#"{"messages":[{"role":"user","content":"x"}],"n":1,"model":"a\"b"}"#;
