@@ -1,11 +1,10 @@
-//! One schedule on both layers: whole pods do what the ledgers alone do, within noise.
+//! Cross-check of the two simulation layers: given the same plan, both must admit about the same number of requests.
 //!
-//! Knows plans and outcomes. Must not know what a layer does. The invariant it keeps: both
-//! layers are given the same plan: the same arrivals, faults and times.
+//! Invariant: both layers get the same arrivals, faults and times.
 //!
-//! What differs is what one layer has and the other has not: a step is a millisecond, names
-//! are looked up every 1 to 5 s and not every 0.1 to 1 s, chitchat carries rows too, and each
-//! layer draws its own delays. So who is admitted differs, and how many hardly.
+//! The layers still differ. On the turmoil layer a step is a millisecond, DNS lookups happen every 1 to 5 s instead of
+//! every 0.1 to 1 s, and chitchat also carries rows. Each layer draws its own delays. They therefore admit different
+//! requests, but nearly the same number.
 
 use std::fmt;
 
@@ -14,25 +13,25 @@ use crate::oracle::Violation;
 use crate::runner::{in_parallel, run_plan};
 use crate::scenario::{Layer, Plan, Scenario};
 
-/// How alike the two layers were over some seeds.
+/// Comparison of the two layers over a range of seeds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Agreement {
     seeds: u64,
-    /// Admitted by the event layer and by whole pods.
+    /// Requests admitted by the event layer and by the turmoil layer.
     admitted: (u64, u64),
-    /// The seed whose layers differed most, and by how much, as a part of what the event layer admitted. Seeds that
-    /// admitted little are left out.
+    /// The largest difference between the layers, relative to the event layer's count, and its seed. Seeds that
+    /// admitted few requests are ignored.
     worst: (f64, u64),
 }
 
 impl Agreement {
-    /// Whether the two admitted the same number, within noise.
+    /// Returns whether both layers admitted the same number of requests, within noise.
     pub(crate) fn holds(&self) -> bool {
         (self.ratio() - 1.0).abs() <= self.noise()
     }
 
-    /// Returns how far the two counts may be apart. Whole pods restart a little later, and a newcomer's first window is
-    /// later by as much; beyond that, two random counts differ by a few times their square root.
+    /// Returns the tolerated relative difference. On the turmoil layer pods restart slightly later, which delays a
+    /// newcomer's first window. In addition, two random counts differ by a few times their square root.
     fn noise(&self) -> f64 {
         NOISE + 3.0 / (self.admitted.0.max(1) as f64).sqrt()
     }
@@ -49,7 +48,8 @@ impl fmt::Display for Agreement {
         let verdict = if self.holds() { "agree" } else { "DISAGREE" };
         write!(
             f,
-            "{} seeds: events admit {events}, turmoil {pods}: {:.4}, {verdict} within {:.3}; worst seed {seed}: {worst:+.3}",
+            "{} seeds: admitted {events} (events) and {pods} (turmoil), ratio {:.4}: {verdict} within {:.3}; \
+             worst seed {seed}: {worst:+.3}",
             self.seeds,
             self.ratio(),
             self.noise()
@@ -57,7 +57,7 @@ impl fmt::Display for Agreement {
     }
 }
 
-/// Plays the same plans on both layers.
+/// Runs the same plans on both layers.
 pub(crate) fn compare(scenario: &Scenario, start_seed: u64, seeds: u64) -> Result<Agreement, Violation> {
     let work = |number: usize| -> Result<(u64, u64), Violation> {
         let plan = scenario.plan(start_seed + number as u64);
@@ -90,8 +90,8 @@ pub(crate) fn compare(scenario: &Scenario, start_seed: u64, seeds: u64) -> Resul
     wrong.map_or(Ok(agreement), Err)
 }
 
-/// How far the sums over all seeds may be apart, as a part.
+/// Tolerated relative difference between the totals over all seeds.
 const NOISE: f64 = 0.08;
 
-/// A seed that admitted fewer is too small to be compared on its own.
+/// Minimum number of admitted requests for a seed to be compared individually.
 const ENOUGH: u64 = 100;

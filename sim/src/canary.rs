@@ -1,15 +1,14 @@
-//! Planted bugs: each must be caught by the oracle, or the simulator proves nothing.
+//! Planted bugs (canaries). The oracle must catch each one, which shows that the simulator can find real bugs.
 //!
-//! Knows which bug it plants and where: at the boundary of a replica, in what it hears,
-//! says and is told. Must not know how it will be caught. The invariant it keeps: without
-//! a canary nothing here changes anything.
+//! Bugs are injected from outside a replica, into its configuration and the messages that it sends and receives.
+//! Invariant: without a canary, this module changes nothing.
 
 use std::num::NonZeroU64;
 
 use quotum::ledger::{WindowKind, Zone};
 use quotum::{Margin, Mode, Portion, Quota};
 
-/// Returns the quota that replicas are given. It is the plan's, unless a canary falsifies it.
+/// Returns the quota to configure replicas with: the plan's, unless the planted bug alters it.
 pub(crate) fn quota(canary: Option<Canary>, quota: Quota) -> Quota {
     let with_amount = |amount: u64, kind: WindowKind| {
         let other = Quota::new(quota.unit(), amount, quota.window().duration()).and_then(|quota| quota.of_kind(kind));
@@ -31,7 +30,7 @@ pub(crate) fn quota(canary: Option<Canary>, quota: Quota) -> Quota {
     }
 }
 
-/// Returns the mode that replicas are given. It is the plan's, unless a canary falsifies it.
+/// Returns the mode to configure replicas with: the plan's, unless the planted bug alters it.
 pub(crate) fn mode(canary: Option<Canary>, mode: Mode) -> Mode {
     match (canary, mode) {
         (Some(Canary::AllowanceTwice), Mode::Elastic { beta }) => {
@@ -107,69 +106,79 @@ pub(crate) enum Canary {
 }
 
 impl Canary {
-    /// Every canary with its name, what is wrong, and the scenario that must catch it.
+    /// Every planted bug with its name, its description, and the scenario that must catch it.
     pub(crate) const ALL: &[(Self, &str, &str, &str)] = &[
         (
             Self::WindowLeak,
             "window-leak",
-            "a row of a closed window is merged into the running one (limitador)",
+            "a row of a closed window is merged into the current window (as in limitador)",
             "swarm",
         ),
         (Self::ScalarMaximum, "scalar-maximum", "peers' counters share one slot that is merged by maximum", "swarm"),
-        (Self::DroppedHits, "dropped-hits", "a part of the hits is missing in what is published", "swarm"),
-        (Self::DeadSpendLost, "dead-spend-lost", "what a dead replica spent is not passed on", "swarm"),
+        (Self::DroppedHits, "dropped-hits", "published usage omits some of the admitted requests", "swarm"),
+        (Self::DeadSpendLost, "dead-spend-lost", "a dead replica's usage is not passed on to peers", "swarm"),
         (Self::IncompleteList, "incomplete-list", "a newcomer joins on a list that lacks live replicas", "swarm"),
-        (Self::NoFloor, "no-floor", "a newcomer's floor is where the running window starts", "swarm"),
-        (Self::NoAck, "no-ack", "a newcomer joins without anybody's answer", "swarm"),
+        (Self::NoFloor, "no-floor", "a newcomer may take a share of the current window", "swarm"),
+        (Self::NoAck, "no-ack", "a newcomer joins without an acknowledgement from any peer", "swarm"),
         (
             Self::AckOfZero,
             "ack-of-zero",
-            "an answer does not say from which window on the newcomer counts",
+            "an acknowledgement omits the first window in which the newcomer is a member",
             "swarm-state",
         ),
         (
             Self::AckOffByOne,
             "ack-off-by-one",
-            "an answer names the last frozen window, not the first unfrozen one",
+            "an acknowledgement names the last window whose members are fixed instead of the next one",
             "swarm-state",
         ),
         (
             Self::GoneTooEarly,
             "gone-too-early",
-            "a death is dated to the epoch: joiners and holders ignore its windows",
+            "a death is dated to the epoch, so peers ignore the dead replica's windows",
             "swarm",
         ),
-        (Self::GoneOffByOne, "gone-off-by-one", "a leaver is gone in the last window that it froze", "swarm"),
-        (Self::ReclaimByTimeout, "reclaim-by-timeout", "a replica silent for 2 s is declared dead", "swarm"),
-        (Self::ShareTakenTwice, "share-taken-twice", "two workers of a pod own its share, each", "swarm"),
+        (
+            Self::GoneOffByOne,
+            "gone-off-by-one",
+            "a leaving replica dates its end to the last window of which it took a share",
+            "swarm",
+        ),
+        (
+            Self::ReclaimByTimeout,
+            "reclaim-by-timeout",
+            "a replica that is unreachable for 2 s is declared dead",
+            "swarm",
+        ),
+        (Self::ShareTakenTwice, "share-taken-twice", "two workers of a pod each own the pod's whole share", "swarm"),
         (Self::ReusedId, "reused-id", "a restarted process uses its old id", "swarm"),
         (
             Self::ShareWithoutEntitlement,
             "share-without-entitlement",
-            "a newcomer takes its part of the running window before anybody counts it",
+            "a newcomer takes a share of the current window before any peer counts it as a member",
             "swarm",
         ),
-        (Self::FirstWindowAdmit, "first-window-admit", "a restarted fleet takes the running window again", "swarm"),
-        (Self::DoubleSettle, "double-settle", "a response's end is settled twice: refunded twice", "swarm"),
-        (Self::DebtForgotten, "debt-forgotten", "use above the reservation is not charged", "swarm"),
-        (Self::RequestAnsweredTwice, "request-answered-twice", "a replayed rights request is answered again", "swarm"),
+        (Self::FirstWindowAdmit, "first-window-admit", "a restarted fleet spends the current window again", "swarm"),
+        (Self::DoubleSettle, "double-settle", "a permit is settled twice, and therefore refunded twice", "swarm"),
+        (Self::DebtForgotten, "debt-forgotten", "usage above the reservation is not charged", "swarm"),
         (
-            Self::GiftWithoutDebit,
-            "gift-without-debit",
-            "rights are published before they are debited, and are not",
+            Self::RequestAnsweredTwice,
+            "request-answered-twice",
+            "a replayed request for rights is served again",
             "swarm",
         ),
-        (Self::GiftToAnother, "gift-to-another", "a gift to another replica is credited here too", "swarm"),
+        (Self::GiftWithoutDebit, "gift-without-debit", "transfers are published but never debited", "swarm"),
+        (Self::GiftToAnother, "gift-to-another", "a transfer to another replica is also credited locally", "swarm"),
         (
             Self::GiftCountedAtEachRepeat,
             "gift-at-each-repeat",
-            "gifts are added, not merged by maximum: each repeat credits again",
+            "transfers are summed instead of merged by maximum, so each retransmission is credited",
             "swarm",
         ),
         (
             Self::GiftUnderAnotherName,
             "relayed-gift-twice",
-            "a relayed row is taken for one of the relaying replica: its gifts count twice",
+            "a relayed row is attributed to the relaying replica, so its transfers count twice",
             "swarm",
         ),
         (Self::ChargeOffByOne, "charge-off-by-one", "one token less than reserved is charged", "swarm"),
@@ -177,159 +186,164 @@ impl Canary {
         (
             Self::NoGuardAtStarts,
             "no-guard-at-starts",
-            "a reservation just after a window's start is not charged to the window before",
+            "a reservation just after a window's start is not charged to the previous window",
             "edge",
         ),
-        (Self::AnswersLost, "answers-lost", "a member never answers newcomers", "swarm"),
-        (Self::SilentRefusal, "silent-refusal", "a request is refused although this replica covers it", "swarm"),
-        (Self::LeaksRefund, "refund-lost", "a refund is not put back", "swarm"),
+        (Self::AnswersLost, "answers-lost", "a member never replies to newcomers", "swarm"),
+        (Self::SilentRefusal, "silent-refusal", "a request is rejected although the replica has enough quota", "swarm"),
+        (Self::LeaksRefund, "refund-lost", "a refund is lost", "swarm"),
         (
             Self::SlicesTooLarge,
             "slices-too-large",
-            "each of the parts of a sliding window lets amount / parts through: one part too many fits an interval",
+            "each slice of a sliding window admits amount / parts instead of amount / (parts + 1)",
             "sliding",
         ),
         (Self::RightsLiveTooLong, "expired-rights", "a bucket's rights live longer than its burst allows", "bucket"),
         (
             Self::CarriedAndKept,
             "carried-and-kept",
-            "rights received in one slice of a bucket are counted in the next one, too",
+            "rights received in one slice of a bucket are also counted in the next slice",
             "bucket",
         ),
-        (Self::InstalmentTwice, "instalment-twice", "each instalment of a day is dealt to two workers of a pod", "day"),
-        (Self::NotVested, "not-vested", "a day's amount is all there at midnight, though it should vest", "day"),
-        (Self::WrongMidnight, "wrong-midnight", "days begin when they begin in Greenwich", "day"),
+        (
+            Self::InstalmentTwice,
+            "instalment-twice",
+            "each step of a daily quota's gradual release is allocated to two workers of a pod",
+            "day",
+        ),
+        (
+            Self::NotVested,
+            "not-vested",
+            "a daily quota is fully available at midnight instead of being released gradually",
+            "day",
+        ),
+        (Self::WrongMidnight, "wrong-midnight", "days start at midnight UTC instead of local midnight", "day"),
         (
             Self::AllowanceGivenAway,
             "allowance-given-away",
-            "a donor gives away its allowance too, which no right covers",
+            "a replica also transfers its elastic allowance, which is not backed by rights",
             "elastic",
         ),
-        (Self::AllowanceTwice, "allowance-twice", "a share's allowance is credited twice", "elastic"),
-        (Self::MarginForgotten, "margin-forgotten", "the margin of sum is not held back", "sum-alone"),
-        (Self::OldLimitKept, "old-limit-kept", "one replica goes on with the old limit", "limit-change"),
+        (Self::AllowanceTwice, "allowance-twice", "a share's elastic allowance is credited twice", "elastic"),
+        (Self::MarginForgotten, "margin-forgotten", "mode sum does not hold back its margin", "sum-alone"),
+        (Self::OldLimitKept, "old-limit-kept", "one replica keeps enforcing the old limit", "limit-change"),
         (
             Self::ShareInTwoVersions,
             "two-versions",
-            "a replica takes its share in the old version and in the new one",
+            "a replica takes a share under both the old and the new version of a limit",
             "limit-change",
         ),
         (
             Self::SwitchInsideAWindow,
             "switch-inside",
-            "a replica switches inside a window, with a share of the new version",
+            "a replica switches limits in mid-window and takes a share under the new version",
             "limit-change",
         ),
         (
             Self::DealtForgotten,
             "dealt-forgotten",
-            "replicas forget what they have dealt themselves of a limit when its windows change",
+            "replicas forget what they have allocated of a limit when its windows change",
             "changes",
         ),
         (
             Self::CallerGiftWithoutDebit,
             "caller-gift-without-debit",
-            "more of a caller's rights is told to be given than was debited",
+            "a transfer of a caller's rights announces more than was debited",
             "swarm-callers",
         ),
         (
             Self::CallerGiftCountedAgain,
             "caller-gift-at-each-repeat",
-            "gifts to a caller's replica are added, not merged by maximum",
+            "transfers of a caller's rights are summed instead of merged by maximum",
             "swarm-callers",
         ),
         (
             Self::CallersNotListed,
             "callers-not-listed",
-            "a replica that leaves does not tell its heir to whom it has dealt shares",
+            "a leaving replica does not send its handoff target the callers that it allocated shares to",
             "swarm-callers",
         ),
-        // Some of these, and others, in whole pods. There a frame is opened, falsified and sealed again between two
+        // Bugs on the turmoil layer. Most are injected by decrypting, altering and re-encrypting a frame between two
         // pods.
         (
             Self::GiftCountedAtEachRepeat,
             "pods-frame-counted-twice",
-            "a frame counts again each time it is repeated: its gifts are added up",
+            "a repeated frame is counted again, so its transfers add up",
             "pods-swarm",
         ),
         (
             Self::GiftToAnother,
             "pods-gift-to-another",
-            "whole pods: a gift to another is credited here too",
+            "whole pods: a transfer to another replica is also credited locally",
             "pods-swarm",
         ),
-        (Self::GiftWithoutDebit, "pods-gift-without-debit", "whole pods: gifts that were never debited", "pods-swarm"),
-        (Self::DoubleSettle, "pods-double-settle", "whole pods: a response's end is settled twice", "pods-swarm"),
+        (Self::GiftWithoutDebit, "pods-gift-without-debit", "whole pods: transfers are never debited", "pods-swarm"),
+        (Self::DoubleSettle, "pods-double-settle", "whole pods: a permit is settled twice", "pods-swarm"),
         (
             Self::FragmentDropped,
             "pods-fragment-dropped",
-            "a roster whose last fragments are missing is taken for a whole one",
+            "a roster that lacks its last fragments is accepted as complete",
             "pods-swarm",
         ),
-        (Self::WrongKey, "pods-wrong-key", "one pod seals with a key that nobody else has", "pods-swarm"),
+        (Self::WrongKey, "pods-wrong-key", "one pod encrypts with a gossip key that no peer has", "pods-swarm"),
         (
             Self::PayloadDamaged,
             "pods-payload-damaged",
-            "a byte of every frame of one pod is damaged before it is sealed",
+            "one byte of every frame from one pod is corrupted before encryption",
             "pods-swarm",
         ),
         (
             Self::NewestToAll,
             "pods-newest-to-all",
-            "pods of this release write its wire version to everybody, whatever was announced",
+            "pods of this release send the newest wire version to all peers, whatever those announced",
             "pods-upgrade",
         ),
         (
             Self::VersionNotSaid,
             "pods-version-not-said",
-            "pods of this release write its wire version in frames that name the version before",
+            "pods of this release send the newest wire version in frames labelled with the previous one",
             "pods-upgrade",
         ),
         (
             Self::NewestNotSaid,
             "pods-newest-not-said",
-            "pods of this release say that they read no more than the release before",
+            "pods of this release announce that they read only the previous release's wire version",
             "pods-upgrade",
         ),
         (
             Self::GiftUnderAnotherName,
             "pods-relayed-without-id",
-            "whole pods: a relayed row is written as one of the frame's sender",
+            "whole pods: a relayed row is encoded as the sender's own",
             "pods-upgrade",
         ),
-        // Behind the pods' proxies.
+        // Bugs in the pods' proxies.
         (
             Self::UsageForgotten,
             "http-usage-forgotten",
-            "an answer is settled with nothing used, whatever the upstream counts",
+            "a response is settled with zero usage, whatever the upstream counts",
             "pods-http",
         ),
         (
             Self::StreamNotCounted,
             "http-stream-not-counted",
-            "a stream whose caller hangs up is charged its prompt alone",
+            "a stream whose caller disconnects is charged only for its prompt",
             "pods-http-cut",
         ),
-        (
-            Self::SentAgain,
-            "http-sent-again",
-            "a request is sent again after its upstream was too slow",
-            "pods-http-slow",
-        ),
-        // Between tenants.
+        (Self::SentAgain, "http-sent-again", "a request is sent again after its upstream timed out", "pods-http-slow"),
+        // Bugs in the isolation of tenants.
         (
             Self::ReloadSkipped,
             "tenants-reload-skipped",
             "one pod keeps its first files, revoked keys included",
             "tenants",
         ),
-        (Self::OutputUnderreported, "tenants-output-underreported", "a tenth of each output is charged", "tenants"),
+        (Self::OutputUnderreported, "tenants-output-underreported", "only 10% of each output is charged", "tenants"),
         (Self::RuleDropped, "tenants-rule-dropped", "only the first rule of the callers file applies", "tenants"),
         (Self::TeamsMerged, "tenants-teams-merged", "all keys are charged to one team", "tenants"),
-        (Self::RetryAfterTooLong, "tenants-retry-after", "every 429 says to wait for a minute", "tenants"),
+        (Self::RetryAfterTooLong, "tenants-retry-after", "every 429 has a retry-after of one minute", "tenants"),
     ];
 
-    /// Returns whether the bug is that replicas are configured with another quota than the plan's.
+    /// Returns whether the bug consists of configuring replicas with a quota that differs from the plan's.
     pub(crate) const fn is_configured(self) -> bool {
         matches!(self, Self::SlicesTooLarge | Self::RightsLiveTooLong | Self::NotVested | Self::WrongMidnight)
     }

@@ -1,7 +1,6 @@
-//! The scenarios.
+//! The catalogue of scenarios.
 //!
-//! Knows what is worth attacking and measuring. Must not know how. The invariant it
-//! keeps: every promise of docs/guarantees.md is attacked by a scenario here.
+//! Invariant: every guarantee in docs/guarantees.md is tested by a scenario.
 
 mod callers;
 mod changes;
@@ -34,7 +33,7 @@ use crate::workload::{Costs, Shape, Workload};
 
 const SECOND: Micros = 1_000_000;
 
-/// Where a run starts: 2027-01-15T08:00:00Z, a whole number of every window but days.
+/// Start time of a run: 2027-01-15T08:00:00Z, a multiple of every window length except a day.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
 
 /// Every scenario, in the order in which a sweep runs them.
@@ -50,11 +49,12 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
         .chain(http::SCENARIOS)
 }
 
-/// Those of the event layer.
+/// The general scenarios of the event layer.
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm",
-        about: "every fault, every workload, the conditions kept: zero over, and recovery in the calm",
+        about: "random faults and workloads within the guarantee's conditions: no overshoot, and recovery once \
+             faults stop",
         most_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm,
@@ -62,7 +62,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "swarm-strict",
-        about: "the same seeds, all of them strict and in fixed windows that never change",
+        about: "the seeds of swarm, with mode strict and fixed windows that never change",
         most_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm_faults,
@@ -70,7 +70,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "swarm-waits",
-        about: "the same seeds, with requests that wait up to five seconds for answers that end",
+        about: "the seeds of swarm, with requests that wait up to 5 s for refunds",
         most_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm_waits,
@@ -78,7 +78,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "swarm-amounts",
-        about: "the same seeds, of whose limits nothing but amounts ever changes",
+        about: "the seeds of swarm, with limits that change only in amount",
         most_seeds: 50,
         twice_every: 6,
         draw: swarm_amounts,
@@ -86,7 +86,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "edge",
-        about: "the upstream's own count by arrival time, with the edge guard: at most the limit",
+        about: "the upstream counts by arrival time: the boundary guard keeps its count within the limit",
         most_seeds: 100,
         twice_every: 10,
         draw: edge,
@@ -105,7 +105,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "fair-share",
-        about: "condition broken: a newcomer gives up on a listed replica that is alive but cut off",
+        about: "condition broken: a newcomer stops waiting for a listed replica that is alive but unreachable",
         most_seeds: 200,
         twice_every: 10,
         draw: fair_share,
@@ -113,7 +113,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "lying-directory",
-        about: "condition broken: answers of the directory lack live replicas at a cold start",
+        about: "condition broken: discovery omits live replicas during a cold start",
         most_seeds: 200,
         twice_every: 10,
         draw: lying_directory,
@@ -121,7 +121,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "false-death",
-        about: "condition broken: an operator forgets a live replica that cannot hear it",
+        about: "condition broken: an operator runs `quotum forget` for a live, partitioned replica",
         most_seeds: 200,
         twice_every: 10,
         draw: false_death,
@@ -137,7 +137,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "healthy",
-        about: "efficiency: no faults, at least 20 mean reservations a replica, every load shape, 2 to 30 replicas",
+        about: "efficiency: no faults, shares of at least 20 average requests, every load shape, 2 to 30 replicas",
         most_seeds: 60,
         twice_every: 6,
         draw: healthy,
@@ -145,7 +145,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "tight",
-        about: "efficiency: no faults, 1 to 20 mean reservations a replica",
+        about: "efficiency: no faults, shares of 1 to 20 average requests",
         most_seeds: 60,
         twice_every: 6,
         draw: tight,
@@ -161,7 +161,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "thousand",
-        about: "1,000 replicas on a static list, a tenth replaced: rosters in parts, everybody joins",
+        about: "1,000 replicas on a static list, 10% replaced: rosters are sent in parts, and all replicas join",
         most_seeds: 4,
         twice_every: 4,
         draw: thousand,
@@ -169,7 +169,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "partition",
-        about: "efficiency: the fleet in two or three parts for longer than a window, any load shape",
+        about: "efficiency: the fleet is split into two or three parts for longer than a window, any load shape",
         most_seeds: 60,
         twice_every: 6,
         draw: partition,
@@ -177,7 +177,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "partition-uniform",
-        about: "efficiency: the same at uniform load, against the undivided counter",
+        about: "efficiency: a partition under uniform load, compared with a single central counter",
         most_seeds: 60,
         twice_every: 6,
         draw: partition_uniform,
@@ -185,7 +185,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "rolling",
-        about: "efficiency: every replica replaced in turn, in order, new addresses behind a headless name",
+        about: "efficiency: all replicas are replaced gracefully in turn, at new addresses behind a headless Service",
         most_seeds: 60,
         twice_every: 6,
         draw: rolling,
@@ -193,7 +193,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "rolling-killed",
-        about: "efficiency: every replica killed and restarted in its slot, which proves the death",
+        about: "efficiency: every replica is killed and restarted in its slot, which confirms its death",
         most_seeds: 60,
         twice_every: 6,
         draw: rolling_killed,
@@ -201,7 +201,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "underload-10",
-        about: "wrongful refusals at 0.9 of the limit, 2 to 10 replicas",
+        about: "unnecessary rejections at 90% of the limit, 2 to 10 replicas",
         most_seeds: 60,
         twice_every: 6,
         draw: underload_10,
@@ -209,7 +209,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "underload-30",
-        about: "wrongful refusals at 0.9 of the limit, 30 replicas",
+        about: "unnecessary rejections at 90% of the limit, 30 replicas",
         most_seeds: 50,
         twice_every: 10,
         draw: underload_30,
@@ -217,7 +217,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "underload-caps",
-        about: "the same at 2 to 10 replicas where reservations are more than twice what is used: reported",
+        about: "unnecessary rejections when reservations exceed twice the usage, 2 to 10 replicas (reported only)",
         most_seeds: 60,
         twice_every: 6,
         draw: underload_caps,
@@ -233,7 +233,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "sliding",
-        about: "every interval of a window's length: healthy, and the swarm's faults in half of the seeds",
+        about: "sliding windows: no interval of the window's length exceeds the limit; faults in half of the seeds",
         most_seeds: 200,
         twice_every: 6,
         draw: kinds::sliding,
@@ -241,7 +241,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "bucket",
-        about: "a continuous token bucket never runs dry: healthy, and the swarm's faults in half of the seeds",
+        about: "token buckets: a continuously refilled bucket is never overdrawn; faults in half of the seeds",
         most_seeds: 200,
         twice_every: 6,
         draw: kinds::bucket,
@@ -249,7 +249,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "day",
-        about: "local days of 23, 24 and 25 hours that vest or come at once, with crashes and replacements in half",
+        about: "local days of 23, 24 and 25 hours, with and without gradual release; faults in half of the seeds",
         most_seeds: 60,
         twice_every: 10,
         draw: kinds::day,
@@ -257,7 +257,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "several-windows",
-        about: "three windows of one unit at once, of different kinds",
+        about: "three simultaneous windows of different kinds for one unit",
         most_seeds: 100,
         twice_every: 6,
         draw: kinds::several_windows,
@@ -265,7 +265,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "kinds-upstream",
-        about: "the upstream's own count of sliding windows and buckets, by arrival within the edge",
+        about: "the upstream counts sliding windows and buckets by arrival time, within the boundary guard",
         most_seeds: 100,
         twice_every: 6,
         draw: kinds::upstream,
@@ -273,7 +273,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "elastic",
-        about: "at most (1 + beta) of the limit, in the swarm's faults",
+        about: "mode elastic under random faults: at most (1 + beta) times the limit",
         most_seeds: 400,
         twice_every: 6,
         draw: kinds::elastic,
@@ -281,7 +281,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "sum",
-        about: "the known use less a margin of 5 %: healthy, and the swarm's faults in half of the seeds",
+        about: "mode sum with a margin of 5%; faults in half of the seeds",
         most_seeds: 400,
         twice_every: 6,
         draw: kinds::sum_fixed,
@@ -289,7 +289,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "sum-auto",
-        about: "the same with a margin that is measured",
+        about: "mode sum with an automatic margin; faults in half of the seeds",
         most_seeds: 400,
         twice_every: 6,
         draw: kinds::sum_auto,
@@ -297,7 +297,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "sum-alone",
-        about: "sum with a margin of 10 %, and nobody hears anybody: the bound itself",
+        about: "mode sum with a margin of 10% and all replicas isolated: the worst case of its bound",
         most_seeds: 100,
         twice_every: 6,
         draw: kinds::sum_alone,
@@ -305,7 +305,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "limit-change",
-        about: "limits rise and fall, replica by replica, in the swarm's faults: at most the larger one, then the new",
+        about: "limits rise and fall replica by replica under random faults: at most the larger limit, then the new one",
         most_seeds: 400,
         twice_every: 6,
         draw: kinds::limit_change,
@@ -316,7 +316,8 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "limit-halved",
-        about: "efficiency: limits halved or doubled replica by replica without faults, against the larger limit",
+        about: "efficiency: limits are halved or doubled replica by replica without faults, compared with the \
+             larger limit",
         most_seeds: 60,
         twice_every: 6,
         draw: kinds::limit_halved,
@@ -324,7 +325,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "limit-unknown",
-        about: "efficiency: a new deployment rolled out pod by pod, from the first pod that knows it on",
+        about: "efficiency: a new deployment is rolled out pod by pod, measured from the first pod that has it",
         most_seeds: 60,
         twice_every: 6,
         draw: kinds::limit_unknown,
@@ -395,8 +396,8 @@ fn base(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
     }
 }
 
-/// Sets limit and rate: `reservations` a replica and window, offered `load` times in
-/// actual tokens.
+/// Sets the limit so that each replica's share of a window holds `reservations` average requests. Sets the request rate
+/// so that the offered usage is `load` times the limit.
 fn size(plan: &mut Plan, reservations: f64, load: f64) {
     let (reserved, used) = plan.workload.costs.means();
     let limit = (reservations * plan.slots as f64 * reserved) as u64;
@@ -419,7 +420,7 @@ fn edge(seed: u64) -> Plan {
     plan
 }
 
-/// Sets the upstream's clock back by up to the edge, in most seeds.
+/// Sets the upstream's clock back by up to the boundary guard, depending on the seed.
 fn fall_behind(plan: &mut Plan) {
     let mut rng = Rng::stream(plan.seed, "upstream-behind");
     plan.edge = Duration::from_millis(rng.pick(&[50, 50, 300]));
@@ -454,7 +455,7 @@ fn fair_share(seed: u64) -> Plan {
     plan.settings.absent_for = Duration::from_secs(3_600);
     plan.exclusive = false;
     size(&mut plan, 20.0, 5.0);
-    // A newcomer starts while the fleet is split: it hears one part only.
+    // A newcomer starts while the fleet is split, so it reaches only one part.
     let at = rng.between(14 * SECOND, 25 * SECOND);
     let until = at + rng.between(12 * SECOND, 25 * SECOND);
     plan.faults.push(Scheduled { at, until, fault: Fault::Split { ways: 2, salt: rng.next() } });
@@ -475,7 +476,7 @@ fn lying_directory(seed: u64) -> Plan {
     size(&mut plan, 20.0, 5.0);
     plan.faults.push(Scheduled { at: 0, until: 20 * SECOND, fault: Fault::LyingDirectory });
     plan.promise = Promise::Bounded {
-        broken: "directory condition D: answers lack live replicas; k ignorant parts: (k-1) L",
+        broken: "discovery omits live replicas (condition D): (k-1) L for k groups that do not know each other",
         limits: (slots - 1) as f64,
     };
     plan
@@ -488,12 +489,12 @@ fn false_death(seed: u64) -> Plan {
     size(&mut plan, 20.0, 5.0);
     let slot = rng.index(slots);
     let at = rng.between(14 * SECOND, 20 * SECOND);
-    // It is cut off from everybody, so that it does not hear of its own death.
+    // The replica is isolated, so it does not learn that it was declared dead.
     plan.faults.push(Scheduled { at, until: at + 25 * SECOND, fault: Fault::Flap { slot, period: 0 } });
     plan.faults.push(Scheduled { at: at + SECOND, until: at + SECOND + 1, fault: Fault::ForgetAlive { slot } });
     plan.promise = Promise::Bounded {
         broken: "a false proof of death: L/|U| for each live replica declared dead",
-        // Its own share, and a grain of rounding.
+        // Its own share, plus a little for rounding.
         limits: 1.0 / slots as f64 + 1e-3,
     };
     plan
@@ -511,7 +512,7 @@ fn clocks(seed: u64) -> Plan {
     let crash = Fault::Crash { slot: rng.index(slots), down: Some(rng.between(50_000, SECOND)), same_slot: true };
     plan.faults.push(Scheduled { at, until: at + 1, fault: crash });
     plan.promise = Promise::Bounded {
-        broken: "clocks outside epsilon: L m / |U|, m dead that had frozen the window",
+        broken: "clocks outside epsilon: L m / |U|, for m dead replicas that had taken a share of the window",
         limits: 1.0,
     };
     plan

@@ -1,9 +1,7 @@
-//! A central counter with zero delay, on the same arrivals: what efficiency is measured
-//! against.
+//! An ideal central counter with zero delay: the baseline for efficiency.
 //!
-//! Knows limits and arrivals. Must not know replicas; where the fleet is split it is one
-//! counter for each component. The invariant it keeps: it charges by the rule the replicas
-//! follow, the edge guard included, so that a difference is the price of having no centre.
+//! It sees the same arrivals as the fleet. During a partition there is one counter per component. Invariant: it charges
+//! by the same rules as the replicas, including the boundary guard, so any difference is the cost of being distributed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,21 +13,20 @@ use crate::Micros;
 use crate::promise::{Allowed, Log};
 use crate::workload::{End, Request};
 
-/// One counter, or one for each component.
+/// A central counter, or one counter per component of a partition.
 #[derive(Debug)]
 pub(crate) struct Central {
     quotas: Vec<Quota>,
-    /// For quotas whose windows are not fixed, an exact count of the same kind: of every request in a sliding window,
-    /// of a bucket that refills continuously, of local days.
+    /// Exact reservation logs for quotas without fixed windows: sliding windows, token buckets and local days.
     logs: Vec<Option<Log>>,
     edge_ms: u64,
-    /// What is left, by component, quota and window.
+    /// Remaining amount, by component, quota and window.
     left: BTreeMap<(usize, usize, u64), i64>,
-    /// With which part of the limit each component starts a window.
+    /// The fraction of the limit with which each component starts a window.
     parts: Vec<f64>,
     settlements: BinaryHeap<Reverse<Settlement>>,
     order: u64,
-    /// What was charged after all settlements, by window of the first quota.
+    /// Final charges after settlement, by window of the first quota.
     pub(crate) admitted: BTreeMap<u64, i64>,
 }
 
@@ -39,9 +36,9 @@ struct Settlement {
     order: u64,
     component: usize,
     quota: usize,
-    /// The window's number, or the instant of the reservation where there is a log.
+    /// The window number, or the reservation time if the quota has a log.
     window: u64,
-    /// Given back; negative is charged in addition.
+    /// The refund. A negative value is an additional charge.
     back: i64,
 }
 
@@ -59,8 +56,8 @@ impl Central {
         }
     }
 
-    /// Divides the counter: `rights` are what each component holds of open windows, by
-    /// (component, quota, window); `parts` what it starts later windows with.
+    /// Splits the counter for a partition. `rights` holds each component's remainder of the open windows, by
+    /// (component, quota, window). `parts` holds each component's fraction of later windows.
     pub(crate) fn divide(&mut self, rights: BTreeMap<(usize, usize, u64), i64>, parts: Vec<f64>) {
         self.settlements.clear();
         self.left = rights;
@@ -68,7 +65,7 @@ impl Central {
         self.admitted.clear();
     }
 
-    /// Offers a request at `now_ms`, by the clock that cuts windows.
+    /// Offers a request and returns whether it is admitted. `now_ms` selects the window.
     pub(crate) fn offer(&mut self, request: &Request, component: usize, at: Micros, now_ms: u64) -> bool {
         self.settle_until(at);
         let mut charges = Vec::with_capacity(4);
@@ -112,8 +109,7 @@ impl Central {
         true
     }
 
-    /// Expects the end of a request that was admitted at `reserved_ms`, before the counters
-    /// were divided.
+    /// Schedules the settlement of a request that was admitted at `reserved_ms`, before the counter was split.
     pub(crate) fn expect(&mut self, component: usize, request: &Request, reserved_ms: u64, ends: Micros) {
         for quota in 0..self.quotas.len() {
             let unit = self.quotas[quota].unit();
@@ -143,13 +139,12 @@ impl Central {
         (at_ms - self.edge_ms) / length_ms..=(at_ms + self.edge_ms) / length_ms
     }
 
-    /// Limits change, for all at once.
+    /// Changes the limits for all components at once.
     pub(crate) fn change(&mut self, quotas: &[Quota]) {
         self.quotas = quotas.to_vec();
     }
 
-    /// Returns what was charged of the first quota from one instant to another, if its kind
-    /// is not fixed.
+    /// Returns the charges to the first quota in a time range, or `None` if it has fixed windows.
     pub(crate) fn logged(&self, from_ms: u64, to_ms: u64) -> Option<i64> {
         self.logs[0].as_ref().map(|log| log.sum(from_ms, to_ms))
     }
@@ -175,7 +170,7 @@ impl Central {
     }
 }
 
-/// Returns what a request reserves, or uses in the end, of a unit.
+/// Returns a request's reservation in `unit`, or its actual usage if `actual` is set.
 pub(crate) fn amount_of(unit: Unit, request: &Request, actual: bool) -> i64 {
     let output = if actual { request.output } else { request.reserved_output };
     (match unit {

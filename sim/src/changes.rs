@@ -1,10 +1,9 @@
-//! What may be reserved while the windows, kinds and units of a limit change.
+//! The oracle's bound on reservations while the windows, kinds and units of a limit change.
 //!
-//! Knows who was told which limits when, and what each of them lets through in an interval. Must
-//! not know how a replica switches, nor what it says of itself. The invariant it keeps: it allows an
-//! interval what the most generous of the limits that can be in force in it would let through alone.
-//! Only where replicas also come or go while others enforce windows of another length does it allow
-//! what they let through together (docs/guarantees.md, "While limits change").
+//! The bound depends only on which replica was given which limits and when, never on what replicas report. Invariant:
+//! an interval may admit as much as the most generous limit that can be in force during it. The sum of the limits is
+//! allowed only if replicas also join or leave while others enforce a different window length (docs/guarantees.md,
+//! "While limits change").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,36 +12,37 @@ use quotum::{Mode, Quota, Timestamp, Unit};
 
 use crate::promise::Allowed;
 
-/// One set of limits that a deployment can be given. Without quotas it is removed.
+/// One configuration of a deployment's limits. Empty `quotas` means that the deployment is removed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Limits {
     pub(crate) quotas: Vec<Quota>,
     pub(crate) mode: Mode,
 }
 
-/// Who was told which limits, and who came and went.
+/// History of the replicas' configurations and of membership changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Changes {
     sets: Vec<Limits>,
-    /// How far clocks are from true time.
+    /// Maximum clock error.
     range_ms: u64,
     /// The longest window of all sets.
     longest_ms: u64,
     spells: BTreeMap<usize, Vec<Spell>>,
-    /// Who was told to remove the limits, and keeps no handle: its next limits are new, and old units are free.
+    /// Replicas that removed the limits and kept no handle. Their next limits start afresh, and the old units are
+    /// unlimited.
     forgetful: BTreeSet<usize>,
-    /// When somebody started, joined, left, died or was proven dead.
+    /// Times at which a replica started, joined, left, died or was confirmed dead.
     lives: Vec<u64>,
 }
 
-/// A replica may go by a set of limits from one instant to another.
+/// A period in which a replica may enforce one set of limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Spell {
     set: usize,
-    /// From when on windows may be opened in its mode, whose amount is that of the set before.
+    /// Earliest time at which a window may open with this set's mode and the previous set's amount.
     mode_from_ms: u64,
     from_ms: u64,
-    /// From when on units that it does not limit are free.
+    /// Time from which units that this set does not limit are unlimited.
     free_from_ms: u64,
     until_ms: u64,
 }
@@ -60,12 +60,12 @@ impl Changes {
         }
     }
 
-    /// Somebody came or went.
+    /// Records a membership change.
     pub(crate) fn lives(&mut self, true_ms: u64) {
         self.lives.push(true_ms);
     }
 
-    /// A process starts with these limits.
+    /// Records that a process starts with this set of limits.
     pub(crate) fn starts(&mut self, replica: usize, set: usize, true_ms: u64) {
         self.lives(true_ms);
         if !self.sets[set].quotas.is_empty() {
@@ -75,7 +75,7 @@ impl Changes {
         }
     }
 
-    /// A process has ended. What it reserved counts in the windows of then.
+    /// Records that a process has ended. Its reservations still count in the windows that were open.
     pub(crate) fn ends(&mut self, replica: usize, true_ms: u64) {
         self.lives(true_ms);
         for spell in self.spells.get_mut(&replica).into_iter().flatten() {
@@ -83,13 +83,13 @@ impl Changes {
         }
     }
 
-    /// A process was told to remove the limits, and keeps no handle.
+    /// Records that a process removed the limits and kept no handle.
     pub(crate) fn forgets(&mut self, replica: usize) {
         self.forgetful.insert(replica);
     }
 
-    /// A process is told other limits. One that is told to remove them goes on as it was, for
-    /// handles that are kept.
+    /// Records that a process is given another set of limits. A removal is ignored, because existing handles keep
+    /// enforcing the old limits.
     pub(crate) fn told(&mut self, replica: usize, set: usize, true_ms: u64) {
         let quotas = &self.sets[set].quotas;
         if quotas.is_empty() {
@@ -97,9 +97,11 @@ impl Changes {
         }
         let is_new = self.forgetful.remove(&replica);
         let spells = self.spells.entry(replica).or_default();
-        // The old limits go on to the end of the running window, and the new ones begin within one of theirs and the lead.
+        // The old limits last until the current window ends. The new ones start within one of their windows plus the
+        // lead time.
         let ends_ms = true_ms + 2 * self.longest_ms + LEAD_MS + 2 * self.range_ms;
-        // Limits that would have come into force later than this never do. What was free at once stays so until others hold.
+        // Pending limits that would start after this time never take effect. A unit that they left unlimited stays so
+        // until other limits start.
         let frozen_ms = true_ms + LEAD_MS + 2 * self.range_ms;
         for spell in spells.iter_mut().skip(1).filter(|spell| spell.from_ms > frozen_ms && spell.from_ms < NEVER) {
             (spell.mode_from_ms, spell.from_ms, spell.until_ms) = (NEVER, NEVER, ends_ms);
@@ -119,11 +121,11 @@ impl Changes {
         if let Some(last) = spells.iter_mut().rfind(|spell| spell.from_ms < NEVER) {
             (mode_from_ms, from_ms) = (first(&self.sets[last.set].quotas), first(quotas));
             let goes_on = quotas.iter().all(|quota| known.contains(&kept_by(quota)));
-            // A unit that is no longer limited is free as soon as nothing new is still to start.
+            // A unit that the new set does not limit becomes unlimited once all new quotas have started.
             if !is_new && !goes_on {
                 free_from_ms = from_ms;
             }
-            // Without a handle that was kept there is no old limit here, and the running window can have the new one.
+            // Without a retained handle there is no old limit, so the new one can apply to the current window.
             if is_new {
                 from_ms = true_ms;
             }
@@ -132,7 +134,7 @@ impl Changes {
         spells.push(Spell { set, mode_from_ms, from_ms, free_from_ms, until_ms: u64::MAX });
     }
 
-    /// Returns what may be reserved of a quota in an interval; `None` if anything may.
+    /// Returns how much of a quota may be reserved in an interval, or `None` if it is unlimited.
     pub(crate) fn allowed(&self, quota: Quota, from_ms: u64, to_ms: u64) -> Option<Allowed> {
         let (early, late) = (from_ms.saturating_sub(self.range_ms), to_ms + self.range_ms);
         let lasting = || self.spells.values().flatten().filter(|spell| spell.until_ms > early);
@@ -145,7 +147,7 @@ impl Changes {
         let mut sets: Vec<usize> = lasting().filter(|spell| from_ms_of(spell) < late).map(|spell| spell.set).collect();
         sets.sort_unstable();
         sets.dedup();
-        // Sets that differ in amounts alone share their windows.
+        // Sets that differ only in amounts share their windows.
         let mut shapes: Vec<(Vec<Shape>, Allowed)> = Vec::new();
         for set in sets {
             let quotas = &self.sets[set].quotas;
@@ -159,7 +161,8 @@ impl Changes {
             }
         }
         if shapes.len() > 1 {
-            // Windows of two lengths are divided separately, so each replica may get a unit more by rounding in either.
+            // Windows of different lengths are divided separately, so rounding may give each replica an extra unit in
+            // each.
             let rounding = self.spells.len() as u64 * MOST_SLICES;
             let around = early.saturating_sub(self.longest_ms + JOINING_MS)..late + LEAD_MS;
             let restless = self.lives.iter().any(|at| around.contains(at));
@@ -171,8 +174,7 @@ impl Changes {
     }
 }
 
-/// What windows of two quotas must have in common to be the same. A bucket's amount decides its
-/// slices.
+/// The properties that two quotas must share to have the same windows. A bucket's amount determines its slices.
 type Shape = (WindowLength, WindowKind, u64);
 
 fn shape_of(quota: &Quota) -> Shape {
@@ -180,12 +182,12 @@ fn shape_of(quota: &Quota) -> Shape {
     (quota.window(), quota.kind(), if is_bucket { quota.amount() } else { 0 })
 }
 
-/// What a quota must have in common with another one to go on as it, whatever its amount.
+/// Returns a quota's identity across reconfigurations: its unit and window shape.
 fn kept_by(quota: &Quota) -> (Unit, Shape) {
     (quota.unit(), shape_of(quota))
 }
 
-/// Returns what `quota` alone lets through in an interval of `by`, the quota whose promise is checked.
+/// Returns how much `quota` alone admits in one interval of `by`, the quota being checked.
 fn through(quota: Quota, by: Quota, from_ms: u64, to_ms: u64) -> Allowed {
     let own = Allowed::of(&quota);
     if shape_of(&quota) == shape_of(&by) {
@@ -196,7 +198,7 @@ fn through(quota: Quota, by: Quota, from_ms: u64, to_ms: u64) -> Allowed {
     let intervals = by_ms.div_ceil(window_ms);
     match (quota.kind(), by.kind()) {
         (WindowKind::Bucket { .. }, WindowKind::Bucket { .. }) => Allowed { amount: flows_in, ..own },
-        // Two fixed windows that touch can be full around their border.
+        // Two adjacent fixed windows can both be filled close to their boundary.
         (WindowKind::Fixed, WindowKind::Bucket { .. }) => {
             Allowed { amount: flows_in, burst: 2 * quota.amount(), ..own }
         }
@@ -210,16 +212,16 @@ fn through(quota: Quota, by: Quota, from_ms: u64, to_ms: u64) -> Allowed {
     }
 }
 
-/// The start of limits that were replaced before they came into force.
+/// Start time of limits that were replaced before they took effect.
 const NEVER: u64 = u64::MAX;
 
-/// How long before its start a window may be frozen.
+/// How long before a window starts its members may be fixed.
 const LEAD_MS: u64 = 2_000;
 
-/// How long after its start a process may take its first share, and a proof of death be news.
+/// Maximum time for a new process to take its first share, or for peers to learn of a confirmed death.
 const JOINING_MS: u64 = 12_000;
 
-/// In how many slices something dealt can live at once.
+/// Maximum number of slices in which allocated quota can be valid at once.
 const MOST_SLICES: u64 = 14;
 
 /// Every quota that any of the sets has, each once, with its largest amount: those of the first
@@ -246,8 +248,8 @@ mod tests {
 
     const MINUTE: u64 = 60_000;
 
-    /// Two replicas that are told 300 in 20 s instead of 600 a minute, shortly before the tenth
-    /// minute, and what may be reserved in that minute and the next one.
+    /// Returns the allowed amounts in minutes 9 and 10, if two replicas switch from 600 per minute to 300 per 20 s
+    /// shortly before minute 10.
     fn allowed(mode: Mode, somebody_leaves: bool) -> [u64; 2] {
         let minute = Quota::tokens(600).per_minute();
         let short = Quota::tokens(300).per(Duration::from_secs(20));
@@ -265,14 +267,14 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_allowed_what_the_more_generous_limit_lets_through_or_both_if_somebody_leaves() {
+    fn bound_is_larger_limit_or_sum_if_membership_changes() {
         let rounding = 2 * MOST_SLICES;
         assert_eq!(allowed(Mode::Strict, false), [600, 900 + rounding]);
         assert_eq!(allowed(Mode::Strict, true), [600, 1_500 + rounding]);
     }
 
     #[test]
-    fn a_unit_is_free_at_once_if_all_that_is_to_hold_holds_already_and_else_when_it_begins() {
+    fn dropped_unit_is_unlimited_once_new_quotas_start() {
         let (tokens, requests) = (Quota::tokens(600).per_minute(), Quota::requests(9).per_minute());
         let set = |quotas: &[Quota]| Limits { quotas: quotas.to_vec(), mode: Mode::Strict };
         for (first, is_free) in [(set(&[tokens, requests]), true), (set(&[tokens]), false)] {
@@ -285,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn who_removed_a_limit_has_its_next_amount_at_once() {
+    fn new_amount_applies_immediately_after_removal() {
         let set = |amounts: &[u64]| Limits {
             quotas: amounts.iter().map(|amount| Quota::requests(*amount).per_minute()).collect(),
             mode: Mode::Strict,
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn who_removed_a_limit_long_ago_has_its_next_windows_at_once() {
+    fn new_windows_apply_immediately_long_after_removal() {
         let set = |quotas: &[Quota]| Limits { quotas: quotas.to_vec(), mode: Mode::Strict };
         let (slow, fast) = (Quota::requests(4).per(Duration::from_secs(120)), Quota::requests(39).per_minute());
         let mut changes = Changes::new(vec![set(&[slow]), set(&[fast]), set(&[])], 0);
@@ -317,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_free_counts_as_free_also_if_the_limits_that_freed_it_never_begin() {
+    fn unit_stays_unlimited_if_pending_limits_never_start() {
         let (tokens, requests) = (Quota::tokens(600).per_minute(), Quota::requests(9).per_minute());
         let set = |quotas: &[Quota]| Limits { quotas: quotas.to_vec(), mode: Mode::Strict };
         let slow = Quota::tokens(900).per(Duration::from_secs(120));
@@ -336,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_that_is_opened_after_the_news_has_the_new_mode() {
+    fn window_opened_after_change_uses_new_mode() {
         let elastic = Mode::Elastic { beta: Portion::percent(10) };
         assert_eq!(allowed(elastic, false), [600, 990 + 2 * MOST_SLICES]);
     }

@@ -1,8 +1,7 @@
-//! The commands: sweep, replay, list, canaries.
+//! The command line: `sweep`, `replay`, `list`, `canaries` and `agree`.
 //!
-//! Knows arguments, output and exit codes. Must not know what is simulated. The invariant
-//! it keeps: determinism is checked before anything else, standard output is the contract
-//! and everything else goes to standard error.
+//! Invariants: a sweep checks determinism before anything else. Results go to standard output, and all other text goes
+//! to standard error.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -30,7 +29,7 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
             Err(wrong) => usage(&wrong),
         };
     }
-    let Some((command, rest)) = arguments.split_first() else { return usage("a command is missing") };
+    let Some((command, rest)) = arguments.split_first() else { return usage("missing command") };
     let options = match Options::parse(rest) {
         Ok(options) => options,
         Err(wrong) => return usage(&wrong),
@@ -41,11 +40,11 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
         "list" => list(&options),
         "canaries" => canaries(&options),
         "agree" => agree(&options),
-        other => usage(&format!("{other:?} is no command")),
+        other => usage(&format!("unknown command {other:?}")),
     }
 }
 
-/// What the arguments say.
+/// Parsed command-line options.
 #[derive(Clone, Debug)]
 struct Options {
     scenario: String,
@@ -80,8 +79,8 @@ impl Options {
                 options.json = true;
                 continue;
             }
-            let value = arguments.next().ok_or_else(|| format!("{name} wants a value"))?;
-            let number = || value.parse::<u64>().map_err(|_| format!("{name} wants a number, not {value:?}"));
+            let value = arguments.next().ok_or_else(|| format!("{name} requires a value"))?;
+            let number = || value.parse::<u64>().map_err(|_| format!("{name} requires a number, not {value:?}"));
             match name.as_str() {
                 "--scenario" => options.scenario.clone_from(value),
                 "--layer" => options.layer.clone_from(value),
@@ -92,24 +91,29 @@ impl Options {
                 "--resume" => options.resume = Some(value.into()),
                 "--trace" => options.trace = Some(value.into()),
                 "--canary" => {
-                    options.canary = Some(Canary::named(value).ok_or_else(|| format!("{value:?} is no canary"))?);
+                    options.canary = Some(Canary::named(value).ok_or_else(|| format!("unknown canary {value:?}"))?);
                 }
-                _ => return Err(format!("{name:?} is no option")),
+                _ => return Err(format!("unknown option {name:?}")),
             }
         }
         if !["events", "turmoil", "all"].contains(&options.layer.as_str()) {
-            return Err(format!("{:?} is no layer; there are: events, turmoil, all", options.layer));
+            return Err(format!("unknown layer {:?}. Use events, turmoil or all.", options.layer));
         }
         if options.scenario != "all" && scenario(&options.scenario).is_none() {
-            return Err(format!("{:?} is no scenario; `list` names them", options.scenario));
+            return Err(format!(
+                "unknown scenario {:?}. Run `quotum-sim list` to see all scenarios.",
+                options.scenario
+            ));
         }
         if options.resume.is_some() && (options.scenario == "all" || options.json || options.report.is_some()) {
-            return Err("--resume is for one --scenario, without --json and --report".to_owned());
+            return Err(
+                "--resume requires a single --scenario and cannot be combined with --json or --report".to_owned()
+            );
         }
         Ok(options)
     }
 
-    /// The command that sweeps the same again.
+    /// Returns the command that repeats this sweep.
     fn sweep_command(&self, folder: &Path) -> String {
         format!(
             "cargo run --release -p quotum-sim -- sweep --scenario {} --seeds {} --start-seed {} --report {}",
@@ -136,7 +140,7 @@ fn usage(wrong: &str) -> ExitCode {
     eprintln!("       quotum-sim sweep --scenario NAME [--seeds N] [--start-seed S] --resume FILE");
     eprintln!("       quotum-sim replay --scenario NAME --seed S [--trace FILE] [--canary NAME]");
     eprintln!("       quotum-sim list");
-    eprintln!("       quotum-sim canaries [--seeds MOST] [--canary NAME]");
+    eprintln!("       quotum-sim canaries [--seeds MAX] [--canary NAME]");
     eprintln!("       quotum-sim agree [--scenario NAME] [--seeds N] [--start-seed S]");
     ExitCode::from(64)
 }
@@ -174,9 +178,9 @@ fn sweep(options: &Options) -> ExitCode {
     if let Some(folder) = &options.report {
         let swept = Swept { scenarios: &swept, violations, hash, command: options.sweep_command(folder) };
         match page::write(folder, &swept) {
-            Ok(file) => eprintln!("see {}", file.display()),
+            Ok(file) => eprintln!("report written to {}", file.display()),
             Err(wrong) => {
-                eprintln!("no report in {}: {wrong}", folder.display());
+                eprintln!("cannot write the report to {}: {wrong}", folder.display());
                 return ExitCode::FAILURE;
             }
         }
@@ -189,13 +193,13 @@ fn sweep(options: &Options) -> ExitCode {
     if violations > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// How many seeds a sweep that can go on runs between two notes in its file: a minute or so.
+/// Number of seeds that a resumable sweep runs between checkpoints: about a minute's work.
 const AT_ONCE: u64 = 1_000;
 
-/// Sweeps one scenario piece by piece, and notes after each how far it has come. `violations`:
-/// those of the seeds that failed once.
+/// Sweeps one scenario in batches and saves the progress to `file` after each. `violations` is the number already found
+/// in the regression seeds.
 fn go_on(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, String> {
-    let scenario = scenario(&options.scenario).ok_or("--resume wants --scenario NAME")?;
+    let scenario = scenario(&options.scenario).ok_or("--resume requires --scenario NAME")?;
     let mut progress = Progress::read(file, scenario.name, options.start_seed)?;
     let end = options.start_seed.saturating_add(options.seeds.min(scenario.most_seeds));
     while progress.next_seed < end {
@@ -212,7 +216,7 @@ fn go_on(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, St
     let (seeds, found) = (progress.next_seed - progress.start_seed, progress.violations + violations);
     let hours = progress.wall_ms as f64 / 3.6e6;
     let hash = crate::rng::mix(progress.hash);
-    println!("{seeds} seeds, {found} violations, trace hash {hash:016x}, {:.0} seeds an hour", seeds as f64 / hours);
+    println!("{seeds} seeds, {found} violations, trace hash {hash:016x}, {:.0} seeds per hour", seeds as f64 / hours);
     Ok(if found > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
@@ -243,13 +247,13 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
     });
     summary.wall_seconds = began.elapsed().as_secs_f64();
     for shortfall in summary.shortfalls(scenario) {
-        eprintln!("SHORT: {}: {shortfall}", scenario.name);
+        eprintln!("REQUIREMENT NOT MET: {}: {shortfall}", scenario.name);
         summary.violations += 1;
     }
     summary
 }
 
-/// Reports a failure: the first ones in full, the others in a line.
+/// Reports a failure. The first few are reported in full, and later ones in one line.
 fn tell(scenario: &Scenario, seed: u64, violation: &Violation, number: u64, options: &Options) {
     if number > 3 && options.report.is_none() {
         eprintln!("VIOLATED: {}: {}; {}", violation.invariant, violation.text, replay_command(scenario, seed));
@@ -288,7 +292,7 @@ fn explain(scenario: &Scenario, seed: u64, violation: &Violation, canary: Option
 }
 
 fn replay(options: &Options) -> ExitCode {
-    let Some(scenario) = scenario(&options.scenario) else { return usage("replay wants --scenario NAME") };
+    let Some(scenario) = scenario(&options.scenario) else { return usage("replay requires --scenario NAME") };
     let plan = scenario.plan(options.seed);
     let outcome =
         run_plan(&plan, RunOptions { trace: options.trace.is_some(), canary: options.canary, ..RunOptions::default() });
@@ -324,13 +328,13 @@ fn replay(options: &Options) -> ExitCode {
     }
     match violation {
         Some(violation) => {
-            // To find the faults that are enough takes many runs.
+            // Print the violation first, because shrinking the fault schedule takes many runs.
             println!("VIOLATED: {} at {:.3} s: {}", violation.invariant, violation.at as f64 / 1e6, violation.text);
             println!("{}", explain(scenario, options.seed, &violation, options.canary));
             ExitCode::FAILURE
         }
         None => {
-            println!("nothing is violated");
+            println!("no violations");
             ExitCode::SUCCESS
         }
     }
@@ -343,10 +347,10 @@ fn list(options: &Options) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Plays the plans of the turmoil layer on both layers.
+/// Runs the turmoil layer's plans on both layers and compares the results.
 fn agree(options: &Options) -> ExitCode {
     let mut all = true;
-    // Plans with proxies are left out. The event layer has none, so other requests would be parked there.
+    // Skip plans with proxies. The event layer has no proxy, so it would queue different requests.
     let comparable = |scenario: &&Scenario| scenario.plan(1).http.is_none() && scenario.plan(1).tenants.is_none();
     let light = |scenario: &&Scenario| options.scenario != "all" || !HEAVY.contains(&scenario.name);
     for scenario in
@@ -367,13 +371,13 @@ fn agree(options: &Options) -> ExitCode {
     if all { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Scenarios whose seeds take half a minute or more: a sweep over all scenarios leaves them out.
+/// Scenarios whose seeds take half a minute or more. A sweep over all scenarios skips them.
 const HEAVY: &[&str] = &["hundred", "pods-hundred", "thousand", "pods-three-hundred"];
 
-/// The most seeds of whole pods in which a planted bug is looked for.
+/// Maximum number of seeds tried for a planted bug on the turmoil layer.
 const MOST_OF_PODS: u64 = 60;
 
-/// Plants every bug in turn and counts how many seeds it takes to see it.
+/// Plants each bug in turn and counts the seeds until it is detected.
 fn canaries(options: &Options) -> ExitCode {
     let most = options.seeds.max(500);
     let mut detections = Vec::new();
@@ -408,7 +412,7 @@ fn canaries(options: &Options) -> ExitCode {
     if caught == planted.len() && median <= 50 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Checks that a seed does the same when it is run twice, and that a difference would be seen.
+/// Checks that running a seed twice gives the same trace hash, and that injected randomness changes the hash.
 fn check_determinism() -> Result<(), String> {
     let seeds = [("swarm", 1), ("swarm", 2), ("swarm", 3), ("swarm", 4), ("swarm", 5), ("pods-healthy", 1)];
     for (name, seed) in seeds {
@@ -423,15 +427,18 @@ fn check_determinism() -> Result<(), String> {
         if first != again {
             return Err(format!("NOT DETERMINISTIC: seed {seed}: trace hash {first:016x}, then {again:016x}"));
         }
-        // The planted difference is in the network, which a single pod does not use.
+        // The injected randomness affects the network, which a single pod does not use.
         if first == planted && plan.slots > 1 {
-            return Err(format!("seed {seed}: planted entropy left the trace hash at {first:016x}: it sees nothing"));
+            return Err(format!(
+                "seed {seed}: injected randomness did not change the trace hash {first:016x}, so the determinism \
+                 check is ineffective"
+            ));
         }
     }
     Ok(())
 }
 
-/// Runs every seed that has failed once.
+/// Runs the regression seeds in `seeds.toml` and returns the number of violations.
 fn run_corpus(options: &Options) -> Result<u64, String> {
     let entries = corpus::entries()?;
     let mut violations = 0;
@@ -445,14 +452,14 @@ fn run_corpus(options: &Options) -> Result<u64, String> {
             Some((scenario, Ok(outcome))) => outcome.violation.map(|violation| (scenario, violation)),
             Some((scenario, Err(violation))) => Some((scenario, violation)),
             None => {
-                eprintln!("seeds.toml: {:?} is no scenario", entry.scenario);
+                eprintln!("seeds.toml: unknown scenario {:?}", entry.scenario);
                 violations += 1;
                 None
             }
         };
         if let Some((scenario, violation)) = found {
             violations += 1;
-            eprintln!("AGAIN: {} (seed {}): {}", entry.why, entry.seed, violation.text);
+            eprintln!("REGRESSION: {} (seed {}): {}", entry.why, entry.seed, violation.text);
             tell(scenario, entry.seed, &violation, violations, options);
         }
     });

@@ -1,28 +1,27 @@
-//! Seeds that have failed once: they run before everything else, for ever.
+//! Regression seeds from `seeds.toml`: seeds that once failed. Every sweep runs them first.
 //!
-//! Knows `seeds.toml`. Must not know what a seed does. The invariant it keeps: an entry
-//! that cannot be read is an error, never skipped.
+//! Invariant: a malformed entry is an error and is never skipped.
 
-/// One seed that has failed once.
+/// A regression seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) scenario: String,
     pub(crate) seed: u64,
-    /// What it found.
+    /// The bug that it found.
     pub(crate) why: String,
 }
 
-/// Returns the corpus, in the order in which it was written.
+/// Returns the regression seeds in file order.
 pub(crate) fn entries() -> Result<Vec<Entry>, String> {
     parse(include_str!("../seeds.toml"))
 }
 
-/// Reads the three keys an entry has; more of TOML is not needed here.
+/// Parses the subset of TOML that the file uses: `[[seed]]` tables with three keys.
 fn parse(text: &str) -> Result<Vec<Entry>, String> {
     let mut entries: Vec<Entry> = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.trim();
-        let wrong = || format!("seeds.toml, line {}: {line:?}", number + 1);
+        let wrong = || format!("seeds.toml, line {}: cannot parse {line:?}", number + 1);
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -42,7 +41,7 @@ fn parse(text: &str) -> Result<Vec<Entry>, String> {
         }
     }
     match entries.iter().find(|entry| entry.scenario.is_empty() || entry.why.is_empty()) {
-        Some(entry) => Err(format!("seeds.toml: seed {} lacks its scenario or its sentence", entry.seed)),
+        Some(entry) => Err(format!("seeds.toml: seed {} needs both `scenario` and `why`", entry.seed)),
         None => Ok(entries),
     }
 }
@@ -53,13 +52,13 @@ mod tests {
 
     #[test]
     fn every_entry_names_a_scenario_that_exists() {
-        for entry in entries().expect("the corpus can be read") {
+        for entry in entries().expect("seeds.toml is valid") {
             assert!(crate::runner::scenario(&entry.scenario).is_some(), "{}", entry.scenario);
         }
     }
 
     #[test]
-    fn an_entry_without_a_sentence_is_refused() {
+    fn entry_without_why_is_rejected() {
         assert!(parse("[[seed]]\nscenario = \"swarm\"\nseed = 3\n").is_err());
     }
 }

@@ -1,20 +1,17 @@
-//! Entropy from a seed: what the operating system would answer, where a run must be
-//! repeatable.
+//! Deterministic replacement for the operating system's entropy.
 //!
-//! Knows one number for each thread. Must not know who asks: hash maps, `rand`, ids and
-//! nonces all ask here, by the symbol of the C library. The invariant it keeps: a thread
-//! that was not seeded gets real entropy; one that was seeded gets the stream of its seed
-//! and nothing else. Each seed has a new thread, as hash maps and `rand` keep
-//! for each thread what they once asked for.
+//! Hash maps, `rand`, ids and nonces all call the C library's `getrandom`, which this module overrides. Invariant: a
+//! seeded thread gets only the stream of its seed, and any other thread gets real entropy. Each run needs a new thread,
+//! because hash maps and `rand` cache their entropy per thread.
 
-#![allow(unsafe_code)] // The one exception of the workspace: a symbol of the C library is defined here.
+#![allow(unsafe_code)] // The workspace's only exception: this module overrides a C library symbol.
 
 use std::cell::Cell;
 use std::slice;
 
 use crate::rng::mix;
 
-/// From here on this thread's entropy is a function of the seed.
+/// Makes this thread's entropy a function of `seed` from here on.
 pub(crate) fn seed(seed: u64) {
     STATE.set(Some(mix(seed ^ 0x656e_7472_6f70_7921)));
 }
@@ -23,22 +20,21 @@ thread_local! {
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// getrandom(2), in place of the C library's: everything that is linked statically and asks
-/// for entropy comes here.
+/// Overrides the C library's getrandom(2) for all statically linked code.
 ///
 /// # Safety
-/// As the C library's: `buffer` points to `length` writable bytes.
+/// `buffer` must point to `length` writable bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     if length == 0 {
         return 0;
     }
-    // SAFETY: the caller owns these bytes; zeroed first, as they may not be initialised.
+    // SAFETY: the caller owns these bytes. They are zeroed first because they may be uninitialised.
     let bytes = unsafe {
         buffer.write_bytes(0, length);
         slice::from_raw_parts_mut(buffer, length)
     };
-    // A thread that is ending has no state any more, and is no run.
+    // An exiting thread has lost its thread-local state and is not running a simulation.
     match STATE.try_with(Cell::get).ok().flatten() {
         Some(mut state) => {
             for chunk in bytes.chunks_mut(8) {
@@ -48,7 +44,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
             STATE.set(Some(state));
             length as isize
         }
-        // Short only if a signal came in between: callers ask again for the rest.
+        // The read is short only if a signal interrupts it. Callers then request the rest.
         None => match rustix::rand::getrandom(bytes, rustix::rand::GetRandomFlags::empty()) {
             Ok(filled) => filled as isize,
             Err(_) => -1,
@@ -62,7 +58,7 @@ mod tests {
     use std::hash::BuildHasher;
     use std::thread;
 
-    /// What a hash map and the product's own source of randomness get in a new thread.
+    /// Returns a hash map's hash and bytes from the product's random source, both drawn in a new thread.
     fn drawn(seed: Option<u64>) -> (u64, [u8; 24]) {
         let draw = move || {
             seed.into_iter().for_each(super::seed);

@@ -1,9 +1,7 @@
-//! What goes wrong, and when: a schedule that is data.
+//! Fault kinds and random fault schedules.
 //!
-//! Knows the kinds of fault and how a seed draws its own swarm of them. Must not know how
-//! a layer makes them happen. The invariant it keeps: a schedule is a list of entries that
-//! are independent of one another, so that any part of it is a schedule too and a failure
-//! can be shrunk.
+//! Invariant: a schedule's entries are independent of one another. Any subset is therefore a valid schedule, which lets
+//! a failure be shrunk.
 
 use crate::Micros;
 use crate::rng::Rng;
@@ -15,64 +13,61 @@ pub(crate) enum Fault {
     Loss(f64),
     /// Every datagram takes this much longer.
     Delay(Micros),
-    /// Datagrams take up to this much longer, each its own.
+    /// Each datagram gets its own random extra delay of up to this much.
     Reorder(Micros),
     /// Datagrams arrive twice with this probability.
     Duplicate(f64),
-    /// Datagrams of a while ago arrive again with this probability.
+    /// Old datagrams arrive again with this probability.
     Replay(f64),
-    /// Garbage arrives with this probability beside every datagram.
+    /// Each datagram is accompanied by a garbage datagram with this probability.
     Garbage(f64),
-    /// Datagrams of another wire version arrive beside the real ones.
+    /// Each datagram is accompanied by one of another wire version with this probability.
     OtherVersions(f64),
-    /// Nothing gets from one slot to another.
+    /// All datagrams from slot `from` to slot `to` are lost.
     OneWay { from: usize, to: usize },
-    /// The fleet falls into components: slot number modulo this.
+    /// The fleet is partitioned into `ways` components.
     Split { ways: usize, salt: u64 },
-    /// A slot's links are up and down in turn.
+    /// A slot's links alternate between up and down. With a `period` of zero they stay down.
     Flap { slot: usize, period: Micros },
-    /// A slot handles what arrives this much later.
+    /// A slot processes incoming datagrams with this delay.
     Slow { slot: usize, by: Micros },
-    /// A slot's gossip ticks stop; requests are served all the same.
+    /// A slot's gossip ticks stop, but it keeps serving requests.
     Pause { slot: usize },
     /// A slot's clock jumps.
     ClockStep { slot: usize, ms: i64 },
-    /// A process dies at once. It comes back after `down`, if at all: in the same slot or
-    /// in a new one.
+    /// A process is killed. If `down` is set, it restarts after that time, in the same slot or a new one.
     Crash { slot: usize, down: Option<Micros>, same_slot: bool },
-    /// A process leaves in order, and another one takes its place.
+    /// A process leaves gracefully and is replaced.
     Replace { slot: usize, same_slot: bool },
     /// Every process is replaced, one after the other, with this pause.
     Rolling { pause: Micros, same_slot: bool },
-    /// The fleet grows to this many, and shrinks again when the fault ends.
+    /// The fleet is scaled to this many replicas, and scaled back when the fault ends.
     Scale { to: usize },
-    /// Every process dies at once; all come back after `down`.
+    /// All processes are killed at once and restart after `down`.
     AllDie { down: Micros },
-    /// The directory's answers are this old.
+    /// Discovery results are stale by this much.
     StaleDirectory(Micros),
-    /// The directory's answers lack replicas that are alive.
+    /// Discovery results omit live replicas.
     LyingDirectory,
-    /// The limits change to so many hundredths of what they were at the start. One slot after
-    /// the other is told, with this pause.
+    /// The limits change to `percent` of their initial amounts, slot by slot with this pause.
     Limits { percent: u64, pause: Micros },
-    /// The deployment is given another of the plan's sets of limits: in one slot only, or in one
-    /// after the other with this pause.
+    /// The deployment switches to the plan's set of limits `to`, either in the slot `only` or slot by slot with this
+    /// pause.
     Change { to: usize, only: Option<usize>, pause: Micros },
     /// An operator declares a live replica dead.
     ForgetAlive { slot: usize },
-    /// Somebody with the key tells one pod's chitchat of more replicas than it may know.
-    /// Only whole pods have one.
+    /// A holder of the gossip key sends one pod's chitchat more replicas than it may track. Turmoil layer only.
     Crowd { slot: usize },
-    /// No pod reaches an upstream, or only the answers get lost. Only proxies have one.
+    /// An upstream is unreachable from all pods, or only its responses are lost. Needs a plan with proxies.
     UpstreamAway { upstream: usize, only_answers: bool },
-    /// An upstream answers everything with this of the stub's faults.
+    /// An upstream fails every request with the named fault of the stub.
     UpstreamFails { upstream: usize, with: &'static str },
     /// `kubectl rollout restart`. This fault and the following ones need a plan with Kubernetes.
     Rollout,
-    /// A pod's object is deleted at once. Its process gets SIGTERM and is killed after `grace`; with a `grace` of zero
-    /// it gets no SIGTERM. `pod` counts the running pods.
+    /// A pod's object is deleted immediately. Its process gets SIGTERM and is killed after `grace`; with a `grace` of
+    /// zero it gets no SIGTERM. `pod` is an index into the running pods.
     ForceDelete { pod: usize, grace: Micros, reuses_address: bool },
-    /// A pod's node loses its network or its power for good. The pod is evicted when the fault ends.
+    /// A pod's node permanently loses its network or its power. The pod is evicted when the fault ends.
     LoseNode { pod: usize, keeps_running: bool },
     /// A pod's process is killed, and restarts in the same pod when the fault ends.
     CrashLoop { pod: usize },
@@ -81,7 +76,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Returns the name of the kind, as reports and sometimes-assertions use it.
+    /// Returns the name of this kind of fault in reports and coverage requirements.
     pub(crate) const fn kind(&self) -> &'static str {
         match self {
             Self::Loss(_) => "loss",
@@ -123,7 +118,7 @@ impl Fault {
     }
 }
 
-/// A fault from one time to another.
+/// A fault with its start and end times.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Scheduled {
     pub(crate) at: Micros,
@@ -131,15 +126,15 @@ pub(crate) struct Scheduled {
     pub(crate) fault: Fault,
 }
 
-/// What a swarm may draw from.
+/// Parameters for drawing a random fault schedule.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Swarm {
     pub(crate) slots: usize,
     pub(crate) storm: Micros,
-    /// Window length and the phase of the run's start in it, to aim at rolls.
+    /// The window length and the run's starting offset in a window, used to place faults near window boundaries.
     pub(crate) window: Micros,
     pub(crate) phase: Micros,
-    /// Whether new slots can be made (a headless name) or not (a static list).
+    /// Whether new slots can be created: true with a headless Service, false with a static list.
     pub(crate) new_slots: bool,
 }
 
@@ -149,13 +144,13 @@ impl Swarm {
         self.draw_first(KINDS, rng)
     }
 
-    /// The same with network faults only.
+    /// Like `draw`, with network faults only.
     pub(crate) fn draw_network(self, rng: &mut Rng) -> Vec<Scheduled> {
         self.draw_first(NETWORK_KINDS, rng)
     }
 
     fn draw_first(self, kinds: usize, rng: &mut Rng) -> Vec<Scheduled> {
-        // Each seed leaves out most kinds altogether: features hide one another's bugs
+        // Each seed omits most kinds entirely, because one kind of fault can mask the bugs that another would expose
         // (Groce et al., Swarm Testing, ISSTA 2012).
         let mut schedule = Vec::new();
         for kind in 0..kinds {
@@ -177,7 +172,7 @@ impl Swarm {
     fn time(self, rng: &mut Rng) -> (Micros, Micros) {
         let mut at = rng.below(self.storm * 9 / 10);
         if rng.chance(0.5) {
-            // Half of the faults begin near a roll, where shares are frozen.
+            // Half of the faults begin near a window boundary, when the next window's members are fixed.
             let roll = at + self.window - (self.phase + at) % self.window;
             at = (roll + rng.below(2_000_000)).saturating_sub(1_500_000).min(self.storm);
         }
@@ -215,6 +210,6 @@ impl Swarm {
     }
 }
 
-/// How many kinds a swarm draws from, and how many of them are about the network.
+/// The number of fault kinds to draw from, and how many of them are network faults.
 const KINDS: usize = 21;
 const NETWORK_KINDS: usize = 12;

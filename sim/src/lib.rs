@@ -1,15 +1,17 @@
 //! Deterministic simulation of whole quotum fleets.
 //!
-//! Scenarios draw plans from seeds; a layer carries them out; an oracle outside counts what
-//! clients were admitted for. One seed decides everything, so every finding is a command
-//! that repeats it.
+//! A scenario generates a plan from a seed, a layer runs the plan, and an independent oracle counts what clients were
+//! admitted for. The seed determines everything, so one command reproduces any failure.
 //!
-//! There are two layers, and every scenario names its own. `fleet/events` drives the
-//! product's limiter, ledger and codec by hand, without I/O: thousands of seeds. `fleet/pods`
-//! runs whole pods in turmoil: the cluster loop, chitchat, sealed frames and fragments, and in
-//! `fleet/pods/http` their proxies too, between callers and upstreams over simulated TCP.
-//! Faults, clients, network and checks are the same code (`fleet`); `scenario`, `fault`,
-//! `workload`, `oracle`, `canary` and `report` know no layer.
+//! Each scenario uses one of two layers:
+//!
+//! - The event layer (`fleet/events`) calls the production limiter, ledger and codec directly, without I/O. It is fast
+//!   enough for thousands of seeds.
+//! - The turmoil layer (`fleet/pods`) runs whole pods, with the cluster loop, chitchat, encryption and fragmentation.
+//!   `fleet/pods/http` adds their proxies, between callers and upstreams on simulated TCP.
+//!
+//! Both layers share the faults, clients, network and checks in `fleet`. The modules `scenario`, `fault`, `workload`,
+//! `oracle`, `canary` and `report` do not depend on the layer.
 
 mod agree;
 mod canary;

@@ -1,8 +1,7 @@
-//! The oracle: counts what every incarnation of every replica admitted, from outside.
+//! The oracle: counts what all replicas admitted and checks it against the limits.
 //!
-//! Knows permits, windows and limits. Must not know gossip, rights or who is alive. The
-//! invariant it keeps: its counts come from permits that clients hold and from nothing that
-//! the replicas say of themselves.
+//! An incarnation is one process of a replica, from start to exit. Invariant: counts come only from the permits that
+//! clients hold, never from what replicas report.
 
 use std::collections::BTreeMap;
 
@@ -17,27 +16,27 @@ use crate::promise::{Allowed, Log};
 use crate::scenario::{Plan, Promise};
 use crate::workload::{End, Request};
 
-/// What was found first to be wrong.
+/// The first invariant violation in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     pub(crate) at: Micros,
-    /// Which invariant.
+    /// The name of the violated invariant.
     pub(crate) invariant: &'static str,
     pub(crate) text: String,
 }
 
-/// One (quota, window) over all incarnations.
+/// Totals of one quota in one window, over all incarnations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Count {
-    /// Reserved and not given back; never more than was reserved.
+    /// Reservations minus refunds. Usage above a reservation counts in `excess` instead.
     pub(crate) reserved: i64,
-    /// What responses used beyond their reservation.
+    /// Usage above reservations.
     pub(crate) excess: i64,
-    /// The most that `reserved` ever was over the limit.
+    /// The largest amount by which `reserved` ever exceeded the limit.
     pub(crate) overshoot: i64,
-    /// The most that `reserved + excess` ever was over the limit.
+    /// The largest amount by which `reserved + excess` ever exceeded the limit.
     pub(crate) uncovered: i64,
-    /// What the upstream counts by arrival time.
+    /// The upstream's count, by arrival time.
     upstream: i64,
 }
 
@@ -48,57 +47,57 @@ pub(crate) struct Oracle {
     edge_ms: u64,
     promise: Promise,
     mode: Mode,
-    /// How far clocks are from true time.
+    /// Maximum clock error.
     range_ms: u64,
     /// Every set of limits that was ever rolled out.
     versions: Vec<Version>,
-    /// Who was told what, where more than amounts change.
+    /// Configuration history, for plans in which more than amounts change.
     pub(crate) changes: Option<Changes>,
-    /// By quota and window. If windows are not fixed, by the slices in which replicas count: they show which charges
-    /// belong together, and the promise is checked by `logs`.
+    /// Totals by quota and window. Quotas without fixed windows are keyed by slice, which only groups related charges.
+    /// Their guarantee is checked with `logs`.
     windows: BTreeMap<(usize, u64), Count>,
-    /// What is promised of kinds other than fixed, by quota.
+    /// Reservation logs of the quotas without fixed windows, by quota.
     logs: Vec<Option<Log>>,
-    /// The same by arrival at the upstream.
+    /// Like `logs`, but by arrival time at the upstream.
     arrivals: Vec<Option<Log>>,
-    /// By incarnation, quota and window: charged there.
+    /// Net charges by incarnation, quota and window.
     by_replica: BTreeMap<(usize, usize, u64), i64>,
-    /// By incarnation, quota and window: given back there.
+    /// Refunds by incarnation, quota and window.
     given_back: BTreeMap<(usize, usize, u64), i64>,
-    /// By quota and window: what was refused although there was enough.
+    /// Amounts rejected although the fleet had enough quota, by quota and window.
     forgone: BTreeMap<(usize, u64), i64>,
     permits: BTreeMap<u64, Held>,
-    /// Whether the upstream's count is checked: clocks are true.
+    /// Whether to check the upstream's count, which requires exact clocks.
     check_upstream: bool,
     pub(crate) violation: Option<Violation>,
     pub(crate) figures: Figures,
 }
 
-/// What a run has shown.
+/// Statistics of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) windows: u64,
     pub(crate) admitted: u64,
     pub(crate) offered: u64,
     pub(crate) refused: u64,
-    /// Refused although the fleet had enough.
+    /// Requests rejected although the fleet had enough quota.
     pub(crate) wrongful: u64,
-    /// The same two, in the windows in which efficiency is measured.
+    /// `offered` and `wrongful`, restricted to the windows in which efficiency is measured.
     pub(crate) measured_offered: u64,
     pub(crate) measured_wrongful: u64,
     pub(crate) overshoot_max: i64,
     pub(crate) uncovered_max: i64,
-    /// The largest part of the stated bound that was reached; 0 if the bound is zero.
+    /// The largest overshoot as a fraction of the documented bound, or 0 if the bound is zero.
     pub(crate) measured_over_bound: f64,
-    /// The most over a limit, as a part of it; and the mean of that over all windows, or in
-    /// kinds without windows over all reservations.
+    /// The largest overshoot as a fraction of the limit. The sum and count give its mean over all windows, or over all
+    /// reservations for quotas without fixed windows.
     pub(crate) over_limit_max: f64,
     pub(crate) over_limit_sum: f64,
     pub(crate) over_limit_count: u64,
 }
 
 impl Figures {
-    /// Every figure as 64 bits, to be written down exactly.
+    /// Returns each field as 64 bits, for lossless serialization.
     pub(crate) fn to_bits(self) -> [u64; 13] {
         [
             self.windows,
@@ -138,13 +137,13 @@ impl Figures {
     }
 }
 
-/// One set of limits: all amounts of all quotas.
+/// One version of the limits, with the amounts of all quotas.
 #[derive(Clone, Debug)]
 struct Version {
     quotas: Vec<Quota>,
-    /// Windows that start later may be counted in it, by true time.
+    /// The earliest true time at which a window may start under this version.
     from_ms: u64,
-    /// Windows that start later are not.
+    /// The latest true time at which a window may start under this version.
     until_ms: u64,
 }
 
@@ -152,7 +151,7 @@ struct Version {
 struct Held {
     replica: usize,
     request: Request,
-    /// When it was reserved, by the replica's clock.
+    /// The reservation time, by the replica's clock.
     reserved_ms: u64,
 }
 
@@ -162,7 +161,7 @@ impl Oracle {
         let log =
             |quota| Log::of(quota, &plan.midnights).map(|log| if plan.sets.is_empty() { log } else { log.nearby() });
         let logs = || quotas.iter().map(log).collect();
-        // A clock that is right at first may step.
+        // A clock that starts out exact may jump later.
         let steps = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
         let range_ms = plan.clock_range_ms.max(if steps || plan.clock_range_ms > 0 { 1_900 } else { 0 });
         Self {
@@ -186,13 +185,13 @@ impl Oracle {
         }
     }
 
-    /// From now on replicas are told other limits, one after the other.
+    /// Records the start of a replica-by-replica rollout of new limits.
     pub(crate) fn rolls_out(&mut self, quotas: &[Quota], true_ms: u64) {
         self.versions.push(Version { quotas: quotas.to_vec(), from_ms: true_ms, until_ms: u64::MAX });
     }
 
-    /// Every replica has been told the limits with this number, or later ones: a window of
-    /// before may still be running then, and the next one open already.
+    /// Records that every replica has this version or a later one. Older versions stay valid a little longer, because a
+    /// window opened under them may still be current, and the next one already open.
     pub(crate) fn rolled_out(&mut self, version: usize, true_ms: u64) {
         let longest = self.quotas.iter().map(|quota| quota.window().ms().get()).max().unwrap_or(0).max(2_000);
         for old in self.versions[..version].iter_mut().filter(|old| old.until_ms == u64::MAX) {
@@ -200,16 +199,16 @@ impl Oracle {
         }
     }
 
-    /// Returns what is allowed of a quota in windows that start within these instants: the
-    /// largest of all amounts that may be in force in one of them.
+    /// Returns a quota's allowance for windows that start in this time range: the largest amount that may be in force
+    /// in any of them.
     fn allowed(&self, quota: usize, from_ms: u64, to_ms: u64) -> Allowed {
         if let Some(changes) = &self.changes {
             let quota = self.quotas[quota];
             let to_ms = to_ms.max(from_ms + quota.window().ms().get());
             return changes.allowed(quota, from_ms, to_ms).unwrap_or(Allowed::ANYTHING);
         }
-        // In `sum` a replica needs no share, so a process that starts with other limits uses them in the window that is
-        // already running.
+        // In `sum` a replica needs no share, so a process that starts with new limits applies them to the current
+        // window.
         let runs_ms = if self.mode.name() == "sum" { self.quotas[quota].window().ms().get() } else { 0 };
         let to_ms = to_ms + runs_ms + self.range_ms;
         let in_force = |version: &&Version| version.from_ms <= to_ms && version.until_ms >= from_ms;
@@ -217,14 +216,14 @@ impl Oracle {
         all.reduce(Allowed::or).unwrap_or(Allowed::in_window(0))
     }
 
-    /// Returns the most rights that may exist in a slice that starts then.
+    /// Returns the maximum total of rights in a slice that starts at `start_ms`.
     pub(crate) fn most_rights(&self, quota: usize, start_ms: u64) -> u64 {
         let in_force = |version: &&Version| version.from_ms <= start_ms + self.range_ms && version.until_ms >= start_ms;
         let most = self.versions.iter().filter(in_force).map(|version| version.quotas[quota].largest_claim()).max();
         most.map_or(0, |most| most + self.promise.allows(most))
     }
 
-    /// A client holds a permit.
+    /// Records that a client was granted a permit.
     pub(crate) fn admitted(&mut self, at: Micros, replica: usize, permit: u64, request: &Request, reserved_ms: u64) {
         self.figures.admitted += 1;
         for (quota, window) in self.charged_windows(reserved_ms) {
@@ -238,8 +237,8 @@ impl Oracle {
         self.permits.insert(permit, Held { replica, request: *request, reserved_ms });
     }
 
-    /// A client has settled, refunded or dropped its permit. `arrived_ms` is when the
-    /// upstream had the request, by true time.
+    /// Records that a client settled, refunded or dropped its permit. `arrived_ms` is the true time at which the
+    /// request reached the upstream.
     pub(crate) fn ended(&mut self, at: Micros, permit: u64, end: End, arrived_ms: u64) {
         let Some(held) = self.permits.remove(&permit) else { return };
         for (quota, window) in self.charged_windows(held.reserved_ms) {
@@ -269,8 +268,8 @@ impl Oracle {
         }
     }
 
-    /// Notes that a client was refused. Returns whether the fleet had enough for this request and for all others that
-    /// it refused in the window while it had enough, because what is left can be admitted only once.
+    /// Records a rejection and returns whether it was unnecessary. Unused quota can be spent only once, so it must
+    /// cover this request and all earlier unnecessary rejections in the window.
     pub(crate) fn refused(&mut self, request: &Request, replica_ms: u64) -> bool {
         self.figures.refused += 1;
         let windows = self.charged_windows(replica_ms);
@@ -292,7 +291,7 @@ impl Oracle {
         enough
     }
 
-    /// Records what is wrong, unless something was wrong before.
+    /// Records a violation, unless one was already recorded.
     pub(crate) fn violated(&mut self, at: Micros, invariant: &'static str, text: impl FnOnce() -> String) {
         if self.violation.is_none() {
             self.violation = Some(Violation { at, invariant, text: text() });
@@ -304,7 +303,7 @@ impl Oracle {
         self.by_replica.get(&(replica, quota, window)).copied().unwrap_or(0)
     }
 
-    /// Returns what one incarnation has given back in a window.
+    /// Returns what one incarnation has refunded in a window.
     pub(crate) fn given_back_by(&self, replica: usize, quota: usize, window: u64) -> i64 {
         self.given_back.get(&(replica, quota, window)).copied().unwrap_or(0)
     }
@@ -314,23 +313,22 @@ impl Oracle {
         self.windows.get(&(quota, window)).copied().unwrap_or_default()
     }
 
-    /// Returns every window of the first quota with what was charged in it.
+    /// Returns every window of the first quota with its total charges.
     pub(crate) fn first_quota(&self) -> impl Iterator<Item = (u64, i64)> + '_ {
         self.windows.range((0, 0)..(1, 0)).map(|((_, window), count)| (*window, count.reserved + count.excess))
     }
 
-    /// Returns what was charged of the first quota from one instant to another, if its kind
-    /// is not fixed.
+    /// Returns the charges to the first quota in a time range, or `None` if it has fixed windows.
     pub(crate) fn logged(&self, from_ms: u64, to_ms: u64) -> Option<i64> {
         self.logs[0].as_ref().map(|log| log.sum(from_ms, to_ms))
     }
 
-    /// Returns the local day of the first quota that an instant falls into.
+    /// Returns the start and end of the quota's local day that contains `ms`.
     pub(crate) fn day(&self, quota: usize, ms: u64) -> Option<(u64, u64)> {
         self.logs[quota].as_ref().and_then(|log| log.day(ms))
     }
 
-    /// Ends the run.
+    /// Computes the final statistics of the run.
     pub(crate) fn finish(&mut self) {
         self.figures.windows = self.windows.len() as u64;
         for ((quota, _), count) in &self.windows {
@@ -342,7 +340,7 @@ impl Oracle {
         }
     }
 
-    /// Notes by how much more than the limit was reserved, and by how much more is allowed.
+    /// Records an overshoot, also relative to the limit and to the allowed overshoot `bound`.
     fn note_over(&mut self, over: i64, limit: u64, bound: u64) {
         let figures = &mut self.figures;
         figures.overshoot_max = figures.overshoot_max.max(over);
@@ -352,8 +350,8 @@ impl Oracle {
         }
     }
 
-    /// Returns the windows that a reservation made at `ms` is charged to; of a sliding window
-    /// and a bucket the slices.
+    /// Returns the windows that a reservation made at `ms` is charged to. For sliding windows and buckets these are
+    /// slices.
     pub(crate) fn charged_windows(&self, ms: u64) -> Vec<(usize, u64)> {
         let mut windows = Vec::with_capacity(4);
         for (index, quota) in self.quotas.iter().enumerate() {
@@ -361,17 +359,17 @@ impl Oracle {
                 WindowKind::Fixed => ms / quota.window().ms().get(),
                 _ => quota.grid().window_at(Timestamp::from_unix_ms(ms)).number(),
             };
-            // A bucket has no border that could be crossed.
+            // A bucket has no window boundary, so it needs no boundary guard.
             let guarded = !matches!(quota.kind(), WindowKind::Bucket { .. });
             let late_ms = if guarded { self.edge_ms } else { 0 };
-            // Windows that were replaced a moment ago are not charged any more.
+            // If limits can change, the previous window may just have been replaced and is then not charged.
             let early_ms = if self.changes.is_some() { 0 } else { late_ms };
             windows.extend((number(ms - early_ms)..=number(ms + late_ms)).map(|window| (index, window)));
         }
         windows
     }
 
-    /// Counts in an interval of a kind that is not fixed, and checks its promise.
+    /// Logs an amount for a quota without fixed windows, and checks that quota's guarantee.
     fn log(&mut self, at: Micros, quota: usize, ms: u64, amount: i64, arrived: bool) {
         let logs = if arrived { &mut self.arrivals } else { &mut self.logs };
         let Some(log) = &mut logs[quota] else { return };
@@ -392,14 +390,15 @@ impl Oracle {
         }
         let Some(log) = &self.logs[quota] else { return };
         if let Some((from_ms, to_ms)) = log.day(ms).filter(|_| !arrived && !self.quotas[quota].is_at_once()) {
-            // A quarter at once and 144 equal steps, each at its start; by the fastest clock.
+            // 25% is available at midnight, and the rest in 144 equal steps, each released at its start. Assume the
+            // fastest possible clock.
             let passed = ms + 2 * self.range_ms - from_ms;
             let steps = (passed * 144 / (to_ms - from_ms) + 1).min(144);
             let vested = (promised.amount as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as i64;
             let sum = log.sum(from_ms, to_ms);
             if sum > vested {
-                self.violated(at, "a day vests", || {
-                    format!("{sum} reserved when {vested} of {promised:?} have vested")
+                self.violated(at, "gradual release", || {
+                    format!("{sum} reserved, but only {vested} of {promised:?} has been released")
                 });
             }
         }
@@ -407,15 +406,16 @@ impl Oracle {
             let quota = self.quotas[quota];
             let invariant = match quota.kind() {
                 _ if arrived => "upstream's count",
-                WindowKind::Sliding { .. } => "every interval",
-                WindowKind::Bucket { .. } => "the bucket never runs dry",
-                _ => "every local day",
+                WindowKind::Sliding { .. } => "sliding window limit",
+                WindowKind::Bucket { .. } => "token bucket limit",
+                _ => "daily limit",
             };
             self.violated(at, invariant, || format!("{beyond} over {promised:?} around {ms} ms: {quota}"));
         }
     }
 
-    /// Returns how many incarnations have charged a quota in windows between these instants.
+    /// Returns how many incarnations have charged a quota in this time range. Only `sum` depends on it; other modes get
+    /// 1.
     fn admitting(&self, quota: usize, from_ms: u64, to_ms: u64) -> u64 {
         if self.mode.name() != "sum" {
             return 1;
@@ -443,7 +443,7 @@ impl Oracle {
             self.violated(at, "reservations", || format!("{reserved} reserved in window {window}"));
         }
         if self.logs[quota].is_some() {
-            return; // Its promise is not about these windows.
+            return; // This quota's guarantee is checked in `log`.
         }
         let length = self.quotas[quota].window().ms().get();
         let allowed = self.allowed(quota, window * length, window * length).amount;
@@ -461,22 +461,23 @@ impl Oracle {
         if count.reserved - limit > allowed {
             self.violated(at, "reservations", || {
                 format!(
-                    "{} {unit} reserved in window {window}, limit {limit}, {allowed} over allowed: {} over",
+                    "{} {unit} reserved in window {window} with limit {limit} and allowed overshoot {allowed}: \
+                     over by {}",
                     count.reserved,
                     count.reserved - limit
                 )
             });
         }
-        // What is over is at most what was used above reservations (README, the promise).
+        // Usage may exceed the limit by at most what requests used above their reservations (docs/guarantees.md).
         if count.reserved + count.excess - limit > count.excess + allowed {
-            self.violated(at, "actual use", || {
-                format!("{} {unit} used in window {window}, of {limit}", count.reserved + count.excess)
+            self.violated(at, "actual usage", || {
+                format!("{} {unit} used in window {window}, limit {limit}", count.reserved + count.excess)
             });
         }
     }
 
-    /// The upstream bins by arrival time; a request counts if transit and clock difference
-    /// are within the edge.
+    /// Checks the upstream's count, which assigns requests to windows by arrival time. A request is counted only if its
+    /// transit time and clock difference are within the boundary guard.
     fn arrive(&mut self, at: Micros, held: &Held, end: End, arrived_ms: u64) {
         let covered = held.reserved_ms - self.edge_ms..=held.reserved_ms + self.edge_ms;
         if !self.check_upstream || !covered.contains(&arrived_ms) {
@@ -507,7 +508,7 @@ impl Oracle {
     }
 }
 
-/// Returns the position of a unit's quota.
+/// Returns the index of the first quota with this unit.
 pub(crate) fn quota_of(quotas: &[Quota], unit: Unit) -> Option<usize> {
     quotas.iter().position(|quota| quota.unit() == unit)
 }

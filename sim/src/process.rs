@@ -1,12 +1,10 @@
-//! One run in a process of its own, and what it has shown as lines of text.
+//! Execution of one plan in a child process, which returns its outcome as lines of text.
 //!
-//! Knows how a plan is named and an outcome written down. Must not know what a run does. The
-//! invariant it keeps: what comes back is what the run returned, number for number.
+//! Invariant: the outcome is transferred without loss.
 //!
-//! Only whole pods need it: tokio seeds its runtimes from a counter of the process
-//! (`tokio::loom::std::rand::seed`), and a `select!` that is not biased, as chitchat's, takes
-//! its branches in that order. So the second run of a process would differ from the first,
-//! and runs side by side from one another. Every run is the first of its process.
+//! Only the turmoil layer needs this. tokio seeds its runtimes from a per-process counter
+//! (`tokio::loom::std::rand::seed`), which decides the branch order of an unbiased `select!` such as chitchat's. A run
+//! is therefore reproducible only if it is the first in its process.
 
 use std::env;
 use std::io::Write;
@@ -21,17 +19,17 @@ use crate::runner::{panicked, run_here, scenario};
 use crate::scenario::{Layer, Plan};
 use crate::trace::Line;
 
-/// The command of the child, and the variable that says what it is to do.
+/// The child's subcommand, and the environment variable that describes its job.
 pub(crate) const COMMAND: &str = "carry-out";
 const JOB: &str = "QUOTUM_SIM_JOB";
 
-/// Carries a plan out in a process of its own.
+/// Runs a plan in a child process.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
-    let failed = |text: String| panicked(format!("the run's process failed: {text}"));
+    let failed = |text: String| panicked(format!("the child process failed: {text}"));
     let program = env::current_exe().map_err(|error| failed(error.to_string()))?;
     let mut command = Command::new(program);
     if cfg!(test) {
-        command.args(["--exact", "process::tests::carries_out_what_it_is_told", "--nocapture"]);
+        command.args(["--exact", "process::tests::child_process_entry_point", "--nocapture"]);
     } else {
         command.arg(COMMAND);
     }
@@ -50,38 +48,38 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation
     }
 }
 
-/// Does what the environment says, in the child.
+/// Runs the job from the environment. Called in the child.
 pub(crate) fn carry_out() -> Result<(), String> {
-    let job = env::var(JOB).map_err(|_| format!("{COMMAND} is told by {JOB} what to do"))?;
-    let (plan, options) = parse(&job).ok_or_else(|| format!("{JOB}: {job:?} names no run"))?;
+    let job = env::var(JOB).map_err(|_| format!("{COMMAND} requires the environment variable {JOB}"))?;
+    let (plan, options) = parse(&job).ok_or_else(|| format!("{JOB}: invalid job {job:?}"))?;
     end_in_time(&plan);
     let text = written(&run_here(&plan, options));
-    // In one piece: a test harness writes to the same place.
+    // Use a single write, because the test harness also writes to standard output.
     std::io::stdout().write_all(text.as_bytes()).map_err(|error| error.to_string())
 }
 
-/// A run that does not come to its end must not hold up the sweep: after a time that
-/// no run takes, the process says so and ends.
+/// Starts a watchdog that reports a violation and exits if the run hangs, so that it cannot block the sweep.
 fn end_in_time(plan: &Plan) {
     let Plan { scenario, seed, .. } = *plan;
-    // Everybody writes to everybody.
+    // Every pod sends to every other pod, so run time grows quadratically.
     let longest = LONGEST * (plan.slots.div_ceil(100) as u32).pow(2);
-    let text = format!("{scenario} seed {seed} is not over after {} s of real time", longest.as_secs());
+    let text = format!("{scenario} seed {seed} did not finish within {} s of real time", longest.as_secs());
     let late = written(&Err(Violation { at: 0, invariant: "every run ends", text }));
     let watch = move || {
         thread::sleep(longest);
         let _ = std::io::stdout().write_all(late.as_bytes());
         std::process::exit(1);
     };
-    // Without a thread to spare it runs unwatched.
+    // If no thread can be spawned, the run continues without a watchdog.
     let _ = thread::Builder::new().name("watch".into()).spawn(watch);
 }
 
-/// The longest run of 100 pods takes half a minute on one core, and in a debug build some ten
-/// times that.
+/// Watchdog timeout for up to 100 pods. The longest such run takes half a minute on one core, and about ten times that
+/// in a debug build.
 const LONGEST: Duration = Duration::from_secs(15 * 60);
 
-/// Names a plan: its scenario and seed, which of its faults are kept, and the options.
+/// Encodes a plan as a job: its scenario, its seed, the options and the indices of the faults that remain after
+/// shrinking.
 fn job(plan: &Plan, options: RunOptions) -> String {
     let drawn = scenario(plan.scenario).map(|scenario| scenario.plan(plan.seed));
     let mut kept = plan.faults.iter().peekable();
@@ -112,7 +110,7 @@ fn parse(job: &str) -> Option<(Plan, RunOptions)> {
     Some((plan, RunOptions { trace, canary, entropy }))
 }
 
-/// What marks a line as one of these.
+/// Prefix of the child's result lines.
 const MARK: &str = "quotum-sim: ";
 
 fn written(result: &Result<Outcome, Violation>) -> String {
@@ -139,11 +137,11 @@ fn written(result: &Result<Outcome, Violation>) -> String {
             }));
         }
     }
-    // A harness may have written the beginning of a line.
+    // Start with a newline, because the test harness may have left an unfinished line.
     lines.iter().fold("\n".to_owned(), |text, line| text + MARK + line + "\n")
 }
 
-/// What was read so far.
+/// The child's result, as parsed so far.
 #[derive(Default)]
 struct Read {
     outcome: Option<Outcome>,
@@ -151,7 +149,7 @@ struct Read {
 }
 
 impl Read {
-    /// Takes a line; `None` if it cannot be read.
+    /// Parses one line. Returns `None` if it is malformed.
     fn take(mut self, line: &str) -> Option<Self> {
         let mut words = line.split('\t');
         let mut next = || words.next();
@@ -191,7 +189,7 @@ impl Read {
     }
 }
 
-/// A name that lives as long as the process: there are a few dozen different ones.
+/// Interns a name as a `&'static str`. The leak is bounded, because there are only a few dozen names.
 fn known(name: &str) -> &'static str {
     use std::collections::BTreeSet;
     use std::sync::{Mutex, PoisonError};
@@ -211,26 +209,26 @@ fn known(name: &str) -> &'static str {
 mod tests {
     use super::*;
 
-    /// The child of other tests; without a job it has nothing to do.
+    /// Entry point of the child processes that other tests spawn. Does nothing without a job.
     #[test]
-    fn carries_out_what_it_is_told() {
+    fn child_process_entry_point() {
         if env::var(JOB).is_ok() {
-            carry_out().expect("the job names a run");
+            carry_out().expect("the job is valid");
         }
     }
 
     #[test]
-    fn a_job_names_the_plan_it_was_made_of() {
+    fn job_round_trips() {
         let mut plan = scenario("swarm").expect("it exists").plan(3);
         plan.faults.remove(0);
         let options = RunOptions { canary: Some(Canary::DoubleSettle), trace: true, entropy: Some(9) };
-        let (again, parsed) = parse(&job(&plan, options)).expect("it names a run");
+        let (again, parsed) = parse(&job(&plan, options)).expect("the job is valid");
         assert_eq!((again.faults, again.seed, again.layer), (plan.faults, plan.seed, plan.layer));
         assert_eq!((parsed.canary, parsed.trace, parsed.entropy), (options.canary, true, Some(9)));
     }
 
     #[test]
-    fn an_outcome_is_read_as_it_was_written() {
+    fn outcome_round_trips() {
         let plan = scenario("swarm").expect("it exists").plan(3);
         let options = RunOptions { trace: true, ..RunOptions::default() };
         let outcome = run_here(&plan, options).expect("nothing panics");

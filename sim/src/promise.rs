@@ -1,27 +1,25 @@
-//! What each kind of window and each mode promises, by arithmetic of its own.
+//! The guarantee of each window kind and mode, computed independently of the ledger.
 //!
-//! Knows promises as a user reads them: an amount in every interval, a bucket that never runs
-//! dry, a local day. Must not know slices, rights or anything else of how the ledger keeps
-//! them. The invariant it keeps: a reservation counts at the instant at which it was made, for
-//! as much as is not given back.
+//! Guarantees are checked as users see them: an amount per interval, a token bucket that is never overdrawn, or an
+//! amount per local day. Invariant: a reservation counts at the time it was made, minus any refund.
 
 use std::collections::BTreeMap;
 
 use quotum::ledger::WindowKind;
 use quotum::{Margin, Mode, Quota};
 
-/// Everything reserved of one quota whose windows are not fixed, by instant.
+/// All reservations of one quota without fixed windows, by time.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     rule: Rule,
-    /// How far from an instant a bucket's intervals around it may begin and end.
+    /// How far from a given time the intervals checked for a bucket may extend.
     farthest_ms: u64,
     entries: BTreeMap<u64, i64>,
 }
 
 #[derive(Clone, Debug)]
 enum Rule {
-    /// At most the amount in every interval of so many milliseconds.
+    /// At most the amount in every interval of this many milliseconds.
     Interval(u64),
     /// At most `amount x t / window + burst` in every interval of length t.
     Bucket(u64),
@@ -29,13 +27,13 @@ enum Rule {
     Days(Vec<u64>),
 }
 
-/// What may be reserved: an amount, and at once in a bucket.
+/// The most that may be reserved: an amount per window and, for a bucket, a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Allowed {
     pub(crate) amount: u64,
     pub(crate) burst: u64,
-    /// What one replica may reserve in `sum` however large its margin is: a unit of every
-    /// slice, or a tiny limit would let nothing through.
+    /// What one replica may always reserve in `sum`, whatever the margin: one unit per slice. Otherwise a tiny limit
+    /// would admit nothing.
     pub(crate) least: u64,
 }
 
@@ -52,15 +50,15 @@ impl Allowed {
         Self { amount: quota.amount(), burst, least }
     }
 
-    /// Where nothing is promised: more than anybody asks for.
+    /// Effectively unlimited, for intervals in which no guarantee applies.
     pub(crate) const ANYTHING: Self = Self { amount: 1 << 45, burst: 1 << 45, least: 1 };
 
-    /// What a window lets through that is counted on its own.
+    /// Returns the allowance of a single window without a burst.
     pub(crate) const fn in_window(amount: u64) -> Self {
         Self { amount, burst: 0, least: 1 }
     }
 
-    /// The larger of both, in each part.
+    /// Returns the field-wise maximum.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
             amount: self.amount.max(other.amount),
@@ -69,14 +67,14 @@ impl Allowed {
         }
     }
 
-    /// Both together, in each part.
+    /// Returns the sum of the amounts and of the bursts.
     pub(crate) fn and(self, other: Self) -> Self {
         Self { amount: self.amount + other.amount, burst: self.burst + other.burst, least: self.least.max(other.least) }
     }
 
-    /// What a mode allows, if so many replicas have admitted.
+    /// Returns the allowance under `mode`, given the number of replicas that admitted requests.
     pub(crate) fn in_mode(self, mode: Mode, replicas: u64) -> Self {
-        // There is no `sum` of a bucket: the least is of the amount.
+        // Buckets do not support `sum`, so the per-replica minimum applies only to the amount.
         let amount = bound(mode, self.amount, self.least, replicas);
         Self { amount, burst: bound(mode, self.burst, 0, replicas), ..self }
     }
@@ -86,8 +84,8 @@ impl Allowed {
     }
 }
 
-/// The most a mode lets through of a limit, if so many replicas have admitted, each of which
-/// may admit at least so much.
+/// Returns the most that `mode` admits under `limit`, if `replicas` replicas admitted requests and each may admit a
+/// given minimum.
 fn bound(mode: Mode, limit: u64, least: u64, replicas: u64) -> u64 {
     match mode {
         // An automatic margin may be zero at the worst moment.
@@ -96,7 +94,7 @@ fn bound(mode: Mode, limit: u64, least: u64, replicas: u64) -> u64 {
                 Margin::Fixed(part) => limit as f64 * part.as_part(),
                 Margin::Auto => 0.0,
             };
-            // A margin is at least what it is said to be: what is left is rounded down.
+            // Round the remainder down, so that the margin is never smaller than configured.
             (replicas * ((limit as f64 - margin + 1e-6) as u64).max(least)).max(limit)
         }
         Mode::Elastic { beta } => limit + (limit as f64 * beta.as_part() + 1e-6) as u64,
@@ -105,8 +103,8 @@ fn bound(mode: Mode, limit: u64, least: u64, replicas: u64) -> u64 {
 }
 
 impl Log {
-    /// Returns the log of a quota; `None` if its windows are fixed, and counted one by one.
-    /// `midnights` are those of a day's zone, by the calendar.
+    /// Returns an empty log for a quota, or `None` if it has fixed windows, which are counted individually. `midnights`
+    /// lists the local midnights for a daily quota.
     pub(crate) fn of(quota: &Quota, midnights: &[u64]) -> Option<Self> {
         let window_ms = quota.window().ms().get();
         let rule = match quota.kind() {
@@ -114,27 +112,27 @@ impl Log {
             WindowKind::Sliding { .. } => Rule::Interval(window_ms),
             WindowKind::Bucket { .. } => Rule::Bucket(window_ms),
             WindowKind::Day { .. } => Rule::Days(midnights.to_vec()),
-            other => unreachable!("{other:?} has no promise here"),
+            other => unreachable!("no guarantee is defined for {other:?}"),
         };
         Some(Self { rule, farthest_ms: u64::MAX, entries: BTreeMap::new() })
     }
 
-    /// Looks at intervals within its reach alone: further away another limit may have been in force.
+    /// Restricts checks to intervals within `reach_ms`, because a different limit may have applied further away.
     pub(crate) fn nearby(self) -> Self {
         Self { farthest_ms: self.reach_ms(), ..self }
     }
 
-    /// Adds to what was reserved at an instant, or takes from it what is given back.
+    /// Adds a reservation at `ms`. A negative amount refunds a reservation made then.
     pub(crate) fn add(&mut self, ms: u64, amount: i64) {
         *self.entries.entry(ms).or_default() += amount;
     }
 
-    /// Returns what was reserved from one instant to another.
+    /// Returns the total reserved in a time range.
     pub(crate) fn sum(&self, from_ms: u64, to_ms: u64) -> i64 {
         self.entries.range(from_ms..to_ms.max(from_ms)).map(|(_, amount)| amount).sum()
     }
 
-    /// Returns how far around an instant its intervals reach.
+    /// Returns how far the intervals that contain a given time extend on either side of it.
     pub(crate) fn reach_ms(&self) -> u64 {
         match &self.rule {
             Rule::Interval(ms) | Rule::Bucket(ms) => *ms,
@@ -142,15 +140,14 @@ impl Log {
         }
     }
 
-    /// Returns the day that an instant falls into, and whether it is known whole.
+    /// Returns the start and end of the local day that contains `ms`, if both are known.
     pub(crate) fn day(&self, ms: u64) -> Option<(u64, u64)> {
         let Rule::Days(midnights) = &self.rule else { return None };
         let next = midnights.partition_point(|midnight| *midnight <= ms);
         Some((midnights[next.checked_sub(1)?], *midnights.get(next)?))
     }
 
-    /// Returns by how much more than allowed was reserved in the worst interval around an
-    /// instant; negative is what would still fit there.
+    /// Returns the overshoot of the worst interval that contains `ms`. A negative value is the remaining capacity.
     pub(crate) fn over(&self, ms: u64, allowed: Allowed) -> i64 {
         let (amount, burst) = (allowed.amount as i64, allowed.burst as i64);
         match &self.rule {
@@ -182,12 +179,11 @@ impl Log {
         most
     }
 
-    /// The largest `sum - amount x t / window` of the intervals around an instant, times the
-    /// window: what a full bucket must have held.
+    /// Returns the largest `sum - amount x t / window` over the intervals that contain `ms`, multiplied by the window.
+    /// This is the burst that a bucket needs to admit those reservations.
     fn most_beyond_refill(&self, ms: u64, window_ms: u64, allowed: Allowed) -> i128 {
         let (window, rate) = (i128::from(window_ms), i128::from(allowed.amount));
-        // No interval has ever exceeded its burst by more than as much again, so nothing
-        // further away can make up for what is missing.
+        // No interval exceeds twice the burst, so the scan can stop once it falls that far behind the best value.
         let cap = i128::from(allowed.burst) * 2 * window;
         let side = |entries: &mut dyn Iterator<Item = (&u64, &i64)>| {
             let (mut sum, mut best) = (0, 0);
@@ -221,26 +217,26 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_is_looked_for_wherever_it_lies() {
+    fn sliding_window_checks_every_interval() {
         let quota = minute().sliding();
         let allowed = Allowed::of(&quota);
-        // 500 and 200 are a minute less a millisecond apart, then exactly a minute.
+        // The two reservations are first 1 ms less than a minute apart, then exactly a minute.
         assert_eq!(log(&quota, &[(1_000, 500), (60_999, 200)]).over(1_000, allowed), 100);
         assert_eq!(log(&quota, &[(1_000, 500), (61_000, 200)]).over(61_000, allowed), -400);
-        // Neither around the first nor around the last one alone.
+        // The middle reservation shares an interval with the first or the last, but not with both.
         assert_eq!(log(&quota, &[(0, 300), (50_000, 200), (80_000, 300)]).over(50_000, allowed), -100);
     }
 
     #[test]
-    fn a_bucket_refills_between_two_reservations_and_never_holds_more_than_its_burst() {
+    fn bucket_refills_up_to_its_burst() {
         let quota = minute().bucket(100);
         let allowed = Allowed::of(&quota);
         assert_eq!(log(&quota, &[(0, 100), (5_000, 50)]).over(5_000, allowed), 0);
         assert_eq!(log(&quota, &[(0, 100), (5_000, 51)]).over(5_000, allowed), 1);
-        assert_eq!(log(&quota, &[(0, 100), (60_000, 101)]).over(60_000, allowed), 1, "it was full long before");
-        assert_eq!(log(&quota, &[(0, 100), (5_000, 51)]).over(0, allowed), 1, "seen from the other side");
+        assert_eq!(log(&quota, &[(0, 100), (60_000, 101)]).over(60_000, allowed), 1, "the refill stops at the burst");
+        assert_eq!(log(&quota, &[(0, 100), (5_000, 51)]).over(0, allowed), 1, "checked at the earlier reservation");
         let mut refunded = log(&quota, &[(0, 100), (5_000, 51)]);
         refunded.add(0, -1);
-        assert_eq!(refunded.over(5_000, allowed), 0, "given back where it was reserved");
+        assert_eq!(refunded.over(5_000, allowed), 0, "a refund applies at the reservation's time");
     }
 }

@@ -1,7 +1,6 @@
-//! What a sweep prints: figures as JSON or a table, failures as something to act on.
+//! The output of a sweep: statistics as JSON or a table, and failure reports.
 //!
-//! Knows the contract of docs/guarantees.md. Must not know how a run is carried
-//! out. The invariant it keeps: every failure ends in one command that repeats it.
+//! Invariant: every failure report ends with the command that reproduces it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,7 +14,7 @@ use crate::oracle::Violation;
 use crate::scenario::{Plan, Promise, Scenario};
 use crate::trace::Line;
 
-/// The figures of one scenario.
+/// Statistics of one scenario over all its seeds.
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) seeds: u64,
@@ -35,20 +34,20 @@ pub(crate) struct Summary {
     modes: BTreeMap<&'static str, u64>,
     kinds: BTreeMap<&'static str, u64>,
     changes: u64,
-    /// The most that was reserved over a limit in the modes that allow it.
+    /// The largest overshoot in the modes that allow overshoot.
     allowed_max: i64,
     over_limit_max: f64,
     over_limit_sum: f64,
     over_limit_count: u64,
-    /// How many requests were admitted, and how many of them after how many milliseconds.
+    /// The number of admitted requests, and a histogram of their waits in milliseconds.
     pub(crate) admitted: u64,
     pub(crate) waits: BTreeMap<u64, u64>,
-    /// The seeds that violated something.
+    /// The seeds with a violation.
     pub(crate) failed: Vec<u64>,
 }
 
 impl Summary {
-    /// Returns one without seeds, whose trace hash carries this one on.
+    /// Returns an empty summary that continues the trace hash `hash`.
     pub(crate) fn after(hash: u64) -> Self {
         Self { hash, ..Self::default() }
     }
@@ -89,7 +88,7 @@ impl Summary {
         self.hash = crate::rng::mix(self.hash ^ outcome.hash);
     }
 
-    /// Returns the most that was over a limit in mode `strict`.
+    /// Returns the largest overshoot in mode `strict`.
     pub(crate) fn strict_over(&self) -> i64 {
         self.overshoot_max.max(0)
     }
@@ -98,7 +97,7 @@ impl Summary {
         mean(&self.efficiencies)
     }
 
-    /// Returns the least and the greatest efficiency of a seed.
+    /// Returns the minimum and maximum efficiency over the seeds.
     pub(crate) fn efficiency_range(&self) -> Option<(f64, f64)> {
         let least = self.efficiencies.iter().copied().reduce(f64::min)?;
         Some((least, self.efficiencies.iter().copied().reduce(f64::max)?))
@@ -108,7 +107,7 @@ impl Summary {
         mean(&self.wrongful)
     }
 
-    /// Returns what the scenario requires of its seeds together and did not get.
+    /// Returns a message for each of the scenario's statistical requirements that the seeds did not meet.
     pub(crate) fn shortfalls(&self, scenario: &Scenario) -> Vec<String> {
         let mut short = Vec::new();
         if self.seeds < ENOUGH {
@@ -124,20 +123,20 @@ impl Summary {
         at_least("mean efficiency of components", mean(&self.components), requires.efficiency_of_components);
         for (what, share) in requires.sometimes {
             let reached = self.reached.get(what).copied().unwrap_or(0) as f64 / self.seeds as f64;
-            at_least(&format!("the share of seeds that reached {what:?}"), Some(reached), *share);
+            at_least(&format!("the fraction of seeds that reached {what:?}"), Some(reached), *share);
         }
         if let (Some(most), Some(mean)) = (requires.wrongful, mean(&self.wrongful))
             && mean > most
         {
-            short.push(format!("wrongful refusals are {mean:.4}, at most {most} are allowed"));
+            short.push(format!("the rate of unnecessary rejections is {mean:.4}, at most {most} is allowed"));
         }
         if requires.uncovered && self.uncovered_max == 0 {
-            short.push("nothing was ever uncovered: the bound on it was not tested".to_owned());
+            short.push("usage above reservations never exceeded the limit, so that bound was not tested".to_owned());
         }
         short
     }
 
-    /// Returns the object of the contract.
+    /// Returns the JSON object that `--json` prints for a scenario.
     pub(crate) fn json(&self, scenario: &Scenario) -> String {
         let number = |value: Option<f64>| value.map_or("null".to_owned(), |value| format!("{value:.6}"));
         let least = self.efficiencies.iter().copied().reduce(f64::min);
@@ -182,7 +181,7 @@ impl Summary {
         text
     }
 
-    /// The mode of most seeds: of which `overshoot_tokens_max` speaks if that is `strict`.
+    /// Returns the most common mode. Note that `overshoot_tokens_max` covers only the `strict` seeds.
     fn mode(&self) -> &'static str {
         self.modes.iter().max_by_key(|(_, count)| **count).map_or("strict", |(name, _)| name)
     }
@@ -191,11 +190,13 @@ impl Summary {
         self.over_limit_sum / self.over_limit_count.max(1) as f64
     }
 
-    /// Returns a line for people.
+    /// Returns a human-readable summary line.
     pub(crate) fn line(&self, scenario: &Scenario) -> String {
         let number = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.4}"));
         format!(
-            "{:<20} {:>6} seeds {:>8} windows  over {:>6}  allowed over {:>6} ({:.3} of a limit, mean {:.4})  uncovered {:>7}  violations {:>3}  efficiency {:>6} (min {:>6})  components {:>6}  wrongful {:>6}  of bound {:.3}  {:.0} s in {:.1} s",
+            "{:<20} {:>6} seeds {:>8} windows  overshoot {:>6}  permitted overshoot {:>6} (max {:.3} x limit, \
+             mean {:.4})  over by usage {:>7}  violations {:>3}  efficiency {:>6} (min {:>6})  per partition \
+             {:>6}  unnecessary rejections {:>6}  overshoot/bound {:.3}  {:.0} s simulated in {:.1} s",
             scenario.name,
             self.seeds,
             self.windows,
@@ -216,8 +217,8 @@ impl Summary {
     }
 }
 
-/// Returns the report of one failure: what, when, under which faults, what each replica
-/// did around it, and the command that repeats it.
+/// Returns the report of one failure: the violation, the faults that cause it, each replica's events around that time,
+/// and the command that reproduces it.
 pub(crate) fn failure(
     scenario: &Scenario,
     plan: &Plan,
@@ -233,7 +234,7 @@ pub(crate) fn failure(
     }
     let quotas: Vec<String> = plan.quotas.iter().map(ToString::to_string).collect();
     let _ = writeln!(text, "  {} replicas, {}, {}, seed {}", plan.slots, quotas.join(" and "), plan.mode, plan.seed);
-    let _ = writeln!(text, "FAULTS: {} of {} are enough", shrunk.faults.len(), plan.faults.len());
+    let _ = writeln!(text, "FAULTS: {} of {} are enough to reproduce it", shrunk.faults.len(), plan.faults.len());
     for scheduled in &shrunk.faults {
         let (at, until) = (scheduled.at as f64 / 1e6, scheduled.until as f64 / 1e6);
         let _ = writeln!(text, "  {at:>10.6} .. {until:>10.6}  {:?}", scheduled.fault);
@@ -244,7 +245,7 @@ pub(crate) fn failure(
     replicas.sort_unstable();
     replicas.dedup();
     for replica in replicas {
-        let name = replica.map_or("THE WORLD".to_owned(), |replica| format!("REPLICA {replica}"));
+        let name = replica.map_or("ENVIRONMENT".to_owned(), |replica| format!("REPLICA {replica}"));
         let _ = writeln!(text, "{name}");
         let own: Vec<&&Line> = near.iter().filter(|line| line.replica == replica).collect();
         for line in own.iter().skip(own.len().saturating_sub(MOST_LINES)) {
@@ -255,7 +256,7 @@ pub(crate) fn failure(
     text
 }
 
-/// The kind of a plan's windows; the first one that is not fixed.
+/// Returns the plan's first window kind that is not fixed, or `fixed` if there is none.
 fn kind_of(plan: &Plan) -> &'static str {
     let kinds = plan.quotas.iter().map(|quota| match quota.kind() {
         WindowKind::Fixed => "fixed",
@@ -275,7 +276,7 @@ fn mean(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
-/// Means over fewer seeds vary too much to be held against a requirement.
+/// Minimum number of seeds for checking statistical requirements. Means over fewer seeds vary too much.
 const ENOUGH: u64 = 50;
 
 /// How much of a timeline is shown before a violation.

@@ -1,13 +1,12 @@
-//! How far a long sweep has come, in a file.
+//! Checkpoint file for resuming a long sweep.
 //!
-//! Knows the numbers that a sweep carries on. Must not know what they count. The invariant it
-//! keeps: the file is whole at any time, and belongs to one scenario and one first seed.
+//! Invariant: the file is replaced atomically and belongs to one scenario and one start seed.
 
 use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// What a sweep has done so far.
+/// The progress of a sweep.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub(crate) scenario: String,
@@ -15,16 +14,16 @@ pub(crate) struct Progress {
     /// The first seed that has not been run.
     pub(crate) next_seed: u64,
     pub(crate) violations: u64,
-    /// The trace hash of all seeds so far, as one sweep of them has it.
+    /// The combined trace hash of all seeds so far, equal to that of an uninterrupted sweep.
     pub(crate) hash: u64,
     pub(crate) wall_ms: u64,
 }
 
 impl Progress {
-    /// Returns what the file says, or that nothing is done yet if there is none.
+    /// Reads the checkpoint. Returns zero progress if the file does not exist.
     ///
     /// # Errors
-    /// If it cannot be read, or is of another sweep; it is left as it is.
+    /// Fails, without changing the file, if it is unreadable or belongs to another sweep.
     pub(crate) fn read(file: &Path, scenario: &str, start_seed: u64) -> Result<Self, String> {
         let fresh =
             Self { scenario: scenario.into(), start_seed, next_seed: start_seed, violations: 0, hash: 0, wall_ms: 0 };
@@ -45,10 +44,10 @@ impl Progress {
                 wall_ms: number("wall_ms")?,
             })
         };
-        let found = found().ok_or_else(|| format!("{} does not say how far a sweep has come", file.display()))?;
+        let found = found().ok_or_else(|| format!("{} is not a valid checkpoint file", file.display()))?;
         if (found.scenario.as_str(), found.start_seed) != (scenario, start_seed) {
             return Err(format!(
-                "{} is of scenario {} from seed {} on; name another file, or sweep that one",
+                "{} belongs to a sweep of scenario {} from seed {}. Use another file, or resume that sweep.",
                 file.display(),
                 found.scenario,
                 found.start_seed
@@ -57,10 +56,10 @@ impl Progress {
         Ok(found)
     }
 
-    /// Writes the file; a reader in between, or after an end in between, finds the old one.
+    /// Replaces the file atomically, so that a concurrent reader or a crash never sees a partial write.
     ///
     /// # Errors
-    /// If it cannot.
+    /// Fails if the file cannot be written.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
         let mut beside = file.as_os_str().to_owned();
         beside.push(".new");
@@ -81,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sweep_goes_on_where_its_file_says_and_takes_no_file_of_another() {
+    fn resumes_own_checkpoint_and_rejects_others() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("progress");
         let mut progress = Progress::read(&file, "swarm", 7).unwrap();

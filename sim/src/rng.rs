@@ -1,17 +1,15 @@
-//! The one source of randomness: SplitMix64 streams that all derive from a run's seed.
+//! The simulator's only source of randomness: SplitMix64 streams derived from a run's seed.
 //!
-//! Knows numbers and distributions. Must not know what they decide. The invariant it
-//! keeps: the same seed and stream name give the same numbers in every build and on every
-//! machine, so logarithm and exponential are computed here from the four basic operations,
-//! which IEEE 754 fixes, and not by the platform's library.
+//! Invariant: a seed and a stream name give the same numbers in every build and on every machine. The platform's `ln`
+//! and `exp` may vary, so this module computes them from the four basic operations, which IEEE 754 defines exactly.
 
 /// A stream of random numbers (SplitMix64: Steele, Lea, Flood 2014).
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
 impl Rng {
-    /// Returns the stream with this name of the run with this seed. Streams are
-    /// independent, so that one more draw in one of them moves nothing in the others.
+    /// Returns the named stream for a seed. Streams are independent, so an extra draw from one does not affect the
+    /// others.
     pub(crate) fn stream(seed: u64, name: &str) -> Self {
         let mut state = mix(seed ^ 0x5eed_5eed_5eed_5eed);
         for byte in name.bytes() {
@@ -35,7 +33,7 @@ impl Rng {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// Returns a number in `[-most, most]`.
+    /// Returns a number whose absolute value is at most the argument.
     pub(crate) fn around_zero(&mut self, most: u64) -> i64 {
         self.below(2 * most + 1) as i64 - most as i64
     }
@@ -64,13 +62,13 @@ impl Rng {
 
     /// Returns a log-normally distributed number.
     pub(crate) fn lognormal(&mut self, median: f64, sigma: f64) -> f64 {
-        // Twelve uniform numbers: near enough to a normal one, and exactly reproducible.
+        // The sum of twelve uniform numbers approximates a normal distribution and is exactly reproducible.
         let normal = (0..12).map(|_| self.unit()).sum::<f64>() - 6.0;
         median * exp(sigma * normal)
     }
 }
 
-/// The finalizer of SplitMix64: a bijection that makes neighbours unrelated.
+/// The finalizer of SplitMix64: a bijection that maps similar inputs to unrelated outputs.
 pub(crate) const fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

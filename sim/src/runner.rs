@@ -1,7 +1,6 @@
-//! Runs seeds: in parallel, twice, under a panic hook; and shrinks what fails.
+//! Parallel execution of seeds, with panic capture, determinism checks and shrinking of failures.
 //!
-//! Knows scenarios and outcomes. Must not know what happens inside a run. The invariant it
-//! keeps: results do not depend on how many threads there are or which is faster.
+//! Invariant: results do not depend on the number or speed of threads.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,7 +22,7 @@ pub(crate) fn scenario(name: &str) -> Option<&'static Scenario> {
     scenarios().find(|scenario| scenario.name == name)
 }
 
-/// Carries out a plan; a panic anywhere is a violation.
+/// Runs a plan. A panic anywhere is a violation.
 pub(crate) fn run_plan(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
     match plan.layer {
         Layer::Events => run_here(plan, options),
@@ -31,12 +30,12 @@ pub(crate) fn run_plan(plan: &Plan, options: RunOptions) -> Result<Outcome, Viol
     }
 }
 
-/// The same in this process.
+/// Runs a plan in this process.
 pub(crate) fn run_here(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
     install_hook();
     match plan.layer {
         Layer::Events => guarded(plan, options),
-        // Hash maps and `rand` keep the first entropy that a thread gave them, so each run has a new thread.
+        // Hash maps and `rand` cache their entropy per thread, so each run gets a new thread.
         Layer::Turmoil => thread::scope(|scope| {
             let run = scope.spawn(|| {
                 entropy::seed(plan.seed ^ options.entropy.unwrap_or(0));
@@ -50,19 +49,19 @@ pub(crate) fn run_here(plan: &Plan, options: RunOptions) -> Result<Outcome, Viol
 fn guarded(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation> {
     PANIC.with_borrow_mut(Option::take);
     let outcome = catch_unwind(AssertUnwindSafe(|| run(plan, options)));
-    // The runtime catches a panic of its tasks, so it is taken from the panic hook.
+    // tokio catches panics in its tasks, so they are detected through the panic hook.
     match (outcome, PANIC.with_borrow_mut(Option::take)) {
         (Ok(outcome), None) => Ok(outcome),
         (_, panic) => Err(panicked(panic.unwrap_or_default())),
     }
 }
 
-/// What is said of a run that panicked.
+/// Returns the violation for a run that panicked.
 pub(crate) fn panicked(text: String) -> Violation {
     Violation { at: 0, invariant: "nothing panics", text }
 }
 
-/// Carries out a seed, and again if `twice`: both runs must do the same.
+/// Runs a seed. If `twice` is set, runs it again and requires the same trace hash.
 pub(crate) fn run_seed(
     scenario: &Scenario,
     seed: u64,
@@ -77,7 +76,7 @@ pub(crate) fn run_seed(
         if again.hash != outcome.hash {
             return Err(Violation {
                 at: 0,
-                invariant: "one seed, one run",
+                invariant: "determinism",
                 text: format!("trace hash {:016x}, then {:016x}", outcome.hash, again.hash),
             });
         }
@@ -85,7 +84,7 @@ pub(crate) fn run_seed(
     Ok(outcome)
 }
 
-/// Does `work` for every number in parallel and hands the results over in order.
+/// Calls `work` for `0..count` in parallel and passes the results to `take` in order.
 pub(crate) fn in_parallel<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync, mut take: impl FnMut(usize, T)) {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicUsize::new(0);
@@ -115,7 +114,7 @@ pub(crate) fn in_parallel<T: Send>(count: usize, work: impl Fn(usize) -> T + Syn
     });
 }
 
-/// Returns the plan with as few faults as still violate the same invariant.
+/// Removes as many faults as possible from a plan while it still violates the same invariant.
 pub(crate) fn shrink(plan: &Plan, violation: &Violation, canary: Option<Canary>) -> Plan {
     let still_fails = |plan: &Plan| match run_plan(plan, RunOptions { canary, ..RunOptions::default() }) {
         Ok(outcome) => outcome.violation.is_some_and(|found| found.invariant == violation.invariant),
@@ -144,7 +143,7 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Keeps the message of the last panic of each thread, for the report.
+/// Installs a panic hook that stores each thread's last panic message for the report.
 fn install_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -152,7 +151,7 @@ fn install_hook() {
         std::panic::set_hook(Box::new(move |info| {
             PANIC.with_borrow_mut(|panic| *panic = Some(info.to_string()));
             if thread::current().name().is_some() {
-                before(info); // Only the workers' threads have no name.
+                before(info); // Worker threads are unnamed, so their panics are not printed.
             }
         }));
     });

@@ -1,9 +1,8 @@
-//! A scenario draws a plan from a seed: fleet, directory, network, clocks, workload,
-//! faults, and what must hold.
+//! Scenarios and plans. A scenario generates a plan from a seed: the fleet, discovery, network, clocks, workload,
+//! faults and the guarantee to check.
 //!
-//! Knows what a run is made of. Must not know how a layer carries it out. The invariant it
-//! keeps: a plan is a function of the scenario's name and the seed, and names every
-//! condition of the promise (README, the promise) that it breaks.
+//! Invariant: a plan is a function of the scenario's name and the seed. It names every condition of the guarantee
+//! (docs/guarantees.md) that it breaks.
 
 use std::time::Duration;
 
@@ -21,28 +20,28 @@ use crate::workload::Workload;
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
-    /// How many of the seeds asked for are run: all, or at most so many.
+    /// Maximum number of seeds to run, however many are requested.
     pub(crate) most_seeds: u64,
-    /// Every how many-th seed is run twice.
+    /// One seed in this many is run twice, to check determinism.
     pub(crate) twice_every: u64,
     pub(crate) draw: fn(u64) -> Plan,
     pub(crate) requires: Requires,
 }
 
-/// What a sweep of at least 50 seeds must show.
+/// Statistical requirements, checked on sweeps of at least 50 seeds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Requires {
-    /// Mean efficiency against the undivided central counter.
+    /// Minimum mean efficiency relative to a single central counter.
     pub(crate) efficiency: f64,
-    /// Mean efficiency against a counter per component.
+    /// Minimum mean efficiency relative to one counter per component of a partition.
     pub(crate) efficiency_of_components: f64,
-    /// Share of requests refused although the fleet had enough.
+    /// Maximum fraction of requests rejected although the fleet had enough quota.
     pub(crate) wrongful: Option<f64>,
-    /// Whether something must have been uncovered in some seed.
+    /// Whether usage above reservations must exceed the limit in at least one seed, so that its bound is tested.
     pub(crate) uncovered: bool,
-    /// What must have been reached, and in which share of seeds.
+    /// Coverage: named cases, each with the minimum fraction of seeds in which it must occur.
     pub(crate) sometimes: &'static [(&'static str, f64)],
-    /// The fewest seeds that cover the scenario's cases. A sweep over all scenarios runs at least so many.
+    /// The fewest seeds that cover the scenario's cases. A sweep over all scenarios runs at least this many.
     pub(crate) seeds: u64,
 }
 
@@ -52,7 +51,7 @@ impl Scenario {
         Plan { scenario: self.name, ..(self.draw)(seed) }
     }
 
-    /// Returns the layer that carries its plans out, the same for every seed.
+    /// Returns the layer that runs this scenario. It is the same for every seed.
     pub(crate) fn layer(&self) -> Layer {
         self.plan(1).layer
     }
@@ -69,12 +68,12 @@ impl Requires {
     };
 }
 
-/// What carries a plan out.
+/// The simulation layer that runs a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Layer {
-    /// Ledgers driven by hand, without I/O.
+    /// Ledgers driven directly by an event queue, without I/O.
     Events,
-    /// Whole pods: the cluster loop, chitchat, sealed frames, in turmoil.
+    /// Whole pods in turmoil, with the cluster loop, chitchat and encrypted frames.
     Turmoil,
 }
 
@@ -91,7 +90,7 @@ impl Layer {
     }
 }
 
-/// One run.
+/// The complete description of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) scenario: &'static str,
@@ -99,24 +98,24 @@ pub(crate) struct Plan {
     pub(crate) layer: Layer,
     pub(crate) quotas: Vec<Quota>,
     pub(crate) mode: Mode,
-    /// What the deployment's limits are in turn, where more than amounts change: it starts with the
-    /// first, and `quotas` are those of all of them. Empty: `quotas` are its limits.
+    /// The configurations that the deployment switches between if more than amounts change, starting with the first.
+    /// `quotas` is then the union of their quotas. If this is empty, `quotas` are the deployment's limits.
     pub(crate) sets: Vec<Limits>,
-    /// The local midnights of the run, by the calendar, where a quota counts days.
+    /// The local midnights during the run, for daily quotas.
     pub(crate) midnights: Vec<u64>,
-    /// Whether replicas start without the deployment, and learn of it by a change of limits.
+    /// Whether replicas start without the deployment and get it through a later reconfiguration.
     pub(crate) unknown: bool,
-    /// How many slots there are at the start.
+    /// Initial number of slots. A slot is an address at which one process runs at a time.
     pub(crate) slots: usize,
-    /// Listed slots at the end of the list in which no process ever starts.
+    /// Number of extra slots at the end of the discovery list in which no process ever starts.
     pub(crate) ghosts: usize,
-    /// Within which time the first processes start.
+    /// The first processes start at random times within this span.
     pub(crate) start_spread: Micros,
-    /// Where in a window the run starts.
+    /// Offset into a window at which the run starts.
     pub(crate) phase: Micros,
-    /// Faults happen until here.
+    /// End of the fault phase.
     pub(crate) storm: Micros,
-    /// The run ends here; from `storm` on the fleet must recover.
+    /// End of the run. The fleet must recover between `storm` and this time.
     pub(crate) end: Micros,
     pub(crate) interval: Duration,
     pub(crate) wait: Duration,
@@ -124,51 +123,51 @@ pub(crate) struct Plan {
     /// How far the upstream's clock is behind true time.
     pub(crate) upstream_behind: Duration,
     pub(crate) settings: RosterSettings,
-    /// Whether processes bind their slots exclusively, so that a restart is a proof.
+    /// Whether processes bind their slots exclusively, so that a restart confirms the previous process's death.
     pub(crate) exclusive: bool,
-    /// Whether processes go on with what the one before them in their slot left.
+    /// Whether a restarted process resumes from the state that its predecessor in the slot persisted.
     pub(crate) keeps_state: bool,
-    /// The limits that each of some callers has; empty: there are none.
+    /// Per-caller limits, if any.
     pub(crate) callers: Vec<Quota>,
-    /// The classes of callers that share the deployment's limits, with their weights; empty: there are none.
+    /// The classes that share the deployment's limits, if any, with their weights.
     pub(crate) classes: Vec<(&'static str, u32)>,
-    /// How long after a death the headless name still lists it.
+    /// How long the headless Service keeps listing a dead pod.
     pub(crate) delisted_after: Micros,
-    /// How old the directory's answers are, at most.
+    /// Maximum age of discovery results.
     pub(crate) directory_lag: Micros,
     /// How long a leaving replica waits for requests in flight.
     pub(crate) drain: Micros,
-    /// How far clocks are from true time, at most, at the start and after every step.
+    /// Maximum clock error, at the start and after every clock jump.
     pub(crate) clock_range_ms: u64,
     pub(crate) drift_ppm: u64,
     pub(crate) network: Network,
     pub(crate) workload: Workload,
-    /// The load of the calm phase, as a part of the storm's.
+    /// The load during the recovery phase, relative to the fault phase.
     pub(crate) calm_load: f64,
     pub(crate) faults: Vec<Scheduled>,
     pub(crate) promise: Promise,
-    /// Which keys processes start with from which instant on. The first key of each is the one that seals. Empty: all
-    /// have the same one.
+    /// The gossip keys for processes that start from each time on. The first key of a list encrypts. If this is empty,
+    /// all processes share one key.
     pub(crate) keys: Vec<(Micros, &'static [u8])>,
-    /// The newest wire version of processes that start from each instant on. One below this release's makes them pods
-    /// of the release before. Empty: all are of this release.
+    /// The newest wire version of processes that start from each time on. A version below this release's simulates an
+    /// earlier release. If this is empty, all processes run this release.
     pub(crate) releases: Vec<(Micros, u8)>,
-    /// Whether frames are really sealed and opened; else the codec alone is exercised.
+    /// Whether frames are really encrypted and decrypted. Otherwise only the codec is exercised.
     pub(crate) sealed: bool,
-    /// When efficiency is measured: whole windows that start after this.
+    /// Efficiency is measured over the whole windows that start after this time.
     pub(crate) measure_from: Option<Micros>,
     /// Whether one more replica dies shortly before the end.
     pub(crate) finale: bool,
-    /// Whether the end of the run checks that everybody recovered.
+    /// Whether the end of the run checks that all replicas have recovered.
     pub(crate) recovers: bool,
-    /// What is around the pods' proxies, where callers reach them over simulated TCP; else
-    /// callers ask the limiter itself. Only whole pods have a proxy.
+    /// Settings for proxies, callers and upstreams on simulated TCP. If `None`, callers use the limiter directly.
+    /// Turmoil layer only.
     pub(crate) http: Option<Http>,
     /// The script of the scenario `tenants`. It replaces the limits, the workload and the faults above.
     pub(crate) tenants: Option<Script>,
     /// The Deployment that runs the processes, if there is one. Only the event layer supports it.
     pub(crate) kubernetes: Option<Kubernetes>,
-    /// The part of the limit that every window must use. The worst window is then reported as the efficiency.
+    /// The fraction of the limit that every window must use. The worst window is then reported as the efficiency.
     pub(crate) utilization: Option<Utilization>,
     /// Whether a newcomer may give up waiting for a peer.
     pub(crate) may_give_up: bool,
@@ -205,10 +204,10 @@ pub(crate) enum Readiness {
     Limiter,
 }
 
-/// A minimum for the use of the first quota, which must have fixed windows.
+/// A minimum usage of the first quota, which must have fixed windows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Utilization {
-    /// The minimum, as a part of the limit.
+    /// The minimum, as a fraction of the limit.
     pub(crate) least: f64,
     /// It applies to every whole window that starts at this time or later.
     pub(crate) since: Since,
@@ -225,23 +224,23 @@ pub(crate) enum Since {
     },
 }
 
-/// Callers and upstreams of proxies.
+/// Settings for the proxies, their callers and their upstreams.
 #[derive(Clone, Debug)]
 pub(crate) struct Http {
-    /// How many upstreams serve the one model, each behind a deployment with the plan's limit:
-    /// the next one is asked when the one before does not take a request.
+    /// Number of upstreams that serve the model, each behind a deployment with the plan's limit. Requests fail over to
+    /// them in order.
     pub(crate) upstreams: usize,
-    /// Share of requests that ask for a stream.
+    /// Fraction of requests that stream.
     pub(crate) streams: f64,
-    /// The most of an answer's time that passes before its first byte.
+    /// Maximum fraction of a response's duration that passes before its first byte.
     pub(crate) before_first: f64,
-    /// Share of streams that go silent in the middle.
+    /// Fraction of streams that stall partway.
     pub(crate) stalls: f64,
-    /// Share of answers that never begin.
+    /// Fraction of responses that never start.
     pub(crate) hangs: f64,
-    /// How long callers still send to a pod that was told to leave.
+    /// How long callers keep sending to a pod after its shutdown begins.
     pub(crate) lag: Micros,
-    /// The pods' settings of these names.
+    /// This field and the next three set the proxy settings of the same names.
     pub(crate) linger: Duration,
     pub(crate) drain: Duration,
     pub(crate) first_byte: Duration,
@@ -249,36 +248,37 @@ pub(crate) struct Http {
     /// How much longer than the network's round trip it takes to connect to an upstream. If it is not zero, upstreams
     /// close each connection after one response, so that every request is delayed.
     pub(crate) connect_delay: Duration,
-    /// From here on nobody asks.
+    /// No requests are sent after this time.
     pub(crate) quiet_from: Micros,
-    /// Whether upstreams fail, so that answers may.
+    /// Whether upstreams fail in this plan, so that failed responses are acceptable.
     pub(crate) upstream_fails: bool,
-    /// Whose limit the upstreams have, if they have one.
+    /// The provider whose rate limiting the upstreams imitate, if any.
     pub(crate) provider: Option<Provider>,
 }
 
-/// A provider's limit, which is the plan's on paper.
+/// A provider's rate limit, nominally equal to the plan's limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Provider {
-    /// As a configuration names it.
+    /// The provider's name in the configuration.
     pub(crate) name: &'static str,
     /// The stub's rule for counting.
     pub(crate) rule: &'static str,
-    /// The part of it that a stranger uses.
+    /// The fraction of the limit that a client outside the fleet uses.
     pub(crate) stranger: f64,
-    /// From when on it is only so much of it.
+    /// The time at which the provider lowers its limit, and the fraction that remains.
     pub(crate) lowered: Option<(Micros, f64)>,
-    /// From when on it is counted what it lets through.
+    /// Start of the measurement of the provider's throughput.
     pub(crate) measure_from: Micros,
-    /// The least part of what it would let through that is used, and the most of requests that it refuses.
+    /// The minimum fraction of the available capacity to use, and the maximum fraction of requests that the provider
+    /// may reject.
     pub(crate) promise: (f64, f64),
 }
 
-/// The network when nothing is wrong.
+/// Network behaviour without faults.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Network {
     pub(crate) delay: (Micros, Micros),
-    /// Share of datagrams that take ten times as long.
+    /// Fraction of datagrams that take ten times as long.
     pub(crate) tail: f64,
     pub(crate) loss: f64,
 }
@@ -288,22 +288,22 @@ impl Network {
     pub(crate) const LAN: Self = Self { delay: (500, 2_500), tail: 0.01, loss: 0.0 };
 }
 
-/// What must hold in every window.
+/// The guarantee that every window must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Promise {
-    /// Not a token over.
+    /// No overshoot.
     Zero,
-    /// A condition is broken, and so much of the limit over is the stated bound.
+    /// The plan breaks a condition of the guarantee, so overshoot up to a documented bound is allowed.
     Bounded {
-        /// Which condition.
+        /// Description of the broken condition.
         broken: &'static str,
-        /// The bound, as a part of the limit.
+        /// The allowed overshoot, as a fraction of the limit.
         limits: f64,
     },
 }
 
 impl Promise {
-    /// Returns how much over a limit of `amount` the promise allows.
+    /// Returns the allowed overshoot for a limit of `amount`.
     pub(crate) fn allows(self, amount: u64) -> u64 {
         match self {
             Self::Zero => 0,
@@ -318,7 +318,7 @@ impl Plan {
         self.quotas[0].window().ms().get() * 1_000
     }
 
-    /// Says whether a part of an amount stays out of reach that a central counter has.
+    /// Returns whether all quotas have fixed windows.
     pub(crate) fn is_plain(&self) -> bool {
         self.quotas.iter().all(|quota| quota.kind() == WindowKind::Fixed)
     }
@@ -328,7 +328,7 @@ impl Plan {
     }
 }
 
-/// Settings under which the promise is zero, whatever dies.
+/// Returns roster settings that guarantee no overshoot, whichever replicas die.
 pub(crate) fn strict_settings(directory: Directory, absent_for: Duration) -> RosterSettings {
     RosterSettings {
         directory,

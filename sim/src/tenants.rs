@@ -5,7 +5,7 @@
 
 use quotum::Unit;
 
-/// One run.
+/// The script of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Script {
     /// The configurations in the order of their rollout. Pods start with the first.
@@ -56,7 +56,7 @@ pub(crate) struct Deployment {
     pub(crate) order: u64,
     pub(crate) provider: &'static str,
     pub(crate) reserve: &'static str,
-    /// A limit that the traffic can reach. Without one the limit is far above all traffic.
+    /// A limit low enough for the traffic to reach. With `None` the limit is far above all traffic.
     pub(crate) tight: Option<Limit>,
     pub(crate) classes: Option<&'static str>,
     pub(crate) wait: u64,
@@ -97,7 +97,7 @@ pub(crate) struct Tenant {
     pub(crate) is_behind_gateway: bool,
     /// Whether its own key is in the callers file.
     pub(crate) is_listed: bool,
-    /// Replace the limits of `each: key`.
+    /// Limits for this key that replace those of the `each: key` rule.
     pub(crate) own: Vec<Limit>,
     /// Whether it sends only ordinary requests, one at a time.
     pub(crate) behaves: bool,
@@ -130,7 +130,7 @@ pub(crate) struct Request {
     pub(crate) pod: usize,
     pub(crate) tenant: usize,
     pub(crate) credential: Credential,
-    /// The tenant that it names in the gateway's headers although its key is not the gateway's.
+    /// The tenant that it impersonates through the gateway's headers, without having the gateway's key.
     pub(crate) poses_as: Option<usize>,
     pub(crate) api: Api,
     pub(crate) model: &'static str,
@@ -145,7 +145,7 @@ pub(crate) struct Request {
     pub(crate) reasons: bool,
     /// How long the upstream generates.
     pub(crate) takes: u64,
-    /// The error status that every upstream returns for this request alone.
+    /// The error status that every upstream returns for this request only.
     pub(crate) provokes: Option<u16>,
     /// The pause before the last byte of the body.
     pub(crate) upload_pause: u64,
@@ -168,7 +168,7 @@ impl Request {
     }
 }
 
-/// A time in which one upstream fails for everybody.
+/// A period in which one upstream fails all requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outage {
     pub(crate) deployment: usize,

@@ -1,12 +1,12 @@
-//! What `cargo test` runs of the simulation: a few seeds, some of them twice, and some canaries. The gates play all scenarios
-//! and canaries, optimised: ten times as fast. Every sweep begins with a check that planted entropy is seen.
+//! Smoke tests of the simulator: a few seeds, some of them run twice, and a few planted bugs. CI runs all scenarios and
+//! planted bugs in a release build, which is ten times as fast.
 
 use crate::canary::Canary;
 use crate::catalogue::scenarios;
 use crate::runner::{in_parallel, run_seed, scenario};
 
 #[test]
-fn a_few_seeds_of_the_swarm_keep_every_promise() {
+fn swarm_seeds_have_no_violations() {
     let swarm = scenario("swarm").expect("it exists");
     in_parallel(
         6,
@@ -22,7 +22,7 @@ fn a_few_seeds_of_the_swarm_keep_every_promise() {
 }
 
 #[test]
-fn whole_pods_keep_every_promise_in_the_same_storms() {
+fn pods_swarm_seeds_have_no_violations() {
     let swarm = scenario("pods-swarm").expect("it exists");
     in_parallel(
         2,
@@ -38,7 +38,7 @@ fn whole_pods_keep_every_promise_in_the_same_storms() {
 }
 
 #[test]
-fn pods_of_two_releases_keep_every_promise_and_a_planted_bug_between_them_is_caught() {
+fn mixed_releases_pass_and_planted_bug_is_caught() {
     let upgrade = scenario("pods-upgrade").expect("it exists");
     in_parallel(
         2,
@@ -51,14 +51,14 @@ fn pods_of_two_releases_keep_every_promise_and_a_planted_bug_between_them_is_cau
 }
 
 #[test]
-fn proxies_of_whole_pods_keep_every_promise_over_tcp() {
+fn proxies_over_tcp_have_no_violations() {
     let outcome = run_seed(scenario("pods-http").expect("it exists"), 1, true, None).expect("nothing panics");
     assert_eq!(outcome.violation, None);
     assert!(outcome.figures.admitted > 50, "{:?}", outcome.figures);
 }
 
 #[test]
-fn tenants_are_isolated_and_a_planted_bug_between_them_is_caught() {
+fn tenants_are_isolated_and_planted_bug_is_caught() {
     let tenants = scenario("tenants").expect("it exists");
     for seed in 1..=3 {
         let outcome = run_seed(tenants, seed, seed == 1, None).expect("nothing panics");
@@ -78,7 +78,7 @@ fn scenarios_that_break_a_condition_stay_within_its_bound() {
 }
 
 #[test]
-fn kinds_and_modes_keep_their_promises_and_so_do_limits_that_change() {
+fn kinds_modes_and_limit_changes_have_no_violations() {
     for name in ["sliding", "bucket", "elastic", "sum", "limit-change", "changes"] {
         let outcome = run_seed(scenario(name).expect("it exists"), 1, false, None).expect("nothing panics");
         assert_eq!(outcome.violation, None, "{name}");

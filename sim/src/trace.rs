@@ -1,8 +1,7 @@
-//! What happened in a run: a rolling hash always, the lines only when somebody reads them.
+//! The trace of a run: a rolling hash of all events, plus text lines on request.
 //!
-//! Knows order and time. Must not know what an event means. The invariant it keeps: every
-//! event enters the hash, in order, so two runs with one hash did the same things at the
-//! same virtual times.
+//! Invariant: every event enters the hash in order, so two runs with the same hash did the same things at the same
+//! virtual times.
 
 use crate::Micros;
 use crate::rng::mix;
@@ -19,7 +18,7 @@ pub(crate) struct Trace {
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
     pub(crate) at: Micros,
-    /// Which replica, by its number in the run; `None` is the world around them.
+    /// The replica's index in the run, or `None` for an event in the environment.
     pub(crate) replica: Option<usize>,
     pub(crate) text: String,
 }
@@ -41,7 +40,7 @@ impl Trace {
     pub(crate) fn note_bytes(&mut self, bytes: &[u8]) {
         let mut chunks = bytes.chunks_exact(8);
         for chunk in &mut chunks {
-            let word = u64::from_le_bytes(chunk.try_into().expect("a chunk of eight is eight"));
+            let word = u64::from_le_bytes(chunk.try_into().expect("the chunk has eight bytes"));
             self.hash = (self.hash.rotate_left(5) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
         for byte in chunks.remainder() {
@@ -49,7 +48,7 @@ impl Trace {
         }
     }
 
-    /// Adds a line if anybody reads them.
+    /// Adds a text line if the full trace is enabled.
     pub(crate) fn line(&mut self, at: Micros, replica: Option<usize>, text: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             lines.push(Line { at, replica, text: text() });

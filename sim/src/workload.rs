@@ -1,8 +1,7 @@
-//! What clients ask for: when, where, how much, and what becomes of it.
+//! Workload generator: the arrival time, target, size and outcome of each request.
 //!
-//! Knows arrivals and costs. Must not know replicas, limiters or layers: an arrival names
-//! a place among the replicas that serve at that moment. The invariant it keeps: the trace of
-//! arrivals is a function of the seed alone, so that a central counter sees the same one.
+//! A request selects its target by position among the replicas that are serving at that moment. Invariant: arrivals
+//! depend only on the seed, so the central counter sees the same ones.
 
 use crate::Micros;
 use crate::rng::Rng;
@@ -10,26 +9,25 @@ use crate::rng::Rng;
 /// How requests spread over the replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// Each replica gets the same.
+    /// All replicas get the same load.
     Uniform,
-    /// The k-th gets a share of 1 / k^1.1.
+    /// The k-th replica's load is proportional to 1 / k^1.1.
     Zipf,
-    /// One gets everything.
+    /// One replica gets all requests.
     One,
-    /// One gets everything for some seconds, then the next.
+    /// One replica gets all requests for a few seconds, then the next one does.
     Bursts,
 }
 
-/// What one request costs.
+/// The distribution of request sizes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Costs {
-    /// Lognormal prompts, outputs capped at one of two values; about 2,700 tokens are
-    /// reserved and 1,250 used at scale 1.
+    /// Lognormal prompts, with one of two values of `max_tokens`. At scale 1 the average request reserves about 2,700
+    /// tokens and uses 1,250.
     Llm { scale: f64 },
-    /// The same prompts and caps, with outputs between a quarter of the cap and all of it:
-    /// reservations are close to what is used.
+    /// Like `Llm`, but outputs are 25% to 100% of `max_tokens`, so reservations are close to usage.
     Close { scale: f64 },
-    /// Every request reserves and uses this.
+    /// Every request reserves and uses this many tokens.
     Flat { tokens: u64 },
 }
 
@@ -40,21 +38,21 @@ pub(crate) struct Workload {
     pub(crate) costs: Costs,
     /// Requests per second.
     pub(crate) rate: f64,
-    /// How long a response takes, at least and at most.
+    /// Minimum and maximum duration of a response.
     pub(crate) hold: (Micros, Micros),
-    /// Share of requests that are cancelled before they reach the upstream.
+    /// Fraction of requests that are cancelled before they reach the upstream.
     pub(crate) cancelled: f64,
-    /// Share of requests whose end nobody reports.
+    /// Fraction of requests whose usage is never reported.
     pub(crate) unsettled: f64,
-    /// Share of requests that use more than they reserved.
+    /// Fraction of requests that use more than they reserved.
     pub(crate) above: f64,
-    /// Share of requests that are as large as a replica's share and more.
+    /// Fraction of requests that are oversized: as large as a replica's share or larger.
     pub(crate) large: f64,
-    /// The size of those.
+    /// Maximum prompt size of an oversized request.
     pub(crate) large_tokens: u64,
-    /// Share of clients that come back after `retry_after`.
+    /// Fraction of rejected clients that retry after `retry_after`.
     pub(crate) retries: f64,
-    /// Share of clients that go away while they wait.
+    /// Fraction of clients that give up while queued.
     pub(crate) impatient: f64,
 }
 
@@ -63,29 +61,29 @@ pub(crate) struct Workload {
 pub(crate) struct Request {
     pub(crate) number: u64,
     pub(crate) at: Micros,
-    /// Which replica, as a number in `[0, 1)` over those that serve.
+    /// A number in `[0, 1)` that selects the target among the serving replicas.
     pub(crate) place: f64,
     pub(crate) prompt: u64,
-    /// What is reserved for the output.
+    /// Output tokens reserved.
     pub(crate) reserved_output: u64,
-    /// What the output is.
+    /// Output tokens actually used.
     pub(crate) output: u64,
     pub(crate) hold: Micros,
-    /// From the reservation to the upstream.
+    /// Time from the reservation to the arrival at the upstream.
     pub(crate) transit: Micros,
     pub(crate) end: End,
     pub(crate) retries: u8,
     pub(crate) leaves_after: Option<Micros>,
 }
 
-/// What becomes of an admitted request.
+/// The outcome of an admitted request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The response ends and is counted.
+    /// The response completes and its usage is reported.
     Settled,
-    /// It never reaches the upstream.
+    /// The request never reaches the upstream.
     Cancelled,
-    /// It reaches the upstream and nobody learns what it used.
+    /// The request reaches the upstream, but its usage is never reported.
     Unsettled,
 }
 
@@ -126,7 +124,7 @@ impl Costs {
     }
 }
 
-/// Draws arrivals one after the other.
+/// Generator of request arrivals.
 #[derive(Debug)]
 pub(crate) struct Arrivals {
     workload: Workload,
@@ -140,7 +138,7 @@ impl Arrivals {
         Self { workload, rng: Rng::stream(seed, "workload"), at: 0, number: 0 }
     }
 
-    /// Returns the next arrival; `load` scales the rate of this moment.
+    /// Returns the next arrival. `load` scales the current rate.
     pub(crate) fn next(&mut self, load: f64) -> Request {
         let rng = &mut self.rng;
         let workload = &self.workload;
@@ -178,7 +176,7 @@ impl Arrivals {
     }
 }
 
-/// Returns which of `count` replicas a request at `place` goes to.
+/// Returns the index of the replica, out of `count`, that receives a request.
 pub(crate) fn choose(shape: Shape, place: f64, at: Micros, count: usize, weights: &[f64]) -> usize {
     match shape {
         Shape::Uniform => ((place * count as f64) as usize).min(count - 1),
@@ -203,7 +201,7 @@ pub(crate) fn zipf_weights(count: usize) -> Vec<f64> {
     (1..=count).map(|rank| crate::rng::exp(-1.1 * crate::rng::ln(rank as f64))).collect()
 }
 
-/// How long one replica gets everything in alternating bursts.
+/// How long each replica gets all requests with `Shape::Bursts`.
 const BURST: Micros = 3_000_000;
 
 #[cfg(test)]
@@ -211,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stated_means_are_those_of_the_draws() {
+    fn stated_means_match_the_draws() {
         let mut rng = Rng::stream(7, "test");
         for costs in [Costs::Llm { scale: 1.0 }, Costs::Close { scale: 1.0 }] {
             let (mut reserved, mut used) = (0, 0);

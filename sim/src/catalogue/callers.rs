@@ -1,7 +1,6 @@
-//! Plans of fleets whose callers have limits of their own.
+//! Scenarios with per-caller limits.
 //!
-//! Knows how large these are. Must not know who holds them. The invariant it keeps: not a unit over, whatever
-//! dies and when.
+//! Invariant: no caller exceeds its limit, whichever replicas die and whenever they do.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ const IN_STORMS: &[(&str, f64)] = &[("a caller waits for its rights", 0.5), ("an
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-callers",
-        about: "the swarm's storms with callers that have limits of their own",
+        about: "the faults of swarm, with per-caller limits",
         most_seeds: u64::MAX,
         twice_every: 4,
         draw: |seed| with_callers(swarm_faults(seed), seed),
@@ -26,7 +25,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-callers",
-        about: "the same in whole pods, whose datagrams carry it",
+        about: "the faults of pods-swarm, with per-caller limits",
         most_seeds: 400,
         twice_every: 6,
         draw: |seed| with_callers(pods::swarm(seed), seed),
@@ -34,8 +33,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// Callers' windows are as long as the deployment's, up to this; some are longer by one of these factors, so that replicas come and go
-/// while one runs.
+/// A caller's window is the deployment's window, at most this long, times a factor from `LONGER`. Longer windows let
+/// replicas join and leave in mid-window.
 const LONGEST: Duration = Duration::from_secs(60);
 const LONGER: [u32; 4] = [1, 1, 3, 10];
 
@@ -47,9 +46,9 @@ fn with_callers(mut plan: Plan, seed: u64) -> Plan {
         plan.callers.push(Quota::requests(rng.between(1, 60)).per(window));
     }
     if rng.chance(0.1) {
-        // A day of a zone whose midnight falls into the run.
+        // A daily limit in a time zone whose midnight falls within the run.
         let midnight_s = EPOCH_MS / 1_000 + (plan.phase + rng.below(plan.end)) / SECOND;
-        let zone = Zone::offset(-((midnight_s % 86_400) as i32)).expect("it is less than a day");
+        let zone = Zone::offset(-((midnight_s % 86_400) as i32)).expect("the offset is less than a day");
         plan.callers.push(Quota::requests(rng.between(1, 200)).per_day(zone));
     }
     plan

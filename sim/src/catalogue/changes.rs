@@ -1,9 +1,8 @@
-//! Plans in which people change more than amounts: windows, kinds, units and modes; remove a
-//! deployment and configure it again; on some replicas or on all, hurriedly or in peace.
+//! Scenarios in which operators reconfigure limits: windows, kinds, units and modes change, and deployments are removed
+//! and added again. Changes reach some or all replicas, quickly or slowly.
 //!
-//! Knows what an operator may write into a file. Must not know what is promised meanwhile: the
-//! oracle does. The invariant it keeps: what is drawn here comes from a stream of its own, and in
-//! the end everybody is told the same.
+//! Invariant: changes are drawn from their own random stream, and a varied plan ends with the same configuration on all
+//! replicas.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -22,7 +21,8 @@ use crate::workload::Shape;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "changes",
-        about: "windows, kinds, units and modes change, deployments are removed and configured again: at most the larger limit",
+        about: "windows, kinds, units and modes change, and deployments are removed and re-added: at most the \
+             larger limit",
         most_seeds: 1_000,
         twice_every: 6,
         draw: changes,
@@ -38,7 +38,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "changes-held",
-        about: "the rate and the burst of a bucket change that only some replicas know: the others hold rights for them",
+        about: "the rate and burst of a bucket change; only some replicas have it configured, and the others hold \
+             rights for them",
         most_seeds: 200,
         twice_every: 6,
         draw: held,
@@ -46,8 +47,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// A storm, or a fleet to which nothing happens but changes of its limits. Then the bound is that of the most generous
-/// limits.
+/// Changes limits, with or without other faults. Without other faults, the most generous limit is the bound.
 fn changes(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "changes");
     let mut plan = if rng.chance(0.3) { swarm_faults(seed) } else { quiet(seed, &mut rng, 60 * SECOND) };
@@ -55,7 +55,7 @@ fn changes(seed: u64) -> Plan {
     plan
 }
 
-/// Gives a fifth of the storms changes, in place of those that they have.
+/// In 20% of the seeds, replaces the plan's changes of amounts with full reconfigurations.
 pub(super) fn sometimes(plan: &mut Plan, seed: u64) {
     let mut rng = Rng::stream(seed, "storm of changes");
     if rng.chance(0.2) {
@@ -63,7 +63,7 @@ pub(super) fn sometimes(plan: &mut Plan, seed: u64) {
     }
 }
 
-/// A fleet that wants more than it may have, and to which nothing happens.
+/// Returns a plan without faults whose load exceeds the limit.
 fn quiet(seed: u64, rng: &mut Rng, end: Micros) -> Plan {
     let slots = rng.pick(&[1, 2, 3, 3, 4, 5]);
     let window_s = rng.pick(&[4, 6, 10]);
@@ -79,7 +79,7 @@ fn quiet(seed: u64, rng: &mut Rng, end: Micros) -> Plan {
     plan
 }
 
-/// A bucket that some replicas never learn of, whose rate and burst change while nobody comes or goes.
+/// A bucket that only some replicas have configured. Its rate and burst change while membership is stable.
 fn held(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "changes-held");
     let mut plan = quiet(seed, &mut rng, 100 * SECOND);
@@ -99,13 +99,13 @@ fn held(seed: u64) -> Plan {
             at += rng.between(1_000, SECOND);
             plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::Change { to, only: Some(slot), pause: 0 } });
         }
-        // Joining is over long before the first change.
+        // Let all replicas join long before the first change.
         at += if to == 1 { 35 * SECOND } else { rng.between(5 * SECOND, 15 * SECOND) };
     }
     plan
 }
 
-/// Gives a plan these sets of limits, of which the first is in force.
+/// Installs these sets of limits in a plan. Replicas start with the first.
 fn give(plan: &mut Plan, sets: Vec<Limits>) {
     plan.mode = Mode::Strict;
     plan.quotas = all_quotas(&sets);
@@ -114,7 +114,7 @@ fn give(plan: &mut Plan, sets: Vec<Limits>) {
     plan.sets = sets;
 }
 
-/// Gives a plan other sets of limits, and times at which it is told them.
+/// Adds alternative sets of limits to a plan and schedules switches between them.
 fn vary(plan: &mut Plan, rng: &mut Rng) {
     let first = Limits { quotas: std::mem::take(&mut plan.quotas), mode: Mode::Strict };
     let mut sets = vec![first.clone()];
@@ -136,7 +136,7 @@ fn vary(plan: &mut Plan, rng: &mut Rng) {
         let only = rng.chance(0.3).then(|| rng.index(plan.slots));
         let pause = rng.pick(&[1_000, 100_000, 2 * SECOND]);
         plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::Change { to, only, pause } });
-        // Often the next change follows at once, as by an operator who is unsure.
+        // The next change often follows quickly, as when an operator corrects a mistake.
         at += if rng.chance(0.6) { rng.between(50_000, 2 * SECOND) } else { rng.between(SECOND, plan.storm / 3) };
         at = at.min(plan.storm * 9 / 10);
     }
@@ -146,7 +146,7 @@ fn vary(plan: &mut Plan, rng: &mut Rng) {
     plan.faults.sort_by_key(|scheduled| (scheduled.at, scheduled.until));
 }
 
-/// Other limits than these: another length, kind, amount or unit of the first, or one more.
+/// Returns a variation of `quotas` in which the first has a different window length, kind, amount or unit.
 fn other(quotas: &[Quota], rng: &mut Rng) -> Vec<Quota> {
     let (quota, rest) = (quotas[0], &quotas[1..]);
     let (amount, window) = (quota.amount(), quota.window().duration());
@@ -176,7 +176,7 @@ fn other(quotas: &[Quota], rng: &mut Rng) -> Vec<Quota> {
     if rng.chance(0.2) { vec![changed] } else { [&[changed], rest].concat() }
 }
 
-/// Windows are whole milliseconds.
+/// Rounds a window length down to whole milliseconds.
 const fn whole(window: Duration) -> Duration {
     Duration::from_millis(window.as_millis() as u64)
 }

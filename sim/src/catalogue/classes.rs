@@ -1,7 +1,6 @@
-//! Plans of fleets in which classes of callers share the limit by weight.
+//! Scenarios in which classes of callers share a limit by weight.
 //!
-//! Knows which classes there are. Must not know who may spend what. The invariant it keeps: classes decide who is served, so
-//! all that is promised of a limit holds with them as without.
+//! Invariant: classes only decide which requests are served, so every guarantee about a limit also holds with classes.
 
 use super::{pods, swarm};
 use crate::rng::Rng;
@@ -12,7 +11,7 @@ const SOMETIMES: &[(&str, f64)] = &[("a class is short", 0.5)];
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-classes",
-        about: "the swarm's storms, with their kinds, modes and changes of limits, of classes that share the limit",
+        about: "the faults, kinds, modes and limit changes of swarm, with classes that share the limit",
         most_seeds: u64::MAX,
         twice_every: 6,
         draw: |seed| with_classes(swarm(seed), seed),
@@ -20,7 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-classes",
-        about: "the same in whole pods, whose datagrams carry it",
+        about: "the faults of pods-swarm, with classes that share the limit",
         most_seeds: 400,
         twice_every: 6,
         draw: |seed| with_classes(pods::swarm(seed), seed),

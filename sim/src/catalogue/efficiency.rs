@@ -1,7 +1,5 @@
-//! Plans that measure efficiency: against central counters, without faults or with one kind.
-//!
-//! Knows what is compared. Must not know how a counter decides. The invariant it keeps: every
-//! plan here measures.
+//! Scenarios that measure efficiency: admitted tokens relative to a central counter. Each has at most one kind of
+//! fault.
 
 use std::time::Duration;
 
@@ -25,8 +23,8 @@ pub(super) fn healthy(seed: u64) -> Plan {
     measured(plan)
 }
 
-/// Responses take up to half a window, as LLM answers do; three or four whole
-/// windows are compared.
+/// Enables the measurement of efficiency over three or four whole windows. Responses take up to half a window, as LLM
+/// responses do.
 pub(super) fn measured(mut plan: Plan) -> Plan {
     plan.measure_from = Some(8 * SECOND);
     plan.workload.hold = (plan.window() / 60, plan.window() / 2);
@@ -68,7 +66,7 @@ pub(super) fn thousand(seed: u64) -> Plan {
     plan.wait = Duration::from_millis(50);
     size(&mut plan, 1.0, 1.0);
     plan.start_spread = SECOND;
-    // A tenth of all slots get another process, and all replicas still remember the one that was there.
+    // Restart 10% of the slots. All replicas still remember the previous process in each.
     for slot in (0..plan.slots).step_by(10) {
         let at = 4 * SECOND + rng.below(4 * SECOND);
         let crash = Fault::Crash { slot, down: Some(SECOND / 10), same_slot: true };
@@ -98,14 +96,14 @@ fn partition_of(seed: u64, rng: &mut Rng, shape: Shape) -> Plan {
     let load = rng.pick(&[1.0, 1.5, 5.0]);
     let reservations = rng.pick(&[20.0, 40.0]);
     size(&mut plan, reservations, load);
-    // Somewhere inside a window, and for longer than one.
+    // The partition starts at a random point in a window and lasts longer than one window.
     let at = 30 * SECOND + rng.below(20 * SECOND);
     let split = Fault::Split { ways: rng.between(2, 3) as usize, salt: rng.next() };
     plan.faults.push(Scheduled { at, until: at + rng.between(28 * SECOND, 36 * SECOND), fault: split });
     measured(plan)
 }
 
-/// All replicas replaced within 0.7 of a window of a minute.
+/// Replaces all replicas within 42 s, which is 70% of the window.
 pub(super) fn rolling(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "rolling");
     let slots = rng.pick(&[3, 5, 9]);
@@ -134,8 +132,8 @@ pub(super) fn rolling_killed(seed: u64) -> Plan {
     plan
 }
 
-/// Requests reserve about what they use. With caps far above that, even 0.9 of the limit in used tokens would be more
-/// than the limit in reserved ones, and the central counter would refuse as well.
+/// Offers 90% of the limit, with requests that reserve about what they use. If `max_tokens` were far above the usage,
+/// the reservations would exceed the limit and the central counter would reject requests too.
 fn underload(seed: u64, rng: &mut Rng, slots: usize) -> Plan {
     let mut plan = base(seed, rng, slots, 20);
     plan.workload.costs = Costs::Close { scale: 1.0 };

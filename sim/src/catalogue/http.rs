@@ -1,8 +1,7 @@
-//! Plans for whole pods with their proxies: callers and upstreams over simulated TCP.
+//! Scenarios for whole pods with their proxies, between callers and upstreams on simulated TCP.
 //!
-//! Knows what only a real server, real connections and a real upstream client can get wrong.
-//! Must not know how any of it is run. The invariant it keeps: nobody asks in the last part of
-//! a plan's last window, so that at its end everything must have settled.
+//! They target bugs that need the real server, connections and upstream client. Invariant: requests stop before a run
+//! ends, so every request must have settled by then.
 
 use std::time::Duration;
 
@@ -18,7 +17,8 @@ use crate::workload::{Costs, Shape};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "tenants",
-        about: "generated configurations and misbehaving tenants on 1 to 3 pods, judged by what clients and upstreams see",
+        about: "generated configurations and misbehaving tenants on 1 to 3 pods, checked from the clients' and \
+             upstreams' view",
         most_seeds: u64::MAX,
         twice_every: 50,
         draw: super::tenants::draw,
@@ -38,7 +38,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http",
-        about: "the proxies of 3 pods behind round robin, streaming and not: the upstream's count, every answer whole",
+        about: "3 proxies behind round robin, streaming and not: the upstream's count stays within the limit, and \
+             responses are complete",
         most_seeds: 40,
         twice_every: 6,
         draw: healthy,
@@ -54,7 +55,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-cut",
-        about: "streams across a window's edge, and callers that hang up anywhere in between",
+        about: "streams that cross a window boundary, and callers that disconnect at any point",
         most_seeds: 40,
         twice_every: 6,
         draw: cut,
@@ -65,7 +66,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-slow",
-        about: "an upstream that takes long, begins and goes silent, or never begins: timeouts settle it",
+        about: "an upstream that is slow, stalls in mid-response or never responds: timeouts settle the request",
         most_seeds: 40,
         twice_every: 6,
         draw: slow,
@@ -81,7 +82,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-drain",
-        about: "every pod is told to end under load and another takes its place: every request that it took in is answered, the parked too",
+        about: "every pod is shut down under load and replaced: every accepted request gets a response, even if queued",
         most_seeds: 40,
         twice_every: 6,
         draw: drain,
@@ -96,7 +97,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-split",
-        about: "pods cannot reach one another or lose every third datagram, callers and upstream all of them",
+        about: "pods are partitioned and lose up to 30% of their datagrams, while callers and the upstream reach \
+             all of them",
         most_seeds: 40,
         twice_every: 6,
         draw: split,
@@ -104,7 +106,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-upstream",
-        about: "two upstreams: the first is cut off, mute or refuses: the second is asked, and nothing is executed twice",
+        about: "the first of two upstreams is unreachable, loses responses or rejects: requests fail over, and none \
+             runs twice",
         most_seeds: 40,
         twice_every: 6,
         draw: upstream,
@@ -120,7 +123,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-provider",
-        about: "the upstream counts as a provider does, and a stranger uses 30 % of its limit: pods learn what is left",
+        about: "the upstream counts like a real provider, and another client uses 30% of its limit: pods learn how \
+             much is left",
         most_seeds: 14,
         twice_every: 14,
         draw: provider,
@@ -128,7 +132,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// Providers, and whether their limits refill all the time.
+/// Providers, and whether their limits refill continuously.
 const PROVIDERS: [(&str, bool); 7] = [
     ("openai", true),
     ("azure", false),
@@ -142,7 +146,7 @@ const PROVIDERS: [(&str, bool); 7] = [
 /// The length of a window.
 const WINDOW: Micros = 5 * SECOND;
 
-/// Three pods under load. Requests end two seconds into the last window.
+/// Returns a plan with three pods under load. Requests stop 1.5 s into the last window.
 fn fleet(seed: u64, rng: &mut Rng) -> Plan {
     let mut plan = base(seed, rng, 3, WINDOW / SECOND);
     plan.clock_range_ms = 0;
@@ -176,7 +180,7 @@ fn fleet(seed: u64, rng: &mut Rng) -> Plan {
     pods(plan)
 }
 
-/// Changes what is around the proxies.
+/// Edits the plan's HTTP settings.
 fn around(plan: &mut Plan, change: impl FnOnce(&mut Http)) {
     if let Some(http) = &mut plan.http {
         change(http);
@@ -192,8 +196,8 @@ fn cut(seed: u64) -> Plan {
     let mut plan = fleet(seed, &mut rng);
     plan.workload.hold = (SECOND, 3 * SECOND);
     plan.workload.cancelled = 0.4;
-    // Half of the seeds have only streams, which are cut in the middle. What is charged is then close to what was used,
-    // so that a stream that is charged too little shows. The bound of the prompt would hide it.
+    // In half of the seeds all requests are streams, and disconnects happen in mid-stream. Charges are then close to
+    // the real usage, so an undercharged stream is detected. Otherwise the overestimated prompt would hide it.
     let sharp = seed.is_multiple_of(2);
     if sharp {
         plan.workload.costs = Costs::Llm { scale: 1.0 };
@@ -217,7 +221,7 @@ fn slow(seed: u64) -> Plan {
     around(&mut plan, |http| {
         http.stalls = 0.2;
         http.hangs = 0.1;
-        // The stub sends its pieces at even intervals, all shorter than this. So a longer pause is a stall.
+        // The stub sends chunks at even intervals shorter than this, so a longer pause is a stall.
         http.idle = Duration::from_millis(800);
         http.upstream_fails = true;
         http.quiet_from -= WINDOW;
@@ -241,13 +245,13 @@ fn slow_connect(seed: u64) -> Plan {
 fn drain(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-drain");
     let mut plan = fleet(seed, &mut rng);
-    // A request is a fifth of a share: many are parked.
+    // A request is 20% of a share, so many requests are queued.
     let load = rng.pick(&[1.5, 3.0]);
     size(&mut plan, 5.0, load);
     plan.wait = Duration::from_millis(rng.pick(&[300, 800]));
     plan.network.delay = (20_000, 80_000);
     plan.workload.hold = (SECOND / 10, 3 * SECOND);
-    // The last request may be parked for all of `wait`, and its answer may take as long as any other.
+    // The last request may be queued for all of `wait` and then get the slowest possible response.
     let longest = plan.wait.as_micros() as Micros + plan.workload.hold.1 + SECOND / 10;
     let quiet_from = plan.end - longest;
     around(&mut plan, |http| {
@@ -290,8 +294,8 @@ fn upstream(seed: u64) -> Plan {
     plan
 }
 
-/// Three times the load that the limit lets through, for eight minutes or 24, of which the first four do not count. Each seed has another provider, and
-/// each second one lowers its limit in between, if its answers say so.
+/// Offers three times the limit for 8 or 24 minutes and measures from minute 4 on. Seeds rotate through the providers.
+/// In odd seeds the provider lowers its limit during the run, provided that its responses report the limit.
 fn provider(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-provider");
     let mut plan = fleet(seed, &mut rng);
@@ -303,7 +307,7 @@ fn provider(seed: u64) -> Plan {
     plan.workload.shape = Shape::Uniform;
     plan.wait = Duration::from_millis(20);
     plan.phase = 0;
-    // Who says nothing is asked again every eight minutes or so, and then refuses a request or two.
+    // A provider that does not report its limit is probed about every 8 minutes and then rejects a request or two.
     let is_told = !["vertex", "bedrock"].contains(&name);
     plan.end = if is_told { 480 } else { 1_440 } * SECOND;
     plan.storm = plan.end;

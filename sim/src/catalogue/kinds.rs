@@ -1,8 +1,6 @@
-//! Plans of every window kind and mode, and of limits that change.
+//! Scenarios for every window kind and mode, and for limits whose amounts change.
 //!
-//! Knows which kinds and modes fit which plan. Must not know what they promise: the oracle
-//! does. The invariant it keeps: what is drawn here comes from streams of its own, so that a
-//! seed's faults and workload do not depend on it.
+//! Invariant: these choices come from their own random streams, so they do not affect a seed's faults and workload.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -17,8 +15,8 @@ use crate::rng::Rng;
 use crate::scenario::Plan;
 use crate::workload::{Costs, Shape};
 
-/// Draws kind, mode and changes of limits of a plan of the swarm: about half of the seeds
-/// stay strict and fixed.
+/// Draws the window kind, mode and limit changes of a `swarm` plan. About half of the seeds keep mode `strict` and
+/// fixed windows.
 pub(super) fn vary(plan: &mut Plan, seed: u64) {
     let mut rng = Rng::stream(seed, "kinds");
     if rng.chance(0.5) {
@@ -40,7 +38,7 @@ pub(super) fn vary(plan: &mut Plan, seed: u64) {
     }
 }
 
-/// Returns whether `sum` can be drawn for this plan. It has no rights, so a bucket would have nothing to carry over.
+/// Returns whether the plan can use mode `sum`. That mode has no rights, so a bucket would have nothing to carry over.
 fn sum_fits(plan: &Plan) -> bool {
     !plan.quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }))
 }
@@ -54,13 +52,13 @@ fn lenient(rng: &mut Rng) -> Mode {
     Mode::Elastic { beta: Portion::percent(rng.pick(&[5, 10, 30])) }
 }
 
-/// Makes every quota that can be a sliding one.
+/// Converts every quota to a sliding window where possible.
 fn slide(plan: &mut Plan, rng: &mut Rng) {
     let parts = if plan.measure_from.is_some() { 4 } else { rng.pick(&[1, 2, 4, 4]) };
     turn(plan, |_| Some(WindowKind::Sliding { parts }));
 }
 
-/// Makes every quota that can be a bucket.
+/// Converts every quota to a token bucket where possible.
 fn pour(plan: &mut Plan, rng: &mut Rng) {
     let part = rng.pick(&[0.5, 1.0, 1.0, 2.0]);
     turn(plan, |quota| {
@@ -78,7 +76,7 @@ fn turn(plan: &mut Plan, kind: impl Fn(&Quota) -> Option<WindowKind>) {
     fit_edge(plan);
 }
 
-/// An edge is at most a quarter of a slice.
+/// Limits the boundary guard to its maximum, a quarter of a slice.
 fn fit_edge(plan: &mut Plan) {
     let most = plan.quotas.iter().map(|quota| quota.lead()).min().unwrap_or_default();
     plan.edge = plan.edge.min(most);
@@ -94,7 +92,7 @@ fn change_limits(plan: &mut Plan, rng: &mut Rng) {
     plan.faults.sort_by_key(|scheduled| (scheduled.at, scheduled.until));
 }
 
-/// A healthy fleet that is measured, or the swarm's storm.
+/// Returns either a fault-free plan that measures efficiency or a plan with random faults.
 fn healthy_or_storm(seed: u64, name: &str) -> (Plan, Rng) {
     let mut rng = Rng::stream(seed, name);
     let mut plan = if rng.chance(0.5) { healthy(seed, &mut rng) } else { swarm_faults(seed) };
@@ -110,10 +108,10 @@ fn healthy(seed: u64, rng: &mut Rng) -> Plan {
     let reservations = rng.pick(&[20.0, 40.0]);
     size(&mut plan, reservations, load);
     let mut plan = measured(plan);
-    // A refund that comes after its slice has ended is too late, so requests are as short beside a slice as those of 1
-    // to 7.5 s are beside a minute.
+    // A refund is lost if its slice has ended. Keep requests as short relative to a slice as requests of 1 to 7.5 s are
+    // relative to a minute.
     plan.workload.hold = (plan.window() / 60, plan.window() / 8);
-    // Measured after some whole windows, because sliding windows and buckets depend on what came before.
+    // Skip the first windows, because sliding windows and buckets depend on earlier traffic.
     plan.measure_from = Some(30 * SECOND);
     plan.end = 110 * SECOND;
     plan.storm = plan.end;
@@ -132,7 +130,7 @@ pub(super) fn bucket(seed: u64) -> Plan {
     plan
 }
 
-/// Zones, when a day of theirs starts after the epoch of a run, and how many hours it has.
+/// Test days: the time zone, the day's start in hours after `EPOCH_MS`, and its length in hours.
 const DAYS: &[(&str, u64, u64)] = &[
     ("JST-9", 7, 24),
     // 2027-03-28 and 2027-10-31 in Berlin.
@@ -146,7 +144,7 @@ pub(super) fn day(seed: u64) -> Plan {
     let slots = rng.pick(&[2, 3, 5]);
     let mut plan = base(seed, &mut rng, slots, 86_400);
     let (zone, start, hours) = rng.pick(DAYS);
-    let zone = Zone::parse_posix(zone).expect("a zone of this table");
+    let zone = Zone::parse_posix(zone).expect("the zones in DAYS are valid");
     plan.phase = start * HOUR - 600 * SECOND;
     let midnight = super::EPOCH_MS + start * 3_600_000;
     plan.midnights = vec![midnight - 24 * 3_600_000, midnight, midnight + hours * 3_600_000];
@@ -181,7 +179,7 @@ pub(super) fn day(seed: u64) -> Plan {
     plan
 }
 
-/// A short, a middling and a long window of one unit.
+/// Short, medium and long windows for the same unit.
 pub(super) fn several_windows(seed: u64) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, "several-windows");
     let quota = Quota::tokens(plan.quotas[0].amount()).per(Duration::from_micros(plan.window()));
@@ -199,8 +197,8 @@ pub(super) fn several_windows(seed: u64) -> Plan {
     plan
 }
 
-/// The scenario `edge` for the other kinds of window: clocks are right, and requests reach the upstream within the
-/// edge.
+/// The scenario `edge` for sliding windows and buckets. Clocks are exact, and requests reach the upstream within the
+/// boundary guard.
 pub(super) fn upstream(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "kinds-upstream");
     let mut plan = super::edge(seed);
@@ -224,7 +222,7 @@ pub(super) fn elastic(seed: u64) -> Plan {
     plan
 }
 
-/// Without faults in half of the seeds, so that what is expected can be measured too.
+/// Returns a plan in mode `sum`. Half of the seeds have no faults, so that efficiency is measured too.
 fn summed(seed: u64, name: &str, margin: Margin) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, name);
     if rng.chance(0.3) {
@@ -242,8 +240,8 @@ pub(super) fn sum_auto(seed: u64) -> Plan {
     summed(seed, "sum-auto", Margin::Auto)
 }
 
-/// No replica hears another one for some windows. Each then admits as much as `sum` allows one replica, which together
-/// is the stated bound.
+/// Isolates all replicas for several windows. Each then admits the most that `sum` allows one replica, so the total
+/// reaches the documented bound.
 pub(super) fn sum_alone(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "sum-alone");
     let slots = rng.between(2, 6) as usize;

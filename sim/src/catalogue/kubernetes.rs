@@ -1,6 +1,6 @@
-//! Scenarios on Kubernetes: cached DNS responses, rollouts, and pods that end without leaving.
+//! Scenarios on Kubernetes: cached DNS responses, rollouts, and pods that die without a graceful shutdown.
 //!
-//! Unless a scenario says otherwise, three pods are offered three times their limit. No window may exceed the limit.
+//! Unless stated otherwise, three pods are offered three times their limit. No window may exceed the limit.
 
 use std::time::Duration;
 
@@ -18,19 +18,25 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("k8s-cold-start", "pods start behind a DNS cache of 30 s: no pod gives up on a healthy peer", cold_start),
     Scenario {
         requires: ALL_START_TIMES,
-        ..scenario("k8s-rollout", "a rollout of proxies, as in deploy/base: 90% of every window", rollout_of_proxies)
+        ..scenario(
+            "k8s-rollout",
+            "a rollout of proxies, as in deploy/base: 90% of every window is used",
+            rollout_of_proxies,
+        )
     },
     Scenario {
         requires: ALL_START_TIMES,
         ..scenario(
             "k8s-rollout-embedded",
-            "a rollout of applications that are ready before their limiter has joined: 90% of every window",
+            "a rollout of applications that are ready before their limiter has joined: 90% of every window is \
+             used",
             rollout_of_applications,
         )
     },
     scenario(
         "k8s-rollout-quick",
-        "all pods of a static list restart within seconds, just before a window starts: 90% of every window",
+        "all pods of a static list restart within seconds, just before a window starts: 90% of every window is \
+         used",
         quick_rollout,
     ),
     scenario("k8s-force-delete", "a pod is killed 2 s after SIGTERM: no later window loses its share", force_delete),
@@ -60,7 +66,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             sometimes: &[("rollout", 0.5), ("forced deletion", 0.3), ("lost node", 0.2), ("crash loop", 0.2)],
             ..Requires::NOTHING
         },
-        ..scenario("k8s-storm", "rollouts, forced deletions, lost nodes and crash loops at random: zero over", storm)
+        ..scenario("k8s-storm", "rollouts, forced deletions, lost nodes and crash loops at random: no overshoot", storm)
     },
 ];
 
@@ -71,10 +77,11 @@ const fn scenario(name: &'static str, about: &'static str, draw: fn(u64) -> Plan
 /// Any 20 consecutive seeds of a rollout cover ten start times for each of two window lengths.
 const ALL_START_TIMES: Requires = Requires { seeds: 20, ..Requires::NOTHING };
 
-/// The time by which a cold start has finished: one cached response, the startup of the pods and their floor.
+/// Duration of a cold start: one cached DNS response, the pods' startup, and the wait for their first share.
 const WARM_UP: Micros = 50 * SECOND;
 
-/// The time after the evidence of a death, and after `absent_for` where that applies, until the share must be back.
+/// Time allowed for a dead pod's share to return. It starts at the evidence of death, or after `absent_for` where that
+/// applies.
 const MARGIN: Micros = 15 * SECOND;
 
 /// Shorter than the default, to keep runs short, and longer than a rollout.
@@ -109,7 +116,7 @@ fn deployment(seed: u64, rng: &mut Rng, workload: Workload, window_s: u64) -> Pl
     plan
 }
 
-/// The same with windows of 10 s and either kind of pod.
+/// Like `deployment`, with windows of 10 s and a random kind of pod.
 fn any_deployment(seed: u64, rng: &mut Rng) -> Plan {
     let workload = rng.pick(&[Workload::Proxy, Workload::Embedded]);
     deployment(seed, rng, workload, 10)
@@ -128,7 +135,7 @@ fn add_fault(plan: &mut Plan, at: Micros, fault: Fault) {
     plan.faults.push(Scheduled { at, until: at + 1, fault });
 }
 
-/// Promises a part of every window from some time on, and sets the end of the run.
+/// Requires every window after `since` to use a minimum fraction of the limit, and sets the end of the run.
 fn promise(plan: &mut Plan, least: f64, since: Since, end: Micros) {
     plan.utilization = Some(Utilization { least, since });
     (plan.storm, plan.end) = (end, end);
@@ -205,8 +212,8 @@ fn lost_node(seed: u64) -> Plan {
     plan
 }
 
-/// Promises the share of a pod that was deleted at `at`. In every second seed all pods are replaced while the absence
-/// timer runs.
+/// Requires that the share of a pod deleted at `at` returns to the fleet. In even seeds all pods are replaced while the
+/// absence timer runs.
 fn promise_recovery(plan: &mut Plan, rng: &mut Rng, at: Micros) {
     if plan.seed.is_multiple_of(2) {
         add_fault(plan, at + rng.between(35 * SECOND, 60 * SECOND), Fault::Rollout);

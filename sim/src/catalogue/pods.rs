@@ -1,8 +1,7 @@
-//! Plans for whole pods: the turmoil layer.
+//! Scenarios for whole pods (the turmoil layer).
 //!
-//! Knows what only a real loop, chitchat, seals and fragments can get wrong. Must not know
-//! how a pod is run. The invariant it keeps: a plan here can be carried out on the event
-//! layer too, so that the two can be compared.
+//! They target bugs that need the real cluster loop, chitchat, encryption and fragmentation. Invariant: every plan here
+//! also runs on the event layer, so that the layers can be compared.
 
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use crate::workload::Shape;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-swarm",
-        about: "every fault, kind, mode and workload of the swarm, played to whole pods",
+        about: "the faults, kinds, modes and workloads of swarm, on whole pods",
         most_seeds: 400,
         twice_every: 6,
         draw: swarm,
@@ -28,7 +27,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-healthy",
-        about: "efficiency: 3 whole pods without faults: cluster loop, chitchat, sealed frames",
+        about: "efficiency: 3 whole pods without faults, with the cluster loop, chitchat and encrypted frames",
         most_seeds: 60,
         twice_every: 6,
         draw: healthy,
@@ -36,7 +35,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-sigterm",
-        about: "efficiency: every pod is told to leave in turn, under load, and another takes its place",
+        about: "efficiency: every pod is shut down gracefully and replaced in turn, under load",
         most_seeds: 60,
         twice_every: 6,
         draw: sigterm,
@@ -44,7 +43,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-window-edge",
-        about: "answers that last longer than a window: settled late, and the upstream's count is kept",
+        about: "responses that outlast a window and settle late: the upstream's count stays within the limit",
         most_seeds: 60,
         twice_every: 6,
         draw: window_edge,
@@ -52,7 +51,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-endless",
-        about: "answers that never end, held by pods that are told to leave: cut off after the drain, still charged",
+        about: "endless responses on pods that shut down: they are cut off after the drain and still charged",
         most_seeds: 60,
         twice_every: 6,
         draw: endless,
@@ -60,7 +59,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-slow-upstream",
-        about: "an upstream that takes longer and longer: debts, lost ends, callers that give up",
+        about: "a slow upstream, with usage above reservations, unsettled permits and callers that give up",
         most_seeds: 60,
         twice_every: 6,
         draw: slow_upstream,
@@ -68,7 +67,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-parked",
-        about: "pods are told to leave while requests wait for rights: all are answered",
+        about: "pods shut down while requests wait for rights: every request gets a result",
         most_seeds: 60,
         twice_every: 6,
         draw: parked,
@@ -76,7 +75,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-directory",
-        about: "a headless name whose answers lag by seconds while pods come and go",
+        about: "DNS responses lag by seconds while pods join and leave",
         most_seeds: 60,
         twice_every: 6,
         draw: lagging_directory,
@@ -84,7 +83,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-lying-directory",
-        about: "condition broken: answers of the headless name lack live pods at a cold start",
+        about: "condition broken: DNS omits live pods during a cold start",
         most_seeds: 60,
         twice_every: 6,
         draw: lying_directory,
@@ -92,7 +91,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-keys",
-        about: "the cluster key is rotated in three steps, pod by pod, while they run and are replaced: no frame is thrown away",
+        about: "the gossip key is rotated in three steps, pod by pod, while pods run and are replaced: no frame is \
+             dropped",
         most_seeds: 60,
         twice_every: 6,
         draw: keys,
@@ -103,7 +103,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-versions",
-        about: "frames of other wire versions and garbage beside every second frame change nothing",
+        about: "garbage and frames of other wire versions accompany half of the frames and have no effect",
         most_seeds: 60,
         twice_every: 6,
         draw: versions,
@@ -111,7 +111,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-upgrade",
-        about: "pods of the release before are replaced by this one's under load, back again and once more: nobody is sent what it cannot read",
+        about: "upgrade, rollback and upgrade again under load: no pod is sent a wire version that it cannot read",
         most_seeds: 100,
         twice_every: 6,
         draw: upgrade,
@@ -128,7 +128,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-chitchat",
-        about: "chitchat ends in one pod after the other: it is started again, and nothing that counts is lost",
+        about: "chitchat stops in one pod after another: it is restarted, and no quota state is lost",
         most_seeds: 60,
         twice_every: 6,
         draw: chitchat,
@@ -136,7 +136,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-hundred",
-        about: "100 whole pods: rosters in fragments, no datagram too large, everybody joins",
+        about: "100 whole pods: rosters are fragmented, no datagram is too large, and all pods join",
         most_seeds: 4,
         twice_every: 4,
         draw: hundred,
@@ -144,7 +144,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-three-hundred",
-        about: "300 whole pods: rosters in parts, everybody joins",
+        about: "300 whole pods: rosters are sent in parts, and all pods join",
         most_seeds: 4,
         twice_every: 4,
         draw: three_hundred,
@@ -152,8 +152,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-/// What the swarm must reach on this layer as well, and in which share of seeds at least. Notes of a ledger are left
-/// out, because they are not seen from outside of a pod.
+/// Coverage that `pods-swarm` must reach, with the minimum fraction of seeds for each case. Events inside the ledger
+/// are omitted, because they are not visible from outside a pod.
 const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("windows change", 0.05),
     ("loss", 0.05),
@@ -190,11 +190,11 @@ const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("left in order", 0.05),
 ];
 
-/// Sets what is always so in production.
+/// Moves a plan to the turmoil layer and applies the settings that always hold in production.
 pub(super) fn pods(mut plan: Plan) -> Plan {
     plan.layer = Layer::Turmoil;
     plan.sealed = true;
-    // A static list names ports, so its pods bind theirs exclusively.
+    // A static list names ports, so its pods bind their ports exclusively.
     plan.exclusive |= plan.settings.directory == Directory::Static;
     plan
 }
@@ -231,7 +231,7 @@ pub(super) fn swarm(seed: u64) -> Plan {
     pods(plan)
 }
 
-/// A fault at an instant.
+/// Schedules an instantaneous fault.
 pub(super) const fn at(at: Micros, fault: Fault) -> Scheduled {
     Scheduled { at, until: at + 1, fault }
 }
@@ -290,7 +290,7 @@ fn parked(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-parked");
     let mut plan = fleet(seed, &mut rng);
     plan.measure_from = None;
-    // A request is a third of a share, and links are slow: most have to wait.
+    // A request is a third of a share and links are slow, so most requests have to wait.
     size(&mut plan, 3.0, 4.0);
     plan.workload.hold = (SECOND / 10, SECOND);
     plan.wait = Duration::from_millis(rng.pick(&[300, 800]));
@@ -325,14 +325,13 @@ fn lying_directory(seed: u64) -> Plan {
     plan.settings.directory = Directory::Name;
     plan.faults.push(Scheduled { at: 0, until: 15 * SECOND, fault: Fault::LyingDirectory });
     plan.promise = Promise::Bounded {
-        broken: "directory condition D: answers lack live replicas; k ignorant parts: (k-1) L",
+        broken: "discovery omits live replicas (condition D): (k-1) L for k groups that do not know each other",
         limits: (plan.slots - 1) as f64,
     };
     pods(plan)
 }
 
-/// The steps of a rotation: the old key alone, both with the old one first, both with the new one first, the new one
-/// alone.
+/// Rotates the gossip key through the lists `[old]`, `[old, new]`, `[new, old]` and `[new]`.
 fn keys(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-keys");
     let mut plan = fleet(seed, &mut rng);
@@ -341,7 +340,7 @@ fn keys(seed: u64) -> Plan {
     for (number, keys) in (1..).zip([&[7, 8][..], &[8, 7], &[8]]) {
         let begins = (2 + number * 7) * SECOND;
         plan.keys.push((begins, keys));
-        // The files change in place; in half of the seeds pods are replaced meanwhile, too.
+        // Key files change in place. In half of the seeds, pods are also replaced during the rotation.
         let pause = rng.between(SECOND / 4, SECOND);
         if seed.is_multiple_of(2) {
             plan.faults.push(at(begins, Fault::Rolling { pause, same_slot: true }));
@@ -362,8 +361,8 @@ fn versions(seed: u64) -> Plan {
     plan
 }
 
-/// From the oldest release up, back to the one before and up again; some rolls are called off
-/// half-way, and the next one begins.
+/// Upgrades from the oldest release to this one, rolls back one release, and upgrades again. Some rollouts start before
+/// the previous one has finished.
 fn upgrade(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-upgrade");
     let slots = rng.pick(&[2, 3, 3, 5]);
@@ -420,5 +419,5 @@ fn crowd(seed: u64, rng: &mut Rng, slots: usize, interval: Duration) -> Plan {
     pods(plan)
 }
 
-/// How long before the end of a run requests stop, if the fleet must recover by then.
+/// Time without requests at the end of a run in which the fleet must recover.
 const QUIET: Micros = 3 * SECOND;

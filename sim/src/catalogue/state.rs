@@ -1,7 +1,6 @@
-//! Plans of fleets whose processes go on with what the ones before them left.
+//! Scenarios in which restarted processes resume from persisted state.
 //!
-//! Knows when a fleet dies. Must not know what is written down. The invariant it keeps: nothing may
-//! be over, whatever dies and when.
+//! Invariant: the limit is never exceeded, whichever replicas die and whenever they do.
 
 use quotum::ledger::{Directory, FirstWindow};
 
@@ -13,7 +12,7 @@ use crate::scenario::{Plan, Promise, Requires, Scenario};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "state",
-        about: "the whole fleet restarts inside a window with first_window: admit and goes on with its state",
+        about: "the whole fleet restarts inside a window with first_window: admit and resumes from persisted state",
         most_seeds: 200,
         twice_every: 10,
         draw: restart,
@@ -21,7 +20,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "swarm-state",
-        about: "the swarm's storms with whole fleets that die, and state that outlives the processes",
+        about: "the faults of swarm plus crashes of the whole fleet, with persisted state",
         most_seeds: u64::MAX,
         twice_every: 4,
         draw: storm,
@@ -38,7 +37,7 @@ fn storm(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "state");
     plan.keeps_state = true;
     if plan.settings.directory == Directory::Static {
-        // With `wait`, a new process without a state could be the first one after all have died.
+        // With `wait`, a new process without state could be the first to start after the whole fleet has died.
         plan.settings.first_window = FirstWindow::Admit;
     }
     for _ in 0..rng.between(1, 2) {

@@ -1,7 +1,6 @@
-//! Plans of storms: every fault at once, and the calm after it.
+//! The `swarm` scenarios: a random fault schedule, followed by a fault-free phase in which the fleet must recover.
 //!
-//! Knows how often each fault, workload and rule is drawn, and how many storms must reach it. Must not know what is
-//! promised. The invariant it keeps: what is new draws from streams of its own, so that a seed goes on being its storm.
+//! Invariant: each new feature draws from its own random stream, so that existing seeds keep their faults.
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::rng::Rng;
 use crate::scenario::{Plan, strict_settings};
 use crate::workload::{Costs, Shape};
 
-/// What the swarm must reach, and in which share of seeds at least.
+/// Coverage that `swarm` must reach, with the minimum fraction of seeds for each case.
 pub(super) const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("loss", 0.05),
     ("delay", 0.05),
@@ -77,21 +76,21 @@ pub(super) fn swarm(seed: u64) -> Plan {
     plan
 }
 
-/// The storm with long waits.
+/// `swarm` with requests that wait for up to 5 s.
 pub(super) fn swarm_waits(seed: u64) -> Plan {
     let wait = Duration::from_millis(Rng::stream(seed, "waits").between(500, 5_000));
     Plan { wait, ..swarm(seed) }
 }
 
-/// The storm with its kinds and modes.
+/// Random faults with random window kinds and modes.
 pub(super) fn swarm_amounts(seed: u64) -> Plan {
     let mut plan = swarm_faults(seed);
-    // From streams of their own, so that faults and workload stay what they are.
+    // Kinds and modes use their own random streams, so faults and workload do not change.
     kinds::vary(&mut plan, seed);
     plan
 }
 
-/// The storm without its kinds and modes: strict, in fixed windows.
+/// Random faults with mode `strict` and fixed windows.
 pub(super) fn swarm_faults(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "swarm");
     let rng = &mut rng;
@@ -100,7 +99,7 @@ pub(super) fn swarm_faults(seed: u64) -> Plan {
     storm(seed, rng, slots, window_s, 60 * SECOND)
 }
 
-/// A storm of a fleet of this size and windows of this length, and the calm after it.
+/// Returns a plan with random faults and then a recovery phase, for a given fleet size and window length.
 pub(super) fn storm(seed: u64, rng: &mut Rng, slots: usize, window_s: u64, end: Micros) -> Plan {
     let mut plan = base(seed, rng, slots, window_s);
     plan.end = end;
@@ -130,9 +129,8 @@ pub(super) fn storm(seed: u64, rng: &mut Rng, slots: usize, window_s: u64, end: 
     plan
 }
 
-/// Half of the storms are of fleets in which somebody is of an earlier release: of nobody else,
-/// of those that start early, or of those that start late. Not drawn, so that every seed goes on
-/// drawing what it drew.
+/// Returns the wire versions of a plan. In half of the seeds some replicas run an earlier release: all of them, those
+/// that start early, or those that start late. The choice is computed from the seed, so it consumes no random numbers.
 fn releases(seed: u64, storm: Micros) -> Vec<(Micros, u8)> {
     let versions: Vec<u8> = (OLDEST_WIRE_VERSION..WIRE_VERSION).collect();
     let earlier = versions[seed as usize / 6 % versions.len()];
@@ -169,7 +167,7 @@ fn swarm_workload(plan: &mut Plan, rng: &mut Rng) {
         plan.quotas.push(Quota::requests(requests * window.as_secs()).per(window));
     }
     if rng.chance(0.1) {
-        // Fewer requests than replicas, and no tokens.
+        // A request limit about as small as the number of replicas, and no token limit.
         plan.quotas = vec![Quota::requests(rng.between(1, plan.slots as u64 * 2)).per(window)];
         plan.workload.rate = rng.between(1, 20) as f64;
         plan.workload.large = 0.0;

@@ -1,8 +1,7 @@
-//! Plans in which one thing varies and all else stays: what it does to each way of counting.
+//! Parameter studies: how one varied parameter affects each counting strategy.
 //!
-//! Knows what is varied and which ways of counting are compared. Must not know what comes of
-//! it. The invariant it keeps: plans of one seed differ in the way of counting and in the
-//! varied thing only, so that their clients ask for the same.
+//! Invariant: the plans of one seed differ only in the strategy and the varied parameter, so their clients send the
+//! same requests.
 
 use quotum::{Margin, Mode, Portion};
 
@@ -13,11 +12,10 @@ use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
 use crate::scenario::{Network, Plan};
 
-/// How the fleet counts.
+/// A strategy for counting usage across the fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Each replica counts for itself, as proxies without a common store do. It is `sum` without a margin, and without
-    /// any news of peers.
+    /// Each replica counts alone, like proxies without a shared store. Modelled as `sum` with no margin and no gossip.
     Isolated,
     Sum,
     Elastic,
@@ -30,8 +28,8 @@ impl Way {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Isolated => "isolated",
-            Self::Sum => "sum, margin 5 %",
-            Self::Elastic => "elastic, beta 5 %",
+            Self::Sum => "sum, margin 5%",
+            Self::Elastic => "elastic, beta 5%",
             Self::Strict => "strict",
         }
     }
@@ -46,13 +44,13 @@ impl Way {
     }
 }
 
-/// One thing that is varied.
+/// A study of one parameter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Study {
     pub(crate) name: &'static str,
     pub(crate) axis: &'static str,
     pub(crate) values: &'static [f64],
-    /// Sets the varied thing.
+    /// Applies a value of the parameter to a plan.
     vary: fn(&mut Plan, f64, &mut Rng),
 }
 
@@ -75,11 +73,11 @@ impl Study {
     }
 }
 
-/// What the report shows.
+/// The studies in the HTML report.
 pub(crate) const STUDIES: &[Study] = &[
     Study {
         name: "staleness",
-        axis: "one-way delay, ms (a count is this old, and up to 100 ms more)",
+        axis: "one-way delay in ms (gossip adds up to 100 ms)",
         values: &[1.0, 50.0, 100.0, 200.0, 400.0, 700.0, 1_000.0],
         vary: |plan, milliseconds, _| {
             let delay = (milliseconds * 1e3) as Micros;
@@ -88,7 +86,7 @@ pub(crate) const STUDIES: &[Study] = &[
     },
     Study {
         name: "partition",
-        axis: "every replica cut off from all others, windows of 20 s",
+        axis: "time for which all replicas are isolated, in windows of 20 s",
         values: &[0.0, 0.25, 0.5, 1.0, 1.5, 2.0],
         vary: |plan, windows, rng| {
             let at = 40 * SECOND + rng.below(20 * SECOND);
@@ -101,6 +99,6 @@ pub(crate) const STUDIES: &[Study] = &[
     },
 ];
 
-/// How many replicas the studies have. Isolated ones together let through as many limits.
+/// Number of replicas in a study. If isolated, they together admit this many times the limit.
 pub(crate) const SLOTS: usize = 5;
 const WINDOW_S: u64 = 20;

@@ -1,7 +1,7 @@
-//! Generator of the scenario `tenants`: a whole configuration, its reloads, and what tenants and upstreams do.
+//! Generator of the scenario `tenants`: a whole configuration, its reloads, and the behaviour of tenants and upstreams.
 //!
-//! Every setting and every trait of a misbehaving client is drawn independently, so that combinations come up which
-//! nobody has thought of. Do not add a case that is written for one bug.
+//! Every setting and every trait of a misbehaving client is drawn independently, so that unforeseen combinations come
+//! up. Do not add a case that is written for one bug.
 
 use std::time::Duration;
 
@@ -17,21 +17,21 @@ use crate::tenants::{
     Setup, Tenant, Version,
 };
 
-/// Traffic starts here.
+/// Start of the traffic, in ms.
 const START: u64 = 1_000;
 
-/// How long an ordinary client waits for its response.
+/// How long an ordinary client waits for its response, in ms.
 const PATIENCE: u64 = 12_000;
 
 /// The scale of a run.
 #[derive(Clone, Copy, Debug)]
 struct Scale {
     pods: usize,
-    /// The usual window of callers, and their usual limits in it.
+    /// The typical window of per-caller limits in ms, and the typical amounts per window.
     window: u64,
     tokens: u64,
     requests: u64,
-    /// Traffic ends here.
+    /// End of the traffic, in ms.
     end: u64,
 }
 
@@ -126,7 +126,7 @@ fn deployment(rng: &mut Rng, scale: Scale, model: &'static str, reserve: &'stati
     Deployment {
         model,
         order: rng.between(1, 2),
-        // The oracle knows the capacity only of deployments that count what was used.
+        // The oracle can compute a deployment's capacity only if it charges actual usage, without a provider's rules.
         provider: if tight.is_none() && rng.chance(0.6) { rng.pick(&providers) } else { "none" },
         reserve: if rng.chance(0.1) { rng.pick(&["auto", "bound", "learned"]) } else { reserve },
         tight,
@@ -225,7 +225,7 @@ fn ordinary(rng: &mut Rng, scale: Scale, tenant: usize) -> Request {
 /// Returns the requests of a well-behaved tenant: one at a time, at up to about its limits.
 fn steady(rng: &mut Rng, scale: Scale, tenant: usize) -> Vec<Request> {
     let mut usual = ordinary(rng, scale, tenant);
-    // A chat application sets no cap, and a coding agent sets one far above its responses.
+    // A chat application sets no `max_tokens`, and a coding agent sets it far above its responses.
     usual.max_tokens = rng.pick(&[usual.max_tokens, None, Some(scale.tokens / 3)]);
     let (pause, moves) = (rng.between(100, 400), rng.chance(0.7));
     let mut requests = Vec::new();

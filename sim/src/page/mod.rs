@@ -1,8 +1,6 @@
-//! The report of a sweep as one page: figures and plots, no other files needed.
+//! The HTML report of a sweep: one self-contained page with figures and plots.
 //!
-//! Knows what a reader wants to see and in which order. Must not know how a run is carried
-//! out. The invariant it keeps: every figure names the command it came from, and what was
-//! violated comes first.
+//! Invariant: the page names the command that produced it, and violations come first.
 
 mod plot;
 mod study;
@@ -19,22 +17,22 @@ use crate::catalogue::studies::{SLOTS, STUDIES, Study, Way};
 use crate::report::Summary;
 use crate::scenario::{Layer, Promise, Scenario};
 
-/// What was swept.
+/// The results of a sweep.
 #[derive(Debug)]
 pub(crate) struct Swept<'a> {
     pub(crate) scenarios: &'a [(&'static Scenario, Summary)],
     pub(crate) violations: u64,
     pub(crate) hash: u64,
-    /// The command that does the same again.
+    /// The command that repeats the sweep.
     pub(crate) command: String,
 }
 
-/// Writes `index.html` into a folder, with its plots inside, and those of overshoot as files, too, because
-/// docs/simulation.md shows them. Returns the page's path.
+/// Writes `index.html` with inline plots to `folder` and returns its path. The overshoot plots are also written as SVG
+/// files for the manual.
 ///
 /// # Errors
 ///
-/// The folder cannot be written, or a study broke a promise.
+/// Fails if the folder cannot be written or a study violates a guarantee.
 pub(crate) fn write(folder: &Path, swept: &Swept<'_>) -> Result<PathBuf, Box<dyn Error>> {
     fs::create_dir_all(folder)?;
     let mut page = Page { folder, body: String::new() };
@@ -68,9 +66,9 @@ impl Page<'_> {
         let verdict = if swept.violations == 0 { "kept" } else { "broken" };
         let _ = write!(
             self.body,
-            "<h1>quotum, simulated</h1><p class=\"{verdict}\">{} violations in {} seeds, {} windows and {:.0} hours of \
-             simulated time; {over} tokens over the limit in <code>strict</code> under the conditions of the promise.</p>\
-             <p>Version {}. Trace hash <code>{:016x}</code>. The same again: <code>{}</code></p>",
+            "<h1>quotum simulation report</h1><p class=\"{verdict}\">{} violations in {} seeds, {} windows and {:.0} hours of \
+             simulated time; {over} tokens over the limit in <code>strict</code> mode under the conditions of the guarantee.</p>\
+             <p>Version {}. Trace hash <code>{:016x}</code>. To reproduce: <code>{}</code></p>",
             swept.violations,
             grouped(seeds),
             grouped(windows),
@@ -88,14 +86,14 @@ impl Page<'_> {
         }
     }
 
-    /// Says what each layer plays, how much of it was played and how fast.
+    /// Writes each layer's description, number of seeds and speed.
     fn layers(&mut self, swept: &[(&Scenario, Summary)]) {
         self.body.push_str("<ul>");
         for (layer, plays) in [
-            (Layer::Events, "ledgers alone, in one queue of events"),
+            (Layer::Events, "ledgers only, driven by a single event queue"),
             (
                 Layer::Turmoil,
-                "whole pods: the product's own cluster loop, chitchat and sealed frames over simulated UDP",
+                "whole pods with the production cluster loop, chitchat and encrypted frames over simulated UDP",
             ),
         ] {
             let of_layer =
@@ -104,7 +102,7 @@ impl Page<'_> {
             let wall = of_layer().map(|summary| summary.wall_seconds).sum::<f64>().max(1e-3);
             let _ = write!(
                 self.body,
-                "<li><code>{}</code> ({plays}): {scenarios} scenarios, {} seeds, {:.1} seeds a second</li>",
+                "<li><code>{}</code> ({plays}): {scenarios} scenarios, {} seeds, {:.1} seeds per second</li>",
                 layer.name(),
                 grouped(seeds),
                 seeds as f64 / wall,
@@ -117,9 +115,9 @@ impl Page<'_> {
         let ways = carry_out(study).map_err(|violation| format!("study {}: {}", study.name, violation.text))?;
         let _ = write!(
             self.body,
-            "<h2>Overshoot against {}</h2><p>{SLOTS} replicas, clients that ask for three times the limit, windows of \
-             20 s, the mean of {SEEDS} seeds. <em>Isolated</em> is what proxies do that count each for itself. Over is \
-             the worst window of each seed.</p>",
+            "<h2>Overshoot against {}</h2><p>{SLOTS} replicas are offered three times the limit, in windows of \
+             20 s. Each point is the worst window of a seed, averaged over {SEEDS} seeds. <em>Isolated</em> \
+             shows proxies that each count only their own traffic.</p>",
             study.name
         );
         let series = |figure: fn(&Point) -> f64| -> Vec<Series> {
@@ -134,7 +132,7 @@ impl Page<'_> {
         let overshoot = lines(over, &series(|point| point.over_mean))?;
         fs::write(self.folder.join(format!("overshoot-{}.svg", study.name)), &overshoot)?;
         self.picture(&overshoot);
-        self.body.push_str("<table><tr><th>over the limit, mean (most), %</th>");
+        self.body.push_str("<table><tr><th>over the limit, mean (max), %</th>");
         for value in study.values {
             let _ = write!(self.body, "<th>{value}</th>");
         }
@@ -146,8 +144,7 @@ impl Page<'_> {
             }
             self.body.push_str("</tr>");
         }
-        self.body
-            .push_str("</table><p>And what is admitted, of what a counter would that knows everything at once:</p>");
+        self.body.push_str("</table><p>Admitted tokens, compared with an ideal central counter:</p>");
         let admitted = Labels { x: study.axis, y: "admitted, % of a central counter", is_logarithmic: false };
         let without_isolated: Vec<Series> = series(|point| point.admitted).into_iter().skip(1).collect();
         self.picture(&lines(admitted, &without_isolated)?);
@@ -165,11 +162,11 @@ impl Page<'_> {
             return Ok(());
         }
         self.body.push_str(
-            "<h2>Efficiency</h2><p>Admitted tokens, in final charges, of what a central counter without delay admits on \
-             the same arrivals. Dot: mean of the seeds; bar: least to most; tick: what a sweep of 50 seeds and more \
-             requires.</p>",
+            "<h2>Efficiency</h2><p>Admitted tokens after settlement, relative to a central counter with zero \
+             delay that sees the same requests. The dot is the mean over the seeds, and the bar is their range. \
+             The tick is the minimum required of a sweep of at least 50 seeds.</p>",
         );
-        self.picture(&rows("of a central counter", 0.5..1.1, &measured)?);
+        self.picture(&rows("fraction of a central counter", 0.5..1.1, &measured)?);
         Ok(())
     }
 
@@ -188,10 +185,10 @@ impl Page<'_> {
             return Ok(());
         }
         self.body.push_str(
-            "<h2>Waits</h2><p>The share of admitted requests that waited for rights longer than so long. The others were \
-             admitted at once. Requests may wait 20 ms here, 50 ms in <code>hundred</code>.</p>",
+            "<h2>Waits</h2><p>The percentage of admitted requests that waited for quota longer than a given \
+             time. Requests may wait up to 20 ms, or 50 ms in <code>hundred</code>.</p>",
         );
-        let labels = Labels { x: "waited longer than, ms", y: "of admitted requests, %", is_logarithmic: false };
+        let labels = Labels { x: "waited longer than, ms", y: "admitted requests, %", is_logarithmic: false };
         self.picture(&lines(labels, &series)?);
         Ok(())
     }
@@ -210,9 +207,10 @@ impl Page<'_> {
             return Ok(());
         }
         self.body.push_str(
-            "<h2>How near the bounds come</h2><p>Modes that may exceed the limit, and scenarios that break a condition of \
-             the promise, each have a stated bound (docs/guarantees.md). The worst window of all seeds, as a part of it: \
-             more than 1 is a violation, far less would prove little.</p>",
+            "<h2>Overshoot relative to its bound</h2><p>Modes that may exceed the limit, and scenarios that \
+             break a condition of the guarantee, each have a documented bound (docs/guarantees.md). The plot \
+             shows the worst window of all seeds as a fraction of that bound. A value above 1 is a violation, \
+             and a value far below 1 means that the bound was barely tested.</p>",
         );
         self.picture(&rows("worst / bound", 0.0..1.05, &bounded)?);
         Ok(())
@@ -238,11 +236,11 @@ impl Page<'_> {
             let all: Vec<Row> = names.into_iter().map(row).collect();
             let _ = write!(
                 self.body,
-                "<h2>What the storms reached</h2><p>The share of {} seeds of <code>{}</code> in which each fault and corner \
-                 happened at least once. Tick: what a sweep requires.</p>",
+                "<h2>Fault coverage</h2><p>The fraction of {} seeds of <code>{}</code> in which each fault or \
+                 corner case occurred at least once. The tick is the required minimum.</p>",
                 summary.seeds, scenario.name
             );
-            self.picture(&rows("of seeds", 0.0..1.0, &all)?);
+            self.picture(&rows("fraction of seeds", 0.0..1.0, &all)?);
         }
         Ok(())
     }
@@ -250,8 +248,8 @@ impl Page<'_> {
     fn table(&mut self, swept: &[(&Scenario, Summary)]) {
         self.body.push_str(
             "<h2>Every scenario</h2><table><tr><th>scenario</th><th>layer</th><th>seeds</th><th>seeds/s</th><th>simulated s / s</th>\
-             <th>windows</th><th>violations</th><th>efficiency</th><th>wrongly refused, %</th><th>of bound</th>\
-             <th>what it is</th></tr>",
+             <th>windows</th><th>violations</th><th>efficiency</th><th>unnecessary rejections, %</th><th>overshoot / bound</th>\
+             <th>description</th></tr>",
         );
         let number =
             |value: Option<f64>, digits: usize| value.map_or("–".to_owned(), |value| format!("{value:.digits$}"));
@@ -276,14 +274,13 @@ impl Page<'_> {
         self.body.push_str("</table>");
     }
 
-    /// Puts a plot on the page.
+    /// Adds a plot to the page.
     fn picture(&mut self, svg: &str) {
         let _ = write!(self.body, "<figure>{svg}</figure>");
     }
 }
 
-/// Returns, for each millisecond, the share of admitted requests that waited longer, in per
-/// cent.
+/// Returns, for each millisecond, the percentage of admitted requests that waited longer.
 fn longer_than(summary: &Summary) -> Vec<(f64, f64)> {
     let longest = summary.waits.keys().next_back().copied().unwrap_or(0).max(20);
     let share = |limit: u64| summary.waits.range(limit + 1..).map(|(_, count)| *count).sum::<u64>() as f64;
@@ -307,7 +304,7 @@ fn escaped(text: &str) -> String {
 }
 
 const HEAD: &str = "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>quotum, simulated</title><style>
+<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>quotum simulation report</title><style>
 body { font: 16px/1.5 system-ui, sans-serif; color: #282c34; background: #fff; margin: 0 }
 main { max-width: 1080px; margin: 0 auto; padding: 24px }
 figure { margin: 12px 0; overflow-x: auto } svg { max-width: 100%; height: auto }
@@ -326,7 +323,7 @@ mod tests {
     use crate::runner::{run_plan, scenario};
 
     #[test]
-    fn what_was_violated_is_on_the_page_before_any_figure() {
+    fn violations_come_before_figures() {
         let healthy = scenario("healthy").expect("it exists");
         let mut summary = Summary::default();
         for seed in 1..3 {
@@ -354,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_study_offers_the_same_requests_to_every_way_of_counting() {
+    fn study_offers_same_requests_to_every_strategy() {
         for study in STUDIES {
             let plans = Way::ALL.map(|way| study.draw(way, study.values[1], 4));
             assert!(plans.iter().all(|plan| plan.workload == plans[0].workload && plan.phase == plans[0].phase));

@@ -1,8 +1,6 @@
-//! Plots, as SVG.
+//! SVG plots for the HTML report.
 //!
-//! Knows how numbers become a picture. Must not know what they mean. The invariant it keeps:
-//! the same numbers give the same bytes, so that a page in the repository changes only when a
-//! figure does.
+//! Invariant: the same numbers give the same bytes, so the page in the repository changes only when a figure does.
 
 use std::error::Error;
 use std::ops::Range;
@@ -16,12 +14,12 @@ pub(super) type Picture = Result<String, Box<dyn Error>>;
 #[derive(Debug)]
 pub(super) struct Series {
     pub(super) name: String,
-    /// Which of the colours: the same thing has the same one in every plot.
+    /// Index into `COLORS`. A series has the same colour in every plot.
     pub(super) color: usize,
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// A row of a plot: a value with the range it was found in, and where it has to be.
+/// A row of a dot plot: a value, its observed range and its required minimum.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) name: String,
@@ -30,16 +28,16 @@ pub(super) struct Row {
     pub(super) goal: Option<f64>,
 }
 
-/// What a plot says about itself.
+/// Axis labels and scale.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Labels<'a> {
     pub(super) x: &'a str,
     pub(super) y: &'a str,
-    /// Whether the upright axis shows log2(1 + y), which has room for 0, 1 and 300.
+    /// Whether the y axis shows log2(1 + y), which keeps 0, 1 and 300 distinguishable.
     pub(super) is_logarithmic: bool,
 }
 
-/// Draws lines over one another.
+/// Draws a line chart.
 pub(super) fn lines(labels: Labels<'_>, series: &[Series]) -> Picture {
     let scaled = |point: &(f64, f64)| (point.0, if labels.is_logarithmic { (1.0 + point.1).log2() } else { point.1 });
     let all = || series.iter().flat_map(|series| &series.points).map(scaled);
@@ -81,7 +79,7 @@ pub(super) fn lines(labels: Labels<'_>, series: &[Series]) -> Picture {
     Ok(svg)
 }
 
-/// Draws one row under another: a dot for the value, a line for its range, a tick for its goal.
+/// Draws a dot plot. Each row has a dot for its value, a line for its range and a tick for its goal.
 pub(super) fn rows(label: &str, within: Range<f64>, rows: &[Row]) -> Picture {
     let height = 20 * rows.len() as u32 + 70;
     let count = rows.len() as f64;
@@ -130,7 +128,7 @@ pub(super) fn rows(label: &str, within: Range<f64>, rows: &[Row]) -> Picture {
     Ok(svg)
 }
 
-/// Returns what spans all values and a little more.
+/// Returns the range of `values` with some padding on both sides.
 fn padded(values: impl Iterator<Item = f64>, more: f64) -> Range<f64> {
     let (least, most) = values.fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(value), most.max(value)));
     if least > most {
@@ -141,7 +139,7 @@ fn padded(values: impl Iterator<Item = f64>, more: f64) -> Range<f64> {
 }
 
 const WIDTH: u32 = 860;
-/// The room for names on the right of a plot.
+/// Width of the legend on the right of a plot.
 const LEGEND: u32 = 170;
 const FONT: &str = "sans-serif";
 const INK: RGBColor = RGBColor(40, 44, 52);

@@ -1,25 +1,24 @@
-//! Carries out the studies of the catalogue.
+//! Runner for the catalogue's parameter studies.
 //!
-//! Knows plans and outcomes. Must not know how they are shown. The invariant it keeps: every
-//! point is the mean over the same seeds, and a broken promise is reported as in any sweep.
+//! Invariant: every point is the mean over the same seeds, and violations are reported as in any sweep.
 
 use crate::catalogue::studies::{Study, Way};
 use crate::fleet::RunOptions;
 use crate::oracle::Violation;
 use crate::runner::{in_parallel, run_plan};
 
-/// What came of one value under one way of counting.
+/// The result for one parameter value and one counting strategy.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Point {
     pub(super) value: f64,
-    /// Over the limit in the worst window, as a part of it: the mean of the seeds, and the most.
+    /// Overshoot of the worst window as a fraction of the limit: the mean and the maximum over the seeds.
     pub(super) over_mean: f64,
     pub(super) over_most: f64,
-    /// Admitted, as a part of what a central counter admits: the mean of the seeds.
+    /// Admitted tokens relative to a central counter, averaged over the seeds.
     pub(super) admitted: f64,
 }
 
-/// Returns the points of each way of counting.
+/// Runs a study and returns the points of each counting strategy.
 pub(super) fn carry_out(study: &Study) -> Result<Vec<(Way, Vec<Point>)>, Violation> {
     let cells: Vec<(Way, f64)> =
         Way::ALL.into_iter().flat_map(|way| study.values.iter().map(move |value| (way, *value))).collect();
@@ -51,5 +50,5 @@ pub(super) fn carry_out(study: &Study) -> Result<Vec<(Way, Vec<Point>)>, Violati
     Ok(Way::ALL.into_iter().zip(each).map(|(way, points)| (way, points.to_vec())).collect())
 }
 
-/// How many seeds each point is the mean of.
+/// Number of seeds averaged for each point.
 pub(super) const SEEDS: u64 = 10;
