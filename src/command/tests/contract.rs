@@ -1,7 +1,7 @@
-//! What users rely on is still there: every name that stands in `tests/contract/` is compared with this program.
+//! Compatibility tests: every released name listed in `tests/contract/` must still exist in the program.
 //!
-//! Knows how the names are written, one a line. Must not know them: `reference` asks the program. A name may be added,
-//! and never vanish or change, for somebody's file, script, dashboard or alert has it.
+//! Each file there has one name per line, and the `reference` module collects the current names. Invariant: names may
+//! be added but never removed or changed, because users' config files, scripts, dashboards and alerts depend on them.
 
 use std::cell::RefCell;
 use std::fs;
@@ -21,9 +21,9 @@ use crate::Cli;
 
 const FOLDER: &str = "tests/contract";
 
-/// Compares the names that users were given with those that the program has now.
+/// Asserts that every name in the contract file `file` is among the program's current names.
 ///
-/// `QUOTUM_CONTRACT=add` writes down what has come since: for a release.
+/// With `QUOTUM_CONTRACT=add`, also adds new names to the file. Use that when preparing a release.
 fn keeps(file: &str, program: Names) {
     let path = deploy().join("..").join(FOLDER).join(file);
     let text = fs::read_to_string(&path).unwrap_or_default();
@@ -31,8 +31,8 @@ fn keeps(file: &str, program: Names) {
     let gone: Vec<&String> = promised.difference(&program).collect();
     assert!(
         gone.is_empty(),
-        "\n\nUsers rely on these names, and this program no longer has them:\n\n    {}\n\nKeep each working beside what is \
-         new: {FOLDER}/{file} may get lines, and never lose or change one.\n",
+        "\n\nThese released names are missing from the program:\n\n    {}\n\nKeep the old names working \
+         alongside any new ones. Lines in {FOLDER}/{file} may be added, but never removed or changed.\n",
         gone.iter().map(|name| name.as_str()).collect::<Vec<_>>().join("\n    ")
     );
     if std::env::var("QUOTUM_CONTRACT").is_ok_and(|asked| asked == "add") {
@@ -44,7 +44,7 @@ fn keeps(file: &str, program: Names) {
 }
 
 #[test]
-fn the_fields_of_the_file_that_users_have_are_read() {
+fn released_config_fields_exist() {
     let (mut known, sections) = fields();
     known.extend(sections);
     assert!(known_in("deployments[].limits[]").is_some());
@@ -55,7 +55,7 @@ fn the_fields_of_the_file_that_users_have_are_read() {
 }
 
 #[test]
-fn the_commands_flags_and_exit_codes_that_scripts_use_are_there() {
+fn released_commands_flags_and_exit_codes_exist() {
     let commands: Vec<String> = Cli::command().get_subcommands().map(|command| command.get_name().to_owned()).collect();
     let flags = flags().into_keys().map(|(command, flag)| format!("{command} {flag}"));
     keeps("flags.txt", commands.iter().cloned().chain(flags).collect());
@@ -77,7 +77,7 @@ fn variables_for(text: &str, set: &[(&str, &str)]) -> Names {
 }
 
 #[test]
-fn the_variables_that_manifests_set_are_read() {
+fn released_variables_are_read() {
     // The client CA is looked up only after the server's certificate has been read.
     let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let pem = std::env::temp_dir().join(format!("quotum-contract-{}.pem", std::process::id()));
@@ -125,7 +125,7 @@ fn python_literals(prefix: &str) -> Names {
 
 /// Covers the formats that `fields.txt` does not: the callers file, Envoy's rules and quotum's settings in LiteLLM's file.
 #[test]
-fn the_other_files_that_users_have_are_accepted() {
+fn released_file_formats_are_accepted() {
     let folder = deploy().join("..").join(FOLDER).join("files");
     for (name, deployments) in [("quotum.yaml", 1), ("litellm.yaml", 3)] {
         let text = file(&format!("{FOLDER}/files/{name}")).replace("FOLDER", &folder.display().to_string());
@@ -135,7 +135,7 @@ fn the_other_files_that_users_have_are_accepted() {
 }
 
 #[test]
-fn the_paths_headers_and_codes_that_clients_know_are_there() {
+fn released_paths_headers_and_error_codes_exist() {
     let of =
         |port: &str, source| routes(source).into_iter().map(move |path| format!("{port} {path}")).collect::<Names>();
     let python = of("python", "src/pod/admin.rs");
@@ -155,7 +155,7 @@ fn the_paths_headers_and_codes_that_clients_know_are_there() {
 }
 
 #[test]
-fn the_metrics_and_events_that_dashboards_and_alerts_ask_for_are_there() {
+fn released_metrics_and_log_events_exist() {
     let with_labels = every_metric().into_iter().flat_map(|(name, labels)| {
         let labels: Vec<String> = labels.iter().map(|label| format!("{name}{{{label}}}")).collect();
         [name].into_iter().chain(labels)
@@ -165,8 +165,8 @@ fn the_metrics_and_events_that_dashboards_and_alerts_ask_for_are_there() {
 }
 
 #[test]
-fn the_keys_of_a_status_that_scripts_read_are_there() {
-    // Of each list an entry, of each part that may be missing the part: read, and written again.
+fn released_status_keys_exist() {
+    // Fill every list and optional section, so that serializing the status emits all possible keys.
     let status = json!({
         "blocked": [{}], "silent": [{}], "peers": [{}], "discovery_fallback": {}, "gossip": {}, "decision_ns": {}, "pod": {},
         "upstreams": [{}], "callers": [{"busiest": [{}]}],
@@ -191,14 +191,15 @@ fn find_keys(path: &str, value: &Value, keys: &mut Names) {
     }
 }
 
-/// A change that removes a name could remove its line here, too: so the lines are compared with those of the history.
+/// A commit could remove a name together with its line in the contract. This test catches that by checking that every
+/// line ever added in the git history is still present.
 #[test]
-fn no_line_of_the_contract_was_ever_taken_away() {
+fn contract_lines_are_never_removed() {
     let root = deploy().join("..");
     let log = ["log", "--format=", "--patch", "--unified=0", "--no-renames", "--no-color", "--", FOLDER];
     let log = match Command::new("git").arg("-C").arg(&root).args(log).output() {
         Ok(log) if log.status.success() => String::from_utf8(log.stdout).unwrap(),
-        _ => return eprintln!("SKIPPED: there is no history to compare {FOLDER} with"),
+        _ => return eprintln!("SKIPPED: there is no git history to compare {FOLDER} with"),
     };
     let mut file = None;
     let mut gone = Vec::new();
@@ -214,7 +215,8 @@ fn no_line_of_the_contract_was_ever_taken_away() {
     }
     assert!(
         gone.is_empty(),
-        "\n\nThese lines were taken out of the contract with users:\n\n    {}\n\nPut them back, and what they name.\n",
+        "\n\nThese lines were removed from the compatibility contract:\n\n    {}\n\nRestore the lines and the \
+         names that they list.\n",
         gone.join("\n    ")
     );
 }

@@ -1,9 +1,8 @@
-//! What stands in `deploy/` is what this binary does: ports, probes, environment, times. Its dashboard and alerts are
-//! read in monitoring.rs.
+//! Tests that the manifests in `deploy/` match the program: ports, probes, environment variables and timeouts. The
+//! dashboard and alerts are tested in monitoring.rs.
 //!
-//! Knows the manifests as Kubernetes reads them: the kustomize base, and what Helm made of the chart
-//! (`deploy/rendered`; `tests/manifests/run` renders it anew and compares it with both). Must not
-//! need a cluster, Helm or kubectl.
+//! They read the kustomize base and the pre-rendered Helm chart in `deploy/rendered`, so they need no cluster, Helm or
+//! kubectl. `tests/manifests/run` renders the chart again and compares the result with both.
 
 mod envoy;
 
@@ -26,17 +25,17 @@ use tower::ServiceExt;
 use super::reference::{after, file};
 use crate::{Cli, Command};
 
-/// What the kubelet tells a pod.
+/// Values that the Kubernetes downward API gives the test pod, by field path.
 const POD: [(&str, &str); 3] =
     [("metadata.name", "quotum-5d8f-x7k2p"), ("status.podIP", "fd00::17"), ("metadata.namespace", "default")];
 
-/// What a secret holds under each of its names.
+/// File names and contents of the mounted test Secrets.
 const SECRETS: [(&str, &str); 2] = [
     ("gossip.key", "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff\n"),
     ("credentials", "a-credential\n"),
 ];
 
-/// Room in the container for what is not bodies: docs/operating.md, sizing.
+/// Memory that the container needs in addition to request bodies. See "Sizing" in docs/operating.md.
 const MEMORY_BESIDE_BODIES: u64 = 256 << 20;
 
 pub(crate) fn deploy() -> PathBuf {
@@ -48,20 +47,20 @@ pub(crate) fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Returns every document of the text.
+/// Parses all documents of a multi-document YAML text, skipping empty ones.
 pub(crate) fn documents(text: &str) -> Vec<Value> {
     let parse = |text| serde_saphyr::from_str::<Value>(text).unwrap_or_else(|error| panic!("{error}: {text}"));
     format!("\n{text}").split("\n---\n").map(parse).filter(|document| !document.is_null()).collect()
 }
 
-/// One way in which quotum is deployed, and all its objects.
+/// The Kubernetes objects of one installation variant, such as the kustomize base or a rendered chart.
 struct Manifests {
     name: &'static str,
     objects: Vec<Value>,
 }
 
 impl Manifests {
-    /// What `kubectl kustomize deploy/` gives, but for the secrets.
+    /// Returns the objects that `kubectl kustomize deploy/` would produce, except for the Secrets.
     fn base() -> Self {
         let list = documents(&read("base/kustomization.yaml")).remove(0);
         let files = list["resources"].as_array().unwrap().iter().map(|file| file.as_str().unwrap().to_owned());
@@ -86,12 +85,12 @@ impl Manifests {
         Self { name: "base", objects }
     }
 
-    /// What Helm made of the chart.
+    /// Returns the objects of a pre-rendered Helm chart in `deploy/rendered`.
     fn rendered(name: &'static str) -> Self {
         Self { name, objects: documents(&read(format!("rendered/{name}.yaml"))) }
     }
 
-    /// Those that run `quotum serve`.
+    /// Returns the variants that run `quotum serve`, as opposed to embedding quotum.
     fn that_serve() -> [Self; 4] {
         let [default, everything, own] = ["default", "everything", "secrets-of-your-own"].map(Self::rendered);
         [Self::base(), default, everything, own]
@@ -135,26 +134,30 @@ impl Manifests {
         env
     }
 
-    /// Returns the number of a port of the container.
+    /// Returns the number of the container port with this name.
     fn port(&self, name: &str) -> u16 {
         let ports = self.container()["ports"].as_array().unwrap().clone();
         let port = ports.iter().find(|port| port["name"] == name).unwrap_or_else(|| panic!("{name}"));
         port["containerPort"].as_u64().unwrap().try_into().unwrap()
     }
 
-    /// Writes what the pod's volumes would hold below `root`, and returns what `serve` makes of
-    /// it, with the variables that it looked for.
+    /// Writes the contents of the pod's volumes under `root` and loads the configuration as `quotum serve` would.
+    /// Returns it together with the names of the environment variables that were looked up.
     fn serve(&self, root: &Path) -> (Config, BTreeSet<String>) {
         let (pod, container) = (self.pod(), self.container());
         let volumes = pod["spec"]["volumes"].as_array().unwrap();
         for mount in container["volumeMounts"].as_array().unwrap() {
             let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]).unwrap();
             if !volume["emptyDir"].is_null() {
-                assert_eq!(mount["mountPath"], self.env()["QUOTUM_STATE_DIR"], "nothing else is written");
+                assert_eq!(
+                    mount["mountPath"],
+                    self.env()["QUOTUM_STATE_DIR"],
+                    "only the state directory may be writable"
+                );
                 continue;
             }
             assert_eq!(mount["readOnly"], true, "{mount}");
-            assert!(mount["subPath"].is_null(), "a file that is mounted alone never changes");
+            assert!(mount["subPath"].is_null(), "a file mounted with subPath never receives updates");
             let folder = root.join(mount["mountPath"].as_str().unwrap().trim_start_matches('/'));
             fs::create_dir_all(&folder).unwrap();
             let map = Self::all("ConfigMap", &self.objects);
@@ -162,7 +165,7 @@ impl Manifests {
             match map {
                 Some(map) => {
                     for (name, text) in map["data"].as_object().unwrap() {
-                        // Paths within the container's root are this test's.
+                        // Redirect the container's absolute paths into the test directory.
                         let text = text.as_str().unwrap().replace("/etc/quotum", &at(root, "/etc/quotum"));
                         fs::write(folder.join(name), text).unwrap();
                     }
@@ -173,8 +176,11 @@ impl Manifests {
         let arguments = container["args"].as_array().unwrap().iter().map(|argument| argument.as_str().unwrap());
         assert!(container["command"].is_null(), "the image's entry point is the binary");
         let cli = Cli::try_parse_from(["quotum"].into_iter().chain(arguments)).unwrap();
-        let Command::Serve(flags) = cli.command else { panic!("it does not serve") };
-        assert!(flags.config.is_none() && flags.seeds.is_none(), "all is set by the environment");
+        let Command::Serve(flags) = cli.command else { panic!("the container does not run `quotum serve`") };
+        assert!(
+            flags.config.is_none() && flags.seeds.is_none(),
+            "settings must come from environment variables, not flags"
+        );
         let (env, asked) = (self.env(), RefCell::new(BTreeSet::new()));
         let variable = |name: &str| {
             asked.borrow_mut().insert(name.to_owned());
@@ -217,7 +223,7 @@ fn at(root: &Path, path: &str) -> String {
     root.join(path.trim_start_matches('/')).to_str().unwrap().to_owned()
 }
 
-/// A folder of one test's own.
+/// Creates a temporary directory for one test.
 fn folder(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("quotum-deploy-{}-{name}", std::process::id()));
     fs::create_dir_all(&path).unwrap();
@@ -228,14 +234,14 @@ fn seconds(value: &Value) -> Duration {
     Duration::from_secs(value.as_u64().unwrap_or_else(|| panic!("{value}")))
 }
 
-/// Bytes of a quantity such as `512Mi`.
+/// Converts a Kubernetes quantity such as `512Mi` to bytes.
 fn bytes(value: &Value) -> u64 {
     let number = value.as_str().unwrap().strip_suffix("Mi").expect("in Mi");
     number.parse::<u64>().unwrap() << 20
 }
 
 #[test]
-fn what_the_pod_is_given_is_a_configuration_that_serves_on_the_ports_it_names() {
+fn pod_config_is_valid_and_matches_container_ports() {
     for manifests in Manifests::that_serve() {
         let root = folder(manifests.name);
         let (config, asked) = manifests.serve(&root);
@@ -250,7 +256,10 @@ fn what_the_pod_is_given_is_a_configuration_that_serves_on_the_ports_it_names() 
         assert!(!config.proxy.credentials.is_empty());
         assert_eq!(config.remarks, Vec::<String>::new());
         for name in manifests.env().keys().filter(|name| name.starts_with("QUOTUM_")) {
-            assert!(*name == "QUOTUM_CONFIG" || asked.contains(name), "nobody reads {name}");
+            assert!(
+                *name == "QUOTUM_CONFIG" || asked.contains(name),
+                "the manifest sets {name}, but the program does not read it"
+            );
         }
         may_ask_for_its_pods_alone(&manifests, &config);
         let headless = manifests.service(true);
@@ -260,7 +269,8 @@ fn what_the_pod_is_given_is_a_configuration_that_serves_on_the_ports_it_names() 
     }
 }
 
-/// A pod that asks the API server may list and watch pods, and asks for its own.
+/// If the pod uses API server discovery, asserts that its Role allows only listing and watching pods, and that its
+/// selector is the pod's own labels. Otherwise asserts that there is no Role.
 fn may_ask_for_its_pods_alone(manifests: &Manifests, config: &Config) {
     let roles = Manifests::all("Role", &manifests.objects);
     let Some(pods) = &config.gossip.pods else {
@@ -282,7 +292,7 @@ fn may_ask_for_its_pods_alone(manifests: &Manifests, config: &Config) {
 }
 
 #[test]
-fn services_lead_to_the_pods_ports_and_the_directory_lists_pods_that_are_not_ready() {
+fn services_match_pod_ports_and_headless_service_lists_unready_pods() {
     for manifests in Manifests::that_serve() {
         let labels = &manifests.pod()["metadata"]["labels"];
         let names: BTreeMap<String, Value> = manifests.container()["ports"]
@@ -310,7 +320,7 @@ fn services_lead_to_the_pods_ports_and_the_directory_lists_pods_that_are_not_rea
 }
 
 #[tokio::test]
-async fn probes_ask_what_the_admin_port_answers() {
+async fn probes_use_existing_admin_endpoints() {
     let limiter = Limiter::builder().build().unwrap();
     let admin = server::admin_alone(limiter);
     for manifests in Manifests::that_serve() {
@@ -321,7 +331,8 @@ async fn probes_ask_what_the_admin_port_answers() {
             let request = Request::get(get["path"].as_str().unwrap()).body(Body::empty()).unwrap();
             assert_eq!(admin.clone().oneshot(request).await.unwrap().status(), StatusCode::OK);
         }
-        // A pod that hangs is found sooner by its peers than by its restart, which loses its share.
+        // The liveness probe must be patient: a restart loses the pod's share, and peers notice a hung pod sooner
+        // anyway.
         let liveness = &container["livenessProbe"];
         assert!(
             seconds(&liveness["periodSeconds"]) * liveness["failureThreshold"].as_u64().unwrap() as u32
@@ -340,15 +351,16 @@ async fn probes_ask_what_the_admin_port_answers() {
 }
 
 #[test]
-fn the_grace_period_holds_lingering_draining_and_leaving() {
+fn grace_period_covers_linger_drain_and_leave() {
     for manifests in Manifests::that_serve() {
         let root = folder(&format!("grace-{}", manifests.name));
         let (config, _) = manifests.serve(&root);
         fs::remove_dir_all(&root).unwrap();
         let grace = seconds(&manifests.pod()["spec"]["terminationGracePeriodSeconds"]);
-        let takes = config.proxy.linger + config.proxy.drain.expect("a bound") + server::LEAVE_WITHIN;
+        let takes = config.proxy.linger + config.proxy.drain.expect("proxy.drain must be set") + server::LEAVE_WITHIN;
         assert!(grace >= takes + Duration::from_secs(5), "{grace:?} for {takes:?}");
-        // An endpoint that is gone takes a readiness probe, and its way to every node.
+        // The pod must keep serving until a readiness probe has failed and the endpoint's removal has reached every
+        // node.
         let readiness = &manifests.container()["readinessProbe"];
         assert!(config.proxy.linger > seconds(&readiness["periodSeconds"]));
     }
@@ -357,7 +369,7 @@ fn the_grace_period_holds_lingering_draining_and_leaving() {
 }
 
 #[test]
-fn a_pod_may_do_no_more_than_it_must() {
+fn pod_runs_with_least_privilege() {
     for manifests in Manifests::that_serve() {
         let (pod, container) = (manifests.pod(), manifests.container());
         let inside = &container["securityContext"];
@@ -369,7 +381,10 @@ fn a_pod_may_do_no_more_than_it_must() {
         );
         assert_eq!(inside["capabilities"]["drop"], json!(["ALL"]));
         let asks = !Manifests::all("Role", &manifests.objects).is_empty();
-        assert_eq!(pod["spec"]["automountServiceAccountToken"], asks, "a token only for a pod that may ask something");
+        assert_eq!(
+            pod["spec"]["automountServiceAccountToken"], asks,
+            "only a pod with a Role may mount a service account token"
+        );
         assert_eq!(manifests.one("ServiceAccount")["automountServiceAccountToken"], false);
         let root = folder(&format!("memory-{}", manifests.name));
         let (config, _) = manifests.serve(&root);
@@ -382,7 +397,7 @@ fn a_pod_may_do_no_more_than_it_must() {
 }
 
 #[test]
-fn only_the_pods_gossip() {
+fn network_policy_limits_gossip_to_own_pods() {
     for manifests in [Manifests::base(), Manifests::rendered("default"), Manifests::rendered("everything")] {
         let labels = &manifests.pod()["metadata"]["labels"];
         let policy = manifests.one("NetworkPolicy");
@@ -403,7 +418,7 @@ fn only_the_pods_gossip() {
 }
 
 #[test]
-fn the_chart_with_its_defaults_is_the_base() {
+fn default_chart_equals_kustomize_base() {
     let by_name = |objects: &[Value]| -> BTreeMap<String, Value> {
         let plain = objects.iter().filter(|object| object["kind"] != "Secret");
         plain.map(|object| (format!("{} {}", object["kind"], object["metadata"]["name"]), object.clone())).collect()
@@ -426,7 +441,7 @@ fn the_chart_with_its_defaults_is_the_base() {
 }
 
 #[test]
-fn pods_that_embed_quotum_get_the_variables_it_reads() {
+fn embedded_example_sets_only_known_variables() {
     let manifests = Manifests::rendered("embedded");
     let example = documents(&read("embedded/example.yaml")).remove(0);
     let pod = &example["spec"]["template"];
@@ -452,7 +467,7 @@ fn pods_that_embed_quotum_get_the_variables_it_reads() {
     let mount = container["volumeMounts"][0]["mountPath"].as_str().unwrap();
     assert_eq!(env["QUOTUM_GOSSIP_KEY_FILE"], format!("{mount}/gossip.key"));
     let headless = manifests.service(true);
-    let Seeds::Name { host, port } = config.gossip.seeds else { panic!("no name") };
+    let Seeds::Name { host, port } = config.gossip.seeds else { panic!("the seeds are not a DNS name") };
     assert_eq!(headless["metadata"]["name"], host);
     assert_eq!((&headless["spec"]["publishNotReadyAddresses"], port), (&json!(true), 7946));
     assert_eq!(headless["spec"]["selector"], pod["metadata"]["labels"]);
@@ -463,7 +478,7 @@ fn pods_that_embed_quotum_get_the_variables_it_reads() {
 }
 
 #[test]
-fn the_chart_mounts_the_callers_file_and_the_certificate_where_the_configuration_reads_them() {
+fn chart_mounts_callers_file_and_certificate_at_configured_paths() {
     let manifests = Manifests::rendered("callers-and-tls");
     let root = folder(manifests.name);
     let (config, _) = manifests.serve(&root);
@@ -482,7 +497,7 @@ fn the_chart_mounts_the_callers_file_and_the_certificate_where_the_configuration
 }
 
 #[test]
-fn the_configuration_that_is_shipped_can_be_checked_away_from_the_pods() {
+fn shipped_config_passes_offline_check() {
     let file = deploy().join("chart/quotum.yaml");
     let checked = config::check_offline(&file).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(checked.deployments, 1);
@@ -494,12 +509,15 @@ fn the_configuration_that_is_shipped_can_be_checked_away_from_the_pods() {
 }
 
 #[test]
-fn the_image_is_built_with_every_page_that_the_program_holds() {
+fn image_build_includes_embedded_pages() {
     let ignored = file(".dockerignore");
     let program = file("src/command/main.rs");
     let pages: Vec<&str> = after(&program, "include_str!(\"../../").collect();
     assert!(pages.contains(&"docs/quickstart.md"), "{pages:?}");
     for page in pages {
-        assert!(!ignored.lines().any(|left_out| page.starts_with(left_out)), "{page} is left out of the image's build");
+        assert!(
+            !ignored.lines().any(|left_out| page.starts_with(left_out)),
+            ".dockerignore excludes {page}, which the binary embeds"
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Every example on a page is one that works: each is tried in the way of its language.
+//! Checks of every fenced code block in the Markdown files, with one rule per language.
 //!
-//! Knows what examples are written in. Must not know which there are: those of a new page are tried from its first day. What
-//! a newcomer types is also typed, by `tests/examples/run`.
+//! Pages are found by walking the repository, so new ones are covered automatically. `tests/examples/run` also executes
+//! the commands in the README and the quickstart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use super::deploy::deploy;
 use super::reference::{file, variables};
 use crate::Cli;
 
-/// A block of a page between two fences.
+/// A fenced code block in a Markdown file.
 struct Example {
     page: String,
     line: usize,
@@ -23,7 +23,7 @@ struct Example {
     text: String,
 }
 
-/// Returns the pages below a folder, without what is built or hidden.
+/// Recursively collects the Markdown files in a folder, skipping `target` and hidden directories.
 fn pages(folder: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let (path, name) = (entry.path(), entry.file_name().into_string().unwrap());
@@ -53,18 +53,18 @@ fn examples() -> Vec<Example> {
                 (None, None) => {}
             }
         }
-        assert!(open.is_none(), "{page} ends inside an example");
+        assert!(open.is_none(), "{page} has an unclosed code block");
     }
     examples
 }
 
 #[test]
-fn every_example_on_every_page_is_one_that_works() {
+fn all_documented_examples_are_valid() {
     let examples = examples();
     assert!(examples.len() > 30, "{}", examples.len());
     for example in &examples {
         let result = match example.language.as_str() {
-            "" => Ok(()), // A drawing, or what a command prints.
+            "" => Ok(()), // A diagram or command output.
             "rust" | "rust,no_run" => is_compiled(&example.page),
             "yaml" => is_configuration(&example.text),
             "toml" => has_our_features(&example.text),
@@ -72,16 +72,17 @@ fn every_example_on_every_page_is_one_that_works() {
             "dockerfile" => installs_our_wheel(&example.text),
             "python" => is_run(&example.page),
             "py" => is_run_with_the_stub(&example.page),
-            other => Err(format!("say here how examples in `{other}` are tried")),
+            other => Err(format!("there is no check for `{other}` code blocks. Add one to this test")),
         };
-        let known = unknown_variable(&example.text).map_or(Ok(()), |name| Err(format!("no {name} is read")));
+        let known = unknown_variable(&example.text)
+            .map_or(Ok(()), |name| Err(format!("the program does not read the variable {name}")));
         if let Err(why) = result.and(known) {
             panic!("{}:{}: {why}", example.page, example.line);
         }
     }
 }
 
-/// Rustdoc compiles the examples of the pages that the library includes.
+/// Checks that src/lib.rs includes this page, so that rustdoc compiles its examples.
 fn is_compiled(page: &str) -> Result<(), String> {
     let is_included = file("src/lib.rs").contains(&format!("#[doc = include_str!(\"../{page}\")]"));
     if is_included { Ok(()) } else { Err("src/lib.rs does not include this page, so nothing compiles it".into()) }
@@ -93,18 +94,21 @@ fn is_run_with_the_stub(page: &str) -> Result<(), String> {
     if file(tests).contains(&format!("\"{page}\"")) { Ok(()) } else { Err(format!("{tests} does not run this page")) }
 }
 
-/// `bindings/python/tests/test_pages.py` runs the examples of these pages.
+/// Checks that the page is in a folder whose Python examples `bindings/python/tests/test_pages.py` runs.
 fn is_run(page: &str) -> Result<(), String> {
     let is_known = !page.contains('/') || page.starts_with("docs/") || page.starts_with("bindings/");
-    if is_known { Ok(()) } else { Err("test_pages.py does not look there".into()) }
+    if is_known { Ok(()) } else { Err("test_pages.py does not search this folder".into()) }
 }
 
-/// Returns the path of a file for a text. Several tests try texts at once.
+/// Returns a temporary file path that includes the address of `text`, so that parallel tests do not collide.
 fn place(name: &str, text: &str) -> PathBuf {
     std::env::temp_dir().join(format!("quotum-page-{name}-{}-{:x}.yaml", std::process::id(), text.as_ptr() as usize))
 }
 
-/// A part of LiteLLM's file is checked within a whole one, and of Helm's values for LiteLLM the file in them.
+/// Validates a YAML example as a callers file, an Envoy rule file or a config file, depending on its fields.
+///
+/// A fragment of a LiteLLM config is first completed to a full file. For Helm values of LiteLLM's chart, the config
+/// under `proxy_config` is validated.
 fn is_configuration(text: &str) -> Result<(), String> {
     let mut value: Value = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
     if value.get("keys").is_some() {
@@ -129,7 +133,7 @@ fn is_configuration(text: &str) -> Result<(), String> {
     let checked = config::check_offline(&path);
     fs::remove_file(&path).unwrap();
     match checked {
-        // What it does not read of LiteLLM's file it says, and the entry is not served.
+        // An unsupported LiteLLM entry is skipped with only a warning, so treat having no deployments as an error.
         Ok(checked)
             if checked.deployments == 0 && ["litellm_config", "rls"].iter().all(|name| value.get(name).is_none()) =>
         {
@@ -149,13 +153,13 @@ fn is_file_of_callers(text: &str) -> Result<(), String> {
     let read = config::Source { path: Some(whole.clone()), ..config::Source::default() }.load();
     [callers, whole].iter().for_each(|path| fs::remove_file(path).unwrap());
     match read {
-        Ok(read) if read.proxy.callers.keys.is_empty() => Err("nobody is known by it".into()),
+        Ok(read) if read.proxy.callers.keys.is_empty() => Err("the callers file lists no keys".into()),
         Ok(_) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// One of Envoy's rate limit service.
+/// Validates a rule file for Envoy's rate limit service.
 fn is_rule_file(text: &str) -> Result<(), String> {
     let rules = place("rules", text);
     fs::write(&rules, text).unwrap();
@@ -181,9 +185,10 @@ fn installs_our_wheel(text: &str) -> Result<(), String> {
     if text.contains(&wheel) { Ok(()) } else { Err(format!("the wheel is called {wheel}...")) }
 }
 
-/// The shell reads it, this command knows its commands and flags, and the repository has the files that are named.
+/// Checks a console example: the shell syntax is valid, its `quotum` commands parse, and the repository paths in it
+/// exist.
 fn can_be_typed(text: &str) -> Result<(), String> {
-    // Where a prompt is shown, so is what is printed.
+    // In a block with `$ ` prompts, the other lines are output.
     let typed: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
     let text = if typed.is_empty() { text.to_owned() } else { typed.join("\n") };
     let read = Command::new("bash").args(["-n", "-c", &text]).output().unwrap();
@@ -210,7 +215,7 @@ fn can_be_typed(text: &str) -> Result<(), String> {
             let is_ours = ["bindings/", "tests/", "release/", "deploy/", "docs/", ".ci/"]
                 .iter()
                 .any(|folder| path.starts_with(folder));
-            // The second is Kubernetes' name of the Deployment.
+            // Skip files that the example creates, and `deploy/quotum`, which is kubectl's name for the Deployment.
             let is_made = text.contains(&format!("> {path}")) || path == "deploy/quotum";
             if is_ours && !is_made && !deploy().join("..").join(path).exists() {
                 return Err(format!("there is no {path}"));
@@ -220,17 +225,17 @@ fn can_be_typed(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns a variable of quotum's name that nothing reads.
+/// Returns the first `QUOTUM_*` variable in the text that the program does not read.
 fn unknown_variable(text: &str) -> Option<String> {
     let known = variables();
     let mut names =
         text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("QUOTUM_"));
-    // The gates read this one.
+    // `QUOTUM_CI` is read by the CI checks, not by the program.
     names.find(|name| *name != "QUOTUM_CI" && !known.contains(*name)).map(str::to_owned)
 }
 
 #[test]
-fn an_example_that_is_broken_is_noticed() {
+fn broken_examples_are_detected() {
     for text in [
         "quotum serv --config quotum.yaml\n",
         "quotum status --wach\n",

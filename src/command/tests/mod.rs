@@ -1,5 +1,5 @@
-//! What stands beside the program: manifests, dashboard, alerts and pages say what this command does, and names that users
-//! were given stay.
+//! Tests that the manifests, dashboard, alerts and documentation match the program, and that released names still
+//! exist.
 
 mod contract;
 mod deploy;

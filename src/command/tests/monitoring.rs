@@ -1,7 +1,6 @@
-//! What dashboard and alerts ask for is what this binary shows at /metrics: names and labels.
+//! Tests that the dashboard, the alerts and the documentation use only metrics, labels and log events that exist.
 //!
-//! Knows how queries are written, as far as ours go. Must not judge what a query means: whether an alert fires when it
-//! should is for Prometheus' own tool (`tests/alerts/run`).
+//! Queries are parsed just enough to extract names. `tests/alerts/run` uses promtool to test when the alerts fire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,16 +14,16 @@ use serde_json::Value;
 
 use super::deploy::{deploy, documents, read};
 
-/// What Prometheus adds to every sample of a pod.
+/// Labels that Prometheus adds to every sample when it scrapes a pod.
 const TARGET: [&str; 2] = ["namespace", "pod"];
 
-/// Returns every metric's name that stands in the text, as queries write them.
+/// Returns every `quotum_*` metric name in the text.
 fn metrics_in(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("quotum_")).map(str::to_owned).collect()
 }
 
-/// Everything that a pod to which all happened shows at /metrics: names, and the labels of each.
+/// Returns the name and labels of every metric, by rendering `/metrics` for a pod on which each one has a sample.
 pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     let quota = Quota::tokens(1_000).per_minute();
     let limiter = Limiter::builder().deployment("a", [quota]).build().unwrap();
@@ -68,7 +67,7 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     metrics
 }
 
-/// Returns the labels that stand in braces at the beginning: `{a="x",b=~"y"}`.
+/// Returns the label names of a selector at the start of the text, such as `{a="x",b=~"y"}`.
 fn labels_in(text: &str) -> BTreeSet<String> {
     let Some(inside) = text.strip_prefix('{').and_then(|text| text.split_once('}')) else { return BTreeSet::new() };
     let mut labels = BTreeSet::new();
@@ -86,7 +85,7 @@ fn grouped_by(query: &str) -> BTreeSet<String> {
     clauses.flat_map(|text| text.split_once(')').unwrap().0.split(',')).map(|label| label.trim().to_owned()).collect()
 }
 
-/// Returns every query with the texts that name labels of what it returns.
+/// Returns every dashboard and alert query, each with the legends or annotations that may refer to its labels.
 fn queries() -> Vec<(String, Vec<String>)> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let dashboard: Value = serde_json::from_str(&read("chart/monitoring/dashboard.json")).unwrap();
@@ -103,7 +102,7 @@ fn queries() -> Vec<(String, Vec<String>)> {
 }
 
 #[test]
-fn dashboard_and_alerts_ask_for_labels_that_exist() {
+fn dashboard_and_alerts_use_existing_labels() {
     let metrics = every_metric();
     let queries = queries();
     assert!(queries.len() > 25);
@@ -126,7 +125,7 @@ fn dashboard_and_alerts_ask_for_labels_that_exist() {
 }
 
 #[test]
-fn the_metrics_of_the_contract_are_all_there() {
+fn core_metrics_exist() {
     let metrics = every_metric();
     for name in [
         "limit",
@@ -153,7 +152,7 @@ fn the_metrics_of_the_contract_are_all_there() {
 }
 
 #[test]
-fn dashboard_and_alerts_ask_for_metrics_that_exist() {
+fn dashboard_and_alerts_use_existing_metrics() {
     let metrics: BTreeSet<_> = every_metric().into_keys().collect();
     for file in ["chart/monitoring/dashboard.json", "chart/monitoring/prometheusrule.yaml"] {
         let asked = metrics_in(&read(file));
@@ -184,7 +183,8 @@ fn dashboard_and_alerts_ask_for_metrics_that_exist() {
     }
 }
 
-/// Returns every event that the sources log: `event = "..."`, and the names that notes of the ledger have.
+/// Collects the log event names in the source files under `folder`: each `event = "..."` field, and the names that
+/// cluster/events.rs gives to the ledger's notes.
 fn events_logged(folder: &Path, events: &mut BTreeSet<String>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -199,20 +199,20 @@ fn events_logged(folder: &Path, events: &mut BTreeSet<String>) {
     }
 }
 
-/// Returns every event of the log.
+/// Returns the names of all log events.
 pub(crate) fn every_event() -> BTreeSet<String> {
     let mut logged = BTreeSet::new();
     events_logged(&deploy().join("../src"), &mut logged);
-    // These two are said as what blocks.
+    // These two are logged as reasons for being blocked, not as events of their own.
     assert!(logged.remove("not_listed") && logged.remove("roster_full"));
     logged
 }
 
 #[test]
-fn the_operating_guide_lists_the_events_of_the_log_and_no_others() {
+fn metrics_page_lists_exactly_the_log_events() {
     let logged = every_event();
-    let guide = fs::read_to_string(deploy().join("../docs/operating.md")).unwrap();
-    let (_, table) = guide.split_once("| `event` | level |").unwrap();
+    let page = fs::read_to_string(deploy().join("../docs/metrics.md")).unwrap();
+    let (_, table) = page.split_once("| `event` | level |").unwrap();
     let rows = table.split("\n\n").next().unwrap().lines().skip(2);
     let cells = rows.map(|row| row.split('|').nth(1).unwrap());
     let listed: BTreeSet<String> =
@@ -222,7 +222,7 @@ fn the_operating_guide_lists_the_events_of_the_log_and_no_others() {
 }
 
 #[test]
-fn every_alert_has_its_section_in_the_operating_guide() {
+fn every_alert_has_a_runbook() {
     let guide = fs::read_to_string(deploy().join("../docs/operating.md")).unwrap();
     let rules = documents(&read("chart/monitoring/prometheusrule.yaml")).remove(0);
     let rules = rules["spec"]["groups"][0]["rules"].as_array().unwrap();

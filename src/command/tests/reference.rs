@@ -1,8 +1,8 @@
-//! What docs/configuration.md says is what this binary does: fields, defaults, ranges, variables, flags, exit codes,
-//! headers, endpoints; and the metrics of docs/operating.md.
+//! Tests that the reference pages match the program: config fields, variables, flags, exit codes, endpoints, headers,
+//! error codes and metrics.
 //!
-//! Knows how the page's tables are written. Must not repeat what stands there: what the program knows is asked of the
-//! program, so that a new field, variable or metric fails here until the page has a line for it.
+//! The expected names come from the program instead of a list in this file. A new field, variable or metric therefore
+//! fails a test until it is documented.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +23,19 @@ pub(crate) fn file(path: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn page() -> String {
+fn config_page() -> String {
     file("docs/configuration.md")
 }
 
-/// Returns the rows of all tables whose head begins so, without the head.
+fn cli_page() -> String {
+    file("docs/cli.md")
+}
+
+fn http_page() -> String {
+    file("docs/http-api.md")
+}
+
+/// Returns the body rows of all Markdown tables whose header row starts with the cells in `head`.
 fn rows(text: &str, head: &str) -> Vec<Vec<String>> {
     let text = text.replace("\\|", "/");
     let mut rows = Vec::new();
@@ -38,21 +46,21 @@ fn rows(text: &str, head: &str) -> Vec<Vec<String>> {
             cells
         }));
     }
-    assert!(!rows.is_empty(), "no table of {head}");
+    assert!(!rows.is_empty(), "no table has a header row that starts with {head}");
     rows
 }
 
-/// Returns what stands between backticks.
+/// Returns the contents of all inline code spans in the text.
 fn quoted(text: &str) -> Vec<String> {
     text.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Returns the one thing that a cell holds, if that stands between backticks.
+/// Returns the cell's contents if the whole cell is a single inline code span.
 fn value(cell: &str) -> Option<&str> {
     cell.strip_prefix('`')?.strip_suffix('`').filter(|inner| !inner.contains('`'))
 }
 
-/// Returns the words that follow `before` in a source, up to the next quote.
+/// For each occurrence of `before` in `source`, returns the text that follows it up to the next double quote.
 pub(crate) fn after<'a>(source: &'a str, before: &'a str) -> impl Iterator<Item = &'a str> {
     source.split(before).skip(1).filter_map(|rest| rest.split('"').next())
 }
@@ -61,7 +69,7 @@ fn nobody(_: &str) -> Option<String> {
     None
 }
 
-/// Returns what is said of a configuration, if anything.
+/// Returns the error message for a configuration, or an empty string if it is valid.
 fn problems(config: &Value) -> String {
     match config::parse(&config.to_string(), "q.yaml", &nobody, &Flags::default()) {
         Ok(_) => String::new(),
@@ -69,24 +77,24 @@ fn problems(config: &Value) -> String {
     }
 }
 
-/// Returns how the configuration is understood.
+/// Returns the `Debug` output of the parsed configuration, so that two configurations can be compared.
 fn understood(config: &Value) -> String {
     let parsed = config::parse(&config.to_string(), "q.yaml", &nobody, &Flags::default());
     let mut shown = format!("{:?}", parsed.unwrap_or_else(|error| panic!("{error}: {config}")));
     for port in [4000, 7946, 8080, 8081, 9090] {
-        // The default tries IPv4 where there is no IPv6.
+        // Treat the default listen address as `[::]`. It differs only in falling back to IPv4.
         shown = shown.replace(&format!("Everywhere({port})"), &format!("At([::]:{port})"));
     }
     shown
 }
 
-/// What must be there, and nothing else.
+/// Returns a valid configuration with one deployment and one limit.
 fn least() -> Value {
     let limit = json!({"unit": "tokens", "amount": 100_000, "window": "60s"});
     json!({"deployments": [{"id": "a", "model": "m", "upstream": "http://127.0.0.1:1/v1", "limits": [limit]}]})
 }
 
-/// Returns the place of a field: `deployments[].wait`.
+/// Returns the value at a field path such as `deployments[].wait`, where `[]` selects the first element.
 fn place<'a>(config: &'a mut Value, path: &str) -> &'a mut Value {
     path.split('.').fold(config, |config, name| match name.strip_suffix("[]") {
         Some(list) => &mut config[list][0],
@@ -94,17 +102,18 @@ fn place<'a>(config: &'a mut Value, path: &str) -> &'a mut Value {
     })
 }
 
-/// Returns a place as problems name it.
+/// Converts a documented field path to the form used in error messages.
 fn named(path: &str) -> String {
     path.replace("[]", "[0]")
 }
 
-/// Returns a value as it is written in the file.
+/// Parses a documented value as JSON, or as a plain string if it is not valid JSON.
 fn written(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| json!(text))
 }
 
-/// Returns the names that the parser knows in a section, if it is one: its error for an unknown field lists them.
+/// Returns the field names of the section at `path`, or `None` if it is not a section. The names are taken from the
+/// parser's error message for an unknown field.
 pub(crate) fn known_in(path: &str) -> Option<Vec<String>> {
     let unknown = json!({"zzz": 1});
     let config = path.split('.').rev().filter(|name| !name.is_empty()).fold(unknown, |inner, name| {
@@ -120,7 +129,7 @@ pub(crate) fn known_in(path: &str) -> Option<Vec<String>> {
     Some(known.lines().next()?.split(", ").map(str::to_owned).collect())
 }
 
-/// Finds all fields of a section, and the sections among them.
+/// Recursively collects the paths of all fields and subsections of a section.
 fn find(section: &str, fields: &mut Names, sections: &mut Names) {
     for name in known_in(section).unwrap() {
         let path = if section.is_empty() { name } else { format!("{section}.{name}") };
@@ -137,7 +146,7 @@ fn find(section: &str, fields: &mut Names, sections: &mut Names) {
     }
 }
 
-/// Returns every field of the file, and the sections that they stand in.
+/// Returns the paths of all fields and of all sections in the config file.
 pub(crate) fn fields() -> (Names, Names) {
     let (mut fields, mut sections) = (Names::new(), Names::new());
     find("", &mut fields, &mut sections);
@@ -145,22 +154,22 @@ pub(crate) fn fields() -> (Names, Names) {
 }
 
 #[test]
-fn the_page_has_every_field_that_the_parser_knows_and_no_other() {
+fn documented_fields_match_parser() {
     let (fields, sections) = fields();
     assert!(fields.len() > 55 && sections.contains("deployments[].limits"), "{fields:?} {sections:?}");
-    let listed: Vec<String> = rows(&page(), "field").iter().map(|row| quoted(&row[0]).remove(0)).collect();
+    let listed: Vec<String> = rows(&config_page(), "field").iter().map(|row| quoted(&row[0]).remove(0)).collect();
     let unique: Names = listed.iter().filter(|path| !sections.contains(*path)).cloned().collect();
     assert_eq!(unique, fields);
-    assert_eq!(listed.iter().collect::<BTreeSet<_>>().len(), listed.len(), "a field stands twice");
+    assert_eq!(listed.iter().collect::<BTreeSet<_>>().len(), listed.len(), "a field is documented twice");
 }
 
 #[test]
-fn every_default_on_the_page_is_what_an_absent_field_means() {
+fn documented_defaults_match_parser() {
     let mut compared = 0;
-    for row in rows(&page(), "field") {
+    for row in rows(&config_page(), "field") {
         let (path, default) = (&quoted(&row[0])[0], &row[2]);
         let mut config = least();
-        // What the field is a setting of.
+        // Some documented defaults apply only when another field is set.
         match path.rsplit('.').next().unwrap() {
             "parts" => config["deployments"][0]["limits"][0]["kind"] = json!("sliding"),
             "time_zone" => {
@@ -195,9 +204,9 @@ fn every_default_on_the_page_is_what_an_absent_field_means() {
 }
 
 #[test]
-fn every_range_on_the_page_is_the_one_that_is_told() {
+fn documented_ranges_match_error_messages() {
     let mut compared = 0;
-    for row in rows(&page(), "field") {
+    for row in rows(&config_page(), "field") {
         let (path, range) = (&quoted(&row[0])[0], &row[3]);
         let values = quoted(range);
         let (wrong, told) = match range.contains("` to `") {
@@ -222,7 +231,7 @@ fn every_range_on_the_page_is_the_one_that_is_told() {
     assert!(compared > 25, "{compared}");
 }
 
-/// Returns every choice of every field that has some: `field: choice`.
+/// Returns the allowed values of all enum fields, each as `field: value`.
 pub(crate) fn choices() -> Names {
     let of = |path: &String| {
         let mut config = least();
@@ -236,8 +245,8 @@ pub(crate) fn choices() -> Names {
 }
 
 #[test]
-fn every_mode_on_the_page_is_one() {
-    let settings = rows(&page(), "setting").into_iter().map(|row| quoted(&row[0]).remove(0)).collect::<Names>();
+fn documented_modes_exist() {
+    let settings = rows(&config_page(), "setting").into_iter().map(|row| quoted(&row[0]).remove(0)).collect::<Names>();
     let mut config = least();
     config["deployments"][0]["mode"] = json!("zzz");
     let told = problems(&config);
@@ -253,20 +262,20 @@ fn every_mode_on_the_page_is_one() {
 }
 
 #[test]
-fn what_a_change_does_is_what_the_page_says() {
-    // It changes nothing but the default of proxy.listen.
+fn documented_reload_behaviour_matches_code() {
+    // The reload code does not list `proxy.open`, because it only affects the default of `proxy.listen`.
     let mut known: Names = ["proxy.open".to_owned()].into();
     let source = file("src/server/reload.rs");
     let (_, fixed) = source.split_once("fn fixed(").unwrap();
     known.extend(after(fixed.split("parts.into_iter()").next().unwrap(), "        (\"").map(str::to_owned));
-    // Of LiteLLM's file.
+    // This field belongs to LiteLLM's config file, so the page does not list it.
     assert!(known.remove("general_settings.master_key"));
-    assert!(known.remove("proxy's bounds"));
+    assert!(known.remove("proxy timeouts or size limits"));
     let is_bound = |path: &str| path.starts_with("proxy.timeouts.") || BOUNDS.contains(&path);
     const BOUNDS: [&str; 4] =
         ["proxy.max_connections", "proxy.max_streams", "proxy.max_headers", "proxy.max_header_bytes"];
     let mut listed = Names::new();
-    for row in rows(&page(), "field") {
+    for row in rows(&config_page(), "field") {
         let path = quoted(&row[0]).remove(0);
         let is_deployments = path == "litellm_config" || path.starts_with("deployments");
         assert_eq!(row[5], if is_deployments { "live" } else { "restart" }, "{path}");
@@ -278,8 +287,8 @@ fn what_a_change_does_is_what_the_page_says() {
 }
 
 #[test]
-fn the_example_has_every_field_and_passes() {
-    let page = page();
+fn example_config_is_valid_and_has_every_field() {
+    let page = config_page();
     let example = page.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
     let path = std::env::temp_dir().join(format!("quotum-example-{}.yaml", std::process::id()));
     fs::write(&path, example).unwrap();
@@ -288,7 +297,7 @@ fn the_example_has_every_field_and_passes() {
     assert_eq!(checked.unwrap_or_else(|error| panic!("{error}")).deployments, 1);
     fn flat(value: &Value, path: &str, found: &mut Names) {
         match value {
-            // Its names are the user's.
+            // The keys of these maps are chosen by the user, so they are not fields.
             Value::Object(_)
                 if ["rls.domains", "deployments[].classes", "deployments[].retries_by_status"].contains(&path) =>
             {
@@ -311,7 +320,7 @@ fn the_example_has_every_field_and_passes() {
     assert_eq!(in_example, fields().0);
 }
 
-/// Returns every variable that somebody looks up.
+/// Returns the names of the environment variables that the config loader and the commands read.
 pub(crate) fn variables() -> Names {
     let asked = RefCell::new(Names::new());
     let env = |name: &str| {
@@ -323,7 +332,7 @@ pub(crate) fn variables() -> Names {
     let entry = |model: &str| json!({"model_name": "m", "litellm_params": {"model": model, "api_base": "http://h", "api_version": "2024-10-21"}});
     let litellm = ["openai/a", "anthropic/a", "azure/a", "groq/a"].map(entry);
     for text in [config.to_string(), format!("model_list: {}", json!(litellm))] {
-        // Whatever comes of it: it has been asked for.
+        // Only the lookups matter, so a parse error is ignored.
         let _ = config::parse(&text, "q.yaml", &env, &Flags::default());
     }
     let _ = config::load(None, &env, &Flags::default());
@@ -335,12 +344,12 @@ pub(crate) fn variables() -> Names {
 }
 
 #[test]
-fn the_page_has_every_variable_and_no_other() {
-    let listed: Names = rows(&page(), "variable").iter().flat_map(|row| quoted(&row[0])).collect();
+fn documented_variables_match_lookups() {
+    let listed: Names = rows(&cli_page(), "variable").iter().flat_map(|row| quoted(&row[0])).collect();
     assert_eq!(listed, variables());
 }
 
-/// Returns every command's flags, and the default of each.
+/// Returns the default value of every flag, keyed by command and flag.
 pub(crate) fn flags() -> BTreeMap<(String, String), String> {
     let command = Cli::command();
     let mut flags = BTreeMap::new();
@@ -357,8 +366,8 @@ pub(crate) fn flags() -> BTreeMap<(String, String), String> {
 }
 
 #[test]
-fn the_page_has_every_flag_with_its_default() {
-    let page = page();
+fn documented_flags_and_defaults_match_cli() {
+    let page = cli_page();
     let mut listed = BTreeMap::new();
     for row in rows(&page, "command | flag") {
         if let Some(flag) = value(&row[1]) {
@@ -377,11 +386,11 @@ fn the_page_has_every_flag_with_its_default() {
 }
 
 #[test]
-fn the_help_of_serve_names_every_variable_and_default() {
+fn serve_help_lists_every_variable_and_default() {
     let mut command = Cli::command();
     let serve = command.find_subcommand_mut("serve").unwrap();
     let text = serve.render_long_help().to_string();
-    for row in rows(&page(), "variable").iter().filter(|row| row[0].starts_with("`QUOTUM_")) {
+    for row in rows(&cli_page(), "variable").iter().filter(|row| row[0].starts_with("`QUOTUM_")) {
         for variable in quoted(&row[0]) {
             let known = if row[2].is_empty() { format!("  {variable} ") } else { format!("[env: {variable}]") };
             assert!(text.contains(&known), "{known}: {text}");
@@ -391,7 +400,7 @@ fn the_help_of_serve_names_every_variable_and_default() {
         let says = arg.get_help().unwrap().to_string();
         assert!(says.contains("[env: QUOTUM_") && says.contains("[default: "), "{says}");
     }
-    // What the texts call a default is the default.
+    // The defaults in the help text must match the real ones.
     let config = config::parse(&least().to_string(), "q.yaml", &nobody, &Flags::default()).unwrap();
     assert!(text.contains(&format!("[default: {}]", config.gossip.cluster)), "{text}");
     let mut open = least();
@@ -402,14 +411,14 @@ fn the_help_of_serve_names_every_variable_and_default() {
     }
 }
 
-/// Returns the numbers that stand alone in a text.
+/// Returns the numbers in the text that are whole words and fit in a `u8`.
 fn numbers(text: &str) -> impl Iterator<Item = u8> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter_map(|word| word.parse().ok())
 }
 
 #[test]
-fn the_page_and_the_help_have_every_exit_code() {
-    // Success and failure of the standard library.
+fn docs_and_help_list_every_exit_code() {
+    // `ExitCode::SUCCESS` and `ExitCode::FAILURE`, which do not appear as numbers in the source.
     let mut codes: BTreeSet<u8> = [0, 1].into();
     for path in [
         "src/command/main.rs",
@@ -432,8 +441,8 @@ fn the_page_and_the_help_have_every_exit_code() {
         }
     }
     assert!(file("src/server/mod.rs").contains("std::process::exit(128 + number)"));
-    let page = page();
-    let (_, table) = page.split_once("### Exit codes\n").unwrap();
+    let page = cli_page();
+    let (_, table) = page.split_once("\n## Exit codes\n").unwrap();
     let head = table.lines().find(|line| line.starts_with("| command |")).unwrap();
     assert_eq!(numbers(head).collect::<BTreeSet<_>>(), codes);
     let commands: Names = Cli::command().get_subcommands().map(|command| command.get_name().to_owned()).collect();
@@ -453,7 +462,7 @@ fn the_page_and_the_help_have_every_exit_code() {
     }
 }
 
-/// Returns the exit codes of a command, as its help tells them.
+/// Returns the exit codes listed in a command's help text.
 pub(crate) fn exit_codes(command: &str) -> BTreeSet<u8> {
     let shown = Cli::command().find_subcommand_mut(command).unwrap().render_long_help().to_string();
     let (_, codes) = shown.split_once("Exit codes: ").unwrap();
@@ -461,19 +470,19 @@ pub(crate) fn exit_codes(command: &str) -> BTreeSet<u8> {
     numbers(codes.split("\n\n").next().unwrap()).collect()
 }
 
-/// Returns the paths that a file of the server answers at.
+/// Returns the HTTP routes defined in a source file.
 pub(crate) fn routes(source: &str) -> Names {
     let text = file(source);
     let mut routes: Names = after(&text, ".route(\"").map(str::to_owned).collect();
-    // The proxy's stand in tables, and are served below every base.
+    // The proxy lists its routes in tables without a prefix. The docs show them under `/v1`.
     routes.extend(after(&text, "    (\"/").map(|path| format!("/v1/{path}")));
     assert!(routes.len() >= 5, "{source}: {routes:?}");
     routes
 }
 
 #[test]
-fn the_page_has_every_endpoint_and_port() {
-    let page = page();
+fn every_endpoint_and_port_is_documented() {
+    let page = http_page();
     for route in ["src/server/proxy/mod.rs", "src/pod/admin.rs"].into_iter().flat_map(routes) {
         assert!(page.contains(&format!(" {route}`")) || page.contains(&format!("`{route}`")), "{route}");
     }
@@ -483,7 +492,7 @@ fn the_page_has_every_endpoint_and_port() {
     }
 }
 
-/// Returns the headers that answers have of quotum: of the ones for each unit, those for tokens.
+/// Returns the response headers that quotum sets. Per-unit headers are listed only for the unit `tokens`.
 pub(crate) fn headers() -> Names {
     let source = file("src/layer/refusal.rs");
     let (source, _) = source.split_once("#[cfg(test)]").unwrap();
@@ -507,10 +516,10 @@ pub(crate) fn headers() -> Names {
     known
 }
 
-/// The units as headers name them.
+/// The limit units, as spelled in header names.
 pub(crate) const UNITS: [&str; 4] = ["tokens", "requests", "input-tokens", "output-tokens"];
 
-/// Returns the codes of all refusals.
+/// Returns every `code` that can appear in an error response.
 pub(crate) fn refusal_codes() -> Names {
     let mut codes = Names::new();
     for path in [
@@ -533,14 +542,14 @@ pub(crate) fn refusal_codes() -> Names {
         codes.extend(source.split('"').filter(starts).map(str::to_owned));
     }
     codes.retain(|code| code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'));
-    // A field of /status.
+    // This matches the `upstream_` prefix, but is a `/status` field and not an error code.
     codes.remove("upstream_paused_ms");
     codes
 }
 
 #[test]
-fn the_page_has_every_header_and_every_code_of_a_refusal() {
-    let page = page();
+fn every_header_and_error_code_is_documented() {
+    let page = http_page();
     let mut listed: Names = rows(&page, "header").iter().flat_map(|row| quoted(&row[0])).collect();
     for unit in UNITS {
         assert!(unit == "tokens" || listed.remove(unit), "{unit}");
@@ -551,7 +560,7 @@ fn the_page_has_every_header_and_every_code_of_a_refusal() {
 }
 
 #[test]
-fn the_operating_guide_has_every_metric_with_its_labels() {
+fn every_metric_is_documented_with_its_labels() {
     let mut known = BTreeMap::<String, (String, Names)>::new();
     for (name, mut labels) in every_metric() {
         let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
@@ -568,11 +577,11 @@ fn the_operating_guide_has_every_metric_with_its_labels() {
         entry.1.extend(labels);
     }
     let mut listed = BTreeMap::new();
-    for row in rows(&file("docs/operating.md"), "metric") {
+    for row in rows(&file("docs/metrics.md"), "metric") {
         for name in quoted(&row[0]) {
             listed.insert(name, (row[1].clone(), quoted(&row[2]).into_iter().collect::<Names>()));
         }
     }
     assert_eq!(listed, known);
-    assert!(page().contains("operating.md#metrics"));
+    assert!(http_page().contains("(metrics.md)"));
 }

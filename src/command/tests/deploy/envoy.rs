@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Envoy Gateway adds variables of its own to those that its configuration names.
+/// Envoy Gateway sets variables such as `CONFIG_TYPE` in addition to those in the manifest, so the test supplies both.
 #[test]
 fn envoy_gateway_can_start_the_rate_limit_service() {
     let [settings, service, _] = <[Value; 3]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
@@ -25,7 +25,7 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
     };
     let flags = Flags { is_ratelimit: true, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
-    assert!(keyless.starts_with("defaults: gossip.key_file: without a key"), "all else is right: {keyless}");
+    assert!(keyless.starts_with("the gossip key must be the only problem: {keyless}"), "all else is right: {keyless}");
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
     assert_eq!(config::load(None, &alone, &flags).unwrap().rls.unwrap().xds.unwrap().node, "envoy-ratelimit");
     let config = config::load(None, &alone, &flags).unwrap();
@@ -62,13 +62,13 @@ fn envoy_gateway_gets_the_safeguards_of_the_other_manifests() {
 }
 
 #[test]
-fn envoys_rate_limit_service_listens_where_its_manifests_say() {
+fn rate_limit_service_ports_match_manifests() {
     let pod = &documents(&read("envoy/deployment.yaml"))[0]["spec"]["template"];
     let container = &pod["spec"]["containers"][0];
     let command = container["command"][0].as_str().unwrap();
     assert!(read("Dockerfile").contains("ln -s /quotum /names/ratelimit") && command == "/bin/ratelimit");
     let told = Cli::try_parse_from(crate::arguments(vec![command.into()])).unwrap().command;
-    let Command::Serve(told) = told else { panic!("it serves") };
+    let Command::Serve(told) = told else { panic!("the container does not run `quotum serve`") };
     let env = |name: &str| {
         let entry = container["env"].as_array()?.iter().find(|entry| entry["name"] == name)?;
         let field = entry["valueFrom"]["fieldRef"]["fieldPath"].as_str();
@@ -80,7 +80,7 @@ fn envoys_rate_limit_service_listens_where_its_manifests_say() {
     };
     let flags = Flags { is_ratelimit: told.is_ratelimit, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
-    assert!(keyless.starts_with("defaults: gossip.key_file: without a key"), "all else is right: {keyless}");
+    assert!(keyless.starts_with("the gossip key must be the only problem: {keyless}"), "all else is right: {keyless}");
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
     let config = config::load(None, &alone, &flags).unwrap();
     assert_survives_restarts(&config, container, &pod["spec"]["volumes"]);
@@ -108,7 +108,7 @@ fn envoys_rate_limit_service_listens_where_its_manifests_say() {
 }
 
 #[test]
-fn envoys_rate_limit_service_is_protected_like_the_proxy() {
+fn rate_limit_service_is_protected_like_the_proxy() {
     let list = documents(&read("envoy/kustomization.yaml")).remove(0);
     let files = list["resources"].as_array().unwrap().iter().map(|file| file.as_str().unwrap());
     let objects = files.flat_map(|file| documents(&read(format!("envoy/{file}")))).collect();
