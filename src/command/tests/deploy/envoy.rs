@@ -25,7 +25,10 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
     };
     let flags = Flags { is_ratelimit: true, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
-    assert!(keyless.starts_with("the gossip key must be the only problem: {keyless}"), "all else is right: {keyless}");
+    assert!(
+        keyless.starts_with("defaults: gossip.key_file: without a key"),
+        "the gossip key must be the only problem: {keyless}"
+    );
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
     assert_eq!(config::load(None, &alone, &flags).unwrap().rls.unwrap().xds.unwrap().node, "envoy-ratelimit");
     let config = config::load(None, &alone, &flags).unwrap();
@@ -80,7 +83,10 @@ fn rate_limit_service_ports_match_manifests() {
     };
     let flags = Flags { is_ratelimit: told.is_ratelimit, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
-    assert!(keyless.starts_with("the gossip key must be the only problem: {keyless}"), "all else is right: {keyless}");
+    assert!(
+        keyless.starts_with("defaults: gossip.key_file: without a key"),
+        "the gossip key must be the only problem: {keyless}"
+    );
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
     let config = config::load(None, &alone, &flags).unwrap();
     assert_survives_restarts(&config, container, &pod["spec"]["volumes"]);
