@@ -1,4 +1,4 @@
-"""Prints the newest version of glibc that a program asks for."""
+"""Prints the newest glibc version that a binary requires."""
 
 from __future__ import annotations
 

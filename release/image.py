@@ -1,7 +1,7 @@
-"""Writes the image of deploy/Dockerfile around a binary that is built already, without a registry: `docker load -i FILE`.
+"""Builds the image of deploy/Dockerfile from an existing binary, without a registry. Load it with `docker load -i FILE`.
 
-Usage: release/image.py BINARY VERSION FILE. Below the binary lie Debian's packages for libc and for certificates, and no
-shell; mmdebstrap fetches them.
+Usage: release/image.py BINARY VERSION FILE. The base layer holds Debian's libc and CA certificates, and no shell.
+mmdebstrap downloads the packages.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 PACKAGES = "libc6,libgcc-s1,ca-certificates,base-files"
 
-# Packages are unpacked and not installed: the one file of all certificates is made here.
+# The packages are unpacked but not installed, so this hook creates the certificate bundle.
 BUNDLE = (
     'mkdir -p "$1/etc/ssl/certs" && cat "$1"/usr/share/ca-certificates/mozilla/*.crt >"$1/etc/ssl/certs/ca-certificates.crt"'
 )
@@ -43,7 +43,7 @@ def digest(content: bytes) -> str:
 
 
 def settings(layers: list[bytes]) -> bytes:
-    """Returns how the image runs: as the last stage of deploy/Dockerfile says."""
+    """Returns the image configuration, which matches the last stage of deploy/Dockerfile."""
     runs = {
         "User": "65532:65532",
         "Entrypoint": ["/quotum"],

@@ -22,8 +22,8 @@ import tomllib
 RELEASE = "df80a07"
 ROOT = Path(__file__).resolve().parents[2]
 EXCEPTIONS = Path(__file__).with_name("exceptions.toml")
-# One reads the source code. The other fuzzes internal parsers, which a later release may remove.
-NOT_BLACK_BOX = {"architecture", "corpus"}
+# Two read the repository's files. `corpus` fuzzes internal parsers, which a later release may remove.
+NOT_BLACK_BOX = {"architecture", "corpus", "docs"}
 # Keeps the released binaries apart from today's in the target folder.
 PREFIX = "released_"
 # Bounds a test binary that hangs.
@@ -55,6 +55,7 @@ def stage(folder: Path) -> dict[str, dict[str, object]]:
     subprocess.run(["tar", "-x"], cwd=released, check=True, input=archive)
 
     targets = {path.stem: {"path": f"tests/{path.name}"} for path in released.glob("tests/*.rs")}
+    targets |= {path.parent.name: {"path": str(path.relative_to(released))} for path in released.glob("tests/*/main.rs")}
     for target in tomllib.loads((released / "Cargo.toml").read_text())["test"]:
         targets.setdefault(target["name"], {}).update(target)
     targets = {name: targets[name] for name in sorted(targets.keys() - NOT_BLACK_BOX)}
