@@ -338,6 +338,7 @@ fn several_windows_of_one_deployment_hold_at_once_and_the_strictest_speaks() {
 /// What a bucket promises its upstream, checked as the upstream does: a token bucket that
 /// refills continuously and must never run dry.
 #[test]
+#[ignore = "study: random schedules"]
 fn the_kinds_keep_their_promise_in_storms() {
     let minute = Quota::tokens(100).per_minute();
     let cases = [

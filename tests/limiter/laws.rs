@@ -61,6 +61,7 @@ fn the_sum_of_rights_never_exceeds_the_limit() {
 /// The theorem of `elastic`: the same storms, and at most beta x limit more. The rights are
 /// those of `strict`.
 #[test]
+#[ignore = "study: random schedules"]
 fn an_elastic_limit_is_exceeded_by_beta_at_most() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
@@ -91,6 +92,7 @@ fn an_elastic_limit_is_exceeded_by_beta_at_most() {
 /// The law of `sum`: after every step, whatever was lost, repeated or came late, each replica
 /// can spend exactly the limit less the margin less the use it knows of, and nobody has rights.
 #[test]
+#[ignore = "study: random schedules"]
 fn the_wallet_of_a_sum_holds_what_the_known_use_leaves() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };

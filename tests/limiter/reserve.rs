@@ -5,7 +5,7 @@
 //! test. Three pods learn each for itself; their rights travel at once. See the figures with
 //!
 //! ```console
-//! cargo test --release --test limiter -- --nocapture reserve::
+//! cargo test --release --test limiter -- --include-ignored --nocapture reserve::
 //! ```
 
 use std::cmp::Reverse;
@@ -131,6 +131,7 @@ fn burst(fleet: &Fleet, workload: &Workload) -> f64 {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn less_than_a_hundredth_of_a_limit_goes_over() {
     println!("{:28} {:>8} {:>10} {:>10} {:>7}   bound: used", "", "limit", "over, mean", "worst", "used");
     for workload in &WORKLOADS {

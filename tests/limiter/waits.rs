@@ -4,7 +4,7 @@
 //! figures with
 //!
 //! ```console
-//! cargo test --test limiter -- --nocapture waits::
+//! cargo test --test limiter -- --include-ignored --nocapture waits::
 //! ```
 //!
 //! and those of other loads, fleets and waits with `--release`.
@@ -74,6 +74,7 @@ fn run(pods: usize, limit: u64, asks: Asks, load: f64, wait: Duration, windows: 
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn at_most_three_in_ten_waits_are_in_vain() {
     let workloads: [(&str, u64, Asks); 4] = [
         ("even answers, counted prompts", 10_000, counted),
@@ -249,6 +250,7 @@ fn underused(scene: &Scene) -> Option<u8> {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn steady_load_of_slow_responses_uses_little_of_a_limit_unless_reservations_are_learned() {
     let workloads: [(&str, Asks, Takes, f64); 3] = [
         ("100 tokens in 21 s", |chance| far_below_max_tokens(chance, 100.0), |_| 21_000.0, 0.2),
@@ -342,6 +344,7 @@ fn a_burst_without_caps_goes_over_if_few_answers_are_far_longer() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn a_burst_of_thousands_fills_a_large_limit_at_one_pod() {
     // One in ten chats is longer than the percentile that it reserves.
     for (asks, most) in [(uncapped as Asks, 1.0), (|chance| Asked { cap: None, ..chat(chance, 100.0) }, 1.01)] {

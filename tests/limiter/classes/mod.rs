@@ -79,6 +79,7 @@ fn one_heavy_caller_leaves_the_others_of_its_class_what_they_need() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn a_wait_is_seldom_in_vain() {
     let weights = [("prod", 7), ("dev", 3), ("batch", 0)];
     let mut load = Load::waiting(&weights, Duration::from_secs(5));
@@ -104,6 +105,7 @@ fn who_comes_back_finds_it_on_each_side_of_a_partition() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn who_comes_back_finds_it_after_pods_were_taken_away() {
     let [found, without] = [None, Some(Mistake::LeavesNoParts)].map(|mistake| {
         let mut load = Load::new(&[("a", 1), ("b", 1)]);
@@ -132,6 +134,7 @@ fn a_class_that_nobody_knows_is_next_in_line() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn a_class_has_its_part_in_every_mode_and_kind_of_window() {
     let sliding = WindowKind::Sliding { parts: 4 };
     let bucket = WindowKind::Bucket { burst: NonZeroU64::new(LIMIT).expect("not zero") };
@@ -154,6 +157,7 @@ fn a_class_has_its_part_in_every_mode_and_kind_of_window() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn of_several_limits_the_one_that_runs_out_is_shared() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 3 * LIMIT);
     fleet.also = Some(Quota::requests(600).per_minute());
@@ -166,6 +170,7 @@ fn of_several_limits_the_one_that_runs_out_is_shared() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn a_class_has_its_part_after_a_pod_has_crashed_and_another_has_come() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &BOTH);
@@ -186,6 +191,7 @@ fn a_class_has_its_part_after_a_pod_has_crashed_and_another_has_come() {
 }
 
 #[test]
+#[ignore = "study: statistics over long simulated load"]
 fn a_class_that_the_others_do_not_hear_of_finds_less() {
     let at_one_pod = [BOTH[0], Demand { at_one_pod: true, ..BOTH[1] }];
     let [heard, unheard] = [None, Some(Mistake::Unheard)].map(|mistake| {

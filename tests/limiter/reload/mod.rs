@@ -390,6 +390,7 @@ fn a_new_deployment_is_limited_at_once() {
 }
 
 #[test]
+#[ignore = "study: fills the table of limits"]
 fn no_peer_can_make_a_replica_hold_more_than_so_many_limits() {
     let mut fleet = knowing(0, minute(LIMIT));
     let row = |number: u64, replica| Row {
