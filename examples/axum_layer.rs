@@ -1,8 +1,7 @@
-//! The limiter as middleware of somebody else's axum service.
+//! Using the limiter as middleware in an axum service.
 //!
-//! `cargo run --example axum_layer` asks a made-up model twice: the first answer is charged
-//! with what it says it used, the second request is larger than the limit and never reaches
-//! the model.
+//! `cargo run --example axum_layer` sends two requests to a mock model. The first is charged the usage that its
+//! response reports. The second exceeds the limit and never reaches the model.
 
 use std::error::Error;
 
@@ -14,7 +13,7 @@ use quotum::layer::{LimitLayer, Metering, OpenAiChat, Reserve};
 use quotum::{Limiter, Quota};
 use tower::ServiceExt;
 
-/// Whatever answers: here a model that says one word, elsewhere your own service.
+/// A mock model that replies with one word. Replace it with your own handler.
 async fn chat() -> ([(header::HeaderName, &'static str); 1], &'static str) {
     let answer = r#"{"object": "chat.completion",
         "choices": [{"index": 0, "message": {"role": "assistant", "content": "Hello"}, "finish_reason": "stop"}],
@@ -30,14 +29,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Asks twice and returns what was answered.
+/// Sends two requests and returns a line that describes each result.
 ///
 /// # Errors
-/// If the limiter cannot be built or an answer cannot be read.
+/// Returns an error if the limiter cannot be built or a response cannot be read.
 pub(crate) async fn run() -> Result<Vec<String>, Box<dyn Error>> {
     let limiter = Limiter::builder().deployment("gpt-4o", [Quota::tokens(1_000).per_minute()]).build()?;
     let handle = limiter.handle("gpt-4o")?;
-    // By default a request is refused for what it is known to use, and not for its cap.
+    // `Reserve::Bound` always reserves the full `max_tokens`. The default would not reject a request for that alone.
     let limit =
         LimitLayer::new(OpenAiChat, handle).metering(Metering { reserve: Reserve::Bound, ..Metering::default() });
     let router: Router = Router::new().route("/v1/chat/completions", post(chat).layer(limit));
@@ -50,7 +49,7 @@ pub(crate) async fn run() -> Result<Vec<String>, Box<dyn Error>> {
         let request = Request::post("/v1/chat/completions").body(Body::from(question))?;
         let response = router.clone().oneshot(request).await?;
         let status = response.status();
-        // The permit is in the body: read to its end, it is settled.
+        // The response body holds the permit. Reading the body to its end settles it.
         to_bytes(response.into_body(), 1 << 20).await?;
         let used = limiter.handle("gpt-4o")?.standings()[0].used;
         lines.push(format!("max_tokens {max_tokens}: {status}, {used} of 1000 tokens used"));

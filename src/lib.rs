@@ -1,24 +1,23 @@
-//! One token budget for a whole fleet of LLM proxy pods, without a store.
+//! A token rate limiter that enforces one limit across a fleet of LLM proxy pods, without a central store.
 //!
-//! Platform teams run LLM proxies as several pods behind a load balancer, and a model
-//! deployment has one limit, say 100,000 tokens a minute. `quotum` lives inside every pod:
-//! the pods gossip what they have used and hand rights to one another, each admits requests
-//! locally, and the fleet stays within the one limit through partitions, lost packets,
-//! crashes and rolling updates.
+//! LLM proxies usually run as several pods behind a load balancer, while each model deployment has a single limit, such
+//! as 100,000 tokens per minute. `quotum` runs inside every pod and admits requests locally. The pods gossip their
+//! usage and transfer unused quota to each other. The fleet stays within the limit during network partitions, packet
+//! loss, crashes and rolling updates.
 //!
 //! # Design
 //!
-//! *Why not a shared store?* Because then every request pays a round trip, and when the
-//! store is slow or gone the limit is either closed or multiplied by the number of pods.
-//! *Why not count and gossip?* Because a sum that is stale admits too much by exactly what
-//! it has not heard yet, and in a partition by a whole limit for each side.
+//! A shared store adds a round trip to every request. When the store is slow or down, the pods must either reject
+//! everything or each enforce the full limit on their own. Gossiping counters avoids the store, but stale counts admit
+//! too much. During a partition, each side can use the whole limit.
 //!
-//! Instead the limit of each window is split into *rights*, as in escrow (O'Neil 1986) and
-//! bounded counters (Balegas et al. 2015). A replica spends only rights that it owns, so
-//! nothing can go over, whatever the network does; one whose wallet is too small for a
-//! request asks a peer and parks the request for a few milliseconds. A hit is one
-//! compare-and-swap. `ARCHITECTURE.md` is the map, `docs/guarantees.md` has every promise
-//! with the scenario that attacks it.
+//! `quotum` instead splits each window's limit among the replicas (the running processes), as in escrow (O'Neil 1986)
+//! and bounded counters (Balegas et al. 2015). The quota that a replica owns is called its *rights*. A replica spends
+//! only its own rights, so no network failure can push the fleet over the limit. The fast path is one compare-and-swap.
+//! A replica that has too little for a request asks a peer for more, and queues the request for a few milliseconds.
+//!
+//! `ARCHITECTURE.md` gives an overview of the code. `docs/guarantees.md` lists each guarantee and the simulation that
+//! tests it.
 //!
 //! # Example
 //!
@@ -29,32 +28,32 @@
 //! let limiter = Limiter::builder()
 //!     .deployment("gpt-4o-eastus", [Quota::tokens(100_000).per_minute(), Quota::requests(600).per_minute()])
 //!     .build()?;
-//! let handle = limiter.handle("gpt-4o-eastus")?;          // look it up once, keep it
+//! let handle = limiter.handle("gpt-4o-eastus")?;          // look it up once and reuse it
 //!
 //! let mut permit = handle.try_acquire(Claim::tokens(1_200))?; // reserve the estimate
-//! permit.start();                                         // from here the tokens may be gone
-//! permit.settle(870);                                     // replace it by what was used
+//! permit.start();                                         // the request is about to be sent
+//! permit.settle(870);                                     // replace it with the actual usage
 //! assert_eq!(handle.standings()[0].used, 870);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Each user, key or team can have a limit of its own, too: [`Limiter::callers`].
+//! To limit each user, API key or team separately, see [`Limiter::callers`].
 //!
 //! # Features
 //!
-//! - none: the ledger, the wallet and the limiter; no async runtime. One pod.
-//! - `cluster`: pods find one another and share rights over UDP.
-//! - `tower`: the limiter as middleware for axum, hyper and other HTTP services.
-//! - `telemetry`, `pod`: what `quotum serve` and the Python package have in common; no part of the public API.
-//! - `server` (default): the OpenAI-compatible proxy and the `quotum` command. What it adds here is what
-//!   the command and the simulator are made of; no part of the public API.
+//! - No features: the limiter for a single process. It needs no async runtime.
+//! - `cluster`: peer discovery and quota sharing over UDP.
+//! - `tower`: middleware for axum, hyper and other HTTP services.
+//! - `telemetry`, `pod`: code shared by `quotum serve` and the Python package. Not part of the public API.
+//! - `server` (default): the OpenAI-compatible proxy and the `quotum` command. The library modules that it adds are for
+//!   the command and the simulator, and are not part of the public API.
 //!
 //! # Non-goals
 //!
-//! Billing, a store of record, exactly-once accounting across a crash (a crashed pod's unspent
-//! rights are lost until the window ends), and limits that must hold against somebody who has the
-//! cluster's key.
+//! - Billing or a durable record of usage.
+//! - Exactly-once accounting across a crash. A crashed pod's unspent quota is lost until the window ends.
+//! - Enforcing limits against an attacker who has the gossip key.
 
 mod callers;
 #[cfg(feature = "cluster")]
@@ -96,13 +95,13 @@ pub use limiter::{
     Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment,
 };
 
-/// The examples of these pages are tests.
+/// Runs the examples in these pages as doctests.
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/embedding.md")]
 struct Pages;
 
-/// So are those that users copied from the first release's.
+/// Runs the examples of the first release's README as doctests, because users have copied them.
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../tests/contract/readme.md")]
 struct FirstReadme;

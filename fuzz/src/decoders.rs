@@ -1,8 +1,7 @@
-//! The decoders of what comes from outside, over the network and in files, each with what must hold of any bytes.
+//! Fuzz targets for the decoders of untrusted input from the network and from files.
 //!
-//! Knows how bytes become something. Must not know where they came from: the fuzzer makes them
-//! up, `tests/corpus.rs` reads and changes those that it kept. The invariant of every function:
-//! it returns.
+//! Each function takes arbitrary bytes and asserts properties that must hold for any input. None may panic or hang. The
+//! input comes from the fuzzer, or from `tests/corpus.rs`, which replays and mutates the saved corpus.
 
 use bytes::Bytes;
 use quotum::cluster::KeyRing;
@@ -25,18 +24,18 @@ const NOW: Timestamp = Timestamp::from_unix_ms(1_763_856_065_000);
 const US: ReplicaId = ReplicaId::from_bits(1 << 80);
 const PEER: ReplicaId = ReplicaId::from_bits(2 << 80);
 
-/// The key with which the corpus is sealed.
+/// Returns the gossip key that the corpus is encrypted with.
 pub fn keys() -> KeyRing {
     KeyRing::of([1; 32])
 }
 
-/// A datagram as it arrives, and then the same bytes as a payload that a key holder sealed: the
-/// second reaches what lies behind the seal.
+/// Feeds the bytes in as a raw datagram, and then as a correctly encrypted payload. The second form reaches the code
+/// after decryption.
 pub fn frame(bytes: &[u8]) {
     let mut inbox = Inbox::new(Frames::new(keys(), "test", US));
     let opened = inbox.receive(&mut bytes.to_vec(), NOW);
     if let Ok(received) = opened {
-        assert_ne!(received.contact.from, US, "nobody else is us");
+        assert_ne!(received.contact.from, US, "a received frame must not have our own id");
     }
     let payload = &bytes[..bytes.len().min(MAX_PAYLOAD)];
     for version in OLDEST_WIRE_VERSION..=WIRE_VERSION {
@@ -50,8 +49,8 @@ pub fn frame(bytes: &[u8]) {
     }
 }
 
-/// Payloads of several senders, one after another: each is a byte of who and of which version,
-/// two of how long, and itself. What comes out is never longer than what can be sent.
+/// Reassembles a sequence of fragments from several senders. Each record has one byte for the sender and wire version,
+/// two for the length, and then the payload. The result must never exceed the largest message that can be sent.
 pub fn fragment(bytes: &[u8]) {
     let (mut assembler, mut rest, mut now) = (Assembler::default(), bytes, NOW);
     while let Some(([who, high, low], behind)) = rest.split_first_chunk::<3>() {
@@ -66,7 +65,7 @@ pub fn fragment(bytes: &[u8]) {
     }
 }
 
-/// A clock that stands still.
+/// A clock that always returns `NOW`.
 struct Still;
 
 impl Clock for Still {
@@ -75,17 +74,16 @@ impl Clock for Still {
     }
 }
 
-/// Messages of a key holder, in each version: rows, requests for rights, rosters. What is
-/// understood is written again in the same bytes, or in another version with the same
-/// meaning, and a ledger that hears it goes on. That it may lie, and what that costs, is in
-/// SECURITY.md.
+/// Decodes authenticated gossip messages (rows, rights requests, rosters) in each wire version. Decoded messages must
+/// round-trip through every version, and a ledger that receives them must keep working. SECURITY.md describes the
+/// damage that a lying peer can do.
 pub fn row(bytes: &[u8]) {
     for version in OLDEST_WIRE_VERSION..=WIRE_VERSION {
         let Ok(messages) = wire::decode(version, PEER, bytes) else { continue };
         for other in OLDEST_WIRE_VERSION..=WIRE_VERSION {
             let mut again = Vec::new();
             wire::encode(other, PEER, &messages, &mut again);
-            // Older versions have no place for what was added since.
+            // Older versions cannot encode messages that were added later.
             let said = messages.iter().filter_map(|message| match message {
                 message if other > 2 => Some(message.clone()),
                 Message::RequestFor(_, request) => Some(Message::Request(*request)),
@@ -93,7 +91,7 @@ pub fn row(bytes: &[u8]) {
                 _ => None,
             });
             assert_eq!(wire::decode(other, PEER, &again), Ok(said.collect()));
-            // From version 3 on a reader skips what it does not know.
+            // From version 3 on, the decoder skips unknown data, so the re-encoded bytes may differ.
             assert!(other != version || again == bytes || version > 2);
         }
         hear(messages);
@@ -106,7 +104,9 @@ fn hear(messages: Vec<Message>) {
     let Ok(limiter) = builder.build() else { return };
     let slot = Slot { node: "us".into(), addr: ([10, 0, 0, 1], 7946).into(), exclusive: true };
     let settings = RosterSettings { directory: Directory::Name, ..RosterSettings::default() };
-    limiter.attach(US, slot, settings, std::time::Duration::from_millis(100)).expect("it joins once");
+    limiter
+        .attach(US, slot, settings, std::time::Duration::from_millis(100))
+        .expect("the limiter is attached only once");
     limiter.with_ledger(|ledger, now| {
         ledger.handle_contact(Contact { from: PEER, sent_at: NOW, echo: Some(NOW) }, now);
         messages.into_iter().for_each(|message| ledger.handle_message(PEER, message, now));
@@ -123,9 +123,9 @@ fn hear(messages: Vec<Message>) {
     limiter.with_ledger(|ledger, now| ledger.handle_tick(now));
 }
 
-/// A request or an answer of an API, whole or one event of a stream.
+/// Parses the bytes as a request body, a response body and a stream event of each API.
 pub fn usage(bytes: &[u8]) {
-    // What is read of a long answer is what it says, wherever it was cut on its way.
+    // Shortening a long response must not change its reported usage, even if it arrives in several chunks.
     let (first, second) = bytes.split_at(bytes.len() / 3);
     let mut abridged = Abridged::default();
     abridged.push(first);
@@ -151,7 +151,8 @@ pub fn usage(bytes: &[u8]) {
     outlined(dialects[bytes.len() % dialects.len()], bytes, None);
 }
 
-/// A body that blanks make large: its outline is read and edited like the whole of it.
+/// Pads the body with spaces so that it counts as large. Parsing and editing its outline must give the same result as
+/// using the full body.
 fn outlined(dialect: &dyn Dialect, bytes: &[u8], boundary: Option<&str>) {
     let body = Bytes::from([bytes, &[b' '; MAX_INLINE + 1]].concat());
     let Ok((outline, bulk)) = outline(&body, boundary) else { return };
@@ -160,12 +161,12 @@ fn outlined(dialect: &dyn Dialect, bytes: &[u8], boundary: Option<&str>) {
     let edited = bulk.pieces(call.body_for(Some("another"))).concat();
     // A form whose first line is not its boundary may be read differently.
     if boundary.is_none_or(|boundary| bytes.starts_with(format!("--{boundary}\r\n").as_bytes())) {
-        let (whole, expected) = dialect.read(body).expect("its outline was read");
+        let (whole, expected) = dialect.read(body).expect("the outline parsed, so the full body must parse");
         assert!(prompt == expected && call.model == whole.model && edited == whole.body_for(Some("another")));
     }
 }
 
-/// A form, after a line with its content type: it names a model or not, and takes another one.
+/// Parses a content type line followed by a form body. If it parses, it must have a model that can be replaced.
 pub fn form(bytes: &[u8]) {
     let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
     let (kind, body) = (String::from_utf8_lossy(&bytes[..end]), &bytes[bytes.len().min(end + 1)..]);
@@ -175,10 +176,10 @@ pub fn form(bytes: &[u8]) {
     outlined(&Other::new("/images/edits", &kind), body, boundary(&kind).as_deref());
 }
 
-/// A config file, ours or LiteLLM's: understood or refused with a place, and shown without secrets.
+/// Parses a quotum or LiteLLM config file. The result must have a deployment, or be an error with a message.
 pub fn config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    // It may name files, and some of those of a machine never end.
+    // A config can refer to other files, and reading some system files never finishes.
     if text.contains("/dev") || text.contains("/proc") || text.contains("/sys") {
         return;
     }
@@ -188,8 +189,8 @@ pub fn config(bytes: &[u8]) {
     }
 }
 
-/// What an answer says of a provider's limits: its headers, a line each, and behind an empty line the text of a refusal. Whatever it
-/// is, no more is let through than is configured.
+/// Parses a provider's rate-limit headers, one per line, optionally followed by a blank line and the body of a
+/// rejection. No input may raise the limit above the configured amount.
 pub fn provider(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (head, refusal) = text.split_once("\n\n").map_or((&*text, None), |(head, refusal)| (head, Some(refusal)));
@@ -211,8 +212,8 @@ pub fn provider(bytes: &[u8]) {
     }
 }
 
-/// A pattern of LiteLLM's file, a line behind it the upstream's, and behind that a caller's name of a model. Where both
-/// patterns are one, what the upstream is told is what the caller said, or its beginning.
+/// Parses three lines: a LiteLLM wildcard pattern, an upstream pattern and a requested model name. If both patterns are
+/// the same, the model sent upstream must be the requested name or a prefix of it.
 pub fn model(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.splitn(3, '\n');
@@ -229,17 +230,17 @@ pub fn model(bytes: &[u8]) {
     }
 }
 
-/// An API server's list of pods, and the lines of a watch: a proof names an address that a pod had, and an instant.
+/// Parses a Kubernetes pod list or watch stream. Each pod that is confirmed dead must have an address and a timestamp.
 pub fn kube(bytes: &[u8]) {
     let answer = quotum::cluster::discovery::kube::read(bytes, 7946);
     assert!(answer.listed.iter().flatten().all(|addr| addr.port() == 7946));
     for gone in answer.gone {
-        let Gone::Address { addr, started_by } = gone else { panic!("an API server knows no ids of replicas") };
+        let Gone::Address { addr, started_by } = gone else { panic!("the API server cannot report replica ids") };
         assert!(addr.port() == 7946 && started_by.unix_ms() > 0);
     }
 }
 
-/// Forgets what it is told to keep.
+/// A state store that discards all writes.
 #[derive(Debug)]
 struct Nowhere;
 
@@ -249,7 +250,8 @@ impl Keep for Nowhere {
     }
 }
 
-/// The state that another process left: a process that goes on with it, alone, has at most one limit.
+/// Restores a state file from a previous process. A single replica that resumes from it must not admit more than the
+/// limit.
 pub fn state(bytes: &[u8]) {
     const LIMIT: u64 = 9_000;
     let saved = Saved::read(bytes, [7; 16]);

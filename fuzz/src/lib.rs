@@ -1,4 +1,4 @@
-//! What is done with bytes that somebody else wrote; shared by the fuzzer and by `tests/corpus.rs`.
+//! Fuzz targets for untrusted input, shared by the fuzzer and `tests/corpus.rs`.
 
 mod decoders;
 

@@ -1,7 +1,8 @@
-//! Waiting for rights.
+//! The future that waits for quota.
 //!
-//! Knows the life of one parked request, from asking to being woken or dropped. Must not
-//! know why it was parked. The invariant it keeps: a future that is dropped holds nothing.
+//! It tracks one request from the time it is queued until it is decided or dropped.
+//!
+//! Invariant: a dropped future holds no quota.
 
 use std::fmt;
 use std::future::Future;
@@ -13,10 +14,10 @@ use super::permit::Permit;
 use super::shared::{Handle, Waiter};
 use crate::ledger::{Admission, Claim, Denied, FETCH, InBurst, Outlook, Ticket, Timestamp, WaitPolicy};
 
-/// The future of [`Handle::acquire`].
+/// The future returned by [`Handle::acquire`].
 ///
 /// # Panics
-/// When it is polled again after it has finished.
+/// Panics if polled after it has completed.
 #[must_use = "futures do nothing unless polled"]
 pub struct Acquire<'a> {
     handle: &'a Handle,
@@ -47,32 +48,33 @@ impl<'a> Acquire<'a> {
         }
     }
 
-    /// Asks for a caller that asks another deployment next: a refusal is not counted
-    /// (see [`Handle::probe`]), and it waits for rights of peers alone.
+    /// Use this if you will try another deployment after a rejection. The request only waits for quota from peers, and
+    /// a rejection is not counted in the metrics (see [`Handle::probe`]).
     pub fn tentative(mut self) -> Self {
         self.policy = WaitPolicy::Tentative;
         self
     }
 
-    /// Asks for a caller that has asked all other deployments. With a `wait` of more than 250 ms the request also waits for
-    /// what answers give back and for the next window, if it will most likely be served in time. A refusal is not counted
-    /// (see [`Handle::count_refusal`]).
+    /// Use this for the last deployment you will try. If [`Policy::wait`](crate::Policy::wait) exceeds 250 ms, the
+    /// request may also wait for refunds or the next window, provided that it is likely to be admitted in time. A
+    /// rejection is not counted in the metrics (see [`Handle::count_refusal`]).
     pub fn at_last(mut self) -> Self {
         self.policy = WaitPolicy::Last;
         self
     }
 
-    /// Asks as [`at_last`](Self::at_last) does, and waits up to `wait` in a burst: while the limit is full of reservations, and
-    /// will most likely have room once answers have ended. A `wait` of at most 250 ms changes nothing.
+    /// Like [`at_last`](Self::at_last), but waits up to `wait` during a burst. In a burst, the limit is full of
+    /// reservations whose refunds are likely to make room. A `wait` of 250 ms or less has no additional effect.
     ///
-    /// `outlook` is called only if the request does not fit at once, and four times a second while it waits. Each call during
-    /// a wait in a burst replaces the claim, so [`Permit::claim`] says what was reserved.
+    /// The callback returns the request's current usage estimate. It is called only if the request does not fit
+    /// immediately, and then four times per second while it waits. Each call during a burst wait replaces the claim, so
+    /// use [`Permit::claim`] to find out what was reserved.
     pub fn in_bursts(mut self, wait: Duration, outlook: &'a (impl Fn() -> Outlook + Sync)) -> Self {
         self.in_bursts = (wait > FETCH).then_some((wait, outlook));
         self.at_last()
     }
 
-    /// Tells the ledger what is known by now of a request that waits.
+    /// Passes the queued request's latest usage estimate to the ledger.
     fn revise(&mut self, ticket: Ticket) {
         let Some((_, outlook)) = self.in_bursts else { return };
         let (outlook, deployment) = (outlook(), &self.handle.deployment);
@@ -125,7 +127,7 @@ impl<'a> Future for Acquire<'a> {
                     }
                 }
             }
-            Waiting::Done => panic!("an acquire future was polled after it had finished"),
+            Waiting::Done => panic!("Acquire polled after completion"),
         };
         // (NotAsked | Parked) => Done
         this.state = Waiting::Done;
@@ -154,7 +156,8 @@ impl Drop for Acquire<'_> {
         drop(core);
         wake.into_iter().for_each(Waker::wake);
         if let Some(Waiter::Decided(Admission::Admitted(at, charged))) = decided {
-            // It was given something and never took it: the next in line gets it.
+            // The request was admitted, but the permit was never returned. Refund it so that the next waiter can use
+            // it.
             drop(handle.permit_charged(self.claim, at, charged));
         }
     }

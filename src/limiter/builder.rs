@@ -1,8 +1,7 @@
-//! Building a limiter: which deployments, with which quotas, applied how.
+//! Construction of a limiter and validation of its configuration.
 //!
-//! Knows what a valid configuration is. Must not know how a decision is reached. The
-//! invariant it keeps: a limiter that exists has no zero quota, no duplicate id, and no
-//! limit that two deployments understand differently.
+//! Invariant: a limiter has no zero quota and no duplicate deployment id, and deployments that share a limit configure
+//! it identically.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +17,7 @@ use super::state::StateFile;
 use crate::ledger::{Class, DEFAULT_CLASS, Ledger, MAX_CLASSES, Mode, Quota, ReplicaId, WindowKind};
 use crate::quota::Guarantee;
 
-/// Collects deployments; see [`Limiter::builder`].
+/// Configures and builds a [`Limiter`]. Create one with [`Limiter::builder`].
 #[derive(Default)]
 pub struct Builder {
     deployments: Vec<(String, Vec<Quota>, Policy)>,
@@ -38,7 +37,7 @@ impl Builder {
         self.deployment_with(id, quotas, Policy::default())
     }
 
-    /// Adds a deployment.
+    /// Adds a deployment with a custom [`Policy`].
     #[must_use]
     pub fn deployment_with(
         mut self,
@@ -50,14 +49,16 @@ impl Builder {
         self
     }
 
-    /// Lets classes of callers share a deployment's limit by weight: `[("prod", 7), ("dev", 3), ("batch", 0)]`. A caller
-    /// reserves with the handle of its class, [`Handle::class`](crate::Handle::class), and who has none is in `default`, which has
-    /// weight 1 unless it is named here.
+    /// Shares a deployment's limit among classes of callers by weight, such as
+    /// `[("prod", 7), ("dev", 3), ("batch", 0)]`. Use [`Handle::class`](crate::Handle::class) to get the handle for a
+    /// class. Requests without a class are in `default`, which has weight 1 unless you list it here.
     ///
-    /// Each window reserves a share for a class: its weighted part, but at most 1.25 times its highest demand in a
-    /// window of the last five to ten minutes. The unused part is lent to the others as the window passes. So a class
-    /// that was idle has no reserved share unless it has a [`guarantee`](Self::guarantee). A class of weight 0 has what
-    /// the others leave. Deployments that share a limit share its classes, so they are named for one of them.
+    /// In each window, a class has a reserved share in proportion to its weight. The share is capped at 1.25 times the
+    /// class's peak demand per window over the last five to ten minutes, and its unused part is lent to other classes
+    /// as the window passes. An idle class therefore has no reserved share unless it has a
+    /// [`guarantee`](Self::guarantee). A class with weight 0 only gets what the others leave unused.
+    ///
+    /// Deployments that share a limit also share its classes, so you only need to set them on one.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -67,7 +68,7 @@ impl Builder {
     ///     .deployment("gpt", [Quota::tokens(100_000).per_minute()])
     ///     .classes("gpt", [("prod", 9), ("batch", 1)])
     ///     .build()?;
-    /// let batch = limiter.handle("gpt")?.class("batch").expect("it was named above");
+    /// let batch = limiter.handle("gpt")?.class("batch").expect("the class is configured above");
     /// batch.try_acquire(Claim::tokens(500))?.settle(470);
     /// # Ok(())
     /// # }
@@ -98,7 +99,7 @@ impl Builder {
     ///     .classes("gpt", [("interactive", 9), ("batch", 1)])
     ///     .guarantee("gpt", "interactive", 50.0)
     ///     .build()?;
-    /// let batch = limiter.handle("gpt")?.class("batch").expect("it was named above");
+    /// let batch = limiter.handle("gpt")?.class("batch").expect("the class is configured above");
     /// assert!(batch.try_acquire(Claim::tokens(50_001)).is_err());
     /// # Ok(())
     /// # }
@@ -109,55 +110,59 @@ impl Builder {
         self
     }
 
-    /// Uses this clock instead of the system's.
+    /// Uses `clock` instead of the system clock.
     #[must_use]
     pub fn clock(mut self, clock: impl Clock) -> Self {
         self.clock = Some(Box::new(clock));
         self
     }
 
-    /// Says by how much this machine's clock may be ahead of the upstreams'. That long after a window's start a request must
-    /// fit into the window before, too, or waits: an upstream that is behind counts it there. At most, and without this, each
-    /// deployment's [`Policy::edge`]; zero guards the ends of windows alone.
+    /// Sets how far this machine's clock may be ahead of the upstreams' clocks.
+    ///
+    /// For this long after a window starts, an upstream may still count a request in the previous window. The request
+    /// must therefore fit in both windows, or wait. The default and the maximum is each deployment's [`Policy::edge`].
+    /// With zero, only the end of each window is guarded.
     #[must_use]
     pub const fn clock_ahead(mut self, most: Duration) -> Self {
         self.clock_ahead = Some(most);
         self
     }
 
-    /// Names the node this limiter runs on, for [`Status::node`](crate::Status). A cluster that is
-    /// joined brings its own name.
+    /// Sets the node name shown in [`Status::node`](crate::Status). Joining a cluster replaces it with the cluster's
+    /// node name.
     #[must_use]
     pub fn node(mut self, node: impl Into<String>) -> Self {
         self.node = node.into();
         self
     }
 
-    /// Uses this seed instead of the system's entropy, for reproducible runs.
+    /// Sets the random seed, for reproducible runs. By default it comes from the operating system.
     #[must_use]
     pub const fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// Keeps in this directory what is left of the running windows, for the process that runs here
-    /// next: however this one ends, that one goes on with it and takes no other share of these
-    /// windows. A crash loses an eighth of what is left at most.
+    /// Persists the unspent quota of the current windows in this directory. After a shutdown or crash, the restarted
+    /// process resumes with that quota instead of taking a new share of those windows. A crash loses at most one eighth
+    /// of the unspent quota.
     ///
-    /// It must outlive the process and not be another one's, and is best in memory (`tmpfs`): it is
-    /// written some tens of times for each window that is used. After a restart of the machine it is
-    /// void. Kept are limits in [`Mode::Strict`] and [`Mode::Elastic`], but for buckets, which are full
-    /// again within seconds.
+    /// The directory must outlive the process and must not be shared with another one. Prefer an in-memory file system
+    /// (`tmpfs`), because the state is written a few dozen times per active window. The state is ignored after a
+    /// reboot.
+    ///
+    /// Only limits in [`Mode::Strict`] and [`Mode::Elastic`] are persisted. Buckets are not, because they refill within
+    /// seconds.
     #[must_use]
     pub fn state_dir(mut self, folder: impl Into<PathBuf>) -> Self {
         self.state = Some(folder.into());
         self
     }
 
-    /// Builds the limiter: alone, until a cluster joins it to others.
+    /// Builds the limiter. It runs standalone until it joins a cluster.
     ///
     /// # Errors
-    /// Says which deployment is wrong and how; nothing is built.
+    /// Returns an error if the configuration is invalid or the state directory cannot be used.
     pub fn build(mut self) -> Result<Limiter, BuildError> {
         let clock = self.clock.take();
         let seed = self.seed;
@@ -191,7 +196,7 @@ impl Builder {
         Ok(Limiter { inner, handles })
     }
 
-    /// Checks everything, before anything is built or changed.
+    /// Validates the whole configuration before anything is built or changed.
     pub(super) fn settled(self) -> Result<BTreeMap<String, Settled>, BuildError> {
         let mut deployments = BTreeMap::new();
         let mut limits: BTreeMap<String, (String, Vec<Quota>, Mode)> = BTreeMap::new();
@@ -220,7 +225,9 @@ impl Builder {
             let limit = limit.ok_or_else(|| wrong("no deployment has this id".into()))?;
             for (other, settled) in deployments.iter_mut().filter(|(_, settled)| settled.limit == limit) {
                 if !settled.classes.is_empty() && settled.classes != classes {
-                    return Err(wrong(format!("it shares its limit with {other:?}, which has other classes")));
+                    return Err(wrong(format!(
+                        "it shares its limit with {other:?}, which has different classes. Give both the same classes"
+                    )));
                 }
                 settled.classes.clone_from(&classes);
             }
@@ -231,7 +238,10 @@ impl Builder {
             let (limit, guarantees) = (own.limit.clone(), guarantees(percents, &own.classes).map_err(wrong)?);
             for (other, settled) in deployments.iter_mut().filter(|(_, settled)| settled.limit == limit) {
                 if !settled.guarantees.is_empty() && settled.guarantees != guarantees {
-                    return Err(wrong(format!("it shares its limit with {other:?}, which has other guarantees")));
+                    return Err(wrong(format!(
+                        "it shares its limit with {other:?}, which has different guarantees. Give both the same \
+                         guarantees"
+                    )));
                 }
                 settled.guarantees.clone_from(&guarantees);
             }
@@ -240,7 +250,7 @@ impl Builder {
     }
 }
 
-/// A deployment that was checked.
+/// A validated deployment configuration.
 pub(super) struct Settled {
     /// The name of its limit.
     pub(super) limit: String,
@@ -256,7 +266,7 @@ impl fmt::Debug for Builder {
     }
 }
 
-/// Says what is wrong with the classes of a limit.
+/// Validates the classes of a limit.
 fn check_classes(classes: &[Class]) -> Result<(), String> {
     let own = classes.iter().filter(|class| *class.name != *DEFAULT_CLASS).count();
     let twice = classes
@@ -264,10 +274,12 @@ fn check_classes(classes: &[Class]) -> Result<(), String> {
         .enumerate()
         .find(|(place, class)| classes[..*place].iter().any(|other| other.name == class.name));
     if let Some((_, class)) = twice {
-        return Err(format!("the class {:?} is named twice", class.name));
+        return Err(format!("the class {:?} is listed twice", class.name));
     }
     if own > MAX_CLASSES {
-        return Err(format!("it has {own} classes, and may have {MAX_CLASSES} besides `default`"));
+        return Err(format!(
+            "there are {own} classes, but a limit may have {MAX_CLASSES} at most, not counting `default`"
+        ));
     }
     if classes.iter().any(|class| class.name.is_empty()) {
         return Err("a class has no name".into());

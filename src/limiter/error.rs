@@ -1,102 +1,110 @@
-//! Why a limiter cannot be built.
+//! Errors from building or reconfiguring a limiter.
 
 use std::time::Duration;
 
 use crate::ledger::{Mode, Quota};
 
-/// Why a limiter could not be built. The configuration is wrong.
+/// The error returned when a limiter cannot be built or reconfigured.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    /// Two deployments have one id.
-    #[error("deployment {0:?} is configured twice; ids must be unique")]
+    /// Two deployments have the same id.
+    #[error("deployment {0:?} is configured twice. Give each deployment a unique id")]
     DuplicateDeployment(String),
-    /// A deployment without a quota limits nothing.
-    #[error("deployment {0:?} has no quota; give it at least one")]
+    /// A deployment has no quota.
+    #[error("deployment {0:?} has no quota. Add at least one")]
     NoQuota(String),
-    /// One quota stands twice.
-    #[error("deployment {deployment:?} has the quota {quota} twice")]
+    /// A deployment lists the same quota twice.
+    #[error("deployment {deployment:?} lists the quota of {} twice. Remove one of them", quota.readable())]
     DuplicateQuota {
-        /// Which deployment.
+        /// The deployment's id.
         deployment: String,
-        /// Which quota.
+        /// The duplicated quota.
         quota: Quota,
     },
-    /// Deployments that share a limit configure it differently.
-    #[error("deployments {first:?} and {second:?} share limit {limit:?} with different quotas; make them equal")]
+    /// Two deployments share a limit but have different quotas.
+    #[error(
+        "deployments {first:?} and {second:?} share limit {limit:?} but have different quotas. Give both the \
+         same quotas"
+    )]
     SharedLimit {
-        /// The limit.
+        /// The name of the shared limit.
         limit: String,
-        /// One deployment.
+        /// The id of the first deployment.
         first: String,
-        /// The other.
+        /// The id of the second deployment.
         second: String,
     },
-    /// Deployments that share a limit promise different things of it.
+    /// Two deployments share a limit but have different modes.
     #[error(
-        "deployments {first:?} and {second:?} share limit {limit:?} in different modes, {} and {}; make them equal",
+        "deployments {first:?} and {second:?} share limit {limit:?} but have different modes, {} and {}. Give \
+         both the same mode",
         modes.0, modes.1
     )]
     SharedMode {
-        /// The limit.
+        /// The name of the shared limit.
         limit: String,
-        /// One deployment.
+        /// The id of the first deployment.
         first: String,
-        /// The other.
+        /// The id of the second deployment.
         second: String,
-        /// Their modes.
+        /// The modes of the first and second deployment.
         modes: (Mode, Mode),
     },
-    /// A bucket's rights live on from slice to slice, and `sum` has none.
+    /// A deployment has a bucket in `sum` mode. A bucket carries unused rights from slice to slice, and `sum` has no
+    /// rights.
     #[error(
-        "deployment {deployment:?} has a bucket, {quota}, in the mode sum, which keeps no rights over; use strict or elastic, or another kind of window"
+        "deployment {deployment:?} has a bucket ({}), which the mode sum does not support. Use the mode strict or \
+         elastic, or another kind of window",
+        quota.readable()
     )]
     SumOfBucket {
-        /// Which deployment.
+        /// The deployment's id.
         deployment: String,
-        /// Its bucket.
+        /// The bucket quota.
         quota: Quota,
     },
-    /// There are more quotas than a limiter keeps.
+    /// The number of quotas exceeds the limiter's capacity.
     #[error(
-        "there is room for {most} quotas, and {needed} would need it; configure fewer, or wait until the windows \
-        of those that were just removed have ended"
+        "{needed} quotas exceed the maximum of {most}. Configure fewer, or wait until the windows of recently \
+         removed quotas have ended"
     )]
     TooManyQuotas {
-        /// Those configured, and those of before whose windows are still open.
+        /// The number of configured quotas, plus removed ones whose windows are still open.
         needed: usize,
         /// [`MAX_QUOTAS`](crate::ledger::MAX_QUOTAS).
         most: usize,
     },
-    /// The edge reaches beyond the lead of a window.
+    /// A deployment's boundary guard ([`Policy::edge`](crate::Policy::edge)) is too long for one of its windows.
     #[error(
-        "deployment {deployment:?} has an edge of {edge:?}, over {most:?}, a quarter of its shortest window or 2 s"
+        "deployment {deployment:?} has an edge of {edge:?}, which is too long. Use at most {most:?} (25% of its \
+         shortest window, up to 2 s)"
     )]
     Edge {
-        /// Which deployment.
+        /// The deployment's id.
         deployment: String,
-        /// Its edge.
+        /// The configured `edge`.
         edge: Duration,
-        /// The most its windows allow.
+        /// The maximum `edge` for the window.
         most: Duration,
     },
-    /// The classes of callers that share a deployment's limit cannot be as they are named.
-    #[error("the classes of deployment {deployment:?} cannot be: {why}")]
+    /// A deployment's classes or guarantees are invalid.
+    #[error("invalid classes for deployment {deployment:?}: {why}")]
     Classes {
-        /// Which deployment.
+        /// The deployment's id.
         deployment: String,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
-    /// What outlives the process cannot be kept there.
+    /// The [state directory](crate::Builder::state_dir) cannot be used.
     #[error("the state directory {folder} cannot be used: {why}")]
     State {
         /// The directory.
         folder: String,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
-    /// The system gave no random number.
-    #[error("the operating system gave no entropy for a replica id")]
+    /// The operating system's random number generator failed.
+    #[error("cannot generate a replica id because the operating system's random number generator failed")]
     NoEntropy,
 }

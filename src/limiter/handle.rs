@@ -1,7 +1,6 @@
-//! Reserving: the hot path, and the door to the ledger beside it.
+//! Reservations for one deployment: the lock-free fast path, and the slow path through the ledger.
 //!
-//! Knows in which order claims are taken and given back. Must not know who is woken. The
-//! invariant it keeps: a hit takes no lock, allocates nothing and shares no reference count.
+//! Invariant: the fast path takes no lock, allocates nothing and changes no shared reference count.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,10 +17,10 @@ use crate::ledger::{Admission, Ask, Claim, Denied, Mark, Quota, Standing, Timest
 use crate::wallet::Counter;
 
 impl Handle {
-    /// Reserves if this replica's own rights cover the claim. Never waits.
+    /// Reserves `claim` if this replica holds enough quota for it. Never waits.
     ///
     /// # Errors
-    /// Why not, and when to try again; nothing is charged.
+    /// Returns the reason for the rejection and when to retry. Nothing is charged.
     #[inline(always)]
     pub fn try_acquire(&self, claim: Claim) -> Result<Permit<'_>, Denied> {
         let now = self.deployment.inner.clock.now();
@@ -31,12 +30,12 @@ impl Handle {
         self.admit_now(claim, false)
     }
 
-    /// As [`Handle::try_acquire`], for a caller that asks another deployment next: a refusal is
-    /// not counted. The one that the caller is told in the end goes to
+    /// Like [`Handle::try_acquire`], but does not count a rejection in the metrics. Use this if you will try another
+    /// deployment next. If all of them reject the request, pass the rejection that you return to
     /// [`Handle::count_refusal`].
     ///
     /// # Errors
-    /// As [`Handle::try_acquire`].
+    /// See [`Handle::try_acquire`].
     pub fn probe(&self, claim: Claim) -> Result<Permit<'_>, Denied> {
         let now = self.deployment.inner.clock.now();
         if self.take(claim, now) {
@@ -45,31 +44,30 @@ impl Handle {
         self.admit_now(claim, true)
     }
 
-    /// Counts a refusal that [`Handle::probe`] or a [tentative](Acquire::tentative) wait
-    /// returned, once no other deployment has admitted the request either.
+    /// Counts a rejection from [`Handle::probe`] or a [tentative](Acquire::tentative) wait in the metrics. Call this
+    /// once no other deployment has admitted the request either.
     pub fn count_refusal(&self, denied: &Denied) {
         let deployment = &self.current().deployment;
         deployment.inner.lock().ledger.count_refusal(deployment.limit, deployment.class, denied);
     }
 
-    /// Reserves, and waits up to the policy's `wait` for rights from peers.
+    /// Reserves `claim`, waiting up to [`Policy::wait`] for quota from peers.
     ///
-    /// Without a cluster there is nobody to ask, and this is [`Handle::try_acquire`].
+    /// Without a cluster there are no peers, so this behaves like [`Handle::try_acquire`].
     ///
     /// # Errors
-    /// Why not, and when to try again; nothing is charged.
+    /// Returns the reason for the rejection and when to retry. Nothing is charged.
     ///
     /// # Cancel safety
-    /// A dropped future holds nothing: what it had just been given goes to the next in
-    /// line.
+    /// Dropping the future releases any quota it was granted to the next waiting request.
     pub fn acquire(&self, claim: Claim) -> Acquire<'_> {
         Acquire::new(self, claim)
     }
 
-    /// Keeps requests away from the upstream until this instant, here and on every peer:
-    /// it said so itself. At most [`MAX_PAUSE`](super::MAX_PAUSE); a longer pause that it
-    /// asked for before stays. Reserving goes on: a router looks at
-    /// [`Handle::paused_until`].
+    /// Records, on this replica and all peers, that the upstream asked for no requests before `until`. The pause is
+    /// capped at [`MAX_PAUSE`](super::MAX_PAUSE) and never shortens an existing one.
+    ///
+    /// A pause does not block reservations. Routing code must check [`Handle::paused_until`].
     pub fn pause(&self, until: Timestamp) {
         let Deployment { inner, pause, .. } = &*self.deployment;
         let Some(until) = pause.ask(until, inner.clock.now()) else { return };
@@ -80,29 +78,32 @@ impl Handle {
         driver.into_iter().for_each(Waker::wake);
     }
 
-    /// Returns until when the upstream wants no requests, by its answers here or to a peer;
-    /// `None` if it wants them. One atomic word is read.
+    /// Returns the end of the pause that the upstream requested from this replica or a peer, or `None` if it is not
+    /// paused. This costs one atomic load.
     pub fn paused_until(&self) -> Option<Timestamp> {
         self.deployment.pause.until(self.deployment.inner.clock.now())
     }
 
-    /// Notes what the fleet has used, before a request is sent whose answer may say what its upstream has left. Two a second are
-    /// enough, so mostly there is nothing to note.
+    /// Takes a snapshot of fleet-wide usage for [`Handle::learn`]. Call it before sending a request whose response may
+    /// have rate-limit headers. Two snapshots per second are enough, so other calls return `None`.
     pub fn mark(&self) -> Option<Mark> {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
         deployment.pause.is_mark_due(now).then(|| self.mark_now())
     }
 
-    /// Notes the same in any case, because an upstream refuses.
+    /// Like [`Handle::mark`], but always takes a snapshot. Use it when the upstream rejects a request.
     pub fn mark_now(&self) -> Mark {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
         deployment.inner.lock().ledger.mark(deployment.limit, now)
     }
 
-    /// Takes what the upstream said of its own limits in its answer to a marked request; nothing if it refused the request and did
-    /// not say what is left. The fleet then uses less from the next window or slice on, and never more than is configured.
+    /// Adapts to the limits that the upstream reported in its response to the request for which the snapshot was taken.
+    /// Pass an empty slice if it rejected the request without reporting its remaining quota.
+    ///
+    /// The fleet may then use less, starting with the next window or slice. It never uses more than the configured
+    /// limit.
     pub fn learn(&self, mark: Mark, told: &[Told]) {
         let deployment = &self.current().deployment;
         deployment.inner.lock().ledger.learn(deployment.limit, mark, told);
@@ -114,23 +115,26 @@ impl Handle {
         &self.deployment.pause.rejections
     }
 
-    /// Returns where each quota stands in the running window, in key order.
+    /// Returns the status of each quota in its current window, in the sort order of [`Quota`].
     pub fn standings(&self) -> Vec<Standing> {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
         deployment.inner.lock().ledger.standings(&deployment.name, now)
     }
 
-    /// Returns the handle of one class of callers of this deployment (see [`Builder::classes`](crate::Builder::classes)); `None`
-    /// if it has no such class. Look it up once and keep it.
+    /// Returns this deployment's handle for a [class](crate::Builder::classes), or `None` if there is no such class.
+    /// Look it up once and reuse it.
     pub fn class(&self, name: &str) -> Option<Self> {
         let classes = &self.current().deployment.classes;
         classes.iter().find(|(known, _)| **known == *name).map(|(_, handle)| handle.current().clone())
     }
 
-    /// Returns the handle that reserves for one caller of this class: this one or, if in the last window the caller asked for far more
-    /// than the others of its class, one that comes after theirs. Ask once for each request, with what it will reserve. Without
-    /// [classes](crate::Builder::classes) all callers are equal.
+    /// Returns the handle to use for one caller in this class. That is `self`, unless the caller is a heavy hitter: one
+    /// that requested far more than the rest of its class in the last window. Heavy hitters get a lower-priority
+    /// handle.
+    ///
+    /// Call this once per request, with the claim you will reserve. Without [classes](crate::Builder::classes), all
+    /// callers are treated equally.
     pub fn for_caller(&self, caller: impl AsRef<[u8]>, claim: Claim) -> &Self {
         let deployment = &self.deployment;
         let Some((crowd, heavy)) = &deployment.crowd else { return self };
@@ -138,7 +142,7 @@ impl Handle {
         if crowd.ask(caller.as_ref(), amount, deployment.inner.clock.now()) { heavy } else { self }
     }
 
-    /// Returns what the limiter's clock shows.
+    /// Returns the current time on the limiter's clock.
     pub fn now(&self) -> Timestamp {
         self.deployment.inner.clock.now()
     }
@@ -148,18 +152,18 @@ impl Handle {
         &self.deployment.id
     }
 
-    /// Returns the quotas in force now, in key order.
+    /// Returns the quotas currently in effect, in their sort order.
     pub fn quotas(&self) -> impl Iterator<Item = Quota> + '_ {
         self.standings().into_iter().map(|standing| standing.quota)
     }
 
-    /// Returns how the deployment's limits are applied.
+    /// Returns the deployment's policy.
     pub fn policy(&self) -> &Policy {
         &self.current().deployment.policy
     }
 
-    /// The hot path: every claim or none, in key order. A plain loop, and everything that is
-    /// not the rule is out of line: the rest costs more than the compare-and-swap.
+    /// The fast path, which charges either all quotas or none, in key order. Keep it a plain loop with the rare cases
+    /// out of line, because anything more would cost more than the compare-and-swap itself.
     #[inline(always)]
     pub(super) fn take(&self, claim: Claim, now: Timestamp) -> bool {
         let deployment = &self.deployment;
@@ -175,16 +179,17 @@ impl Handle {
         true
     }
 
-    /// Goes on where a hit was stuck: near a border between two windows in both. What was taken before
-    /// is not given back and taken again: both would be counted.
+    /// Continues a reservation from the counter at which the fast path stopped. Near a window boundary it charges both
+    /// windows. Earlier charges are kept, because refunding and repeating them would inflate the reserved and refunded
+    /// totals.
     #[cold]
     fn take_out_of_line(&self, claim: Claim, now: Timestamp, stuck: &Counter) -> bool {
         let counters = &self.deployment.counters;
         let place = counters.iter().take_while(|counter| !std::ptr::eq(*counter, stuck)).count();
         let taken = counters[..place].iter();
         let taken = taken.map(|counter| (counter, counter.place_at(now.unix_ms(), 0).0, claim.amount(counter.unit)));
-        // A clock that was set back shows an instant at which other quotas were in force, and these
-        // perhaps not yet: the ledger, whose time never goes back, knows what holds.
+        // Fall back to the ledger if the deployment was reconfigured, or if the clock stepped back to before this quota
+        // was added. The ledger's time never goes back, so it knows which quotas apply.
         if self.deployment.successor.get().is_some() || now < stuck.listed_at {
             self.put_back(taken);
             return false;
@@ -199,7 +204,7 @@ impl Handle {
         true
     }
 
-    /// Undoes a part of a reservation that does not fit as a whole.
+    /// Rolls back the charges of a reservation that only partly succeeded.
     fn put_back<'a>(&'a self, charges: impl Iterator<Item = (&'a Counter, u64, u64)>) {
         let mut parked = false;
         for (counter, number, amount) in charges {
@@ -210,7 +215,7 @@ impl Handle {
         }
     }
 
-    /// Which amounts a claim made at `at` is charged, and in which windows.
+    /// Returns the counter, window number and amount of each charge for a claim made at `at`.
     pub(super) fn charges<'a>(
         &'a self,
         claim: Claim,
@@ -219,7 +224,7 @@ impl Handle {
         self.charges_from(0, claim, at)
     }
 
-    /// The same without the first `place` counters.
+    /// Like `charges`, but skips the first `index` counters.
     fn charges_from<'a>(
         &'a self,
         place: usize,
@@ -251,11 +256,11 @@ impl Handle {
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),
             Admission::Denied(denied) => Err(denied),
-            Admission::Parked(_) => unreachable!("a request that must not wait is never parked"),
+            Admission::Parked(_) => unreachable!("a request that cannot wait is never queued"),
         }
     }
 
-    /// What this handle has become: itself, unless its deployment was reconfigured.
+    /// Returns the latest handle for this deployment, which is `self` unless it was reconfigured.
     pub(super) fn current(&self) -> &Self {
         let mut handle = self;
         while let Some(next) = handle.deployment.successor.get() {
@@ -264,8 +269,8 @@ impl Handle {
         handle
     }
 
-    /// The permit of a decision that was made under the lock. Between a decision and its
-    /// permit a limit may have come to be checked against other quotas.
+    /// Creates the permit for a request that the ledger admitted. The limit's quotas may have changed since the
+    /// decision, so the permit is tied to the counters in `charged`.
     pub(super) fn permit_charged(&self, claim: Claim, at: Timestamp, charged: Arc<[Counter]>) -> Permit<'_> {
         if Arc::ptr_eq(&charged, &self.deployment.counters) {
             return self.permit(claim, at);
@@ -274,7 +279,8 @@ impl Handle {
         Permit { handle: Cow::Owned(handle), claim, at, waited_ms: 0, state: Charge::Reserved }
     }
 
-    /// Decides under the lock, and says on whose behalf. A request may wait if it has a `waker`.
+    /// The slow path, which decides under the ledger lock. Returns the latest handle, the time and the decision. The
+    /// request may be queued only if `waker` is given.
     pub(super) fn admit(
         &self,
         claim: Claim,
@@ -282,7 +288,7 @@ impl Handle {
         policy: WaitPolicy,
     ) -> (&Self, Timestamp, Admission) {
         let mut core = self.deployment.inner.lock();
-        // Under the lock nobody becomes anything else.
+        // Reconfiguration takes the same lock, so this handle stays the latest one.
         let handle = self.current();
         let deployment = &handle.deployment;
         let now = deployment.inner.clock.now();
@@ -304,9 +310,10 @@ impl Handle {
         (handle, now, admission)
     }
 
-    /// Replaces what was reserved at `at` by what was used.
+    /// Replaces the reservation made at `at` with the actual usage.
     ///
-    /// Out of line and by value: a permit whose address nobody takes stays in registers.
+    /// It is not inlined and takes its arguments by value, so that the permit's address is never taken and the permit
+    /// can stay in registers.
     #[inline(never)]
     pub(super) fn replace(&self, reserved: Claim, at: Timestamp, actual: Claim) {
         let mut look = false;
@@ -327,13 +334,13 @@ impl Handle {
         }
     }
 
-    /// The window of an excess has closed: nobody can cover it any more.
+    /// Records usage above a reservation whose window has closed, so that no peer can cover it.
     #[cold]
     fn overdrawn_late(&self, counter: &Counter, at: Timestamp, excess: u64) {
         self.deployment.inner.lock().ledger.note_late_excess(counter.number, at, excess);
     }
 
-    /// Lets the ledger look at what was put back or overdrawn.
+    /// Makes the ledger recheck this limit after a refund or overdraft, and wakes any requests that it decides.
     #[cold]
     pub(super) fn look_again(&self) {
         let now = self.deployment.inner.clock.now();

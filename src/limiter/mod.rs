@@ -1,9 +1,9 @@
-//! The limiter: one cheap handle on all deployments of a pod.
+//! The limiter, through which a pod reserves, waits for, settles and refunds quota for all its deployments.
 //!
-//! Knows how callers reserve, wait, settle and refund, and who is woken when. Must not
-//! know sockets, gossip or HTTP. The invariant it keeps: a hit is one compare-and-swap per
-//! claim on a [wallet](crate::wallet), without a lock, an allocation or shared
-//! reference counts; everything else happens under one mutex around the [`Ledger`].
+//! This module does no networking.
+//!
+//! Invariant: the fast path is one compare-and-swap per quota on a [wallet](crate::wallet), with no lock, allocation or
+//! shared reference count. Everything else runs under one mutex around the [`Ledger`].
 
 mod acquire;
 mod builder;
@@ -39,78 +39,78 @@ use crate::ledger::{
 };
 
 impl Limiter {
-    /// Starts a limiter.
+    /// Returns a builder for a new limiter.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// Returns the handle of a deployment: look it up once and keep it.
+    /// Returns the handle of a deployment. Look it up once and reuse it.
     ///
     /// # Errors
-    /// If no deployment has this id.
+    /// Returns an error if no deployment has this id.
     #[inline]
     pub fn handle(&self, deployment: &str) -> Result<Handle, UnknownDeployment> {
         self.get(deployment).cloned()
     }
 
-    /// Returns the deployment's handle without a share in it, for callers that look one up for
-    /// every request: threads that do so share no reference count.
+    /// Borrows the handle of a deployment. Prefer this to [`Limiter::handle`] for a lookup on every request, because it
+    /// avoids contention on the reference count.
     ///
     /// # Errors
-    /// If no deployment has this id.
+    /// Returns an error if no deployment has this id.
     #[inline]
     pub fn get(&self, deployment: &str) -> Result<&Handle, UnknownDeployment> {
         self.handles.get(deployment).ok_or_else(|| unknown(deployment))
     }
 
-    /// Returns the ids of all deployments, in order.
+    /// Returns the ids of all deployments, sorted.
     pub fn deployments(&self) -> impl Iterator<Item = &str> {
         let mut ids: Vec<&str> = self.handles.keys().map(|id| &**id).collect();
         ids.sort_unstable();
         ids.into_iter()
     }
 
-    /// Returns the cluster and every limit as this replica sees them.
+    /// Returns the status of the cluster and of every limit, as seen by this replica.
     pub fn status(&self) -> Status {
         let now = self.now();
         self.inner.lock().ledger.status(now)
     }
 
-    /// Returns what each class of callers does with a deployment's limit, as this replica sees it.
+    /// Returns each class's usage of a deployment's limit, as seen by this replica.
     pub fn classes(&self, deployment: &str) -> Vec<ClassStatus> {
         let Ok(handle) = self.get(deployment) else { return Vec::new() };
         let now = self.now();
         self.inner.lock().ledger.classes(&handle.deployment.name, now)
     }
 
-    /// Returns the amount that is [guaranteed](Builder::guarantee) to a class, for each quota in the order of
-    /// [`ClassStatus::quotas`]: of a window, of a sliding window's part, or of what a bucket holds. It is 0 without a
-    /// guarantee.
+    /// Returns the amount [guaranteed](Builder::guarantee) to a class for each quota, in the order of
+    /// [`ClassStatus::quotas`]. The amount is per window, per slice for a sliding window, or part of the capacity for a
+    /// bucket. It is 0 without a guarantee.
     pub fn guaranteed(&self, deployment: &str, class: &str) -> Vec<u64> {
         let Ok(handle) = self.get(deployment) else { return Vec::new() };
         let now = self.now();
         self.inner.lock().ledger.guaranteed(&handle.deployment.name, class, now)
     }
 
-    /// Declares a replica dead, by id, or an address at which nobody ever answered: an
-    /// operator's proof of death. Wrongly used it can cost up to that replica's share.
+    /// Declares a replica dead on an operator's authority. `target` is a replica id, or an address that has never
+    /// responded. If the replica is in fact still running, the fleet can exceed the limit by up to its share.
     ///
     /// # Errors
-    /// Says why nothing was changed.
+    /// Returns an error if the target cannot be declared dead. Nothing is changed.
     pub fn forget(&self, target: &str) -> Result<String, ForgetError> {
         self.with_ledger(|ledger, now| ledger.forget(target, now))
     }
 
-    /// Returns now, by the limiter's clock.
+    /// Returns the current time on the limiter's clock.
     pub fn now(&self) -> Timestamp {
         self.inner.clock.now()
     }
 
-    /// Runs `act` on the ledger and wakes the requests that it served: the door for the cluster
-    /// loop, and for a simulator in its place.
+    /// Runs `act` on the ledger, then wakes the requests that were decided. The cluster loop and the simulator use this
+    /// to drive the limiter.
     ///
-    /// `act` runs under the limiter's one lock, which cannot be taken twice: if it calls this
-    /// limiter, a handle or a permit of it, or drops a permit, it waits for itself for ever.
+    /// `act` runs under the limiter's lock, which is not reentrant. It deadlocks if it uses this limiter or one of its
+    /// handles or permits, which includes dropping a permit.
     pub fn with_ledger<R>(&self, act: impl FnOnce(&mut Ledger, Timestamp) -> R) -> R {
         let now = self.now();
         let mut core = self.inner.lock();
@@ -123,12 +123,11 @@ impl Limiter {
         result
     }
 
-    /// Gives the ledger its place in a fleet; from now on [`Handle::acquire`] waits.
-    /// Called by the cluster, before the first reservation: what was owned alone and not
-    /// spent is forfeited.
+    /// Attaches the limiter to a fleet, after which [`Handle::acquire`] can wait for peers. The cluster calls this, and
+    /// should do so before the first reservation. Unspent quota from standalone operation is forfeited.
     ///
     /// # Errors
-    /// If it was done before: a limiter joins once. Nothing changed.
+    /// Returns an error, and changes nothing, if the limiter has been attached before.
     pub fn attach(
         &self,
         me: ReplicaId,
@@ -141,14 +140,14 @@ impl Limiter {
         Ok(())
     }
 
-    /// Ends waiting: nobody drives the ledger any more.
+    /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger.
     pub fn detach(&self) {
         self.with_ledger(|ledger, now| ledger.detach(now));
         self.inner.end_asking();
     }
 
-    /// Returns the pauses that upstreams asked of this replica and that are not over, by
-    /// limit: what peers are told.
+    /// Returns the active pauses that upstreams requested from this replica directly, by limit. They are gossiped to
+    /// peers.
     pub fn own_pauses(&self) -> Vec<(LimitId, Timestamp)> {
         let now = self.now();
         let core = self.inner.lock();
@@ -156,29 +155,28 @@ impl Limiter {
         own.collect()
     }
 
-    /// Takes a peer's word that the upstream of a limit wants no requests until an instant.
-    /// A limit that is not configured here, and an instant further away than a pause can be,
-    /// are ignored.
+    /// Applies a pause that a peer reported for a limit's upstream. It is ignored if the limit is not configured here,
+    /// or if `until` is further away than a pause can last.
     pub fn hear_pause(&self, limit: LimitId, until: Timestamp) {
         let now = self.now();
         let core = self.inner.lock();
         core.pauses.values().filter(|pause| pause.limit() == limit).for_each(|pause| pause.hear(until, now));
     }
 
-    /// Returns what is known of the limits of upstreams, by limit and unit, and whether this replica was told so itself: that is what
-    /// peers are told.
+    /// Returns the upstream limits learned so far, by limit and unit. The flag is true if this replica learned the
+    /// value from the upstream itself, in which case it is gossiped to peers.
     pub fn learned(&self) -> Vec<(LimitId, Unit, Learned, bool)> {
         let now = self.now();
         self.inner.lock().ledger.learned(now)
     }
 
-    /// Takes what a peer has learned of an upstream's limit.
+    /// Applies an upstream limit that a peer has learned.
     pub fn hear_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
         let now = self.now();
         self.inner.lock().ledger.hear_learned(limit, unit, learned, now);
     }
 
-    /// Is ready when the ledger has something to send at once, or a new deadline.
+    /// Returns `Ready` when the ledger has a message to send immediately, or a new deadline.
     pub fn poll_work(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut core = self.inner.lock();
         if std::mem::take(&mut core.parked) || core.ledger.has_transmits() {
@@ -198,7 +196,7 @@ impl fmt::Debug for Limiter {
     }
 }
 
-/// No deployment has this id.
+/// The error returned when no deployment has the requested id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no deployment has the id {0:?}")]
 pub struct UnknownDeployment(String);

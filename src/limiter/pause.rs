@@ -1,38 +1,37 @@
-//! Pauses: until when an upstream wants no requests, and when it is asked again what is left of its limits.
+//! Per-limit upstream state: the pause that the upstream requested, and when to sample its rate-limit headers next.
 //!
-//! Knows one instant for each limit, and whether the upstream said it here. Must not know how
-//! an upstream says it, nor how peers are told. The invariant it keeps: no pause is longer
-//! than [`MAX_PAUSE`] from now, whatever an upstream or a peer said and wherever the clock stepped since.
+//! Invariant: a pause never ends more than [`MAX_PAUSE`] from now, apart from an allowance for clock skew. This holds
+//! for any input from an upstream or a peer, and after clock steps.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::ledger::{EPSILON, LimitId, Timestamp};
 
-/// The longest pause, 10 minutes: a wrong or a hostile upstream must not close a deployment
-/// for good, and one request every ten minutes finds out. Longer than any minute limit needs;
-/// of a daily one the fleet asks again 144 times.
+/// The maximum pause that an upstream can request: 10 minutes.
+///
+/// The cap stops a faulty or hostile upstream from disabling a deployment indefinitely. It is longer than any
+/// per-minute limit needs. For a daily limit, it means that the fleet retries up to 144 times.
 pub const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-/// How far from now an instant may lie to be believed: a peer's clock may be ahead, and ours
-/// behind.
+/// The furthest in the future that a pause may end. It allows for a peer's clock being ahead while ours is behind.
 const BELIEVED: Duration = MAX_PAUSE.saturating_add(EPSILON).saturating_add(EPSILON);
 
 /// The pause of one limit's upstream.
 #[derive(Debug)]
 pub(super) struct Pause {
     limit: LimitId,
-    /// In milliseconds of the Unix epoch, by the limiter's clock; zero is none.
+    /// The end of the pause in Unix milliseconds on the limiter's clock, or zero if there is none.
     until: AtomicU64,
-    /// The part of it that this replica was asked for itself.
+    /// Like `until`, but only for pauses that the upstream requested from this replica directly.
     asked_here: AtomicU64,
-    /// When a request was last marked, whose answer may say what is left.
+    /// When the last usage snapshot was taken for comparison with the upstream's rate-limit headers.
     marked: AtomicU64,
     #[cfg(feature = "tower")]
     pub(super) rejections: super::rejections::Rejections,
 }
 
-/// How often that is done: twice in the shortest time in which rights are dealt.
+/// The interval between usage snapshots: half of the shortest period for which rights are allocated.
 const MARK_EVERY_MS: u64 = 500;
 
 impl Pause {
@@ -51,15 +50,15 @@ impl Pause {
         self.limit
     }
 
-    /// Returns whether a request is to be marked now.
+    /// Returns whether a usage snapshot is due, and if so restarts the interval.
     pub(super) fn is_mark_due(&self, now: Timestamp) -> bool {
         let marked = self.marked.load(Ordering::Relaxed);
         let is_due = now.unix_ms().abs_diff(marked) >= MARK_EVERY_MS;
         is_due && self.marked.compare_exchange(marked, now.unix_ms(), Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
-    /// Pauses until an instant that the upstream named here. Returns it if no pause was running: the first one is news, and of
-    /// those that make it longer there can be one for each request under way.
+    /// Applies a pause that the upstream requested from this replica. Returns its end only if it starts a new pause,
+    /// which peers need to know immediately. Every request in flight may extend a pause, so extensions return `None`.
     pub(super) fn ask(&self, until: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let was_paused = self.until(now).is_some();
         let until = until.min(now.plus(MAX_PAUSE));
@@ -68,7 +67,7 @@ impl Pause {
         self.asked_here(now).filter(|_| !was_paused)
     }
 
-    /// Pauses until an instant that a peer named.
+    /// Applies a pause that a peer reported.
     pub(super) fn hear(&self, until: Timestamp, now: Timestamp) {
         extend(&self.until, until, now);
     }
@@ -91,10 +90,10 @@ fn believed(until_ms: u64, now: Timestamp) -> Option<Timestamp> {
     (now < until && until <= now.plus(BELIEVED)).then_some(until)
 }
 
-/// Takes the later instant; one that is not believed counts for nothing.
+/// Extends the pause in `word` to `until`. Values in the past or too far in the future are treated as no pause.
 fn extend(word: &AtomicU64, until: Timestamp, now: Timestamp) {
     let Some(until) = believed(until.unix_ms(), now) else { return };
-    // An error is a pause that is longer already.
+    // An error means that the existing pause is at least as long.
     let _ = word.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| {
         (believed(old, now) < Some(until)).then_some(until.unix_ms())
     });
@@ -111,11 +110,11 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_pause_stays_and_ends() {
+    fn longest_pause_wins_and_expires() {
         let pause = Pause::new("a");
         assert_eq!(pause.until(NOW), None);
         assert_eq!(pause.ask(after(7), NOW), Some(after(7)));
-        assert_eq!([pause.ask(after(5), NOW), pause.ask(after(6), NOW)], [None, None], "it is known");
+        assert_eq!([pause.ask(after(5), NOW), pause.ask(after(6), NOW)], [None, None], "the pause is not new");
         assert_eq!(pause.until(NOW), Some(after(7)));
         assert_eq!(pause.until(after(7)), None);
         assert_eq!(pause.ask(after(9), after(8)), Some(after(9)));
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_says_is_kept_and_not_said_again() {
+    fn pause_from_a_peer_is_applied_but_not_forwarded() {
         let pause = Pause::new("a");
         pause.hear(after(7), NOW);
         assert_eq!((pause.until(NOW), pause.asked_here(NOW)), (Some(after(7)), None));
@@ -132,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upstream_is_kept_away_from_for_ten_minutes_at_most_and_a_peer_not_believed_beyond() {
+    fn overlong_pause_is_capped_from_upstream_and_ignored_from_peer() {
         let pause = Pause::new("a");
         pause.hear(after(700), NOW);
         pause.hear(Timestamp::NEVER, NOW);
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_stepped_back_ends_what_is_too_far_away() {
+    fn backward_clock_step_cancels_a_pause_too_far_ahead() {
         let pause = Pause::new("a");
         pause.ask(after(3_600 + 7), after(3_600));
         assert_eq!(pause.until(NOW), None);

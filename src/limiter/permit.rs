@@ -1,8 +1,6 @@
-//! A reservation in the caller's hands.
+//! Permits for a deployment's limit.
 //!
-//! Knows what a reservation charged and how to replace it by what was used. Must not know
-//! how it was decided. The invariant it keeps: it is settled once, into the windows it was
-//! charged to.
+//! Invariant: a permit is settled exactly once, in the windows that it was charged to.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,17 +8,19 @@ use std::time::Duration;
 use super::shared::Handle;
 use crate::ledger::{Claim, Timestamp, Unit};
 
-/// A reservation. Settle or refund it; dropped, it refunds itself if the request was never
-/// started, and stays charged if it was.
+/// A reservation of quota for one request.
+///
+/// Settle or refund it when the request ends. Dropping it refunds the reservation, unless [`start`](Self::start) was
+/// called.
 #[derive(Debug)]
-#[must_use = "a permit that is dropped at once refunds itself"]
+#[must_use = "dropping a permit immediately refunds its reservation"]
 pub struct Permit<'a> {
     pub(super) handle: Cow<'a, Handle>,
     pub(super) claim: Claim,
-    /// When it was reserved: it names the windows charged.
+    /// The time of the reservation, which determines the windows that were charged.
     pub(super) at: Timestamp,
-    /// Not a `Duration`: the spare values of its nanoseconds would become the tag of
-    /// `Result<Permit, Denied>`, and every move a row of unaligned copies.
+    /// The time spent queued. With a `Duration`, `Result<Permit, Denied>` would store its tag in the niche of the
+    /// nanoseconds field, and every move would become a series of unaligned copies.
     pub(super) waited_ms: u32,
     pub(super) state: Charge,
 }
@@ -33,19 +33,19 @@ pub(super) enum Charge {
 }
 
 impl Permit<'_> {
-    /// Says that the request may reach the upstream from now on: dropped after this, the
+    /// Marks the request as sent. Call this before it can reach the upstream. If the permit is dropped afterwards, the
     /// whole reservation stays charged.
     pub fn start(&mut self) {
         self.state = Charge::Started;
     }
 
-    /// Replaces the estimate by what was used, in tokens. More than was reserved is
-    /// charged at once, to the window of the reservation, and covered by peers' rights.
+    /// Replaces the reserved total tokens with the actual usage. Any excess is charged immediately to the reservation's
+    /// window, and covered with quota from peers.
     ///
-    /// Prompt and output tokens stay charged as they were reserved, whatever the total: who
-    /// limits them settles by [`Permit::settle_claim`]. Once the window has closed (a fixed one:
-    /// two of its lengths after its end, ten minutes at most) nothing is given back any more, and
-    /// what exceeds the reservation is counted as uncovered.
+    /// Input and output tokens stay charged as reserved. If you limit them separately, use [`Permit::settle_claim`].
+    ///
+    /// Once the window has closed, nothing is refunded, and any excess is counted as uncovered usage. A fixed window
+    /// closes two window lengths after its end, or after ten minutes if that is sooner.
     #[inline]
     pub fn settle(mut self, total_tokens: u64) {
         self.state = Charge::Settled;
@@ -54,32 +54,31 @@ impl Permit<'_> {
         }
     }
 
-    /// Replaces the estimate by what was used, in every unit: what `actual` leaves out counts
-    /// as not used. [`Claim::tokens`] names no prompt and no output tokens, so it gives those
-    /// back in full; [`Claim::prompt_and_output`] names all. After the window has closed it is
-    /// as with [`Permit::settle`].
+    /// Replaces the reservation with the actual usage in every unit. Units that `actual` omits count as unused.
+    /// [`Claim::tokens`] omits input and output tokens and so refunds them in full, while [`Claim::prompt_and_output`]
+    /// sets all units. See [`Permit::settle`] for what happens after the window has closed.
     pub fn settle_claim(mut self, actual: Claim) {
         self.state = Charge::Settled;
         self.handle.replace(self.claim, self.at, actual);
     }
 
-    /// Gives everything back: the request never reached the upstream.
+    /// Refunds the whole reservation. Use this if the request never reached the upstream.
     pub fn refund(mut self) {
-        // Dropped in this state, it refunds itself.
+        // `Drop` performs the refund in this state.
         self.state = Charge::Reserved;
     }
 
-    /// Returns what was reserved.
+    /// Returns the reserved amounts.
     pub const fn claim(&self) -> Claim {
         self.claim
     }
 
-    /// Returns when it was reserved.
+    /// Returns the time of the reservation.
     pub const fn reserved_at(&self) -> Timestamp {
         self.at
     }
 
-    /// Returns whether a request that leaves now arrives in a window that this permit was charged to.
+    /// Returns whether a request sent now would arrive in a window that this permit was charged to.
     #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
         let (deployment, now) = (&self.handle.deployment, self.handle.now());
@@ -89,13 +88,12 @@ impl Permit<'_> {
         })
     }
 
-    /// Returns how long the request was parked.
+    /// Returns how long the request was queued.
     pub const fn waited(&self) -> Duration {
         Duration::from_millis(self.waited_ms as u64)
     }
 
-    /// Returns the permit on its own: it can outlive the handle it was taken from, as in a
-    /// response body.
+    /// Converts the permit into one that does not borrow its handle, for example to store it in a response body.
     pub fn into_owned(mut self) -> Permit<'static> {
         let handle = Cow::Owned(self.handle.as_ref().clone());
         let state = std::mem::replace(&mut self.state, Charge::Settled);
@@ -118,7 +116,7 @@ mod tests {
     use crate::ledger::Denied;
 
     #[test]
-    fn a_refusal_is_no_larger_than_a_permit_so_that_a_result_of_both_moves_in_one_piece() {
+    fn result_of_permit_and_denied_is_no_larger_than_a_permit() {
         assert!(size_of::<Denied>() <= size_of::<Permit<'_>>());
         assert_eq!(size_of::<Result<Permit<'_>, Denied>>(), size_of::<Permit<'_>>());
     }

@@ -1,25 +1,27 @@
-//! How a deployment's limits are applied.
+//! Per-deployment enforcement settings.
 
 use std::time::Duration;
 
 use crate::ledger::Mode;
 
-/// How a deployment's limits are applied.
+/// Settings that control how a deployment's quotas are enforced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// What the limit promises. Deployments that share a limit must have one mode.
+    /// How strictly the limit is enforced. Deployments that share a limit must have the same mode.
     pub mode: Mode,
-    /// How long [`Handle::acquire`](crate::Handle::acquire) waits for rights from peers: two to three round trips
-    /// between pods. Default 20 ms.
+    /// How long [`Handle::acquire`](crate::Handle::acquire) waits for quota from peers. Allow two to three round trips
+    /// between pods. The default is 20 ms.
     pub wait: Duration,
-    /// A reservation made this close to a border between two windows must fit in, and is charged to,
-    /// both, so that the upstream's own count by arrival time stays within the
-    /// limit for any transit time and clock difference up to this, in either direction
-    /// (see [`Builder::clock_ahead`](crate::Builder::clock_ahead)). At most a quarter of the
-    /// shortest window, and 2 s. Default 50 ms; costs about 2 x edge / window of the budget.
+    /// The boundary guard. A reservation made this close to a window boundary must fit in both windows, and is charged
+    /// to both.
+    ///
+    /// The upstream counts requests by arrival time. The guard keeps that count within the limit as long as transit
+    /// time and clock skew stay within `edge` in either direction (see
+    /// [`Builder::clock_ahead`](crate::Builder::clock_ahead)). It costs about 2 x edge / window of the quota.
+    ///
+    /// The default is 50 ms. The maximum is 25% of the shortest window, up to 2 s.
     pub edge: Duration,
-    /// Deployments with the same `limit_id` share one provider quota. Default: the
-    /// deployment's own id.
+    /// Deployments with the same `limit_id` share one provider quota. The default is the deployment's own id.
     pub limit_id: Option<String>,
 }
 

@@ -1,9 +1,10 @@
-//! Changing what is limited while handles and permits are out.
+//! Reconfiguration of a limiter while its handles and permits are in use.
 //!
-//! Knows how a deployment that changed is followed by its successor. Must not know when a
-//! limit switches: the ledger says so. The invariant it keeps: a handle kept from before
-//! reserves as its deployment is configured now, and a permit is settled into exactly what
-//! it was charged to.
+//! A changed deployment gets a successor, to which its old handles forward. The ledger decides when new quotas take
+//! effect.
+//!
+//! Invariants: an old handle reserves under the current configuration, and a permit is settled against exactly the
+//! counters that it was charged to.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -18,33 +19,32 @@ use crate::quota::ClassNo;
 use crate::wallet::Counter;
 
 impl Limiter {
-    /// Changes the deployments, their quotas and policies, and returns the limiter with the
-    /// new ones. It is the same replica: the clock and the seed of `builder` are not used.
+    /// Replaces the deployments, quotas and policies, and returns a limiter with the new configuration. It is still the
+    /// same replica, so the clock and seed of `builder` are ignored.
     ///
-    /// Handles and clones from before stay good: they reserve as their deployment is
-    /// configured now, at the price of a few nanoseconds until they are looked up again. A
-    /// deployment that is configured no more goes on being limited as it was, for callers that
-    /// still have its handle. Permits settle into what they were charged to.
+    /// Existing handles and clones stay valid and follow the new configuration, at a cost of a few nanoseconds per call
+    /// until you look them up again. The handles of a removed deployment keep enforcing its old limit. Permits are
+    /// settled against the quotas that they were charged to.
     ///
-    /// A policy changes at once. A quota changes at a window start, the first one that
-    /// nobody can have touched here: up to one window and 2 s later. Until then the old one
-    /// holds, so that in a fleet whose replicas are reconfigured one after another nobody
-    /// spends more than the larger limit. A quota of a unit that was not limited starts with
-    /// its next window: one per day at the next midnight. A quota that none of its unit follows
-    /// ends at once if nothing is still to start, and otherwise with the start of the last of
-    /// what is: a deployment that is told to count requests instead of tokens, or prompts and
-    /// outputs apart, is never without a limit. [`LimitStatus::switches`] lists what is still to
-    /// come, and until when what holds.
+    /// Changes take effect as follows. [`LimitStatus::switches`] lists those that are pending.
     ///
-    /// A deployment that is new is limited at once, by this replica's share of the running
-    /// window. A replica that joined its fleet in the course of a day has no share of what had
-    /// been dealt of that day before, and none at all of a day that comes
-    /// [at once](Quota::at_once): nothing until midnight but what peers give it.
+    /// - A changed policy applies immediately.
+    /// - A changed quota applies from the first window that this replica cannot have used yet, which starts up to one
+    ///   window plus 2 s later. The old quota is enforced until then, so a rolling reconfiguration of the fleet never
+    ///   exceeds the larger of the two limits.
+    /// - A quota for a previously unlimited unit starts with its next window. For a daily quota, that is the next
+    ///   midnight.
+    /// - A removed quota with no replacement in the same unit ends when the last pending quota starts, or immediately
+    ///   if none is pending. A deployment that switches from tokens to requests, for example, is therefore never
+    ///   unlimited.
+    /// - A new deployment is limited immediately, to this replica's share of the current window. A replica that joined
+    ///   during a daily window has no share of the quota released before it joined. With [`Quota::at_once`] that is the
+    ///   whole day, so until midnight it only has what peers transfer to it.
     ///
     /// [`LimitStatus::switches`]: crate::ledger::LimitStatus::switches
     ///
     /// # Errors
-    /// Says which deployment is wrong and how; nothing has changed.
+    /// Returns an error, and changes nothing, if the configuration is invalid.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -63,7 +63,7 @@ impl Limiter {
         let deployments = builder.settled()?;
         let mut core = self.inner.lock();
         core.check_room(&deployments)?;
-        // What was decided until now was decided by the old limits.
+        // Deliver pending decisions first, because they were made under the old limits.
         let mut wake = core.take_served();
         let handles = core.apply(&self.inner, deployments);
         wake.extend(core.take_served());
@@ -74,7 +74,7 @@ impl Limiter {
 }
 
 impl Core {
-    /// Says whether there is room for all quotas of these deployments.
+    /// Checks that the quotas of these deployments fit within `MAX_QUOTAS`.
     pub(super) fn check_room(&self, deployments: &BTreeMap<String, Settled>) -> Result<(), BuildError> {
         let limits: BTreeMap<&str, &[Quota]> =
             deployments.values().map(|settled| (settled.limit.as_str(), &settled.quotas[..])).collect();
@@ -84,7 +84,7 @@ impl Core {
         }
     }
 
-    /// Makes these the deployments, and returns their handles.
+    /// Installs `deployments` as the current configuration and returns their handles.
     pub(super) fn apply(&mut self, inner: &Arc<Inner>, deployments: BTreeMap<String, Settled>) -> Handles {
         let now = inner.clock.now();
         let mut limits = BTreeMap::<Arc<str>, _>::new();
@@ -104,7 +104,7 @@ impl Core {
             let name = Arc::clone(name);
             let limit = *limit;
             let counters = Arc::clone(counters);
-            // There may be ten thousand, and mostly one name is all that is told of a deployment.
+            // Share the string if the id equals the limit name. It usually does, and there may be 10,000 deployments.
             let id = if *id == *name { Arc::clone(&name) } else { id.into() };
             let inner = Arc::clone(inner);
             let pause = self.pauses.entry(LimitId::of(&name)).or_insert_with(|| Arc::new(Pause::new(&name)));
@@ -117,7 +117,7 @@ impl Core {
         handles
     }
 
-    /// Makes this what handles of the deployment reserve for, those of its classes of callers among them.
+    /// Installs `next` as the current version of its deployment, including the handles for each of its classes.
     fn replace_all(&mut self, mut next: Deployment) -> Handle {
         let classes = self.ledger.limits()[next.limit].classes.configured();
         let classes: Vec<(ClassNo, Arc<str>)> = classes.map(|(class, name, _)| (class, Arc::clone(name))).collect();
@@ -140,7 +140,8 @@ impl Core {
         self.replace(next)
     }
 
-    /// Makes this the successor of what had the same id and class, unless nothing has changed.
+    /// Makes `next` the successor of the deployment with the same id and class. Reuses the existing one if nothing
+    /// changed.
     fn replace(&mut self, next: Deployment) -> Handle {
         let place = (Arc::clone(&next.id), next.class);
         let before = self.known.get(&place).and_then(Weak::upgrade);
@@ -155,7 +156,7 @@ impl Core {
         handle
     }
 
-    /// Gives every deployment whose limit is checked against other quotas now a successor.
+    /// Creates a successor for each deployment whose limit has switched to different quotas.
     pub(super) fn follow(&mut self) {
         let ledger = &self.ledger;
         self.known.retain(|_, known| {
@@ -172,7 +173,7 @@ impl Core {
 }
 
 impl Deployment {
-    /// The same deployment, charged to other quotas.
+    /// Returns a copy of this deployment that charges `counters`.
     pub(super) fn charging(&self, counters: Arc<[Counter]>) -> Self {
         let inner = Arc::clone(&self.inner);
         let pause = Arc::clone(&self.pause);
@@ -181,7 +182,7 @@ impl Deployment {
         Self { class: self.class, classes: Arc::clone(&self.classes), crowd: self.crowd.clone(), ..same }
     }
 
-    /// Says whether handles of this deployment do what those of `next` would.
+    /// Returns whether this deployment's handles behave the same as those of `next`.
     fn is_same(&self, next: &Self) -> bool {
         let same_classes = self.classes.iter().map(|(name, of)| (name, Arc::as_ptr(&of.deployment)));
         self.limit == next.limit
@@ -191,16 +192,16 @@ impl Deployment {
             && same_classes.eq(next.classes.iter().map(|(name, of)| (name, Arc::as_ptr(&of.deployment))))
     }
 
-    /// Returns which deployment reserves for callers that ask for far more than the others.
+    /// Returns the address of the deployment that serves this class's heavy hitters, for comparison.
     fn of_heavy(&self) -> Option<*const Self> {
         self.crowd.as_ref().map(|(_, heavy)| Arc::as_ptr(&heavy.deployment))
     }
 
-    /// From now on `next` decides. A request that is about to take from the old wallets still may:
-    /// nothing of what is new is in force yet.
+    /// Forwards future requests to `next`. A concurrent request may still take from the old wallets, which is safe
+    /// because the new quotas are not in effect yet.
     fn retire(&self, next: Handle) {
         let _ = self.successor.set(next);
-        // No window has that much left: every take goes out of line.
+        // No window has this much time left, so every reservation leaves the fast path.
         self.hot_reach_ms.store(u64::MAX, Ordering::Release);
     }
 }

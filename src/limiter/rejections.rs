@@ -12,20 +12,20 @@ use crate::quota::Timestamp;
 /// The increase of the score for each rejection. Each request subtracts 1.
 const REJECTION: i64 = 5;
 
-/// The highest score: that of five requests that were all rejected.
+/// The maximum score, which five consecutive rejected requests reach.
 const THRESHOLD: i64 = 5 * (REJECTION - 1);
 
 /// How long a rejection is remembered with its caller.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// Which callers got the latest rejections.
+/// How the latest rejections are distributed over callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spread {
-    /// At least two of them went to others than the caller that got the most.
+    /// At least two rejections went to callers other than the most rejected one.
     Several,
-    /// This caller got several, and others at most one.
+    /// This caller got several rejections, and all other callers together at most one.
     ThisCaller,
-    /// This caller got one, which may be chance.
+    /// This caller got only one rejection, which may be a coincidence.
     Isolated,
 }
 

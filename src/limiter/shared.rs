@@ -1,4 +1,4 @@
-//! What all handles of one limiter share: the clock, the ledger behind its lock, and their deployments.
+//! State shared by all handles of a limiter: the clock, the ledger and its lock, and the deployments.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -13,38 +13,38 @@ use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::quota::{ClassNo, LimitNo};
 use crate::wallet::{Counter, Crowd, Edge};
 
-/// Tells the time: milliseconds since the Unix epoch.
+/// A source of wall-clock time.
 ///
-/// Windows are cut by it, so replicas' clocks should agree within two seconds.
+/// It determines window boundaries, so the clocks of all replicas should agree within two seconds.
 pub trait Clock: Send + Sync + 'static {
-    /// Returns now.
+    /// Returns the current time.
     fn now(&self) -> Timestamp;
 }
 
-/// One limiter for all deployments of a pod. Cheap to clone; all clones are one.
+/// The rate limiter for all deployments of a pod. It is cheap to clone, and clones share their state.
 #[derive(Clone)]
 pub struct Limiter {
     pub(super) inner: Arc<Inner>,
     pub(super) handles: Arc<Handles>,
 }
 
-/// Handles by deployment. Hashed, because a proxy looks one up for every request; with a
-/// fixed key, because only the configuration decides what is in it.
+/// Handles by deployment id. It is a hash map because a proxy does a lookup for every request. A fixed hash key is
+/// safe, because only the configuration can add entries.
 pub(super) type Handles = HashMap<Arc<str>, Handle, BuildHasherDefault<DefaultHasher>>;
 
-/// Reserves for one deployment. Cheap to clone; reserving does not clone it.
+/// A handle for reserving quota from one deployment. It is cheap to clone, and permits borrow it without cloning.
 #[derive(Clone)]
 pub struct Handle {
     pub(super) deployment: Arc<Deployment>,
 }
 
-/// Every deployment that anybody may still have a handle of, by id and class of callers: the latest one.
+/// The latest version of each deployment that may still have a handle, by id and class.
 pub(super) type Known = BTreeMap<(Arc<str>, ClassNo), Weak<Deployment>>;
 
-/// What the handles of one limiter share.
+/// State shared by all handles of one limiter.
 pub(super) struct Inner {
     pub(super) clock: ClockSource,
-    /// By how much it may be ahead of the upstreams'.
+    /// How far `clock` may be ahead of the upstreams' clocks.
     pub(super) clock_ahead_ms: u64,
     pub(super) core: Mutex<Core>,
     pub(super) callers: Registry,
@@ -54,12 +54,11 @@ pub(super) struct Core {
     pub(super) ledger: Ledger,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
     pub(super) known: Known,
-    /// The pause of each limit, by name, for as long as a deployment shares it.
+    /// The pause state of each limit. An entry is kept while any deployment uses it.
     pub(super) pauses: BTreeMap<LimitId, Arc<Pause>>,
-    /// The cluster loop, to be woken when there is something to send at once or a new
-    /// deadline to keep.
+    /// Wakes the cluster loop when there is an urgent message to send or a new deadline.
     pub(super) driver: Option<Waker>,
-    /// Whether a request was parked since the driver last looked.
+    /// Whether a request was queued since the cluster loop last polled for work.
     pub(super) parked: bool,
 }
 
@@ -83,35 +82,36 @@ impl ClockSource {
     }
 }
 
-/// The coarse clock: a few nanoseconds to read, and at most 4 ms behind, which is far
-/// within the edge.
+/// Reads the coarse system clock. It takes a few nanoseconds and lags by at most 4 ms, which is well within the
+/// boundary guard.
 #[inline]
 fn system_now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
     Timestamp::from_unix_ms(now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000)
 }
 
-/// One deployment, as the hot path sees it.
+/// The state of one deployment that the fast path needs.
 pub(super) struct Deployment {
     pub(super) inner: Arc<Inner>,
     pub(super) id: Arc<str>,
     pub(super) name: Arc<str>,
     pub(super) limit: LimitNo,
-    /// Whose requests it is for.
+    /// The class whose requests this instance serves.
     pub(super) class: ClassNo,
     pub(super) counters: Arc<[Counter]>,
     pub(super) edge: Edge,
-    /// How much of a window must be left, from the earliest arrival on, for a hit: both sides of the edge, until a
-    /// successor makes it more than any window has. So a hit sees both in one word.
+    /// The fast path applies only if more than this much of the window remains after the request's earliest possible
+    /// arrival. It is the sum of both sides of the boundary guard, or `u64::MAX` once there is a successor, so that one
+    /// load checks both.
     pub(super) hot_reach_ms: AtomicU64,
     pub(super) policy: Policy,
-    /// Shared by the deployments of one limit: the upstream counts them together.
+    /// Shared by all deployments of a limit, because the upstream counts them together.
     pub(super) pause: Arc<Pause>,
-    /// The same deployment for each class of callers, by name.
+    /// This deployment's handle for each class, by class name.
     pub(super) classes: Arc<[(Arc<str>, Handle)]>,
-    /// The callers of its class, and the same deployment for those that ask for far more than the others.
+    /// The heavy-hitter detector for this class, and the lower-priority handle that heavy hitters use.
     pub(super) crowd: Option<(Arc<Crowd>, Handle)>,
-    /// What this deployment has become.
+    /// The deployment that replaced this one in a reconfiguration.
     pub(super) successor: OnceLock<Handle>,
 }
 
@@ -138,15 +138,13 @@ impl Deployment {
 
 impl Inner {
     pub(super) fn lock(&self) -> MutexGuard<'_, Core> {
-        // A panic under the lock is a bug that tests must find; to stop serving because
-        // of it would turn it into an outage.
+        // Ignore poisoning. A panic under the lock is a bug for tests to find, and should not cause an outage.
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Core {
-    /// Hands decisions to those who wait for them and returns whom to wake, outside the
-    /// lock.
+    /// Delivers the ledger's decisions to queued requests. Returns the wakers to call after releasing the lock.
     pub(super) fn take_served(&mut self) -> Vec<Waker> {
         let mut wake = Vec::new();
         while let Some((ticket, admission)) = self.ledger.poll_served() {

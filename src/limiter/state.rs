@@ -1,13 +1,14 @@
-//! The file that the next process in this one's place goes on with.
+//! The state file, from which a restarted process resumes.
 //!
-//! Knows where it is and whose it is. Must not know what it says. The invariants it keeps: one
-//! process at a time has it; and once something could not be written, nothing of it is read again.
+//! This module opens, locks and writes the file. The ledger defines its contents.
 //!
-//! Nothing waits for a disk: what a process has written is there for the next one, killed or not. What
-//! a machine that fails had not put on its disk is lost, so a file from before its start is void.
+//! Invariants: only one process has the file at a time, and after a failed write none of its contents are read again.
 //!
-//! A file gets its name only after its first part is written. So one that is empty or unreadable, and was changed since
-//! the machine started, is damaged: it may have recorded shares of any running window.
+//! Writes are not synced to disk. They survive a killed process but not a machine failure, so a file from before the
+//! last boot is ignored.
+//!
+//! A new file is renamed into place only after its first record is written. An empty or unreadable file that was
+//! modified since boot is therefore corrupt, and may have recorded shares of any current window.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read};
@@ -20,13 +21,13 @@ use crate::ledger::{Boot, Keep, PART, Saved, Timestamp};
 /// The file's name in its directory.
 const NAME: &str = "quotum.state";
 
-/// Its name while it is created.
+/// The temporary name of the file while it is being created.
 const NEW_NAME: &str = "quotum.state.new";
 
-/// Its line `btime` has the second at which the machine started.
+/// The `btime` line of this file has the boot time in Unix seconds.
 const STAT: &str = "/proc/stat";
 
-/// Linux draws another one at each start of the machine.
+/// A random id that Linux generates on every boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The open file, locked until the process ends.
@@ -34,15 +35,18 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 pub(super) struct StateFile(File);
 
 impl StateFile {
-    /// Opens the file in a directory, which is made if it is missing, and returns what stands in it.
+    /// Opens the state file in `folder`, creating the directory if needed. Also returns the saved state and the boot
+    /// id.
     pub(super) fn open(folder: &Path, now: Timestamp) -> Result<(Self, Option<Saved>, Boot), BuildError> {
         let unusable = |why: String| BuildError::State { folder: folder.display().to_string(), why };
         let said = |error: std::io::Error| unusable(error.to_string());
         let boot = fs::read_to_string(BOOT_ID).map_err(|error| unusable(format!("{BOOT_ID}: {error}")))?;
-        let boot = boot_of(&boot).ok_or_else(|| unusable(format!("{BOOT_ID} holds no id")))?;
+        let boot = boot_of(&boot).ok_or_else(|| unusable(format!("{BOOT_ID} does not contain a valid boot id")))?;
         fs::create_dir_all(folder).map_err(said)?;
         let (mut file, is_new) = open_locked(folder, boot).map_err(|error| match error {
-            TryLockError::WouldBlock => unusable("another process has it; give each pod its own".into()),
+            TryLockError::WouldBlock => {
+                unusable("another process has it locked. Give each pod its own state directory".into())
+            }
             TryLockError::Error(error) => said(error),
         })?;
         let mut bytes = Vec::new();
@@ -55,7 +59,7 @@ impl StateFile {
     }
 }
 
-/// Opens and locks the file, and creates it if it is missing. Returns whether it was created, too.
+/// Opens and locks the file, creating it if needed. Also returns whether it was created.
 fn open_locked(folder: &Path, boot: Boot) -> Result<(File, bool), TryLockError> {
     let (path, new_path) = (folder.join(NAME), folder.join(NEW_NAME));
     let open = |path: &Path, create: bool| {
@@ -79,7 +83,7 @@ fn open_locked(folder: &Path, boot: Boot) -> Result<(File, bool), TryLockError> 
     Ok((file, true))
 }
 
-/// Returns whether a file was last changed before the machine started. A power loss can leave it empty or torn.
+/// Returns whether the file was last modified before boot. A power loss can leave such a file empty or partly written.
 fn predates_boot(file: &File) -> bool {
     let stat = fs::read_to_string(STAT).unwrap_or_default();
     let booted = stat.lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse::<i64>().ok());
@@ -90,7 +94,7 @@ impl Keep for StateFile {
     fn write(&mut self, place: usize, part: &[u8; PART]) -> bool {
         let is_written = self.0.write_all_at(part, (place * PART) as u64).is_ok();
         if !is_written {
-            // An older part says more than is left. To make a file shorter takes no room.
+            // The old record would overstate the remaining quota, so truncate the file. That works even on a full disk.
             let _ = self.0.set_len(0);
         }
         is_written

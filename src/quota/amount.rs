@@ -12,10 +12,10 @@ use super::unit::{MAX_AMOUNT, Unit};
 use super::window::{Grid, WindowLength};
 use super::zone::Zone;
 
-/// An amount of a unit per window.
+/// An amount of one unit per window, such as 100,000 tokens per minute.
 ///
-/// A quota of zero cannot be built. Replicas compare whole quotas to see whether they are configured
-/// alike; rights pass between those that differ in the amount only (docs/decisions/0020).
+/// The amount is never zero. Replicas compare whole quotas to detect configuration mismatches. They can still transfer
+/// rights between quotas that differ only in their amount (docs/decisions/0020).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Quota {
     unit: Unit,
@@ -26,10 +26,10 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// The largest amount: 2^41, about 2.2 trillion, half of what a wallet can hold.
+    /// The maximum amount: 2^41, about 2.2 trillion. This is half the capacity of a wallet.
     pub const MAX_AMOUNT: u64 = MAX_AMOUNT;
 
-    /// Starts a quota of tokens, prompt and output together.
+    /// Starts building a quota of total tokens (prompt plus output).
     ///
     /// ```
     /// use quotum::Quota;
@@ -40,25 +40,25 @@ impl Quota {
         QuotaAmount { unit: Unit::Tokens, amount }
     }
 
-    /// Starts a quota of requests.
+    /// Starts building a quota of requests.
     pub const fn requests(amount: u64) -> QuotaAmount {
         QuotaAmount { unit: Unit::Requests, amount }
     }
 
-    /// Starts a quota of prompt tokens.
+    /// Starts building a quota of prompt tokens.
     pub const fn input_tokens(amount: u64) -> QuotaAmount {
         QuotaAmount { unit: Unit::InputTokens, amount }
     }
 
-    /// Starts a quota of output tokens.
+    /// Starts building a quota of output tokens.
     pub const fn output_tokens(amount: u64) -> QuotaAmount {
         QuotaAmount { unit: Unit::OutputTokens, amount }
     }
 
-    /// Returns the quota that config or the wire describes.
+    /// Creates a quota with fixed windows from unchecked input, such as a config file or a peer's message.
     ///
     /// # Errors
-    /// Says which of the parts is out of range; nothing was built.
+    /// Returns an error if the amount or the window is out of range.
     pub fn new(unit: Unit, amount: u64, window: Duration) -> Result<Self, QuotaError> {
         let amount = NonZeroU64::new(amount).ok_or(QuotaError::ZeroAmount)?;
         if amount.get() > Self::MAX_AMOUNT {
@@ -68,53 +68,52 @@ impl Quota {
         Ok(Self { unit, amount, window, kind: WindowKind::Fixed, at_once: false })
     }
 
-    /// Returns this quota with windows of another kind.
+    /// Returns this quota with a different kind of window.
     ///
     /// # Errors
-    /// Says why the kind does not fit amount and window; nothing was built.
+    /// Returns an error if `kind` does not work with the quota's amount and window length.
     pub fn of_kind(self, kind: WindowKind) -> Result<Self, QuotaError> {
         Slices::of(self.amount(), self.window, kind, self.at_once).map(|_| Self { kind, ..self })
     }
 
-    /// Returns this quota as a limit on every interval as long as the window
-    /// ([`WindowKind::SLIDING`]).
+    /// Returns this quota with a sliding window ([`WindowKind::SLIDING`]), so that it is enforced over every interval
+    /// of the window's length.
     ///
     /// # Panics
-    /// If the amount is under 5 or the window not a multiple of 4 ms: a mistake of the
-    /// program. Input from outside goes through [`Quota::of_kind`].
+    /// Panics if the amount is less than 5 or the window is not a multiple of 4 ms. Use [`Quota::of_kind`] for
+    /// unchecked input.
     #[must_use]
     pub fn sliding(self) -> Self {
-        self.of_kind(WindowKind::SLIDING).expect("a quota written in code fits its kind")
+        self.of_kind(WindowKind::SLIDING).expect("the quota must be valid for a sliding window")
     }
 
-    /// Returns this quota as a bucket that refills at amount / window and holds `burst`.
+    /// Returns this quota as a token bucket that refills at `amount / window` and has a capacity of `burst`.
     ///
     /// # Panics
-    /// If the burst is under 2.25 times what comes in within 250 ms or between two units,
-    /// or over [`Quota::MAX_AMOUNT`]: a mistake of the program. Input from outside goes
-    /// through [`Quota::of_kind`].
+    /// Panics if `burst` exceeds [`Quota::MAX_AMOUNT`], or is less than 2.25 times the refill of 250 ms (or of one
+    /// unit, if that is more). Use [`Quota::of_kind`] for unchecked input.
     #[must_use]
     pub fn bucket(self, burst: u64) -> Self {
-        let burst = NonZeroU64::new(burst).expect("a burst written in code is not zero");
-        self.of_kind(WindowKind::Bucket { burst }).expect("a quota written in code fits its kind")
+        let burst = NonZeroU64::new(burst).expect("the burst must not be zero");
+        self.of_kind(WindowKind::Bucket { burst }).expect("the burst must be valid for the quota's rate")
     }
 
-    /// Returns this quota without vesting. All of a long window can be spent at its start then, and a crash loses a
-    /// replica's share for the rest of it.
+    /// Turns off gradual release, so that the whole amount of a long window is available from its start. The drawback
+    /// is that a crash loses the replica's share for the rest of the window.
     ///
-    /// Windows of 20 minutes and more otherwise vest: a quarter at once, the rest in equal
-    /// steps of about ten minutes. It changes nothing for shorter and other kinds of windows.
+    /// By default, windows of 20 minutes or more are released gradually: 25% immediately, and the rest in equal steps
+    /// about every ten minutes. This method has no effect on shorter windows, sliding windows or buckets.
     #[must_use]
     pub const fn at_once(self) -> Self {
         Self { at_once: true, ..self }
     }
 
-    /// Says whether a long window's rights come all at once.
+    /// Returns whether gradual release is turned off. See [`Quota::at_once`].
     pub const fn is_at_once(self) -> bool {
         self.at_once
     }
 
-    /// Returns what a minute lets through at this quota's rate.
+    /// Returns this quota's rate in units per minute.
     pub(crate) fn by_the_minute(self) -> u64 {
         let minute = u128::from(self.amount()) * 60_000 / u128::from(self.window.ms().get());
         minute.min(u128::from(MAX_AMOUNT)) as u64
@@ -125,22 +124,24 @@ impl Quota {
         Slices::of(self.amount(), self.window, self.kind, self.at_once).expect("checked when the quota was built")
     }
 
-    /// Returns the grid on which use is counted: the slices of a sliding window or a bucket, or the windows themselves.
+    /// Returns the intervals in which usage is counted: slices for a sliding window or a bucket, otherwise whole
+    /// windows.
     pub fn grid(self) -> Grid {
         self.slices().grid
     }
 
-    /// Returns the most that can ever be reserved in one slice of [`Quota::grid`], over all
-    /// replicas, and so the largest request that can be admitted.
+    /// Returns the largest request that can be admitted. This is the maximum that all replicas together can reserve in
+    /// one slice of [`Quota::grid`].
     pub fn largest_claim(self) -> u64 {
         self.slices().most()
     }
 
-    /// Returns the fixed windows or days in which a caller's accounts keep this quota; `None` if they would be shorter than a
-    /// second or longer than a day.
+    /// Returns the fixed-window or daily quota that enforces this quota as a per-caller limit. Returns `None` if its
+    /// window would be shorter than a second or longer than a day.
     ///
-    /// An account carries nothing into the next window. So a slice of a bucket has half of the burst, because two slices can be
-    /// spent at their border, and lasts as long as that takes to refill.
+    /// Per-caller accounts carry nothing over to the next window. A bucket therefore becomes a window with half the
+    /// burst, which lasts as long as that half takes to refill. Half, because two windows' amounts can be spent around
+    /// a boundary.
     pub(crate) fn for_callers(self) -> Option<Self> {
         let (amount, length) = match self.kind {
             WindowKind::Day { .. } => return Some(self),
@@ -155,7 +156,7 @@ impl Quota {
         (WindowLength::SECOND..=WindowLength::DAY).contains(&slice.window).then_some(slice)
     }
 
-    /// Returns how many slices of [`Quota::grid`] one window can touch. It is more than one only in a sliding window.
+    /// Returns how many slices of [`Quota::grid`] one window can overlap. This is 1 except for sliding windows.
     pub(super) const fn slices_of_a_window(self) -> u64 {
         match self.kind {
             WindowKind::Sliding { parts } => parts as u64 + 1,
@@ -163,8 +164,8 @@ impl Quota {
         }
     }
 
-    /// Returns for how long what was used goes on counting: in a bucket until it is full again. Other windows than these two
-    /// begin anew.
+    /// Returns how long past usage keeps counting against the quota: the window length for a sliding window, and the
+    /// time to refill completely for a bucket. Fixed and daily windows reset, so it is zero for them.
     pub(crate) fn looks_back(self) -> Duration {
         match self.kind {
             WindowKind::Fixed | WindowKind::Day { .. } => Duration::ZERO,
@@ -177,18 +178,19 @@ impl Quota {
         }
     }
 
-    /// Returns how long before the start of a slice of [`Quota::grid`] its shares are frozen: a quarter of its length,
-    /// at most 2 s. An edge may not be longer either.
+    /// Returns the lead time: how long before a slice of [`Quota::grid`] starts its shares are fixed. It is 25% of the
+    /// slice, at most 2 s. It is also the maximum for [`Policy::edge`](crate::Policy::edge).
     pub fn lead(self) -> Duration {
         super::window::lead(self.slices().length())
     }
 
-    /// Returns for how many slices of [`Quota::grid`] a right can be spent. It is more than one only in a bucket.
+    /// Returns the number of slices of [`Quota::grid`] for which unused quota stays spendable. This is 1 except for
+    /// buckets.
     pub fn lifetime(self) -> u64 {
         self.slices().lifetime
     }
 
-    /// Returns what is counted.
+    /// Returns the unit that the quota counts.
     pub const fn unit(self) -> Unit {
         self.unit
     }
@@ -203,12 +205,12 @@ impl Quota {
         self.window
     }
 
-    /// Returns how windows follow one another.
+    /// Returns the kind of window.
     pub const fn kind(self) -> WindowKind {
         self.kind
     }
 
-    /// Returns the quota with another amount, at least 1.
+    /// Returns this quota with a different amount. Zero is raised to 1.
     pub(crate) const fn with_amount(self, amount: u64) -> Self {
         let amount = match NonZeroU64::new(amount) {
             Some(amount) => amount,
@@ -217,12 +219,12 @@ impl Quota {
         Self { amount, ..self }
     }
 
-    /// Returns what quotas are sorted by so that those of one unit stand together, the shortest windows first.
+    /// Returns a sort key that groups quotas by unit, with the shortest window first.
     pub(crate) const fn by_length(self) -> (Unit, NonZeroU64, WindowKind, NonZeroU64) {
         (self.unit, self.window.ms(), self.kind, self.amount)
     }
 
-    /// Returns the hash of all parts: the version as logs and /status show it.
+    /// Returns a stable hash of all fields. Logs and `/status` show it as the quota's version.
     pub fn version(self) -> u64 {
         let mut hash = StableHash::new();
         hash.write_u64(self.unit as u64);
@@ -243,6 +245,19 @@ impl Quota {
         hash.write(&[u8::from(self.at_once)]);
         hash.finish()
     }
+
+    /// Describes the quota for messages, such as `3000 tokens per day`. The `Display` form is a value in `/status`, so
+    /// it always gives the window in seconds.
+    pub(crate) fn readable(self) -> String {
+        let (amount, unit, window) = (self.amount, self.unit, self.window.readable());
+        match self.kind {
+            WindowKind::Fixed => format!("{amount} {unit} per {window}"),
+            WindowKind::Sliding { .. } => format!("{amount} {unit} in any {window}"),
+            WindowKind::Bucket { burst } => format!("{amount} {unit} per {window} with a burst of {burst}"),
+            WindowKind::Day { zone: Zone::UTC } => format!("{amount} {unit} per day (UTC)"),
+            WindowKind::Day { zone } => format!("{amount} {unit} per day (time zone {zone})"),
+        }
+    }
 }
 
 impl fmt::Display for Quota {
@@ -258,7 +273,7 @@ impl fmt::Display for Quota {
     }
 }
 
-/// An amount that becomes a quota with its window.
+/// An amount without a window yet. Call a method such as [`per_minute`](Self::per_minute) to get a [`Quota`].
 #[derive(Clone, Copy, Debug)]
 #[must_use = "a quota needs a window: call per_minute() or per()"]
 pub struct QuotaAmount {
@@ -267,39 +282,38 @@ pub struct QuotaAmount {
 }
 
 impl QuotaAmount {
-    /// Returns the quota per second.
+    /// Returns a quota of this amount per second.
     ///
     /// # Panics
-    /// As [`QuotaAmount::per`].
+    /// See [`QuotaAmount::per`].
     pub fn per_second(self) -> Quota {
         self.per(WindowLength::SECOND.duration())
     }
 
-    /// Returns the quota per minute.
+    /// Returns a quota of this amount per minute.
     ///
     /// # Panics
-    /// As [`QuotaAmount::per`].
+    /// See [`QuotaAmount::per`].
     pub fn per_minute(self) -> Quota {
         self.per(WindowLength::MINUTE.duration())
     }
 
-    /// Returns the quota per local day of this zone.
+    /// Returns a quota of this amount per calendar day in `zone`.
     ///
     /// # Panics
-    /// As [`QuotaAmount::per`].
+    /// See [`QuotaAmount::per`].
     pub fn per_day(self, zone: Zone) -> Quota {
         let quota = self.per(WindowLength::DAY.duration());
         quota.of_kind(WindowKind::Day { zone }).expect("the window is a day")
     }
 
-    /// Returns the quota per window of this length.
+    /// Returns a quota of this amount per fixed window of the given length.
     ///
     /// # Panics
-    /// If the amount is zero or over [`Quota::MAX_AMOUNT`], or the window is under
-    /// 1 ms or over 366 days: a mistake of the program. Input from outside goes
-    /// through [`Quota::new`].
+    /// Panics if the amount is zero or exceeds [`Quota::MAX_AMOUNT`], or if the window is not a whole number of
+    /// milliseconds from 1 ms to 366 days. Use [`Quota::new`] for unchecked input.
     pub fn per(self, window: Duration) -> Quota {
-        Quota::new(self.unit, self.amount, window).expect("a quota written in code is in range")
+        Quota::new(self.unit, self.amount, window).expect("the amount and the window must be in range")
     }
 }
 
@@ -308,12 +322,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_of_zero_cannot_be_built() {
+    fn zero_amount_is_rejected() {
         assert_eq!(Quota::new(Unit::Tokens, 0, Duration::from_secs(60)), Err(QuotaError::ZeroAmount));
     }
 
     #[test]
-    fn another_amount_is_another_version() {
+    fn messages_name_long_windows() {
+        let per = |seconds| Quota::tokens(3_000).per(Duration::from_secs(seconds));
+        for (seconds, window) in [
+            (1, "1s"),
+            (60, "60s"),
+            (90, "90s"),
+            (600, "10 minutes"),
+            (3_600, "hour"),
+            (86_400, "day"),
+            (90_000, "25 hours"),
+            (30 * 86_400, "30 days"),
+        ] {
+            assert_eq!(per(seconds).readable(), format!("3000 tokens per {window}"));
+        }
+        assert_eq!(Quota::tokens(3_000).per_day(Zone::UTC).readable(), "3000 tokens per day (UTC)");
+        assert_eq!(per(86_400).to_string(), "3000 tokens per 86400s");
+    }
+
+    #[test]
+    fn version_depends_on_amount_and_unit() {
         let minute = Quota::tokens(100).per_minute();
         assert_ne!(minute.version(), Quota::tokens(101).per_minute().version());
         assert_ne!(minute.version(), Quota::requests(100).per_minute().version());

@@ -5,18 +5,19 @@ use std::sync::Arc;
 
 use super::hash::StableHash;
 
-/// The most classes that one limit can have, besides `default`.
+/// The maximum number of classes per limit, not counting `default`.
 pub const MAX_CLASSES: usize = 8;
 
-/// The name of the class of callers that name none.
+/// The name of the class for callers that do not specify one.
 pub const DEFAULT_CLASS: &str = "default";
 
-/// A class of callers, and its part of what all classes of a limit share.
+/// A priority class: a group of callers that shares a limit with other classes by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Class {
-    /// Its name.
+    /// The name of the class.
     pub name: Arc<str>,
-    /// Its part of the limit is its weight by those of all classes in use. A class of weight 0 has what the others leave.
+    /// The class's share of the limit is its weight divided by the total weight of the active classes. A class with
+    /// weight 0 only gets what the others leave unused.
     pub weight: u32,
 }
 
@@ -28,10 +29,10 @@ pub(crate) struct Guarantee {
 }
 
 impl Guarantee {
-    /// A whole limit, in millionths.
+    /// 100% of a limit, in millionths.
     pub(crate) const WHOLE: u32 = 1_000_000;
 
-    /// Converts a percentage. Returns `None` unless it is 0, or from one millionth to 100%.
+    /// Converts a percentage to millionths. Returns `None` unless it is 0 or between 0.0001% and 100%.
     pub(crate) fn millionths_of(percent: f64) -> Option<u32> {
         (percent == 0.0 || (0.000_1..=100.0).contains(&percent)).then(|| (percent * 10_000.0).round() as u32)
     }
@@ -41,7 +42,7 @@ impl Guarantee {
         millionths as f64 / 10_000.0
     }
 
-    /// Checks that shares in millionths fit into one limit.
+    /// Checks that the shares, in millionths, add up to at most 100%.
     pub(crate) fn check_sum(shares: impl Iterator<Item = u32>) -> Result<(), String> {
         let sum: u64 = shares.map(u64::from).sum();
         if sum > u64::from(Self::WHOLE) {
@@ -52,7 +53,7 @@ impl Guarantee {
     }
 }
 
-/// The name of a class, as replicas tell it to one another: a stable hash of its name.
+/// Identifies a class in messages between replicas. It is a stable hash of the class name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClassId(u32);
 
@@ -64,17 +65,17 @@ impl ClassId {
         Self(hash.finish() as u32)
     }
 
-    /// Returns the id of the class' heavy callers.
+    /// Returns the id of the subclass that holds this class's heavy hitters.
     pub(crate) const fn heavy(self) -> Self {
         Self(!self.0)
     }
 
-    /// Returns the id with this hash, as the wire carries it.
+    /// Creates an id from its wire representation.
     pub const fn from_bits(bits: u32) -> Self {
         Self(bits)
     }
 
-    /// Returns the hash.
+    /// Returns the wire representation.
     pub const fn bits(self) -> u32 {
         self.0
     }

@@ -1,6 +1,6 @@
-//! What is asked for and what is answered: claims, where a quota stands, refusals.
+//! Inputs and results of an admission decision: claims, quota status and rejections.
 //!
-//! A refusal says which quota refused, how it stands, and when it is worth trying again.
+//! A rejection identifies the quota, its current status and when to retry.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,37 +9,35 @@ use super::amount::Quota;
 use super::time::Timestamp;
 use super::unit::Unit;
 
-/// What one request asks for, in every unit at once.
+/// The amounts that one request needs, in each unit.
 ///
-/// Each quota takes the amount of its own unit. The request itself counts as one of `requests`, unless set
-/// otherwise.
+/// Each quota is charged the amount of its own unit. The amount of [`Unit::Requests`] is 1 unless you change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
     amounts: [u64; 4],
 }
 
 impl Claim {
-    /// Returns a claim of one request and this many tokens.
+    /// Creates a claim for one request and the given number of total tokens.
     pub const fn tokens(tokens: u64) -> Self {
         Self { amounts: [tokens, 1, 0, 0] }
     }
 
-    /// Returns a claim of one request with these prompt and output tokens; `tokens`
-    /// is their sum.
+    /// Creates a claim for one request with separate prompt and output tokens. Its total tokens are their sum.
     pub const fn prompt_and_output(prompt: u64, output: u64) -> Self {
         Self { amounts: [prompt.saturating_add(output), 1, prompt, output] }
     }
 
-    /// Returns the claim with this amount of one unit.
+    /// Returns this claim with the amount of `unit` replaced.
     pub const fn with(mut self, unit: Unit, amount: u64) -> Self {
         self.amounts[unit as usize] = amount;
         self
     }
 
-    /// A claim of nothing at all: what a refunded request has used.
+    /// Zero in every unit. This is the usage of a refunded request.
     pub(crate) const NOTHING: Self = Self { amounts: [0; 4] };
 
-    /// Returns what `combine` makes of this claim's amount and another's, in each unit.
+    /// Combines two claims unit by unit.
     pub(crate) fn each(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
         Self { amounts: std::array::from_fn(|unit| combine(self.amounts[unit], other.amounts[unit])) }
     }
@@ -47,8 +45,8 @@ impl Claim {
     /// Returns the amount of one unit.
     #[inline]
     pub const fn amount(&self, unit: Unit) -> u64 {
-        // Not `self.amounts[unit as usize]`, because an index that is not constant would keep every claim in memory,
-        // and its copies would wait for one another's stores.
+        // Avoid `self.amounts[unit as usize]`. A variable index forces claims out of registers and into memory, where
+        // copying them stalls on earlier stores.
         match unit {
             Unit::Tokens => self.amounts[0],
             Unit::Requests => self.amounts[1],
@@ -58,40 +56,41 @@ impl Claim {
     }
 }
 
-/// Where one quota stands in one window, as this replica knows it.
+/// The status of one quota in one window, as seen by this replica.
 ///
-/// `limit = used + margin_reachable + margin_unreachable + spendable`, unless debt, or news that are still on their
-/// way, make the sum larger. The margin is what this replica cannot spend now: what peers hold, what is on its way
-/// and what is out of reach until the window ends. In [`elastic`](super::Mode::Elastic) the unspent allowance is in
-/// `spendable`, on top of the limit.
+/// Normally `limit = used + margin_reachable + margin_unreachable + spendable`. Debt and updates that are still in
+/// transit can make the sum larger. The two margins are unused quota that this replica cannot spend right now, because
+/// it is held by peers, in transit, or unavailable until the window ends. In [`elastic`](super::Mode::Elastic) mode,
+/// `spendable` also includes the unspent allowance, which is in addition to the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// The quota, with its limit.
+    /// The configured quota.
     pub quota: Quota,
     /// The start of the window, or of the slice of a sliding window or a bucket.
     pub window_start: Timestamp,
-    /// The first instant after it.
+    /// The end of that window or slice (exclusive).
     pub window_end: Timestamp,
-    /// What the window lets through, over all replicas: the quota's amount. In a sliding window it is the slice's part
-    /// of that, in a bucket what can be spent when it is full.
+    /// The fleet-wide limit for this window, which is normally the quota's amount. For a sliding window it is one
+    /// slice's part of the amount. For a bucket it is the amount that can be spent when the bucket is full.
     pub limit: u64,
-    /// How much of the limit can be spent by now, over all replicas. That is all of it, except in a long window that
-    /// vests ([`Quota::at_once`]).
+    /// The part of `limit` that has been released so far, fleet-wide. It equals `limit` except in long windows, which
+    /// are released gradually (see [`Quota::at_once`]).
     pub vested: u64,
-    /// Reserved and not refunded in this window, over all replicas, as known here.
+    /// Fleet-wide usage in this window (reservations minus refunds), as far as this replica knows.
     pub used: u64,
-    /// What peers hold that answer. Rights requests can fetch it.
+    /// Unused quota held by reachable peers. This replica can request it from them.
     pub margin_reachable: u64,
-    /// What is held by replicas that do not answer, is on its way, or belongs to nobody until the next window. In
-    /// [`sum`](super::Mode::Sum) it is the margin itself.
+    /// Unused quota that is held by unreachable replicas, in transit, or unassigned until the next window. In
+    /// [`sum`](super::Mode::Sum) mode, this is the safety margin.
     pub margin_unreachable: u64,
-    /// What this replica may spend without asking anybody. In a window that vests and was not used here yet, it is the
-    /// first instalment.
+    /// The amount that this replica can spend without contacting a peer. For a gradually released window that this
+    /// replica has not used yet, it is only the first release step.
     pub spendable: u64,
-    /// What was charged here beyond this replica's rights, by settlements or out of an allowance, and is not covered
-    /// by peers' rights yet; of a caller's limit also what others owe, as far as they have said so.
+    /// Usage charged here in excess of this replica's rights that peers have not covered yet. It comes from requests
+    /// that used more than they reserved, or from the `elastic` allowance. For a per-caller limit it includes the debt
+    /// that peers have reported.
     pub debt: u64,
-    /// How long until the window ends.
+    /// The time until the window ends.
     pub resets_in: Duration,
 }
 
@@ -101,67 +100,77 @@ impl Standing {
         self.limit.saturating_sub(self.used)
     }
 
-    /// Returns how a refusal says that the limit comes in instalments; nothing where it does not.
+    /// Returns the clause of a rejection message that explains gradual release, or an empty string if the whole limit
+    /// has been released.
     pub(crate) fn vesting(&self) -> String {
         if self.vested >= self.limit {
             return String::new();
         }
-        format!("; of the limit {} have vested so far, the rest comes in instalments", self.vested)
+        format!("; the limit is released gradually, and {} have vested so far", self.vested)
     }
 
-    /// Describes the largest request, for one that was too large. Below the limit only a margin can be the cause.
+    /// Describes the maximum request size for a `TooLarge` message. If the request is within that size, it was the
+    /// fixed margin that made it too large.
     fn most_at_once(&self, requested: u64) -> String {
         let most = self.limit.min(self.quota.largest_claim());
-        format!("{most} at once{}", if requested <= most { ", less the fixed margin" } else { "" })
+        format!("{most} at once{}", if requested <= most { ", minus the fixed margin" } else { "" })
     }
 }
 
-/// A refusal. Nothing was charged.
-///
-/// It is no larger than a permit. Otherwise a result of both would be moved in unaligned pieces, and a decision would
-/// take 16 ns instead of 11.
+/// The reason why a request was rejected. Nothing was charged.
+// Keep this no larger than a `Permit`. Otherwise `Result<Permit, Denied>` is moved with unaligned copies, and a
+// decision takes 16 ns instead of 11 ns.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Denied {
-    /// The window's budget is spent, or too small for this request. It may fit later.
-    #[error("{by} has too little left for this request: {used} used, {spendable} available to this replica{vesting}; try again in {retry_after:?}",
-        by = standing.quota, used = standing.used, spendable = standing.spendable, vesting = standing.vesting())]
+    /// Not enough quota is left in this window. The request may succeed later.
+    #[error(
+        "the quota of {by} has too little left for this request ({used} used, {spendable} available on this \
+         pod){vesting}. Try again in {retry_after:?}",
+        by = standing.quota.readable(), used = standing.used, spendable = standing.spendable,
+        vesting = standing.vesting()
+    )]
     Exhausted {
-        /// The quota that refused, and where it stood.
+        /// The status of the quota that rejected the request.
         standing: Box<Standing>,
-        /// The earliest moment at which the request can be expected to fit, with a
-        /// spread so that refused callers do not return together.
+        /// How long to wait until the request is expected to fit. It includes jitter, so that rejected callers do not
+        /// all retry together.
         retry_after: Duration,
     },
-    /// The request is larger than the whole limit, or than what a fixed margin leaves of it in
-    /// [`sum`](super::Mode::Sum). It can never be admitted.
-    #[error("a request for {requested} {unit} can never be admitted: {by} allows at most {most}",
-        by = standing.quota, unit = standing.quota.unit(), most = standing.most_at_once(*requested))]
+    /// The request can never be admitted, because it exceeds the whole limit. In [`sum`](super::Mode::Sum) mode, the
+    /// maximum is the limit minus the fixed margin.
+    #[error(
+        "a request for {requested} {unit} can never be admitted: the quota of {by} allows at most {max}",
+        by = standing.quota.readable(), unit = standing.quota.unit(), max = standing.most_at_once(*requested)
+    )]
     TooLarge {
-        /// The quota that refused, and where it stood.
+        /// The status of the quota that rejected the request.
         standing: Box<Standing>,
-        /// What was asked for.
+        /// The requested amount, in the quota's unit.
         requested: u64,
     },
-    /// The fleet has the budget, but this replica can neither spend nor fetch it now.
-    #[error("{by} has budget left that this replica cannot reach ({why}); try again in {retry_after:?}", by = standing.quota)]
+    /// The fleet has quota left, but this replica cannot spend it or get it from a peer right now.
+    #[error(
+        "the quota of {by} is not used up, but the rest is unavailable: {why}. Try again in {retry_after:?}",
+        by = standing.quota.readable()
+    )]
     Unreachable {
-        /// The quota that refused, and where it stood.
+        /// The status of the quota that rejected the request.
         standing: Box<Standing>,
-        /// When to try again.
+        /// How long to wait before retrying.
         retry_after: Duration,
-        /// What is in the way.
+        /// Why the quota is unavailable.
         why: Obstacle,
     },
 }
 
 impl Denied {
-    /// Returns the quota that refused.
+    /// Returns the quota that rejected the request.
     pub fn by(&self) -> Quota {
         self.standing().quota
     }
 
-    /// Returns where that quota stood.
+    /// Returns the status of that quota at the time of the rejection.
     pub fn standing(&self) -> &Standing {
         match self {
             Self::Exhausted { standing, .. } | Self::TooLarge { standing, .. } | Self::Unreachable { standing, .. } => {
@@ -170,7 +179,7 @@ impl Denied {
         }
     }
 
-    /// Returns when to try again; `None` means never.
+    /// Returns how long to wait before retrying, or `None` if the request can never be admitted.
     pub const fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Exhausted { retry_after, .. } | Self::Unreachable { retry_after, .. } => Some(*retry_after),
@@ -178,7 +187,7 @@ impl Denied {
         }
     }
 
-    /// Returns the refusal's name in `quotum_refused_total{reason}`.
+    /// Returns the value of the `reason` label of `quotum_refused_total`.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::Exhausted { .. } => "exhausted",
@@ -188,36 +197,38 @@ impl Denied {
     }
 }
 
-/// What keeps a replica from budget that exists.
+/// The reason why a replica cannot use quota that the fleet still has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// It has not joined yet. The roster names the replicas that it waits for.
+    /// This replica has not joined the fleet yet. [`Status::blocked`](crate::Status::blocked) lists the replicas it is
+    /// waiting for.
     NotJoined,
-    /// It is leaving and admits nothing more.
+    /// This replica is shutting down and admits no more requests.
     Leaving,
-    /// The replicas that hold the rest do not answer.
+    /// The peers that hold the remaining quota are not responding.
     PeersSilent,
-    /// Its clock differs from its peers', and it takes no share until the clock is set.
+    /// This replica's clock differs too much from its peers' clocks. It takes no share until the clock is corrected.
     ClockOff,
-    /// The clock of a peer is off. That peer takes no share, and nobody else has it.
+    /// A peer's clock is wrong. That peer does not take its share, and no other replica gets it.
     PeerClockOff,
-    /// The fleet was told that it is dead, or may have been told so. It takes no share.
+    /// This replica has been, or may have been, declared dead. It takes no share.
     Excluded,
-    /// A template has no room for another caller in this window; who was here in the last one is served.
+    /// A per-caller limit is tracking its maximum number of callers in this window. Callers that were active in the
+    /// previous window are still served.
     TooManyCallers,
 }
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotJoined => "it has not joined the fleet yet",
-            Self::Leaving => "it is shutting down",
-            Self::PeersSilent => "the replicas that hold the rest do not answer",
-            Self::ClockOff => "its clock is more than 2 s off its peers', and it takes no share until that is set",
-            Self::PeerClockOff => "the clock of a replica is more than 2 s off, and nobody has its share",
-            Self::TooManyCallers => "it has no room for another caller in this window",
-            Self::Excluded => "the fleet may take it for dead, and it takes no share",
+            Self::NotJoined => "this pod has not joined the fleet yet",
+            Self::Leaving => "this pod is shutting down",
+            Self::PeersSilent => "the pods that hold the remaining quota are not responding",
+            Self::ClockOff => "this pod takes no share while its clock is more than 2 s off from its peers' clocks",
+            Self::PeerClockOff => "the clock of a replica is more than 2 s off, so that pod's share is unavailable",
+            Self::TooManyCallers => "this pod has reached the maximum number of callers for this window",
+            Self::Excluded => "this pod takes no share because the fleet may have declared it dead",
         })
     }
 }

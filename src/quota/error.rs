@@ -1,40 +1,44 @@
-//! Why a quota cannot be built.
+//! Errors for invalid quotas.
 
 use std::time::Duration;
 
 use super::kind::WindowKind;
 use super::unit::MAX_AMOUNT;
 
-/// Why a quota could not be built. The caller passed wrong values.
+/// The error for invalid quota parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QuotaError {
-    /// The amount is zero: it would refuse everything.
-    #[error("the amount is 0; a limit must let something through")]
+    /// The amount is zero, which would reject every request.
+    #[error("the amount is 0, which would reject every request. Use at least 1")]
     ZeroAmount,
-    /// The amount does not fit a wallet.
-    #[error("the amount {0} is over the largest, {max}", max = MAX_AMOUNT)]
+    /// The amount exceeds [`Quota::MAX_AMOUNT`](crate::Quota::MAX_AMOUNT).
+    #[error("the amount {0} is too large. The maximum is {max}", max = MAX_AMOUNT)]
     AmountTooLarge(u64),
-    /// The window has no usable length.
-    #[error("the window {0:?} is not a whole number of milliseconds between 1 ms and 366 days")]
+    /// The window length is out of range or not a whole number of milliseconds.
+    #[error("the window {0:?} is invalid. Use a whole number of milliseconds from 1 ms to 366 days")]
     Window(Duration),
-    /// A day has 24 hours, apart from those on which clocks change.
-    #[error("a window of kind day is 24h long, not {0:?}; leave it out, or use another kind")]
+    /// A calendar-day quota was given a window other than 24 hours.
+    #[error("a window of kind day is 24h long, not {0:?}. Omit the window, or use another kind")]
     Day(Duration),
-    /// The window cannot be cut so.
-    #[error("{0} parts do not divide the window: a sliding window has 1 to {max} parts of whole milliseconds", max = WindowKind::MAX_PARTS)]
-    Parts(u8),
-    /// Nothing would be left for one part.
+    /// The sliding window cannot be split into this number of parts.
     #[error(
-        "the amount is too small for a sliding window of {0} parts: each part may let through amount / (parts + 1), and that would be 0"
+        "{0} parts do not divide the window. Use 1 to {max} parts that each last a whole number of milliseconds",
+        max = WindowKind::MAX_PARTS
+    )]
+    Parts(u8),
+    /// The amount is so small that each part of the sliding window would get 0.
+    #[error(
+        "the amount is too small for a sliding window of {0} parts, because each part gets amount / (parts + 1), \
+         rounded down. Raise the amount, or use fewer parts"
     )]
     TooFewForParts(u8),
-    /// The bucket could not hold what comes in while it is looked at.
-    #[error("the burst {burst} is outside of what works for this rate: {least} to {max}", max = MAX_AMOUNT)]
+    /// The burst is too small for the bucket's refill rate, or exceeds the maximum amount.
+    #[error("the burst {burst} is out of range for this rate. Use {least} to {max}", max = MAX_AMOUNT)]
     Burst {
-        /// What was asked for.
+        /// The requested burst.
         burst: u64,
-        /// The least that works.
+        /// The smallest valid burst.
         least: u64,
     },
 }

@@ -1,6 +1,6 @@
-//! The hash by which replicas name and order things.
+//! Stable hash function for ids and orderings that replicas must agree on.
 //!
-//! It is the same on every machine, in every release and with every toolchain, because replicas must agree on it.
+//! Invariant: the output is the same on every machine, in every release and with every toolchain.
 
 /// FNV-1a with the finalizer of SplitMix64 (Steele, Lea, Flood 2014), which spreads FNV's weak
 /// high bits.
@@ -9,8 +9,8 @@ pub(crate) struct StableHash(u64);
 
 const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// What 0 to 8 zero bytes multiply the hash by. Most numbers have some in front, and a whole roster is hashed for every
-/// window.
+/// `ZEROS[n]` is `PRIME` to the power `n`, so one multiplication hashes `n` zero bytes. This is worthwhile because most
+/// numbers have leading zero bytes, and the whole roster is hashed for every window.
 const ZEROS: [u64; 9] = {
     let mut powers = [1; 9];
     let mut zeros = 1;
@@ -32,7 +32,7 @@ impl StableHash {
         }
     }
 
-    /// Writes the eight bytes of a number, the lowest first.
+    /// Hashes the eight bytes of `value` in little-endian order.
     #[inline]
     pub(crate) fn write_u64(&mut self, mut value: u64) {
         let mut left = 8;
@@ -49,7 +49,7 @@ impl StableHash {
     }
 }
 
-/// The finalizer of SplitMix64: a bijection that makes neighbours unrelated.
+/// The SplitMix64 finalizer: a bijection that maps similar inputs to unrelated outputs.
 pub(crate) const fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -61,16 +61,16 @@ mod tests {
     use super::*;
     use crate::quota::LimitId;
 
-    /// Replicas of different releases must agree: these values, from another program, are a part of
-    /// the wire's contract.
+    /// These values are part of the wire format, so they must be the same in every release. They were computed by an
+    /// independent implementation.
     #[test]
-    fn a_hash_never_changes() {
+    fn hash_values_are_stable() {
         assert_eq!(StableHash::new().finish(), 0xf52a_15e9_a9b5_e89b);
         assert_eq!(LimitId::of("gpt-4o-eastus").bits(), 0x197d_2470_dea5_d132);
     }
 
     #[test]
-    fn a_number_is_its_eight_bytes() {
+    fn write_u64_matches_little_endian_bytes() {
         for value in [0, 1, 0xff, 0x100, 0x0100_00ff_0000, 1 << 63, u64::MAX] {
             let (mut number, mut bytes) = (StableHash::new(), StableHash::new());
             number.write_u64(value);

@@ -1,4 +1,4 @@
-//! Keys: which quota of which limit, as replicas name it to one another.
+//! Identifiers for limits, callers and quotas in messages between replicas.
 
 use std::fmt;
 
@@ -8,8 +8,8 @@ use super::kind::WindowKind;
 use super::time::Timestamp;
 use super::unit::Unit;
 
-/// The name of a limit on the wire: a stable hash of the deployment's id or, where
-/// several deployments share one provider quota, of their `limit_id`.
+/// Identifies a limit on the wire. It is a stable hash of the deployment id, or of the `limit_id` if several
+/// deployments share one provider quota.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LimitId(u64);
 
@@ -21,12 +21,12 @@ impl LimitId {
         Self(hash.finish())
     }
 
-    /// Returns the id with this hash, as the wire carries it.
+    /// Creates an id from its wire representation.
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// Returns the hash.
+    /// Returns the wire representation.
     pub const fn bits(self) -> u64 {
         self.0
     }
@@ -38,45 +38,45 @@ impl fmt::Debug for LimitId {
     }
 }
 
-/// The name of a caller: 128 bits of a hash over a template's name and the values of its labels.
+/// Identifies a caller. It is a 128-bit hash of the per-caller limit's name and the caller's label values.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallerId(u128);
 
 impl CallerId {
-    /// Returns the name with these bits.
+    /// Creates an id from its wire representation.
     pub const fn from_bits(bits: u128) -> Self {
         Self(bits)
     }
 
-    /// Returns all 128 bits.
+    /// Returns the wire representation.
     pub const fn bits(self) -> u128 {
         self.0
     }
 }
 
 impl fmt::Debug for CallerId {
-    /// Not the name: who guesses a value could check it.
+    /// Omits the hash, because it would let a reader confirm a guess of the caller's values, such as an API key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CallerId")
     }
 }
 
-/// One quota of one limit: what rights are rights *to*.
+/// A quota key, which identifies one quota of one limit. Rights are tracked per quota key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// Which limit.
+    /// The limit that the quota belongs to.
     pub limit: LimitId,
-    /// Which quota of it, and in which version.
+    /// The quota. Any change to it, including its amount, gives a different key.
     pub quota: Quota,
 }
 
-/// A quota without its amount: what two versions with the same windows have in common.
+/// A quota key without its amount. Two versions of a quota have the same shape if they use the same windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Shape(Key);
 
 impl Shape {
     pub(crate) fn of(key: &Key) -> Self {
-        // The slices of a bucket depend on its amount, so another amount is another shape.
+        // A bucket's slice length depends on its amount, so its shape includes the amount.
         let is_bucket = matches!(key.quota.kind(), WindowKind::Bucket { .. });
         Self(if is_bucket { *key } else { Key { quota: key.quota.with_amount(1), ..*key } })
     }
@@ -89,7 +89,7 @@ impl Shape {
         self.0.quota.unit()
     }
 
-    /// Returns until when rights can be spent that were dealt for a time up to `end`.
+    /// Returns when rights expire that were allocated for a period ending at `end`. Only a bucket's rights outlive it.
     pub(crate) fn lives_until(&self, end: Timestamp) -> Timestamp {
         match self.0.quota.kind() {
             WindowKind::Bucket { .. } => {

@@ -1,42 +1,42 @@
-//! Window kinds: what a limit promises of an interval. [`slices`](super::slices) says how it is kept.
+//! Window kinds and what each one guarantees. [`slices`](super::slices) describes how they are enforced.
 
 use std::num::NonZeroU64;
 
 use super::zone::Zone;
 
-/// How a quota's windows follow one another.
+/// The rate-limiting algorithm of a quota: fixed window, sliding window, token bucket or calendar day.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum WindowKind {
-    /// Windows of equal length, aligned to the Unix epoch. Two of them that touch can
-    /// hold twice the limit around their border: that is what *fixed* means, anywhere.
+    /// Windows of equal length, aligned to the Unix epoch. As with any fixed-window limiter, up to twice the limit can
+    /// be used in a short time around a window boundary.
     Fixed,
-    /// At most the limit in *every* interval as long as the window, for upstreams that count
-    /// so. An interval touches at most `parts + 1` slices, so each may let through
-    /// `amount / (parts + 1)`: that is also the largest request that can be admitted.
+    /// At most the limit in *every* interval of the window's length, for upstreams that count this way. An interval
+    /// overlaps at most `parts + 1` slices, so each slice admits `amount / (parts + 1)`. That is also the largest
+    /// request that can be admitted.
     Sliding {
-        /// How many slices one window has: 1 to [`WindowKind::MAX_PARTS`]. More parts admit
-        /// more (`parts / (parts + 1)` of the limit under steady load) in smaller bursts.
+        /// The number of slices per window, from 1 to [`WindowKind::MAX_PARTS`]. Steady load can use
+        /// `parts / (parts + 1)` of the limit, so more parts give higher throughput but allow smaller bursts.
         parts: u8,
     },
-    /// Refilled continuously at `amount / window`, holding at most `burst`: a token bucket,
-    /// as OpenAI and Anthropic describe their limits.
+    /// A token bucket that refills continuously at `amount / window`, up to `burst`. This is how OpenAI and Anthropic
+    /// describe their limits.
     Bucket {
-        /// What the bucket holds when it is full.
+        /// The capacity of the bucket.
         burst: NonZeroU64,
     },
-    /// From local midnight to local midnight.
+    /// A calendar day, from local midnight to local midnight.
     Day {
-        /// Whose midnight.
+        /// The time zone that defines midnight.
         zone: Zone,
     },
 }
 
 impl WindowKind {
-    /// The most slices of a sliding window: 12.
+    /// The maximum number of slices in a sliding window.
     pub const MAX_PARTS: u8 = 12;
 
-    /// A sliding window of four slices: 80 % of the limit under steady load, and single
-    /// requests of up to 20 % of it.
+    /// A sliding window with four slices. It admits 80% of the limit under steady load, and single requests of up to
+    /// 20% of the limit.
     pub const SLIDING: Self = Self::Sliding { parts: 4 };
 }

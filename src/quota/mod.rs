@@ -1,7 +1,7 @@
-//! What is limited, as values: units, quotas and their windows, modes, claims and refusals.
+//! Value types that describe limits: units, quotas, windows, modes, claims and rejections.
 //!
-//! Everything here is computed from its arguments: a window from an instant, a slice's amount from a
-//! quota. Nothing has a state, so every other room may use it and it uses none of them.
+//! Everything here is stateless and computed from its arguments. Any other module may use this one, and it depends on
+//! none of them.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

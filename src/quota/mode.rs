@@ -1,44 +1,45 @@
-//! What a limit promises: its mode, and the amounts that follow from it.
+//! Enforcement modes, and the overshoot that each one allows.
 //!
-//! A [`Portion`] is less than the whole. So a wallet can hold all that a mode puts into it, and every mode lets
-//! something through.
+//! A [`Portion`] is always less than 100%. This ensures that a limit plus its allowance fits in a wallet, and that a
+//! margin never blocks the whole limit.
 
 use std::fmt;
 
 use super::amount::Quota;
 
-/// What a limit does when rights run out, and so what it promises.
+/// How strictly a limit is enforced.
 ///
-/// All replicas should give a limit the same mode. docs/algorithm.md section 11 says what happens otherwise.
+/// Configure the same mode on all replicas. docs/algorithm.md section 11 describes what happens if they differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mode {
-    /// Never reserves a unit beyond the limit.
+    /// Never reserves more than the limit.
     #[default]
     Strict,
-    /// Never reserves more than `beta` x limit beyond the limit. Every share comes with an allowance of `beta` x share,
-    /// which is spent without asking when rights have run out.
+    /// May exceed the limit by at most `beta` x limit. Each replica gets an allowance of `beta` x its share, which it
+    /// spends without contacting peers once its rights have run out.
     Elastic {
-        /// The allowance, as a part of the share. Zero is `strict`.
+        /// The allowance, as a fraction of the share. Zero is equivalent to `strict`.
         beta: Portion,
     },
-    /// Admits as long as the use of all replicas, as known here, is below the limit less a margin. It needs no rights
-    /// and no answer from anybody, and may be over by use that has not been heard of; see [`Mode::overshoot_bound`].
+    /// Admits requests while the known fleet-wide usage is below the limit minus a margin. It does not use rights and
+    /// never waits for a peer, but can exceed the limit by usage that peers have not reported yet. See
+    /// [`Mode::overshoot_bound`].
     Sum {
-        /// What is held back for use not heard of yet.
+        /// The part of the limit that is held back for unreported usage.
         margin: Margin,
     },
-    /// Decides and counts but never refuses, to try a limit out.
+    /// Counts usage and makes decisions, but never rejects a request. Use it to try out a limit.
     Observe,
 }
 
-/// What the mode `sum` holds back.
+/// The safety margin that [`Mode::Sum`] subtracts from the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Margin {
-    /// Always this part of the limit.
+    /// A fixed fraction of the limit.
     Fixed(Portion),
-    /// Twice what peers may have used since they were heard, at their measured rates, but at most an even part of the
-    /// limit for each. It is measured at every gossip interval.
+    /// Twice the estimated usage of peers since their last reports, based on their measured rates. Each peer
+    /// contributes at most an equal share of the limit. It is recalculated every gossip interval.
     Auto,
 }
 
@@ -53,12 +54,12 @@ impl Mode {
         }
     }
 
-    /// Returns by how many units any window of a quota can be over its amount at most. `replicas`: how many admitted
-    /// something in it. `None` if the mode promises nothing.
+    /// Returns the worst-case overshoot of `quota` in one window, in units, or `None` if the mode has no bound.
+    /// `replicas` is the number of replicas that admitted requests in the window.
     ///
-    /// In `sum` that is (replicas - 1) x (limit - margin) - margin, for the case that no replica hears another. The
-    /// margin counts as zero if it is [`Margin::Auto`], because it may be zero when it matters. In a sliding window it
-    /// is held back of each slice.
+    /// For `sum`, the bound is (replicas - 1) x (limit - margin) - margin, which is reached if no replica receives
+    /// updates from any other. [`Margin::Auto`] counts as zero, because it may be zero at the critical moment. In a
+    /// sliding window the margin applies to each slice.
     pub fn overshoot_bound(self, quota: Quota, replicas: u64) -> Option<u64> {
         match self {
             Self::Strict => Some(0),
@@ -79,13 +80,13 @@ impl Mode {
         }
     }
 
-    /// Says whether replicas own rights and can ask for them.
+    /// Returns whether replicas own rights and can request them from each other in this mode.
     pub(crate) const fn has_rights(self) -> bool {
         !matches!(self, Self::Sum { .. })
     }
 
-    /// Returns what a replica may spend beyond its rights because of a share of this size. It is rounded down, so the
-    /// allowances of all shares are together at most that of the limit.
+    /// Returns how much a replica with this share may spend beyond its rights. It is rounded down, so that the
+    /// allowances of all replicas add up to at most `beta` x limit.
     pub(crate) const fn allowance(self, share: u64) -> u64 {
         match self {
             Self::Elastic { beta } => beta.of(share),
@@ -95,8 +96,8 @@ impl Mode {
 }
 
 impl Margin {
-    /// Returns what is always held back of a window or slice that lets `limit` through. It is rounded up, so that it is
-    /// at least what was asked for, but leaves at least one unit, because nothing would be admitted otherwise.
+    /// Returns the fixed margin for a window or slice with this `limit`. It is rounded up so that it is never less than
+    /// configured, except that it leaves at least one unit so that requests can still be admitted.
     pub(crate) const fn fixed(self, limit: u64) -> u64 {
         match self {
             Self::Fixed(margin) => {
@@ -128,17 +129,17 @@ impl fmt::Display for Margin {
     }
 }
 
-/// A part of an amount, in millionths: at least 0 and less than the whole.
+/// A fraction that is at least 0 and less than 1, stored in millionths.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Portion(u32);
 
 impl Portion {
-    /// Nothing.
+    /// 0%.
     pub const ZERO: Self = Self(0);
 
     const WHOLE: u32 = 1_000_000;
 
-    /// Returns this many hundredths.
+    /// Creates a portion from a percentage.
     ///
     /// ```
     /// use quotum::{Mode, Portion, Quota};
@@ -147,18 +148,17 @@ impl Portion {
     /// ```
     ///
     /// # Panics
-    /// If it is 100 or more: a mistake of the program. Input from outside goes through
-    /// [`Portion::new`].
+    /// Panics if `percent` is 100 or more. Use [`Portion::new`] for unchecked input.
     pub const fn percent(percent: u32) -> Self {
-        assert!(percent < 100, "a portion is less than the whole");
+        assert!(percent < 100, "a portion must be less than 100%");
         Self(percent * (Self::WHOLE / 100))
     }
 
-    /// Returns the portion nearest to `part`, which is 0.05 for a twentieth.
+    /// Creates a portion from a fraction, such as 0.05 for 5%, rounded to the nearest millionth.
     ///
     /// # Errors
-    /// If it is not a number from 0 to below 1, or so close to a bound that no millionth
-    /// is left in between; nothing was built.
+    /// Returns an error unless `part` is at least 0 and less than 1. A value that rounds to 1, or a nonzero value that
+    /// rounds to 0, is also an error.
     pub fn new(part: f64) -> Result<Self, PortionError> {
         let millionths = (part * f64::from(Self::WHOLE)).round();
         // Both comparisons are false for a NaN.
@@ -170,17 +170,17 @@ impl Portion {
         Ok(Self(millionths as u32))
     }
 
-    /// Returns this part of an amount, rounded down.
+    /// Returns this fraction of `amount`, rounded down.
     pub const fn of(self, amount: u64) -> u64 {
         (amount as u128 * self.0 as u128 / Self::WHOLE as u128) as u64
     }
 
-    /// Returns what is left of an amount without this part, rounded down.
+    /// Returns `amount` minus this fraction of it, rounded down.
     const fn rest_of(self, amount: u64) -> u64 {
         (amount as u128 * (Self::WHOLE - self.0) as u128 / Self::WHOLE as u128) as u64
     }
 
-    /// Returns the portion as a part of one: 0.05 for a twentieth.
+    /// Returns the portion as a fraction, such as 0.05 for 5%.
     pub fn as_part(self) -> f64 {
         f64::from(self.0) / f64::from(Self::WHOLE)
     }
@@ -192,10 +192,9 @@ impl fmt::Debug for Portion {
     }
 }
 
-/// A portion must be 0, or at least a millionth and less than one. The
-/// configuration is wrong.
+/// The error for a fraction that is out of range for a [`Portion`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a portion is 0, or at least 0.000001 and less than 1")]
+#[error("the fraction is out of range. Use 0, or a value from 0.000001 to less than 1")]
 pub struct PortionError(());
 
 #[cfg(test)]
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_portion_is_less_than_the_whole_and_not_lost_to_rounding() {
+    fn portion_rejects_values_out_of_range_or_lost_to_rounding() {
         assert_eq!(Portion::new(0.05), Ok(Portion::percent(5)));
         assert_eq!(Portion::new(0.0), Ok(Portion::ZERO));
         assert_eq!(Portion::new(0.000_001).map(|portion| portion.of(1_000_000)), Ok(1));
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_allowances_of_the_parts_are_at_most_that_of_the_whole() {
+    fn allowances_add_up_to_at_most_the_overshoot_bound() {
         let mode = Mode::Elastic { beta: Portion::percent(7) };
         for parts in 1..50u64 {
             let sum: u64 = (0..parts).map(|part| mode.allowance((1_000 + part) / parts)).sum();
@@ -227,22 +226,26 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_is_over_by_what_nobody_hears() {
+    fn sum_overshoot_bound_assumes_no_gossip() {
         let sum = |margin| Mode::Sum { margin };
         let tenth = sum(Margin::Fixed(Portion::percent(10)));
         assert_eq!(tenth.overshoot_bound(quota(1_000), 1), Some(0));
         assert_eq!(tenth.overshoot_bound(quota(1_000), 4), Some(3 * 900 - 100));
-        assert_eq!(sum(Margin::Fixed(Portion::percent(60))).overshoot_bound(quota(1_000), 2), Some(0), "400 twice fit");
+        assert_eq!(
+            sum(Margin::Fixed(Portion::percent(60))).overshoot_bound(quota(1_000), 2),
+            Some(0),
+            "2 x 400 is within the limit"
+        );
         assert_eq!(sum(Margin::Auto).overshoot_bound(quota(1_000), 4), Some(3_000), "the margin may be zero");
         assert_eq!((tenth.largest(1_000), sum(Margin::Auto).largest(1_000)), (900, 1_000));
         assert_eq!(tenth.to_string(), "sum with margin 10%");
     }
 
     #[test]
-    fn a_margin_is_at_least_what_was_asked_for_and_leaves_one_unit() {
+    fn fixed_margin_rounds_up_and_leaves_one_unit() {
         let fifth = Mode::Sum { margin: Margin::Fixed(Portion::percent(20)) };
         assert_eq!([1, 2, 5, 6, 100].map(|limit| fifth.largest(limit)), [1, 1, 4, 4, 80]);
-        // Five slices of 20,001, each less a fifth: 4,000.2.
+        // Five slices of 20,001, each with a 20% margin of 4,000.2 that is rounded up.
         assert_eq!(fifth.overshoot_bound(quota(100_009).sliding(), 1), Some(0));
         assert_eq!(fifth.overshoot_bound(quota(100_009).sliding(), 2), Some(2 * 5 * 16_000 - 100_009));
         let nearly_all = Mode::Sum { margin: Margin::Fixed(Portion::new(0.999_999).expect("less than one")) };
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_limit_and_its_allowance_fit_a_wallet() {
+    fn max_amount_plus_allowance_fits_in_a_wallet() {
         let beta = Portion::new(0.999_999).expect("less than one");
         let largest = Quota::MAX_AMOUNT;
         assert!(largest + beta.of(largest) < 1 << 42);

@@ -1,12 +1,12 @@
-//! The numbers by which one ledger names its limits and their quotas.
+//! Local indexes for a ledger's limits, quotas and classes.
 //!
-//! They are places in its tables. Replicas tell one another a [`Key`](super::Key) instead.
+//! They are only meaningful within one ledger. Messages between replicas use a [`Key`](super::Key) instead.
 
-/// The number of a limit.
+/// The index of a limit in the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LimitNo(pub(crate) usize);
 
-/// The number of a quota, over all limits.
+/// The index of a quota in the ledger, unique across all limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeyNo(pub(crate) usize);
 
@@ -20,26 +20,26 @@ impl KeyNo {
     }
 }
 
-/// The number of a class of callers, within one limit: an even one. The next odd one is of those callers of it that ask for far
-/// more than the others, and come after them.
+/// The number of a class within one limit. Classes have even numbers. The following odd number is the subclass for the
+/// class's heavy hitters, which are served after its other callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClassNo(pub(crate) u8);
 
 impl ClassNo {
-    /// The class of callers that name none.
+    /// The class for callers that do not specify one.
     pub(crate) const DEFAULT: Self = Self(0);
 
-    /// Returns the number of the class in this place of a limit's list.
+    /// Returns the number of the class at this index of the limit's class list.
     pub(crate) const fn at(place: usize) -> Self {
         Self(place as u8 * 2)
     }
 
-    /// Returns the place of the class in its limit's list.
+    /// Returns the index of the class in its limit's class list.
     pub(crate) const fn place(self) -> usize {
         self.0 as usize / 2
     }
 
-    /// Returns the number of the class' heavy callers.
+    /// Returns the number of the subclass for this class's heavy hitters.
     pub(crate) const fn heavy(self) -> Self {
         Self(self.0 | 1)
     }

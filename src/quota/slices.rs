@@ -1,9 +1,9 @@
-//! Slices: how an amount per window becomes what rights are rights to.
+//! Division of a quota into slices, the periods for which rights are allocated.
 //!
-//! A fleet that admits at most a slice's amount of every slice, and spends a right only as long as it
-//! lives, keeps the promise of the window's kind (docs/algorithm.md section 12).
+//! Each window kind's guarantee follows if the fleet admits at most the slice's amount for each slice, and never spends
+//! expired rights (docs/algorithm.md section 12). L is the quota's amount and W its window length.
 //!
-//! | kind | promise | a slice | its amount |
+//! | kind | guarantee | slice length | amount per slice |
 //! |---|---|---|---|
 //! | fixed | at most L in every aligned window of length W | the window | L |
 //! | sliding | at most L in *every* interval of length W | W / parts | L / (parts + 1) |
@@ -18,39 +18,39 @@ use super::time::Timestamp;
 use super::unit::MAX_AMOUNT;
 use super::window::{Grid, Window, WindowLength};
 
-/// The shortest slice of a bucket: two gossip intervals and a half.
+/// The minimum length of a bucket's slice: 2.5 gossip intervals.
 const MIN_BUCKET_SLICE_MS: u64 = 250;
 
-/// For how many slices a right of a bucket can be spent at most. With the next slice they have room in a ring of
-/// wallets.
+/// The maximum number of slices for which a bucket's rights stay spendable. These slices and the next one must fit in
+/// the ring of wallets.
 const MAX_LIFETIME: u64 = 12;
 
-/// Windows longer than this vest: their rights come in instalments.
+/// The approximate time between the steps in which a long window's quota is released.
 const VESTING_STEP_MS: u64 = 600_000;
 
-/// The most instalments of one window: every ten minutes of a day.
+/// The maximum number of release steps per window: one every ten minutes for a day.
 const MAX_INSTALMENTS: u64 = 144;
 
-/// A quota as the ledger keeps it.
+/// The slice parameters of a quota, which the ledger uses to allocate rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slices {
     pub(crate) grid: Grid,
-    /// What all replicas together get for one slice.
+    /// The fleet-wide amount per slice.
     pub(crate) amount: u64,
-    /// For how many slices a right can be spent. It is more than one only in a bucket.
+    /// The number of slices for which rights stay spendable. This is 1 except for buckets.
     pub(crate) lifetime: u64,
-    /// In how many parts a slice's amount is dealt.
+    /// The number of steps in which a slice's amount is released.
     pub(crate) instalments: u32,
-    /// How many slices settlements can still reach after they have ended.
+    /// The number of slices after its end for which a slice still accepts settlements.
     pub(crate) reach: u64,
-    /// Whether a reservation near a slice's end must fit in both slices. In a bucket it need not, because its size
-    /// allows for the edge.
+    /// Whether a reservation near a slice boundary must fit in both slices. Buckets do not need this boundary guard,
+    /// because their slice amounts already leave room for it.
     pub(crate) guarded: bool,
 }
 
 impl Slices {
-    /// Slices an amount per window, or says why the kind does not fit them. `at_once`: a long window
-    /// is dealt at its start and does not vest.
+    /// Computes the slices for a quota, or returns an error if `kind` does not work with the amount and window.
+    /// `at_once` turns off gradual release.
     pub(super) fn of(amount: u64, window: WindowLength, kind: WindowKind, at_once: bool) -> Result<Self, QuotaError> {
         let instalments = if at_once { 1 } else { instalments(window) };
         let whole = |grid| Self { grid, amount, lifetime: 1, instalments, reach: 2, guarded: true };
@@ -73,13 +73,16 @@ impl Slices {
         })
     }
 
-    /// A right can be spent for `k` slices, so those that can be spent in an interval of length t come from at most
-    /// `t / slice + k + 1` slices, and sum up to at most `rate t + (k + 1) refill`. What arrives within t was reserved
-    /// within t + edge. The edge is at most a quarter of a slice, so a quarter of a refill more is set aside for it.
+    /// Computes the slices of a token bucket.
+    ///
+    /// Rights stay spendable for `k` slices. The rights spendable in an interval of length t therefore come from at
+    /// most `t / slice + k + 1` slices, and total at most `rate t + (k + 1) refill`. Requests that reach the upstream
+    /// within t were reserved within t + `edge`. Since `edge` is at most 25% of a slice, another 25% of a refill is set
+    /// aside for it.
     fn bucket(amount: u64, window: WindowLength, burst: u64) -> Result<Self, QuotaError> {
         let limit = u128::from(amount);
         let window_ms = u128::from(window.ms().get());
-        // So that rights live seven slices, unless these would be too short, or too small for one unit.
+        // Aim for a lifetime of seven slices, unless the slices would be too short or would refill less than one unit.
         let wanted = u128::from(burst) * window_ms * 4 / (33 * limit);
         let slice_ms = wanted.max(u128::from(MIN_BUCKET_SLICE_MS)).max(window_ms.div_ceil(limit));
         let refill = limit * slice_ms / window_ms;
@@ -100,24 +103,24 @@ impl Slices {
         })
     }
 
-    /// Returns the most that can be spendable at one instant, over all replicas. A larger request is never admitted.
+    /// Returns the maximum fleet-wide amount that is spendable at one time. A larger request is never admitted.
     pub(crate) const fn most(&self) -> u64 {
         self.amount * self.lifetime
     }
 
-    /// Returns until when a request may be charged to a slice: where borders are guarded, an edge beyond its end, which is at
-    /// most as long as the lead.
+    /// Returns the latest time at which a request may be charged to `slice`. The boundary guard extends this past the
+    /// slice's end by `edge`, which is at most the lead time.
     pub(crate) fn charged_until(&self, slice: Window) -> Timestamp {
         if self.guarded { slice.end().plus(super::window::lead(slice.length())) } else { slice.end() }
     }
 
-    /// Returns what instalment `index` of a slice brings. The first brings a quarter of the amount and its part of the
-    /// rest, which comes in equal steps. A crash then loses only what had come by that time.
+    /// Returns the amount released in step `index`. The first step releases 25% up front, and the other 75% is spread
+    /// equally over all steps. This way a crash loses only quota that has already been released.
     pub(crate) fn instalment(&self, index: u32) -> u64 {
         self.vested(index + 1) - self.vested(index)
     }
 
-    /// Returns what the first `count` instalments bring together.
+    /// Returns the total amount released by the first `count` steps.
     pub(crate) fn vested(&self, count: u32) -> u64 {
         if count == 0 {
             return 0;
@@ -128,32 +131,33 @@ impl Slices {
         (amount * (all + 3 * u128::from(count)) / (4 * all)) as u64
     }
 
-    /// Returns the part of a slice that instalment `index` is for. By its start the roster decides which replicas count.
+    /// Returns the period of `slice` that release step `index` covers. Its start time determines which replicas get a
+    /// share.
     pub(crate) fn instalment_of(&self, slice: Window, index: u32) -> Window {
         if self.instalments == 1 { slice } else { slice.part(index, self.instalments) }
     }
 
-    /// Returns the instalment of a running slice that was dealt last.
+    /// Returns the period of the most recent release step of the current slice.
     pub(crate) fn latest_instalment(&self, slice: Window, now: Timestamp) -> Window {
         self.instalment_of(slice, self.latest(slice, now))
     }
 
-    /// Returns what has been dealt of a running slice, over all replicas; what can be full
-    /// at once where it is not dealt in instalments.
+    /// Returns the fleet-wide amount released so far in the current slice. Without gradual release, this is the maximum
+    /// spendable amount.
     pub(crate) fn vested_at(&self, slice: Window, now: Timestamp) -> u64 {
         if self.instalments == 1 { self.most() } else { self.vested(self.latest(slice, now) + 1) }
     }
 
     fn latest(&self, slice: Window, now: Timestamp) -> u32 {
-        // Parts are cut at whole milliseconds, rounded down, so the proportion can be one too low.
+        // Step boundaries are rounded down to whole milliseconds, so the computed index can be one too low.
         let passed = u128::from(now.since(slice.start()).as_millis() as u64) * u128::from(self.instalments);
         let index = (passed / slice.length().as_millis().max(1)) as u32;
         let later = (index + 1).min(self.instalments - 1);
         if self.instalment_of(slice, later).start() <= now { later } else { index.min(self.instalments - 1) }
     }
 
-    /// Returns when `amount` can be expected to fit besides what is used: when an instalment of this slice or, in a
-    /// bucket, a later slice has brought enough.
+    /// Returns when `amount` is expected to fit on top of `used`. That is when a later release step, or for a bucket a
+    /// later slice, has added enough.
     pub(crate) fn covered_at(&self, slice: Window, used: u64, amount: u64, now: Timestamp) -> Timestamp {
         if self.lifetime > 1 {
             let missing = amount.saturating_sub(self.most().saturating_sub(used));
@@ -166,7 +170,8 @@ impl Slices {
             .map_or(slice.end(), |(_, start)| start)
     }
 
-    /// Returns the slice with this number, not after `slice`; for slices of equal length.
+    /// Returns the slice with this `number`, which must not be later than `slice`. All slices must have the same
+    /// length.
     pub(crate) fn earlier(&self, slice: Window, number: u64) -> Window {
         let ago_ms = (slice.number() - number).saturating_mul(self.length().as_millis() as u64);
         self.grid.window_at(slice.start().minus(Duration::from_millis(ago_ms)))
@@ -181,7 +186,7 @@ impl Slices {
     }
 }
 
-/// Returns in how many instalments a window vests.
+/// Returns the number of steps in which a window's quota is released.
 fn instalments(window: WindowLength) -> u32 {
     (window.ms().get() / VESTING_STEP_MS).clamp(1, MAX_INSTALMENTS) as u32
 }
@@ -200,18 +205,18 @@ mod tests {
     }
 
     #[test]
-    fn a_window_of_ten_minutes_comes_at_once_and_a_day_in_144_instalments() {
+    fn ten_minutes_have_one_release_step_and_a_day_has_144() {
         assert_eq!(slices(Quota::tokens(100).per(Duration::from_secs(600))).instalments, 1);
         let day = slices(Quota::tokens(1_000).per_day(Zone::UTC));
         assert_eq!(day.instalments, 144);
-        assert_eq!(day.vested(1), 255, "a quarter, and 1/144 of the rest");
+        assert_eq!(day.vested(1), 255, "25% plus 1/144 of the rest");
         assert_eq!(day.vested(144), 1_000);
         assert_eq!((0..144).map(|index| day.instalment(index)).sum::<u64>(), 1_000);
         assert_eq!(slices(Quota::tokens(1_000).per_day(Zone::UTC).at_once()).instalments, 1);
     }
 
     #[test]
-    fn a_bucket_of_a_minutes_rate_lives_seven_slices() {
+    fn bucket_with_one_minute_burst_has_a_lifetime_of_seven_slices() {
         let bucket = slices(Quota::tokens(100_000).per_minute().bucket(100_000));
         assert_eq!((bucket.lifetime, bucket.amount), (7, 12_120));
         assert_eq!(bucket.grid, Grid::Even(WindowLength::from_ms(7_272).expect("short")));
@@ -221,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_too_small_for_the_rate_is_refused_with_the_least_that_works() {
+    fn too_small_burst_is_rejected_with_the_minimum() {
         let quota = Quota::tokens(60_000).per_minute();
         let error = quota.of_kind(WindowKind::Bucket { burst: NonZeroU64::new(100).expect("not zero") });
         assert_eq!(error, Err(QuotaError::Burst { burst: 100, least: 563 }));
@@ -229,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_divide_the_window_and_leave_each_slice_something() {
+    fn sliding_parts_must_divide_the_window_and_get_a_nonzero_amount() {
         let minute = Quota::tokens(100).per_minute();
         assert_eq!(slices(minute.of_kind(WindowKind::SLIDING).expect("valid")).amount, 20);
         assert_eq!(minute.of_kind(WindowKind::Sliding { parts: 0 }), Err(QuotaError::Parts(0)));
@@ -240,9 +245,9 @@ mod tests {
     }
 
     proptest! {
-        /// What is usable in an interval of length t, whatever its place, keeps the promise.
+        /// The quota spendable in any interval of length t is at most `rate * t + burst`.
         #[test]
-        fn every_interval_keeps_a_buckets_promise(
+        fn bucket_bound_holds_in_every_interval(
             amount in 1u64..10_000_000,
             window_ms in 250u64..10_000_000,
             burst in 1u64..10_000_000,
@@ -253,8 +258,8 @@ mod tests {
             let kind = WindowKind::Bucket { burst: NonZeroU64::new(burst).expect("not zero") };
             let Ok(quota) = quota.of_kind(kind) else { return Ok(()) };
             let slices = slices(quota);
-            let Grid::Even(slice) = slices.grid else { panic!("a bucket's slices are even") };
-            // A right of slice e is usable in [e, e + lifetime).
+            let Grid::Even(slice) = slices.grid else { panic!("a bucket's slices must have equal length") };
+            // Rights from slice e are spendable in slices [e, e + lifetime).
             let edge_ms = slice.lead().as_millis() as u64;
             let first = (from_ms / slice.ms()).saturating_sub(slices.lifetime - 1);
             let last = (from_ms + length_ms + edge_ms - 1) / slice.ms();
@@ -264,7 +269,7 @@ mod tests {
         }
 
         #[test]
-        fn every_interval_keeps_a_sliding_windows_promise(
+        fn sliding_bound_holds_in_every_interval(
             amount in 20u64..10_000_000,
             parts in 1u8..=12,
             slice_ms in 1u64..100_000,

@@ -1,25 +1,24 @@
-//! Instants, in milliseconds since the Unix epoch.
+//! Timestamps in milliseconds since the Unix epoch.
 //!
-//! Nothing here reads a clock: the caller passes the instant.
+//! This module never reads a clock. The current time is always passed in.
 
 use std::fmt;
 use std::time::Duration;
 
-/// How far every clock may be from true time: 2 s. Safety depends on it only in the proof that a replica is gone
-/// (docs/algorithm.md section 1).
+/// The maximum assumed difference between any replica's clock and true time: 2 s. Safety depends on it only when a
+/// replica is confirmed dead (docs/algorithm.md section 1).
 pub const EPSILON: Duration = Duration::from_secs(2);
 
-/// An instant as milliseconds since the Unix epoch.
+/// A point in time, in milliseconds since the Unix epoch.
 ///
-/// One millisecond is the *tick* of the roster rules: the smallest step by which one
-/// instant can come after another.
+/// The resolution of 1 ms is what the roster rules call a *tick*.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
     /// The Unix epoch.
     pub const ZERO: Self = Self(0);
-    /// An instant after every other: "never".
+    /// The maximum timestamp, which stands for "never".
     pub const NEVER: Self = Self(u64::MAX);
 
     /// Returns the instant `ms` milliseconds after the Unix epoch.
@@ -32,22 +31,22 @@ impl Timestamp {
         self.0
     }
 
-    /// Returns the instant `by` later, at most [`Timestamp::NEVER`].
+    /// Adds a duration, saturating at [`Timestamp::NEVER`].
     pub const fn plus(self, by: Duration) -> Self {
         Self(self.0.saturating_add(millis(by)))
     }
 
-    /// Returns the instant `by` earlier, at least [`Timestamp::ZERO`].
+    /// Subtracts a duration, saturating at [`Timestamp::ZERO`].
     pub const fn minus(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(millis(by)))
     }
 
-    /// Returns the next instant: one tick, 1 ms, later.
+    /// Returns the timestamp one tick (1 ms) later.
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// Returns how long after `earlier` this instant is, zero if it is not after it.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
@@ -62,7 +61,7 @@ impl fmt::Debug for Timestamp {
     }
 }
 
-/// Returns whole milliseconds, at most all that fit.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub(super) const fn millis(duration: Duration) -> u64 {
     let ms = duration.as_millis();
     if ms > u64::MAX as u128 { u64::MAX } else { ms as u64 }

@@ -1,11 +1,11 @@
-//! What a quota counts.
+//! Units of quotas.
 
 use std::fmt;
 
-/// The largest amount of a quota: 2^41, about 2.2 trillion, half of what a wallet can hold.
+/// The maximum amount of a quota: 2^41, about 2.2 trillion. This is half the capacity of a wallet.
 pub(super) const MAX_AMOUNT: u64 = 1 << 41;
 
-/// What a quota counts.
+/// The unit that a quota counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Unit {
@@ -20,7 +20,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// Every unit, in the order of their names on the wire.
+    /// All units, in the order of their wire codes.
     pub const ALL: [Self; 4] = [Self::Tokens, Self::Requests, Self::InputTokens, Self::OutputTokens];
 
     /// Returns the name used in config, metrics and headers.

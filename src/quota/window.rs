@@ -1,7 +1,7 @@
-//! Windows: the intervals in which use is counted.
+//! Windows: the intervals in which usage is counted.
 //!
-//! A window is named by its start, and that name is a part of everything counted in it. So a window
-//! that ends needs no reset: what is counted next has another name.
+//! A window is identified by its start time, and every counter is keyed by that id. Counters therefore never need a
+//! reset, because the next window uses new ones.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -10,10 +10,10 @@ use std::time::Duration;
 use super::time::{Timestamp, millis};
 use super::zone::{Day, Zone};
 
-/// The longest [`lead`](WindowLength::lead) of any window: 2 s on every replica.
+/// The maximum [lead time](WindowLength::lead) of any window. It is 2 s on every replica.
 pub const MAX_LEAD: Duration = Duration::from_secs(2);
 
-/// The length of a window: whole milliseconds, at least one, at most 366 days.
+/// The length of a window: a whole number of milliseconds from 1 ms to 366 days.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WindowLength(NonZeroU64);
 
@@ -56,9 +56,21 @@ impl WindowLength {
         self.0
     }
 
-    /// Returns how long before its start a window's shares are frozen.
+    /// Describes the length for use after "per" in messages: `60s`, `10 minutes`, `hour`, `30 days`.
+    pub(crate) fn readable(self) -> String {
+        let ms = self.0.get();
+        let units = [(Self::DAY, "day"), (Self::HOUR, "hour"), (Self::MINUTE, "minute")];
+        match units.into_iter().find(|(unit, _)| self > Self::MINUTE && ms.is_multiple_of(unit.0.get())) {
+            Some((unit, name)) if unit == self => name.to_owned(),
+            Some((unit, name)) => format!("{} {name}s", ms / unit.0.get()),
+            None => format!("{self:?}"),
+        }
+    }
+
+    /// Returns the lead time: how long before a window starts its shares are fixed.
     ///
-    /// It is `min(W / 4, 2 s)`. It depends on the window alone, so every replica knows how early others may do so.
+    /// It is `min(length / 4, 2 s)`. It depends only on the length, so every replica knows how early its peers may fix
+    /// theirs.
     pub fn lead(self) -> Duration {
         lead(self.duration())
     }
@@ -84,7 +96,7 @@ impl fmt::Debug for WindowLength {
     }
 }
 
-/// The name of a window: its nominal start.
+/// Identifies a window by its nominal start time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WindowId(Timestamp);
 
@@ -106,12 +118,12 @@ impl fmt::Debug for WindowId {
     }
 }
 
-/// How windows follow one another: without gaps, each with a number one above the last's.
+/// A division of time into consecutively numbered windows, without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Grid {
     /// Windows of equal length, aligned to the Unix epoch.
     Even(WindowLength),
-    /// Local days of a time zone, of 24 hours or an hour more or less.
+    /// Calendar days in a time zone. They last 24 hours, except when daylight saving time starts or ends.
     Days(Zone),
 }
 
@@ -145,7 +157,7 @@ pub struct Window {
 }
 
 impl Window {
-    /// Returns how many windows of its grid start before this one since the epoch.
+    /// Returns the window's index in its grid, counted from the Unix epoch.
     pub const fn number(self) -> u64 {
         self.number
     }
@@ -155,12 +167,12 @@ impl Window {
         WindowId(self.start)
     }
 
-    /// Returns the first instant.
+    /// Returns the start (inclusive).
     pub const fn start(self) -> Timestamp {
         self.start
     }
 
-    /// Returns the first instant after the window.
+    /// Returns the end (exclusive).
     pub const fn end(self) -> Timestamp {
         self.end
     }
@@ -170,18 +182,18 @@ impl Window {
         self.end.since(self.start)
     }
 
-    /// Returns the first instant at which this window's shares may be frozen: a quarter of
-    /// its length before its start, at most [`MAX_LEAD`].
+    /// Returns the earliest time at which this window's shares may be fixed. It precedes the start by 25% of the
+    /// window's length, at most [`MAX_LEAD`].
     pub fn opens(self) -> Timestamp {
         self.start.minus(lead(self.length()))
     }
 
-    /// Says whether the two have an instant in common.
+    /// Returns whether the two windows overlap.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.start < other.end && other.start < self.end
     }
 
-    /// Returns part `part` of `parts` equal ones, counted from 0.
+    /// Splits the window into `parts` equal intervals and returns the one with zero-based index `part`.
     pub(crate) fn part(self, part: u32, parts: u32) -> Self {
         let length_ms = u128::from(self.end.unix_ms() - self.start.unix_ms());
         let [start, end] = [part, part + 1].map(|part| {
@@ -213,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_holds_its_start_and_not_its_end() {
+    fn window_includes_its_start_and_excludes_its_end() {
         let minute = WindowLength::MINUTE;
         let window = minute.window_at(Timestamp::from_unix_ms(61_000));
         assert_eq!(window.start().unix_ms(), 60_000);
@@ -223,13 +235,13 @@ mod tests {
     }
 
     #[test]
-    fn lead_is_a_quarter_of_a_short_window_and_two_seconds_of_a_long_one() {
+    fn lead_is_a_quarter_of_the_window_capped_at_two_seconds() {
         assert_eq!(WindowLength::SECOND.lead(), Duration::from_millis(250));
         assert_eq!(WindowLength::MINUTE.lead(), MAX_LEAD);
     }
 
     #[test]
-    fn a_length_is_whole_milliseconds_between_one_and_a_year() {
+    fn length_must_be_whole_milliseconds_in_range() {
         assert!(WindowLength::new(Duration::ZERO).is_none());
         assert!(WindowLength::new(Duration::from_nanos(1_500_000)).is_none());
         assert!(WindowLength::new(WindowLength::MAX + Duration::from_millis(1)).is_none());

@@ -1,8 +1,8 @@
-//! Local days: when they start, by a zone's offset and its one yearly rule.
+//! Calendar days in a time zone, computed from a UTC offset and a yearly daylight saving time (DST) rule.
 //!
-//! A zone is a rule and not the name of a place. So two replicas with the same rule agree on every day, even if their
-//! time-zone databases differ. Days follow one another without a gap, with consecutive numbers, also when clocks
-//! change.
+//! A zone stores the rule itself, not a name such as `Europe/Berlin`. Two replicas with the same rule therefore agree
+//! on every day, even if their time zone databases differ. Days are numbered consecutively and have no gaps, even
+//! across DST changes.
 
 mod posix;
 
@@ -10,21 +10,20 @@ use std::cmp::Ordering;
 
 use super::time::Timestamp;
 
-/// Seconds of a day on which no clock changes.
+/// The number of seconds in a day without a DST change.
 const DAY: i64 = 86_400;
 
-/// The largest offset from UTC, in seconds: POSIX writes up to 24:59:59 (XBD 8.3).
+/// The maximum offset from UTC, in seconds. POSIX allows up to 24:59:59 (XBD 8.3).
 const MAX_OFFSET: i32 = 24 * 3_600 + 59 * 60 + 59;
 
-/// The largest local time of a change, in seconds, before midnight too: RFC 9636, 3.3.1
-/// extends POSIX to 167 hours either way.
+/// The maximum time of day of a DST change, in seconds before or after midnight. RFC 9636, 3.3.1 extends POSIX to 167
+/// hours in either direction.
 const MAX_CHANGE: i32 = 167 * 3_600 + 59 * 60 + 59;
 
-/// When a local day starts: an offset from UTC or, with daylight time, two of them and the
-/// rule by which every year changes from one to the other.
+/// A time zone: an offset from UTC and, optionally, a daylight saving offset with its yearly rule.
 ///
-/// It has no name and no history: equal zones have equal days, forever. Built from the
-/// notation of a POSIX `TZ` string, which [`Display`](std::fmt::Display) writes back.
+/// A zone has no name and no history of rule changes, so equal zones always have the same days. It is parsed from a
+/// POSIX `TZ` string, and [`Display`](std::fmt::Display) writes the same format.
 ///
 /// ```
 /// use quotum::ledger::{Timestamp, Zone};
@@ -36,23 +35,23 @@ const MAX_CHANGE: i32 = 167 * 3_600 + 59 * 60 + 59;
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Zone {
-    /// Seconds east of UTC; the smaller offset, where there are two.
+    /// The offset in seconds east of UTC. In a zone with DST, this is the smaller of the two offsets.
     standard: i32,
     daylight: Option<Daylight>,
 }
 
-/// The part of each year in which clocks are ahead.
+/// A daylight saving time rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Daylight {
-    /// Seconds east of UTC, more than the standard offset and by less than a day.
+    /// The offset in seconds east of UTC. It exceeds the standard offset by less than a day.
     offset: i32,
-    /// By standard time.
+    /// When DST starts, in standard time.
     start: Change,
-    /// By daylight time; never the same as `start`.
+    /// When DST ends, in daylight time. It never equals `start`.
     end: Change,
 }
 
-/// A weekday of a month: POSIX's `Mm.w.d/time`.
+/// The date and time of a yearly DST change, as in POSIX's `Mm.w.d/time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Change {
     /// 1 to 12.
@@ -61,7 +60,7 @@ struct Change {
     week: u8,
     /// 0 is Sunday.
     weekday: u8,
-    /// Seconds after midnight of that day, by the time that ends.
+    /// Seconds after midnight, in the local time that applies before the change.
     at: i32,
 }
 
@@ -70,46 +69,51 @@ struct Change {
 pub struct Day {
     /// Local days since 1970-01-01.
     pub number: u64,
-    /// The first instant that carries the date: local midnight or, where clocks are put
-    /// forward over midnight, the instant after that.
+    /// The first instant with this local date. That is midnight, or the time of the change if DST skips midnight.
     pub start: Timestamp,
     /// The start of the next day.
     pub end: Timestamp,
 }
 
 impl Day {
-    /// Returns how long the day is: 24 h, less or more when clocks change.
+    /// Returns the length of the day, which is 24 hours unless it has a DST change.
     pub const fn length(self) -> std::time::Duration {
         self.end.since(self.start)
     }
 }
 
-/// Why a zone could not be built. The caller passed wrong values.
+/// The error for an invalid time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ZoneError {
     /// The text is not a POSIX `TZ` string.
     #[error("character {at}: expected {expected}")]
     Syntax {
-        /// What would be right there.
+        /// A description of the expected input.
         expected: &'static str,
-        /// Where, counted from 1.
+        /// The position of the error, in characters from 1.
         at: usize,
     },
-    /// An offset is a day or more.
-    #[error("the offset from UTC is over 24:59:59")]
+    /// An offset exceeds 24:59:59.
+    #[error("the offset from UTC exceeds 24:59:59")]
     Offset,
-    /// Daylight time without its rule: POSIX leaves it to the machine.
-    #[error("it names a daylight time and not when that begins and ends; write both, as in PST8PDT,M3.2.0,M11.1.0")]
+    /// The string names a daylight saving time but has no rule for it. POSIX leaves that case to the implementation.
+    #[error(
+        "the rule names a daylight saving time but not when that begins and ends. Add both dates, as in \
+         PST8PDT,M3.2.0,M11.1.0"
+    )]
     NoRule,
-    /// A change is given as a day of the year.
-    #[error("a change as a day of the year is not read; write month, week and weekday: M3.2.0")]
+    /// A daylight saving change is given as a day of the year, which is not supported.
+    #[error(
+        "daylight saving dates given as a day of the year are not supported. Use month, week and weekday, as in \
+         M3.2.0"
+    )]
     DayOfYear,
-    /// Daylight time begins when it ends.
-    #[error("daylight time begins and ends at the same time")]
+    /// Daylight saving time has the same start and end.
+    #[error("daylight saving time begins and ends at the same time")]
     Season,
-    /// Daylight time is a day or more from standard time, and would skip dates.
-    #[error("daylight time differs from standard time by a day or more")]
+    /// Daylight saving time differs from standard time by a day or more, which would skip dates.
+    #[error("daylight saving time differs from standard time by a day or more")]
     Difference,
 }
 
@@ -120,10 +124,10 @@ impl Zone {
     /// The length of [`Zone::to_bytes`].
     pub const BYTES: usize = 22;
 
-    /// Returns the zone that is always this many seconds east of UTC.
+    /// Creates a zone with a fixed offset, in seconds east of UTC.
     ///
     /// # Errors
-    /// If that is more than 24:59:59 either way.
+    /// Returns an error if the offset exceeds 24:59:59 in either direction.
     pub const fn offset(seconds: i32) -> Result<Self, ZoneError> {
         if seconds.unsigned_abs() > MAX_OFFSET.unsigned_abs() {
             return Err(ZoneError::Offset);
@@ -131,8 +135,8 @@ impl Zone {
         Ok(Self { standard: seconds, daylight: None })
     }
 
-    /// Returns the zone in its one form: the offset that is ahead is the daylight time, also
-    /// for places that call it standard and set clocks back in winter (Ireland).
+    /// Creates a zone in canonical form, in which the larger offset is the daylight time. This also applies to places
+    /// such as Ireland, where summer time is officially the standard time.
     fn new(standard: i32, offset: i32, start: Change, end: Change) -> Result<Self, ZoneError> {
         let zone = Self::offset(standard)?;
         Self::offset(offset)?;
@@ -151,14 +155,12 @@ impl Zone {
         })
     }
 
-    /// Returns the local day that `at` falls into.
+    /// Returns the local day that contains `at`.
     ///
-    /// Time has two ends: what is before the local 1970-01-02 belongs to that day's
-    /// predecessor, and the last day ends at [`Timestamp::NEVER`].
+    /// Times before the local date 1970-01-02 all belong to day 0, and the last day ends at [`Timestamp::NEVER`].
     pub fn day_at(&self, at: Timestamp) -> Day {
         let seconds = i64::try_from(at.unix_ms() / 1_000).unwrap_or(i64::MAX);
-        // By standard time. Clocks that are ahead are in the next day sooner, and nowhere in
-        // the one after it.
+        // Compute the day in standard time first. With DST it may already be the next day, but never a later one.
         let number = (seconds + i64::from(self.standard)).div_euclid(DAY);
         let is_next = self.start_of(number + 1) <= seconds;
         let number = number + i64::from(is_next);
@@ -172,8 +174,7 @@ impl Zone {
         Some(self.day_at(start)).filter(|day| day.start == start)
     }
 
-    /// Returns the first second of a local day, since the Unix epoch: no instant before it
-    /// carries this date or a later one.
+    /// Returns the start of a local day in Unix seconds. No earlier instant has this local date or a later one.
     fn start_of(&self, number: i64) -> i64 {
         let late = number * DAY - i64::from(self.standard);
         let Some(daylight) = self.daylight else { return late };
@@ -181,17 +182,17 @@ impl Zone {
         if daylight.is_on(early, self.standard) {
             return early;
         }
-        // Clocks may be put forward in between: over midnight.
+        // DST may start between `early` and `late` and skip midnight. The day then starts at the change.
         let starts = years_around(early).map(|year| daylight.start.instant(year, self.standard));
         starts.into_iter().find(|at| (early..late).contains(at) && daylight.is_on(*at, self.standard)).unwrap_or(late)
     }
 
-    /// Returns the zone as the wire carries it.
+    /// Encodes the zone in its wire format.
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..4].copy_from_slice(&self.standard.to_le_bytes());
         let Some(daylight) = self.daylight else {
-            // No daylight time: the same offset again, and a rule of nothing.
+            // Without DST, repeat the standard offset and leave the rule zeroed.
             bytes[4..8].copy_from_slice(&self.standard.to_le_bytes());
             return bytes;
         };
@@ -201,8 +202,7 @@ impl Zone {
         bytes
     }
 
-    /// Returns the zone that these bytes carry, or `None` if they are not what
-    /// [`Zone::to_bytes`] returns for any zone.
+    /// Decodes a zone. Returns `None` unless the bytes are a possible output of [`Zone::to_bytes`].
     pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> Option<Self> {
         let [a, b, c, d, e, f, g, h, rule @ ..] = bytes;
         let standard = i32::from_le_bytes([*a, *b, *c, *d]);
@@ -217,20 +217,20 @@ impl Zone {
 }
 
 impl Daylight {
-    /// Returns whether clocks are ahead at this second: whether it began later than it ended.
+    /// Returns whether DST is in effect at Unix second `at`, that is, whether its latest start is after its latest end.
     fn is_on(&self, at: i64, standard: i32) -> bool {
         self.start.latest(at, standard) > self.end.latest(at, self.offset)
     }
 }
 
 impl Change {
-    /// Returns the latest change up to this second.
+    /// Returns the latest occurrence of this change at or before Unix second `at`.
     fn latest(&self, at: i64, offset_before: i32) -> Option<i64> {
         let instants = years_around(at).map(|year| self.instant(year, offset_before));
         instants.into_iter().find(|instant| *instant <= at)
     }
 
-    /// Returns the second of this year's change, since the Unix epoch.
+    /// Returns the time of this change in `year`, in Unix seconds.
     fn instant(&self, year: i64, offset_before: i32) -> i64 {
         let month = i64::from(self.month);
         let first = first_of(year, month);
@@ -259,8 +259,8 @@ impl Change {
     }
 }
 
-/// Returns the years of which a change can be the last one before this second, the latest
-/// first. A change may lie a week outside the year it belongs to.
+/// Returns the years to search for the latest DST change before `at`, newest first. A change may fall up to a week
+/// outside its own year.
 fn years_around(at: i64) -> [i64; 4] {
     let year = year_of(at.div_euclid(DAY));
     [year + 1, year, year - 1, year - 2]
@@ -276,7 +276,8 @@ const fn first_of(year: i64, month: i64) -> i64 {
     era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
 }
 
-/// Returns the year of a day since the Unix epoch: the inverse, as far as it is needed.
+/// Returns the year that contains `day`, counted from the Unix epoch. This is the inverse of `first_of`, for the year
+/// only.
 const fn year_of(day: i64) -> i64 {
     let day = day + 719_468;
     let era = day.div_euclid(146_097);
@@ -287,7 +288,7 @@ const fn year_of(day: i64) -> i64 {
     era * 400 + year + (of_year >= 306) as i64
 }
 
-/// Returns the instant of a second since the Unix epoch; what is outside of time, its end.
+/// Converts Unix seconds to a timestamp, saturating at both ends of the range.
 fn timestamp(second: i64) -> Timestamp {
     Timestamp::from_unix_ms(u64::try_from(second).unwrap_or(0).saturating_mul(1_000))
 }
@@ -303,19 +304,19 @@ mod tests {
 
     const PACIFIC: &str = "PST8PDT,M3.2.0,M11.1.0";
 
-    /// Places, and the rule their time-zone data ends with.
+    /// Time zones, with the POSIX rule at the end of their tzdata files.
     const PLACES: [(&str, &str); 10] = [
         ("UTC", "UTC0"),
         ("America/Los_Angeles", PACIFIC),
         ("Europe/Berlin", "CET-1CEST,M3.5.0,M10.5.0/3"),
         ("Europe/Dublin", "IST-1GMT0,M10.5.0,M3.5.0/1"),
         ("Asia/Kolkata", "IST-5:30"),
-        // Change at midnight: the day begins at 01:00, and the one before has 25 hours.
+        // DST changes at midnight, so one day starts at 01:00 and another has 25 hours.
         ("America/Santiago", "<-04>4<-03>,M9.1.6/24,M4.1.6/24"),
         ("Africa/Cairo", "EET-2EEST,M4.5.5/0,M10.5.4/24"),
         ("Asia/Beirut", "EET-2EEST,M3.5.0/0,M10.5.0/0"),
         ("Australia/Lord_Howe", "<+1030>-10:30<+11>-11,M10.1.0,M4.1.0"),
-        // Before midnight of the day that the rule names.
+        // The change has a negative time, so it falls on the day before the rule's date.
         ("America/Nuuk", "<-02>2<-01>,M3.5.0/-1,M10.5.0/0"),
     ];
 
@@ -327,7 +328,7 @@ mod tests {
         Timestamp::from_unix_ms(at.as_millisecond().try_into().expect("after 1970"))
     }
 
-    /// Returns the first instant that carries this date, by another library.
+    /// Returns the start of `date` according to jiff.
     fn start_of(date: Date, place: &TimeZone) -> Timestamp {
         ms(place
             .to_zoned_datetime(date.to_datetime(jiff::civil::Time::midnight()))
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn every_day_of_thirteen_years_starts_where_another_library_says() {
+    fn day_starts_match_jiff_for_thirteen_years() {
         for (name, rule) in PLACES {
             let (zone, place) = (zone(rule), TimeZone::get(name).expect("a known place"));
             let mut today = date(2024, 1, 1);
@@ -358,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn days_are_shorter_and_longer_where_clocks_change() {
+    fn dst_changes_shorten_and_lengthen_days() {
         let hours = |rule: &str, number: u64| {
             let zone = zone(rule);
             let noon = Timestamp::from_unix_ms(number * 86_400_000 + 43_200_000 - 4 * 3_600_000);
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_date_that_clocks_go_back_into_is_not_begun_again() {
+    fn day_does_not_restart_when_dst_ends_after_midnight() {
         // Until 2011 Newfoundland set its clocks back at a minute past midnight.
         let zone = zone("NST3:30NDT,M3.2.0/0:01,M11.1.0/0:01");
         let at = |text: &str| ms(text.parse::<Instant>().expect("a time"));
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn display_round_trips() {
         for (text, written) in [
             ("UTC0", "UTC0"),
             (PACIFIC, "<-08>8<-07>,M3.2.0,M11.1.0"),
@@ -396,9 +397,9 @@ mod tests {
             ("CET-1CEST,M3.5.0,M10.5.0/3", "<+01>-1<+02>,M3.5.0,M10.5.0/3"),
             ("<+1030>-10:30<+11>-11,M10.1.0,M4.1.0", "<+1030>-10:30<+11>-11,M10.1.0,M4.1.0"),
             ("LMT0:01:15", "<-000115>0:01:15"),
-            // Ireland's winter time is what others call standard time.
+            // Ireland's winter time is normalized to standard time.
             ("IST-1GMT0,M10.5.0,M3.5.0/1", "UTC0<+01>,M3.5.0/1,M10.5.0"),
-            // Daylight time that does not differ is none.
+            // DST with the same offset as standard time is dropped.
             ("WET0WEST0,M3.5.0,M10.5.0", "UTC0"),
             ("AAA+24:59:59", "<-245959>24:59:59"),
             ("AAA4BBB,M1.1.1/-167:59:59,M12.5.6/167", "<-04>4<-03>,M1.1.1/-167:59:59,M12.5.6/167"),
@@ -409,14 +410,14 @@ mod tests {
     }
 
     #[test]
-    fn names_make_no_difference() {
+    fn abbreviations_are_ignored() {
         assert_eq!(zone("PST8PDT,M3.2.0,M11.1.0"), zone("<-08>8<-07>7,M3.2.0/2:00,M11.1.0/02:00:00"));
         assert_eq!(zone("UTC0"), Zone::UTC);
         assert_eq!(zone("EST5"), Zone::offset(-18_000).unwrap());
     }
 
     #[test]
-    fn what_is_not_a_zone_is_told_why() {
+    fn invalid_zones_have_specific_errors() {
         for (text, told) in [
             ("", "character 1: expected an abbreviation"),
             ("PS8", "character 1: expected an abbreviation"),
@@ -450,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn time_ends_without_a_panic() {
+    fn extreme_timestamps_do_not_panic() {
         for (_, rule) in PLACES {
             let zone = zone(rule);
             assert_eq!(zone.day_at(Timestamp::ZERO).start, Timestamp::ZERO, "{rule}");
@@ -475,7 +476,7 @@ mod tests {
         prop_oneof![0..5_000_000_000_000_u64, any::<u64>(), Just(u64::MAX), Just(0)].prop_map(Timestamp::from_unix_ms)
     }
 
-    /// Every date that local clocks show before `day` is earlier, and at its start none is.
+    /// Returns whether the local date is `day` at its start, and an earlier date throughout the two days before.
     fn is_first_of_its_date(zone: &Zone, day: Day) -> bool {
         let start = i64::try_from(day.start.unix_ms() / 1_000).unwrap();
         let date = |at: i64| {
@@ -489,7 +490,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn days_tile_time(zone in any_zone(), at in any_instant()) {
+        fn days_have_no_gaps_or_overlaps(zone in any_zone(), at in any_instant()) {
             let day = zone.day_at(at);
             prop_assert!(day.start <= at && (at < day.end || day.end == Timestamp::NEVER));
             if day.end < Timestamp::NEVER {
@@ -501,19 +502,19 @@ mod tests {
         }
 
         #[test]
-        fn a_day_starts_with_the_first_instant_of_its_date(zone in any_zone(), at in 500_000_000_000..5_000_000_000_000_u64) {
+        fn day_starts_at_the_first_instant_of_its_date(zone in any_zone(), at in 500_000_000_000..5_000_000_000_000_u64) {
             let day = zone.day_at(Timestamp::from_unix_ms(at));
             prop_assert!(is_first_of_its_date(&zone, day), "{:?} of {:?}", day, zone);
         }
 
         #[test]
-        fn a_zone_survives_the_wire_and_its_own_notation(zone in any_zone()) {
+        fn zone_round_trips_through_bytes_and_text(zone in any_zone()) {
             prop_assert_eq!(Zone::from_bytes(&zone.to_bytes()), Some(zone));
             prop_assert_eq!(Zone::parse_posix(&zone.to_string()), Ok(zone));
         }
 
         #[test]
-        fn foreign_bytes_are_a_zone_in_its_one_form_or_none(
+        fn from_bytes_accepts_only_canonical_encodings(
             zone in any_zone(), place in 0..Zone::BYTES, byte in any::<u8>(), noise in any::<[u8; Zone::BYTES]>(), at in any_instant(),
         ) {
             let mut near = zone.to_bytes();
@@ -527,15 +528,15 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in "\\PC{0,30}", near in "[A-Z]{3}[-+]?[0-9:]{1,8}([A-Z]{3})?(,M[0-9.]{1,8}(/[-0-9:]{1,6})?){0,3}") {
+        fn parser_never_panics(text in "\\PC{0,30}", near in "[A-Z]{3}[-+]?[0-9:]{1,8}([A-Z]{3})?(,M[0-9.]{1,8}(/[-0-9:]{1,6})?){0,3}") {
             let _ = Zone::parse_posix(&text);
             let _ = Zone::parse_posix(&near);
         }
     }
 
     #[test]
-    fn thirty_years_of_another_library_agree_at_every_change() {
-        // What the days rest on: the offset on both sides of every change.
+    fn offsets_match_jiff_for_thirty_years() {
+        // Day boundaries depend on the offset, so compare it on both sides of every DST change.
         for (name, rule) in PLACES {
             let (zone, place) = (zone(rule), TimeZone::get(name).expect("a known place"));
             let from: Instant = "2024-01-01T00:00:00Z".parse().expect("a time");

@@ -1,4 +1,4 @@
-//! What moves callers' accounts besides their own requests: peers, the time, joining and leaving a fleet.
+//! Background work for per-caller accounts: peer messages, timeouts, and joining or leaving a fleet.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -10,17 +10,18 @@ use crate::ledger::{Fleet, Say, Work};
 use crate::limiter::shared::Inner;
 use crate::quota::{CallerId, Timestamp};
 
-/// How many callers are handed over at a time: 25 datagrams. An heir's socket has room for about 150.
+/// The number of callers per handoff batch: 25 datagrams. The target's socket buffer holds about 150 datagrams.
 const ROOM: usize = 1_000;
 
-/// For how many callers a tick asks ahead: 50 datagrams.
+/// The maximum number of callers to prefetch quota for per tick: 50 datagrams.
 const AHEAD: usize = 2_000;
 
-/// After so long it is looked again who counts and who answers.
+/// How long the cached view of the fleet's members and their reachability stays valid.
 const FRESH: Duration = Duration::from_millis(100);
 
 impl Inner {
-    /// Returns the latest instant that the clock ever showed: a window that is over is not opened again.
+    /// Returns the highest time read from the clock so far, so that a backward clock step cannot reopen a finished
+    /// window.
     #[inline]
     pub(super) fn now_for_callers(&self) -> Timestamp {
         let now = self.clock.now().unix_ms();
@@ -32,21 +33,22 @@ impl Inner {
         Timestamp::from_unix_ms(now.max(seen))
     }
 
-    /// Returns who counts and who answers, for windows that start up to `start`.
+    /// Returns a cached view of the fleet's members and their reachability, valid for windows that start by `start`.
     pub(super) fn fleet(&self, start: Timestamp, now: Timestamp) -> Arc<Fleet> {
         let seen = self.callers.fleet.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FRESH) {
             return Arc::clone(&seen.fleet);
         }
         drop(seen);
-        // Held while the ledger is asked, so that no list from before it joined replaces a later one.
+        // Hold the write lock while querying the ledger, so that a view from before joining cannot overwrite a newer
+        // one.
         let mut seen = self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner);
         let fleet = Arc::new(self.lock().ledger.fleet(start, now));
         *seen = Some(Seen { fleet: Arc::clone(&fleet), at: now, up_to: start });
         fleet
     }
 
-    /// Runs `act` on the accounts among which a caller's is, and does what they want done.
+    /// Runs `act` on the shard that holds `caller`, then sends the resulting messages and wakes the waiters.
     pub(super) fn on<R>(
         &self,
         table: &Table,
@@ -63,7 +65,7 @@ impl Inner {
         result
     }
 
-    /// Runs `act` on the accounts of all callers.
+    /// Runs `act` on every shard of every table.
     pub(super) fn on_all(&self, mut act: impl FnMut(&mut Part, &Fleet, Timestamp)) {
         let now = self.now_for_callers();
         let tables = self.callers.all();
@@ -83,7 +85,7 @@ impl Inner {
             self.callers.unplaced.fetch_add(news.unplaced, Ordering::Relaxed);
         }
         if !news.totals.is_empty() || !news.unhurried.is_empty() || news.due.is_some() {
-            // The next request may come before the next tick.
+            // Report unmatched refunds immediately, because the caller's next request may arrive before the next tick.
             let is_urgent = news.totals.iter().any(|(_, totals)| matches!(totals.say, Say::Unplaced { .. }));
             let mut core = self.lock();
             core.ledger.send_totals_soon(news.unhurried);
@@ -96,9 +98,9 @@ impl Inner {
         news.wake.into_iter().for_each(Waker::wake);
     }
 
-    /// Hands over what callers have here, a part at a time, until the heir has received all of it.
+    /// Sends the next batch of per-caller quota to the handoff target, and records whether it has received everything.
     fn hand_callers_over(&self) {
-        // Whom it hands over to may be new.
+        // Drop the cached view, because the handoff target may have changed.
         *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
         let mut room = ROOM;
         let mut all = true;
@@ -107,7 +109,8 @@ impl Inner {
         self.lock().ledger.note_handed_over(all, now);
     }
 
-    /// Asks for the next window of callers that come to this replica alone, for as many as a tick has room.
+    /// Prefetches the next window's quota for sticky callers (those that only use this replica), up to the per-tick
+    /// limit.
     fn ask_ahead(&self) {
         let now = self.now_for_callers();
         let mut room = AHEAD;
@@ -130,7 +133,7 @@ impl Inner {
         self.publish(news);
     }
 
-    /// Takes what peers said of callers, and does what is due.
+    /// Processes per-caller updates from peers, and any timeouts, handoffs and prefetches that are due.
     pub(in crate::limiter) fn work_for_callers(&self, work: Work) {
         let Work { heard, is_due, hands_over, asks_ahead, is_stale } = work;
         if is_stale {
@@ -162,14 +165,15 @@ impl Inner {
         self.publish(news);
     }
 
-    /// Begins to wait for peers: what was owned alone is given up.
+    /// Switches to cluster operation. Requests may wait for peers, and quota owned in standalone operation is
+    /// forfeited.
     pub(in crate::limiter) fn begin_to_ask(&self) {
         *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
         self.callers.is_driven.store(true, Ordering::Relaxed);
         self.on_all(|part, _, _| part.accounts.forfeit());
     }
 
-    /// Ends waiting: nobody brings answers any more.
+    /// Stops all waiting, because no cluster loop is left to deliver replies.
     pub(in crate::limiter) fn end_asking(&self) {
         self.callers.is_driven.store(false, Ordering::Relaxed);
         self.on_all(|part, _, _| part.accounts.end_waiting());

@@ -1,6 +1,6 @@
-//! Keeps a caller's figures in step with the fleet, for front ends that show them to clients (docs/decisions/0061).
+//! Synchronization of per-caller usage across the fleet, for front ends that show it to clients (docs/decisions/0061).
 
-#![cfg_attr(not(feature = "server"), allow(dead_code, reason = "only the servers wait for figures"))]
+#![cfg_attr(not(feature = "server"), allow(dead_code, reason = "only the servers wait for usage replies"))]
 
 use std::fmt;
 use std::future::poll_fn;
@@ -15,7 +15,7 @@ use crate::ledger::Fleet;
 use crate::quota::{CallerId, Claim, Timestamp, Unit};
 
 impl Callers {
-    /// Exchanges usage reports with peers, so that standings and rejections have the fleet's figures.
+    /// Exchanges usage reports with peers, so that quota status and rejections show fleet-wide usage.
     #[doc(hidden)]
     #[must_use]
     pub fn with_fleet_figures(self) -> Self {
@@ -25,7 +25,7 @@ impl Callers {
 }
 
 impl Caller {
-    /// Exchanges figures with the caller's home, if they are out of date.
+    /// Exchanges usage with the caller's primary replica if the local copy is stale.
     fn refresh(&self) {
         for limited in &self.of.limits {
             self.of.inner.on(&limited.table, self.id, |part, fleet, now| {
@@ -34,10 +34,10 @@ impl Caller {
         }
     }
 
-    /// Waits for the replies to queries that are under way.
+    /// Waits for the replies to pending usage queries.
     ///
     /// # Cancel safety
-    /// It holds nothing. A lost reply never wakes it, so it needs a timeout.
+    /// The future holds no quota. It is never woken if a reply is lost, so use it with a timeout.
     async fn replies(&self) {
         for limited in &self.of.limits {
             let mut reader = Reader { table: &limited.table, caller: self.id, number: None };
@@ -56,7 +56,7 @@ impl Caller {
         }
     }
 
-    /// Brings the standings of these callers up to date. Waits at most `patience`, and only if a query is needed.
+    /// Refreshes the quota status of these callers. Waits only if a query is needed, and at most for `timeout`.
     #[cfg(feature = "server")]
     pub(crate) async fn refresh_all(callers: &[&Self], patience: std::time::Duration) {
         for caller in callers {
@@ -67,14 +67,14 @@ impl Caller {
                 caller.replies().await;
             }
         };
-        // Without a reply the figures of before are shown.
+        // On timeout, the previously known usage is shown.
         _ = tokio::time::timeout(patience, replies).await;
     }
 }
 
 #[cfg(feature = "server")]
 impl super::refusal::CallerDenied {
-    /// Brings the standing of a request that is too large up to date. No peer was asked before it was rejected.
+    /// Refreshes the quota status in a `TooLarge` rejection, which is decided without querying any peer.
     pub(crate) async fn refresh(&mut self, callers: &[&Caller], patience: std::time::Duration) {
         let crate::quota::Denied::TooLarge { standing, .. } = &mut self.denied else { return };
         let Some(caller) = callers.iter().find(|caller| caller.of.name == self.template) else { return };
@@ -85,7 +85,7 @@ impl super::refusal::CallerDenied {
     }
 }
 
-/// The registration of a task that waits for figures.
+/// A task's registration as a waiter for a usage reply. Dropping it removes the waker.
 struct Reader<'a> {
     table: &'a Table,
     caller: CallerId,
@@ -100,7 +100,7 @@ impl Drop for Reader<'_> {
     }
 }
 
-/// Marks a reservation as that of a request in flight, which may still be refunded. Drop it after its permit is settled.
+/// A guard that marks a reservation as in flight, so that it may still be refunded. Drop it after settling the permit.
 pub(crate) struct InFlight {
     of: Arc<Template>,
     caller: CallerId,
@@ -109,7 +109,7 @@ pub(crate) struct InFlight {
 }
 
 impl CallerPermit {
-    /// Reports the reservation to the fleet as that of a request in flight, until the result is dropped.
+    /// Reports the reservation to the fleet as in flight until the returned guard is dropped.
     pub(crate) fn in_flight(&self) -> Option<InFlight> {
         let of = Arc::clone(self.of.as_ref()?);
         let request = InFlight { of, caller: self.caller, claim: self.claim(), starts: self.starts };
@@ -121,7 +121,7 @@ impl CallerPermit {
 impl InFlight {
     fn record(&self, step: fn(&mut Accounts, (CallerId, Timestamp), u64, &Fleet)) {
         for (limited, start) in self.of.limits.iter().zip(self.starts).filter(|(_, start)| *start != UNCHARGED) {
-            // A request that was sent counts as one, whatever the response.
+            // Request counts are never refunded once the request is sent, so they are not reported as in flight.
             let unit = limited.quota.unit();
             let amount = if unit == Unit::Requests { 0 } else { self.claim.amount(unit) };
             self.of.inner.on(&limited.table, self.caller, |part, fleet, _| {

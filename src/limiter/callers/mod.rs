@@ -1,8 +1,10 @@
-//! Limits for any caller: a template once, then a handle by values.
+//! Per-caller limits. A limit is defined once, and each caller's handle is derived from its label values.
 //!
-//! Knows how a caller's values become a name, and which limits are taken together. Must not know how
-//! rights are found: [`crate::callers`] does. The invariant it keeps: of several limits all are charged
-//! or none; and no value leaves this room but as a hash.
+//! This module hashes those values into a caller id and reserves across a caller's quotas. [`crate::callers`] obtains
+//! the rights from peers.
+//!
+//! Invariants: a request is charged to all of a caller's quotas or to none. Label values leave this module only as a
+//! hash.
 
 mod drive;
 mod figures;

@@ -1,4 +1,4 @@
-//! Charges from outside: somebody else admits a caller's requests, and tells what they use.
+//! Charges and refunds without a permit, for requests that an external proxy admits and reports.
 
 use std::sync::atomic::Ordering;
 
@@ -7,17 +7,18 @@ use crate::limiter::shared::Limiter;
 use crate::quota::Claim;
 
 impl Limiter {
-    /// Returns how much was to be given back since the start that nobody was charged ([`Caller::give_back`]).
+    /// Returns the total amount passed to [`Caller::give_back`] since startup that did not match any charge.
     pub fn unplaced(&self) -> u64 {
         self.inner.callers.unplaced.load(Ordering::Relaxed)
     }
 }
 
 impl Caller {
-    /// Charges in all the caller's limits, in the running window, whether or not there are rights for it: it was used already.
-    /// What no rights cover is owed, and stops the caller until the window ends.
+    /// Charges usage that has already happened to all of the caller's quotas in the current window, even if it exceeds
+    /// them. Any excess becomes debt, which blocks the caller until the window ends.
     ///
-    /// [`Caller::give_back`] reverses it. It also refunds usage that a permit holds, so do not refund one request both ways.
+    /// [`Caller::give_back`] reverses a charge. It can also refund usage held by a permit, so do not refund the same
+    /// request both ways.
     pub fn charge(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
@@ -27,8 +28,8 @@ impl Caller {
         }
     }
 
-    /// Gives back what was charged and not used, in the running window, wherever it was charged. Never more than was charged
-    /// there.
+    /// Refunds unused quota in the current window, whichever replica it was charged on. It never refunds more than was
+    /// charged in that window.
     pub fn give_back(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));

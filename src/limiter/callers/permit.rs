@@ -1,7 +1,8 @@
-//! A reservation in a caller's limits.
+//! Permits for per-caller limits.
 //!
-//! Knows in which window each limit was charged. Must not know how it was decided. The invariant it
-//! keeps: what was charged is settled once.
+//! A permit records the window in which each quota was charged.
+//!
+//! Invariant: each charge is settled exactly once.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,15 +12,17 @@ use super::template::{Limited, Template};
 use crate::callers::Charge;
 use crate::quota::{CallerId, Claim, Quota, Timestamp, Unit};
 
-/// When the window began in which each limit was charged.
+/// For each quota, the start of the window that was charged.
 pub(super) type Starts = [Timestamp; MAX_LIMITS];
 
-/// Stands among [`Starts`] for a limit that is not charged.
+/// The entry in [`Starts`] for a quota that has not been charged.
 pub(super) const UNCHARGED: Timestamp = Timestamp::NEVER;
 
-/// A reservation in all limits of a caller. Settle or refund it; dropped, it refunds itself if the
-/// request was never started, and stays charged if it was.
-#[must_use = "a permit that is dropped at once refunds itself"]
+/// A reservation in all of a caller's quotas.
+///
+/// Settle or refund it when the request ends. Dropping it refunds the reservation, unless [`start`](Self::start) was
+/// called.
+#[must_use = "dropping a permit immediately refunds its reservation"]
 pub struct CallerPermit {
     /// `None` once it is settled.
     pub(super) of: Option<Arc<Template>>,
@@ -39,13 +42,13 @@ impl CallerPermit {
         self.starts[place] = start;
     }
 
-    /// Says that the request may reach the upstream from now on: dropped after this, the whole
-    /// reservation stays charged.
+    /// Marks the request as sent. Call this before it can reach the upstream. If the permit is dropped afterwards, the
+    /// whole reservation stays charged.
     pub fn start(&mut self) {
         self.is_started = true;
     }
 
-    /// Replaces the estimate by what was used, in tokens; see [`Permit::settle`](crate::Permit::settle).
+    /// Replaces the reserved tokens with the actual usage. See [`Permit::settle`](crate::Permit::settle).
     #[inline(always)]
     pub fn settle(mut self, total_tokens: u64) {
         if let Some(of) = self.of.take()
@@ -55,25 +58,25 @@ impl CallerPermit {
         }
     }
 
-    /// Replaces the estimate by what was used, in every unit. Two seconds after the end of its window
-    /// nothing changes any more.
+    /// Replaces the reservation with the actual usage in every unit. This has no effect once the window has been over
+    /// for two seconds.
     pub fn settle_claim(mut self, actual: Claim) {
         if let Some(of) = self.of.take() {
             replace(&of, self.caller, self.starts, self.claim, actual);
         }
     }
 
-    /// Gives everything back: the request never reached the upstream.
+    /// Refunds the whole reservation. Use this if the request never reached the upstream.
     pub fn refund(self) {
         self.settle_claim(Claim::NOTHING);
     }
 
-    /// Returns what was reserved.
+    /// Returns the reserved amounts.
     pub const fn claim(&self) -> Claim {
         self.claim
     }
 
-    /// Returns whether none of the windows that it was charged to has ended.
+    /// Returns whether all windows that the permit was charged to are still current.
     #[cfg(feature = "server")]
     pub(crate) fn is_current(&self) -> bool {
         let Some(of) = &self.of else { return true };
@@ -81,7 +84,7 @@ impl CallerPermit {
         of.limits.iter().zip(self.starts).all(|(limited, start)| limited.table.grid.window_at(now).start() <= start)
     }
 
-    /// Returns in which window each limit was charged, by its start.
+    /// Returns each quota with the start of the window in which it was charged.
     pub fn charged(&self) -> impl Iterator<Item = (Quota, Timestamp)> + '_ {
         let limits = self.of.iter().flat_map(|of| &of.limits);
         limits.map(|limited| limited.quota).zip(self.starts)
@@ -105,7 +108,8 @@ impl fmt::Debug for CallerPermit {
     }
 }
 
-/// Replaces what was reserved by what was used. Out of line and by value: a permit whose address nobody takes stays in registers.
+/// Replaces the reservation with the actual usage. It is not inlined and takes its arguments by value, so that the
+/// permit's address is never taken and the permit can stay in registers.
 #[inline(never)]
 fn replace(of: &Template, caller: CallerId, starts: Starts, reserved: Claim, actual: Claim) {
     for (place, (limited, start)) in of.limits.iter().zip(&starts).enumerate() {
@@ -116,7 +120,7 @@ fn replace(of: &Template, caller: CallerId, starts: Starts, reserved: Claim, act
     }
 }
 
-/// Replaces what was reserved in one limit by what was used.
+/// Replaces the reserved amount with the actual usage in one quota.
 pub(super) fn give_back(of: &Template, caller: CallerId, place: usize, start: Timestamp, (reserved, used): (u64, u64)) {
     let Limited { table, till, .. } = &of.limits[place];
     let is_done =

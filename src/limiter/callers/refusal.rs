@@ -1,41 +1,47 @@
-//! What is wrong with a template, and why a caller is refused.
+//! Rejections and configuration errors of per-caller limits.
 
 use std::sync::Arc;
 
 use super::registry::MAX_LIMITS;
 use crate::quota::{Denied, Quota, WindowKind};
 
-/// A refusal: nothing was charged. It names the template and its quota, and never the caller.
+/// A rejection by a per-caller limit. Nothing was charged. It identifies the limit and the quota, but never the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the limit of each {template}: {denied}")]
+#[error("rejected by the limit of each {template}: {denied}")]
 pub struct CallerDenied {
-    /// The template.
+    /// The name of the per-caller limit.
     pub template: Arc<str>,
-    /// Which of its quotas refused, why, and when to try again.
+    /// The quota that rejected the request, the reason, and when to retry.
     pub denied: Denied,
 }
 
-/// A template that cannot be.
+/// The error for an invalid per-caller limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallersError {
-    /// It has none or too many.
-    #[error("each {0} needs one to {MAX_LIMITS} quotas")]
+    /// The limit has no quotas, or too many.
+    #[error("the limit for each {0} needs 1 to {MAX_LIMITS} quotas")]
     Quotas(String),
-    /// Callers are counted in windows or slices of a second to a day.
-    #[error("a limit of each {template} cannot be {quota}: {} must last a second to a day", counted_in(*.quota))]
+    /// A quota's window or slice is shorter than a second or longer than a day.
+    #[error(
+        "the limit for each {template} cannot use the quota of {}: {} must last a second to a day",
+        quota.readable(), counted_in(*.quota)
+    )]
     Window {
-        /// The template.
+        /// The name of the per-caller limit.
         template: String,
-        /// Its quota.
+        /// The invalid quota.
         quota: Quota,
     },
     /// Two quotas count the same unit in the same windows.
-    #[error("each {template} has two quotas like {quota}; keep the smaller one")]
+    #[error(
+        "the limit for each {template} has two quotas with the same unit and window ({}). Keep only the smaller one",
+        quota.readable()
+    )]
     Repeated {
-        /// The template.
+        /// The name of the per-caller limit.
         template: String,
-        /// One of them.
+        /// One of the two quotas.
         quota: Quota,
     },
 }
@@ -44,6 +50,6 @@ const fn counted_in(quota: Quota) -> &'static str {
     match quota.kind() {
         WindowKind::Fixed | WindowKind::Day { .. } => "its window",
         WindowKind::Sliding { .. } => "each of its parts",
-        WindowKind::Bucket { .. } => "the refill of half its burst",
+        WindowKind::Bucket { .. } => "refilling half of its burst",
     }
 }

@@ -1,4 +1,4 @@
-//! The accounts of all templates, each part of them behind a lock of its own.
+//! Sharded tables of per-caller accounts, with one lock per shard.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -9,31 +9,32 @@ use crate::callers::{Accounts, No, Ticket};
 use crate::ledger::{Fleet, Holders, ReplicaId, Totals};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
-/// How many callers a template has room for unless it is told, in each window.
+/// The default number of callers that a per-caller limit can track in each window. See
+/// [`Callers::at_most`](crate::Callers::at_most).
 pub const DEFAULT_CALLERS: usize = 100_000;
 
-/// The most quotas of one template: a permit has room for their windows.
+/// The maximum number of quotas per per-caller limit. A permit stores their windows in an array of this size.
 pub(super) const MAX_LIMITS: usize = 4;
 
-/// Accounts stand in so many parts with a lock each. Replicas hand them over part by part, so every release must have as many.
+/// The number of shards per table. Handoff works shard by shard, so this must be the same in every release.
 const PARTS: usize = 64;
 
-/// The most tables that peers can open here, of templates that are not configured here.
+/// Once this many tables exist, peers cannot create more for per-caller limits that are not configured here.
 const MAX_TABLES: usize = 1_024;
 
-/// The accounts of one template's quota.
+/// All callers' accounts for one quota of a per-caller limit.
 pub(super) struct Table {
     pub(super) key: Key,
     pub(super) grid: Grid,
     pub(super) parts: Box<[Mutex<Part>]>,
-    /// Done once all parts exchange usage reports.
+    /// Completed once usage reporting is enabled on all shards.
     reports_usage: Once,
 }
 
 pub(super) struct Part {
     pub(super) accounts: Accounts,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
-    /// Tasks that wait for a caller's figures.
+    /// Tasks that are waiting for the reply to a caller's usage query.
     pub(super) readers: BTreeMap<(CallerId, u64), Waker>,
 }
 
@@ -42,7 +43,7 @@ pub(super) enum Waiter {
     Decided(Result<(), No>),
 }
 
-/// What a part wants done once its lock is free.
+/// Side effects collected from a shard, to be performed after its lock is released.
 #[derive(Default)]
 pub(super) struct News {
     pub(super) wake: Vec<Waker>,
@@ -109,36 +110,38 @@ impl News {
     }
 }
 
-/// Returns the name that stands for all callers of a part.
+/// Returns the lowest caller id in a shard, which represents the whole shard.
 const fn first_of(part: usize) -> CallerId {
     CallerId::from_bits((part as u128) << 64)
 }
 
-/// A panic under a lock is a bug that tests must find; to stop serving because of it would be an outage.
+/// Locks a shard, ignoring poisoning. A panic under the lock is a bug for tests to find, and should not cause an
+/// outage.
 pub(super) fn lock(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
     part.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the room of a part: callers fall into the parts by chance, so each has five standard deviations more.
+/// Returns the capacity of one shard. Callers hash to shards at random, so it is the mean plus five standard
+/// deviations.
 fn room(callers: usize) -> usize {
     let mean = callers.div_ceil(PARTS);
     mean + 5 * mean.isqrt().max(1)
 }
 
-/// What the templates of one limiter share.
+/// State shared by all per-caller limits of one limiter.
 #[derive(Default)]
 pub(in crate::limiter) struct Registry {
-    /// The latest instant seen, in ms.
+    /// The highest time read from the clock so far, in Unix milliseconds.
     pub(super) latest: AtomicU64,
-    /// Whether a cluster drives it: only then can anything be waited for.
+    /// Whether a cluster loop is running. Requests can only wait if it is.
     pub(super) is_driven: AtomicBool,
     tables: RwLock<BTreeMap<(LimitId, Unit, Grid), Arc<Table>>>,
     pub(super) fleet: RwLock<Option<Seen>>,
-    /// What was to be given back from outside since the start, and was charged nowhere.
+    /// The total of external refunds since startup that did not match any charge.
     pub(super) unplaced: AtomicU64,
 }
 
-/// Who counted and who answered, when, and for windows up to which start.
+/// A cached view of the fleet, taken at `at` and valid for windows that start by `up_to`.
 #[derive(Clone)]
 pub(super) struct Seen {
     pub(super) fleet: Arc<Fleet>,
@@ -152,7 +155,8 @@ impl Registry {
         self.tables.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Returns the table of a template's quota, a new one if there is none; peers can open only so many.
+    /// Returns the table for a quota, creating it if needed. For a key from a peer (`is_ours` is false), returns `None`
+    /// if there are too many tables or the quota is not valid for callers.
     pub(super) fn table(&self, key: Key, is_ours: bool) -> Option<Arc<Table>> {
         let name = (key.limit, key.quota.unit(), key.quota.grid());
         if let Some(table) = self.tables.read().unwrap_or_else(PoisonError::into_inner).get(&name) {

@@ -1,4 +1,4 @@
-//! How a caller reserves in all of its limits, and waits for them.
+//! Reservation across all of a caller's quotas, with or without waiting.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,19 +14,20 @@ use super::template::{Caller, Limited, Template};
 use crate::callers::{Admission, Figures, No, Request, Ticket, Usage};
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
 
-/// How long a request waits for the replica that holds its caller's rights. That is one replica and not any
-/// of many: with one of 30 standing still for 100 ms of each second, 20 ms refuse 0.4 % of all requests and these 0.01 %.
+/// How long a request waits for the replica that holds its caller's rights. It is long because no other replica can
+/// reply instead. With one of 30 replicas paused for 100 ms per second, a wait of 20 ms rejects 0.4% of all requests,
+/// and 250 ms rejects 0.01%.
 const WAIT: Duration = Duration::from_millis(250);
 
-/// When to come back if the rest is held by a replica that did not answer, is on its way, or may be refunded.
+/// The retry delay when the remaining quota is held by an unresponsive replica, is in transit, or may be refunded.
 const RETRY: Duration = Duration::from_secs(1);
 
 impl Caller {
-    /// Reserves in all the caller's limits, if this replica has the rights. Never waits: what is missing is asked for,
-    /// and may be there for the next try.
+    /// Reserves in all of the caller's quotas without waiting. If this replica holds too little, the call fails and
+    /// requests more from a peer, so a retry may succeed.
     ///
     /// # Errors
-    /// Why not, and when to try again; nothing is charged.
+    /// Returns the reason for the rejection and when to retry. Nothing is charged.
     #[inline(always)]
     pub fn try_acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
         let now = self.of.inner.now_for_callers();
@@ -38,11 +39,12 @@ impl Caller {
         Ok(CallerPermit::new(of, self.id, claim, starts))
     }
 
-    /// The hot path: takes from each till of a kept handle. The error is what was taken before one was short.
+    /// The fast path for a reused handle, which takes the claim from each quota's caller wallet. If a wallet has too
+    /// little, the error holds the charges made so far.
     #[inline(always)]
     fn hit(of: &Template, claim: Claim, now: Timestamp) -> Result<Starts, Starts> {
         let mut starts = [UNCHARGED; MAX_LIMITS];
-        // A loop of a fixed length is unrolled, so that the starts stay in registers.
+        // The compiler unrolls this fixed-length loop, which keeps `starts` in registers.
         for (place, start) in starts.iter_mut().enumerate() {
             let Some(limited) = of.limits.get(place) else { break };
             match limited.take_from_till(claim, now) {
@@ -53,7 +55,7 @@ impl Caller {
         Ok(starts)
     }
 
-    /// Reserves in the limits that are not charged yet, or gives back what is.
+    /// Reserves in the quotas that the fast path did not charge. On a rejection, refunds all charges.
     #[inline(never)]
     fn reserve_rest(
         &self,
@@ -72,19 +74,19 @@ impl Caller {
                     CallerPermit::new(of, self.id, claim, starts).refund();
                     return Err(self.denied(limited, claim, no));
                 }
-                Admission::Parked(_) => unreachable!("a request that must not wait is never parked"),
+                Admission::Parked(_) => unreachable!("a request that cannot wait is never queued"),
             }
         }
         Ok(starts)
     }
 
-    /// Reserves in all the caller's limits, and waits up to 250 ms for the replica that holds its rights.
+    /// Reserves in all of the caller's quotas, waiting up to 250 ms for the replica that holds the caller's rights.
     ///
     /// # Errors
-    /// Why not, and when to try again; nothing is charged.
+    /// Returns the reason for the rejection and when to retry. Nothing is charged.
     ///
     /// # Cancel safety
-    /// Dropped before it is ready, it holds nothing.
+    /// Dropping the future before it completes releases everything it has reserved.
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
         let of = self.for_request();
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
@@ -95,25 +97,25 @@ impl Caller {
         Ok(permit)
     }
 
-    /// Returns the caller's limits.
+    /// Returns the caller's quotas.
     pub fn quotas(&self) -> impl Iterator<Item = Quota> + '_ {
         self.of.limits.iter().map(|limited| limited.quota)
     }
 
-    /// Returns where the caller's limits stand, as far as this replica knows. What others have reserved since they
-    /// last reported is still in `margin_reachable`, and what is out of reach counts as `used`.
+    /// Returns the status of each of the caller's quotas, as seen by this replica. Usage that peers have not reported
+    /// yet still appears in `margin_reachable`. Unreachable quota counts as `used`.
     pub fn standings(&self) -> Vec<Standing> {
         self.of.limits.iter().map(|limited| self.standing(limited, false).0).collect()
     }
 
-    /// Returns a limit's standing, and the fleet's figures behind it.
+    /// Returns the status of one quota, and the fleet-wide usage that it is based on.
     fn standing(&self, limited: &Limited, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
         let window = limited.table.grid.window_at(now);
         let limit = limited.amount;
         let fleet = self.of.inner.fleet(window.start(), now);
-        // Nobody has asked for a caller that is new.
+        // A caller without an account has used nothing.
         let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
         let figures = limited.table.part(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new);
         let spendable = figures.here.min(limit);
@@ -134,7 +136,7 @@ impl Caller {
         (standing, figures.fleet)
     }
 
-    /// Reserves in one of the limits; with a waker the request may wait.
+    /// Reserves in one quota. The request may be queued only if `waker` is given.
     #[inline]
     fn reserve(&self, limited: &Limited, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
         let amount = claim.amount(limited.quota.unit());
@@ -146,7 +148,7 @@ impl Caller {
         taken.map_or_else(|| self.admit(limited, amount, waker), Admission::Admitted)
     }
 
-    /// Opens the account, or asks for what it lacks.
+    /// The slow path, which opens the caller's account or requests the missing rights from a peer.
     #[inline(never)]
     fn admit(&self, limited: &Limited, amount: u64, waker: Option<&Waker>) -> Admission {
         let caller = self.id;
@@ -155,7 +157,8 @@ impl Caller {
             return Admission::Denied(No::Exhausted);
         }
         self.of.inner.on(&limited.table, caller, |part, fleet, now| {
-            // Under this lock, as the last one to drive it refuses everybody under it.
+            // Read this under the shard lock. A stopping cluster loop rejects all waiters under that lock, so none is
+            // missed.
             let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
             let wait = if waker.is_some() && is_driven { WAIT } else { Duration::ZERO };
             let admission = part.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
@@ -174,7 +177,7 @@ impl Caller {
         let standing = Box::new(Standing { used, margin_unreachable: standing.used - used, ..standing });
         let retry_after = standing.resets_in;
         let (inner, start) = (&self.of.inner, standing.window_start);
-        // While it is open which replicas hold a long window, the limit is not known to be used up.
+        // Until it is known which replicas hold shares of a long window, the limit cannot be reported as exhausted.
         let is_pending = || {
             limited.table.is_long() && inner.fleet(start, inner.now_for_callers()).is_pending(&limited.table.key, start)
         };
@@ -197,14 +200,15 @@ impl Caller {
 }
 
 impl Limited {
-    /// Takes a claim from the till, if there is one that has enough, and returns the start of its window.
+    /// Takes the claim from the caller wallet, if there is one with enough balance. Returns the start of the charged
+    /// window.
     #[inline(always)]
     fn take_from_till(&self, claim: Claim, now: Timestamp) -> Option<Timestamp> {
         self.till.as_ref()?.take_now(now, claim.amount(self.quota.unit()))
     }
 }
 
-/// One of a caller's limits, being waited for. Ready with the start of the window that was charged.
+/// A future that reserves in one of a caller's quotas. It resolves to the start of the charged window.
 struct Reserving<'a> {
     caller: &'a Caller,
     of: &'a Template,
@@ -257,7 +261,7 @@ impl Drop for Reserving<'_> {
         let decided = part.waiters.remove(&ticket);
         drop(part);
         if let Some(Waiter::Decided(Ok(()))) = decided {
-            // It was given something and never took it.
+            // The request was admitted, but the result was never returned. Refund it.
             let reserved = self.claim.amount(self.limited().quota.unit());
             give_back(self.of, self.caller.id, self.place, ticket.start, (reserved, 0));
         }

@@ -1,4 +1,4 @@
-//! Operations on a single one of a caller's limits, for use that is charged later than it was reserved.
+//! Operations on a single quota of a caller, for usage that is charged after the original reservation.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ impl Caller {
         self.of.inner.now_for_callers()
     }
 
-    /// Returns the same caller with only its limit that has the unit and the windows of `quota`.
+    /// Returns a handle for the same caller, restricted to the quota with the same unit and windows as `quota`.
     pub(crate) fn only(&self, quota: Quota) -> Option<Self> {
         let slice = quota.for_callers()?;
         let is_it = |limited: &&Limited| limited.quota.unit() == slice.unit() && limited.table.grid == slice.grid();
@@ -29,8 +29,9 @@ impl Caller {
 }
 
 impl CallerPermit {
-    /// As [`CallerPermit::settle_claim`], but sliding windows and buckets never go into debt: use beyond the reservation
-    /// is taken from their running part, and `owe` receives what this replica has no rights for.
+    /// Like [`CallerPermit::settle_claim`], but sliding windows and buckets never go into debt. Usage above the
+    /// reservation is charged to their current slice, and any amount that this replica's rights do not cover is passed
+    /// to `owe`.
     pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(Quota, u64, Timestamp)) {
         let Some(of) = self.of.take() else { return };
         for (place, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {

@@ -1,4 +1,4 @@
-//! A template, and the handles of its callers.
+//! Definitions of per-caller limits, and handles for individual callers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,16 +11,16 @@ use crate::limiter::shared::{Inner, Limiter};
 use crate::quota::{CallerId, Key, LimitId, Quota};
 use crate::wallet::Till;
 
-/// A template: a quota for each value of some labels, as "20,000 tokens a minute for each api key".
-/// See [`Limiter::callers`].
+/// A per-caller limit, such as "20,000 tokens per minute for each API key". Create one with [`Limiter::callers`].
 #[derive(Clone)]
 pub struct Callers(pub(super) Arc<Template>);
 
-/// Reserves for one caller. Cheap to clone; keep it where the caller's requests come often.
+/// A handle for reserving quota for one caller. It is cheap to clone. Reuse it for frequent callers, because a reused
+/// handle has a lock-free fast path.
 pub struct Caller {
     pub(super) id: CallerId,
     pub(super) of: Arc<Template>,
-    /// The template with a till for each limit, once the handle is cloned or used a second time.
+    /// A copy of the limit with a caller wallet for each quota. It is created when the handle is cloned or used again.
     kept: OnceLock<Arc<Template>>,
     is_used: AtomicBool,
 }
@@ -31,7 +31,7 @@ impl Caller {
         Self { id, of, kept: OnceLock::new(), is_used: AtomicBool::new(false) }
     }
 
-    /// Returns the template by which a request reserves: with tills, unless it is the handle's first.
+    /// Returns the limit to reserve from. It has caller wallets from the handle's second request on.
     #[inline]
     pub(super) fn for_request(&self) -> &Arc<Template> {
         if self.is_used.load(Ordering::Relaxed) {
@@ -54,7 +54,7 @@ impl Clone for Caller {
     }
 }
 
-/// What the callers of one template share.
+/// The definition of a per-caller limit, shared by its callers.
 pub(super) struct Template {
     pub(super) inner: Arc<Inner>,
     pub(super) name: Arc<str>,
@@ -68,34 +68,36 @@ impl Template {
     }
 }
 
-/// One quota of a template, and where its accounts are.
+/// One quota of a per-caller limit, and the table that holds its accounts.
 #[derive(Clone)]
 pub(super) struct Limited {
     pub(super) table: Arc<Table>,
     pub(super) quota: Quota,
-    /// What each window of the table lets through.
+    /// The amount allowed in each of the table's windows.
     pub(super) amount: u64,
-    /// What serves one caller's kept handle without a lock.
+    /// The lock-free wallet of one caller's reused handle.
     pub(super) till: Option<Arc<Till>>,
 }
 
 impl Limiter {
-    /// Returns the template with this name: each of its callers has these quotas, over all replicas.
+    /// Defines a per-caller limit. Each caller gets its own copy of `quotas`, enforced across all replicas.
     ///
-    /// Replicas know a template by its name, and each quota by its unit and window. Another amount
-    /// holds at once if it is higher, and else from the next window on (docs/algorithm.md section 14 has one
-    /// exception); so a caller with limits of its own is one of the same template, asked for again with these. Call it
-    /// before the limiter joins a cluster: else callers may be refused until the next window begins. A window longer
-    /// than a minute counts from zero if no running replica has a share of it.
+    /// Replicas identify the limit by `name`, and each quota by its unit and window. You can call this again with
+    /// different amounts, for example to give one caller a custom limit. A higher amount applies immediately, and a
+    /// lower one from the next window (docs/algorithm.md section 14 has one exception).
     ///
-    /// Windows of every kind can be kept, but no long one vests, and a bucket lets half of its burst through at once.
+    /// Call this before the limiter joins a cluster. Otherwise callers may be rejected until the next window starts. A
+    /// window longer than a minute counts from zero if no running replica has a share of it.
+    ///
+    /// All window kinds are supported. However, long windows are not released gradually, and a bucket admits only half
+    /// of its burst at a time.
     ///
     /// ```
     /// use quotum::{Claim, Limiter, Quota};
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let limiter = Limiter::builder().build()?;
     /// let keys = limiter.callers("api key", [Quota::tokens(20_000).per_minute(), Quota::requests(30).per_minute()])?;
-    /// let alice = keys.caller(["sk-alice"]); // hashed once: keep it
+    /// let alice = keys.caller(["sk-alice"]); // reuse the handle to avoid hashing again
     ///
     /// let mut permit = alice.try_acquire(Claim::tokens(1_200))?;
     /// permit.start();
@@ -106,7 +108,7 @@ impl Limiter {
     /// ```
     ///
     /// # Errors
-    /// Says which of the quotas cannot be kept for callers.
+    /// Returns an error if the quotas are not valid for a per-caller limit.
     pub fn callers(&self, name: &str, quotas: impl IntoIterator<Item = Quota>) -> Result<Callers, CallersError> {
         let mut quotas: Vec<Quota> = quotas.into_iter().collect();
         quotas.sort_unstable_by_key(|quota| (quota.unit(), quota.window()));
@@ -124,7 +126,7 @@ impl Limiter {
 }
 
 impl Callers {
-    /// Says what is wrong with the quotas of a template.
+    /// Validates the quotas of a per-caller limit.
     pub(crate) fn check(name: &str, quotas: &[Quota]) -> Result<(), CallersError> {
         let template = name.to_owned();
         if !(1..=MAX_LIMITS).contains(&quotas.len()) {
@@ -140,22 +142,24 @@ impl Callers {
         Ok(())
     }
 
-    /// Returns the same template with another amount, not zero, in its quotas of fixed windows.
+    /// Returns the same limit with a different amount. The amount must not be zero, and the quotas must have fixed
+    /// windows.
     #[cfg(feature = "server")]
     pub(crate) fn of_amount(&self, amount: u64) -> Self {
         Self(self.0.with(|limited| Limited { quota: limited.quota.with_amount(amount), amount, ..limited }))
     }
 
-    /// Has room for so many callers in each window, instead of [`DEFAULT_CALLERS`](crate::DEFAULT_CALLERS): about 200 bytes for
-    /// each, and as many again for two seconds of each window.
+    /// Sets the maximum number of callers tracked per window. The default is
+    /// [`DEFAULT_CALLERS`](crate::DEFAULT_CALLERS). Each caller takes about 200 bytes, and twice that for two seconds
+    /// of each window.
     #[must_use]
     pub fn at_most(self, callers: usize) -> Self {
         self.0.limits.iter().for_each(|limited| limited.table.set_most(callers));
         self
     }
 
-    /// Returns the handle of the caller with these values, in the order of the template's labels. Short values
-    /// need no allocation.
+    /// Returns the handle of the caller that these label values identify. Always pass them in the same order. Short
+    /// values need no allocation.
     #[inline]
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Caller {
         let id = name_of(&self.0.name, values);
@@ -175,7 +179,7 @@ impl fmt::Debug for Caller {
     }
 }
 
-/// Hashes a caller's values, each with its length: "ab" and "c" are not "a" and "bc".
+/// Hashes a caller's values into its id. Each value is length-prefixed, so `["ab", "c"]` differs from `["a", "bc"]`.
 fn name_of<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) -> CallerId {
     let mut text = Text { short: [0; SHORT], length: 0, long: None };
     text.add(template.as_bytes());
@@ -185,13 +189,13 @@ fn name_of<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) 
     CallerId::from_bits(u128::from_be_bytes(*bits))
 }
 
-/// Text of so many bytes is put together before it is hashed: a decision by name takes 60 ns less.
+/// Input up to this many bytes is buffered and hashed in one call, which saves 60 ns per caller lookup.
 const SHORT: usize = 256;
 
 struct Text {
     short: [u8; SHORT],
     length: usize,
-    /// What has hashed the text, once it is longer.
+    /// The incremental hasher, used once the input outgrows `short`.
     long: Option<Box<blake3::Hasher>>,
 }
 
@@ -229,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_the_same_however_its_text_is_hashed() {
+    fn buffered_and_incremental_hashing_give_the_same_id() {
         for length in [0, 1, 200, 223, 224, 225, 231, 232, 233, 1_000, 5_000] {
             let values = ["x".repeat(length), "y".to_owned()];
             let mut hasher = blake3::Hasher::new();

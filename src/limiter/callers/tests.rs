@@ -1,4 +1,4 @@
-//! What a program relies on: several limits at once, what is given back, and templates that are asked for again.
+//! Tests of the per-caller API: multiple quotas, refunds, redefined limits and window kinds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +22,7 @@ fn limiter() -> (Limiter, Hand) {
 }
 
 #[test]
-fn all_limits_are_taken_or_none() {
+fn all_quotas_are_charged_or_none() {
     let (limiter, _) = limiter();
     let keys = limiter.callers("key", [Quota::tokens(100).per_minute(), Quota::requests(2).per_minute()]).unwrap();
     let alice = keys.caller(["alice"]);
@@ -36,27 +36,27 @@ fn all_limits_are_taken_or_none() {
 }
 
 #[test]
-fn a_permit_gives_back_what_was_not_used() {
+fn permit_refunds_unused_quota() {
     let (limiter, clock) = limiter();
     let keys = limiter.callers("key", [Quota::tokens(100).per_minute()]).unwrap();
     let alice = keys.caller(["alice"]);
     let left = || alice.standings()[0].remaining();
     drop(alice.try_acquire(Claim::tokens(60)).unwrap());
-    assert_eq!(left(), 100, "it was never started");
+    assert_eq!(left(), 100, "a permit that was never started is refunded");
     let mut started = alice.try_acquire(Claim::tokens(60)).unwrap();
     started.start();
     drop(started);
-    assert_eq!(left(), 40, "it may have been used");
+    assert_eq!(left(), 40, "a started permit stays charged");
     alice.try_acquire(Claim::tokens(40)).unwrap().refund();
     let late = alice.try_acquire(Claim::tokens(40)).unwrap();
     clock.0.store(60_000, Ordering::Relaxed);
-    assert_eq!(left(), 100, "another window has begun");
+    assert_eq!(left(), 100, "the new window starts unused");
     late.settle(0);
-    assert_eq!(left(), 100, "and is charged nothing for the last one");
+    assert_eq!(left(), 100, "a late settlement does not affect the new window");
 }
 
 #[test]
-fn a_template_that_is_asked_for_again_deals_nothing_twice() {
+fn redefining_a_limit_does_not_allocate_twice() {
     let (limiter, _) = limiter();
     let spend = |amount| {
         let keys = limiter.callers("key", [Quota::tokens(amount).per_minute()]).unwrap();
@@ -67,7 +67,7 @@ fn a_template_that_is_asked_for_again_deals_nothing_twice() {
 }
 
 #[test]
-fn values_are_told_apart_by_their_lengths() {
+fn value_boundaries_distinguish_callers() {
     let (limiter, _) = limiter();
     let pairs = limiter.callers("user and model", [Quota::requests(1).per_minute()]).unwrap();
     for values in [["ab", "c"], ["a", "bc"], ["", "abc"]] {
@@ -77,28 +77,29 @@ fn values_are_told_apart_by_their_lengths() {
 }
 
 #[test]
-fn more_callers_than_there_is_room_for_are_refused_and_say_so() {
+fn callers_beyond_capacity_are_rejected() {
     let (limiter, _) = limiter();
     let keys = limiter.callers("key", [Quota::requests(1).per_minute()]).unwrap().at_most(1);
     let refused =
         (0..1_000_u32).find_map(|value| keys.caller([value.to_le_bytes()]).try_acquire(Claim::tokens(1)).err());
     let refused = refused.unwrap();
     assert!(
-        matches!(refused.denied, Denied::Unreachable { .. }) && refused.to_string().contains("no room"),
+        matches!(refused.denied, Denied::Unreachable { .. })
+            && refused.to_string().contains("maximum number of callers"),
         "{refused}"
     );
 }
 
 #[test]
-fn a_limit_that_cannot_be_kept_is_named() {
+fn invalid_limits_have_specific_errors() {
     let (limiter, _) = limiter();
     let minute = Quota::tokens(100).per_minute();
     let cases: [(&[Quota], &str); 5] = [
-        (&[], "needs one to 4 quotas"),
+        (&[], "needs 1 to 4 quotas"),
         (&[Quota::tokens(100).per(Duration::from_secs(86_401))], "its window must last a second to a day"),
-        (&[minute, Quota::tokens(9).per_minute()], "two quotas like"),
+        (&[minute, Quota::tokens(9).per_minute()], "two quotas with the same unit and window"),
         (&[Quota::tokens(100).per_second().sliding()], "each of its parts must last a second to a day"),
-        (&[Quota::tokens(6_000).per_minute().bucket(150)], "the refill of half its burst must last a second"),
+        (&[Quota::tokens(6_000).per_minute().bucket(150)], "refilling half of its burst must last a second"),
     ];
     for (quotas, said) in cases {
         let error = limiter.callers("key", quotas.iter().copied()).unwrap_err().to_string();
@@ -107,7 +108,7 @@ fn a_limit_that_cannot_be_kept_is_named() {
 }
 
 #[test]
-fn a_flood_of_invented_callers_pushes_nobody_out() {
+fn flood_of_new_callers_does_not_evict_active_ones() {
     let (limiter, clock) = limiter();
     let keys = limiter.callers("key", [Quota::requests(5).per_minute()]).unwrap().at_most(1_000);
     let is_served = |number: u64| {
@@ -115,7 +116,7 @@ fn a_flood_of_invented_callers_pushes_nobody_out() {
         caller.try_acquire(Claim::tokens(1)).map(|permit| permit.settle(1)).is_ok()
     };
     assert!((0..500).all(is_served));
-    // Each flood begins when the accounts of the minute before are forgotten.
+    // Each flood starts after the previous minute's accounts have expired.
     for minute in 1..4 {
         clock.0.store(minute * 70_000, Ordering::Relaxed);
         let invented = (1..20_001).filter(|number| is_served(minute * 1_000_000 + number)).count();
@@ -124,7 +125,7 @@ fn a_flood_of_invented_callers_pushes_nobody_out() {
     }
 }
 
-/// Returns when each request was admitted, if a caller takes all that it gets at these instants.
+/// Sends requests at each of `instants` until one is rejected. Returns the time of every admitted request.
 fn greedy(quota: Quota, instants: impl Iterator<Item = u64>) -> Vec<u64> {
     let (limiter, clock) = limiter();
     let alice = limiter.callers("key", [quota]).unwrap().caller(["alice"]);
@@ -157,22 +158,22 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_steady_caller_has_the_rate_of_its_bucket_and_four_fifths_of_its_sliding_window() {
+fn steady_caller_gets_full_bucket_rate_and_80_percent_of_sliding_window() {
     let minute = Quota::requests(60).per_minute();
     let admitted = [minute.bucket(20), minute.sliding()].map(|quota| greedy(quota, (0..600_000).step_by(1_000)).len());
     assert_eq!(admitted, [600, 480]);
 }
 
 #[test]
-fn a_day_begins_at_the_midnight_of_its_zone() {
-    // The clock starts at 16:40 of UTC, which is 23:40 here.
+fn daily_limit_resets_at_local_midnight() {
+    // The clock starts at 16:40 UTC, which is 23:40 in this zone.
     let day = Quota::requests(2).per_day(Zone::offset(7 * 3_600).unwrap());
     let minutes = greedy(day, (0..1_500).map(|minute| minute * 60_000)).into_iter().map(|ms| ms / 60_000);
     assert_eq!(minutes.collect::<Vec<_>>(), [0, 0, 20, 20, 1_460, 1_460]);
 }
 
 #[test]
-fn a_request_above_a_slice_is_told_how_much_fits_at_once() {
+fn too_large_rejection_reports_the_slice_limit() {
     let (limiter, _) = limiter();
     let quota = Quota::tokens(1_000).per_minute().sliding();
     let refused =

@@ -1,22 +1,22 @@
-//! The notation of a POSIX `TZ` string, read and written.
+//! Parsing and formatting of POSIX `TZ` strings.
 //!
-//! It is that of POSIX.1-2024, XBD 8.3, with the times of day that RFC 9636, 3.3.1 adds. A zone that is written is
-//! read as the same zone.
+//! The format is that of POSIX.1-2024, XBD 8.3, with the extended times of day from RFC 9636, 3.3.1. Formatting a zone
+//! and parsing the result gives the same zone.
 
 use std::fmt;
 
 use super::{Change, Zone, ZoneError};
 
-/// When a change happens if its rule does not say: at 02:00 (POSIX, XBD 8.3).
+/// The default time of a DST change: 02:00 (POSIX, XBD 8.3).
 const USUAL_CHANGE: i32 = 2 * 3_600;
 
 impl Zone {
-    /// Returns the zone that a POSIX `TZ` string describes (POSIX.1-2024, XBD 8.3, with the
-    /// times of day that RFC 9636, 3.3.1 adds), such as `<-03>3` or `PST8PDT,M3.2.0,M11.1.0`.
+    /// Parses a POSIX `TZ` string, such as `<-03>3` or `PST8PDT,M3.2.0,M11.1.0`. The format is that of POSIX.1-2024,
+    /// XBD 8.3, with the extended times of day from RFC 9636, 3.3.1.
     ///
     /// # Errors
-    /// Says where it is not one, or what quotum does not read: daylight time without its
-    /// rule, and days of the year (`J60`, `59`).
+    /// Returns an error if the string is invalid or uses an unsupported form: daylight saving time without a rule, or
+    /// days of the year (`J60`, `59`).
     pub fn parse_posix(text: &str) -> Result<Self, ZoneError> {
         let mut text = Cursor { text, at: 0 };
         text.name()?;
@@ -58,7 +58,7 @@ impl<'a> Cursor<'a> {
         ZoneError::Syntax { expected, at: before.chars().count() + 1 }
     }
 
-    /// Passes over what is in `set` and returns it.
+    /// Consumes and returns the longest prefix whose characters satisfy `is_in`.
     fn run(&mut self, is_in: impl Fn(char) -> bool) -> &'a str {
         let rest = self.rest();
         let run = &rest[..rest.find(|c| !is_in(c)).unwrap_or(rest.len())];
@@ -66,14 +66,14 @@ impl<'a> Cursor<'a> {
         run
     }
 
-    /// Passes over one character, if it is next.
+    /// Consumes `c` if it is the next character, and returns whether it was.
     fn skip(&mut self, c: char) -> bool {
         let is_next = self.rest().starts_with(c);
         self.at += if is_next { c.len_utf8() } else { 0 };
         is_next
     }
 
-    /// Passes over an abbreviation, whatever it is: `CEST` or `<+03>`.
+    /// Consumes and discards a zone abbreviation, such as `CEST` or `<+03>`.
     fn name(&mut self) -> Result<(), ZoneError> {
         const EXPECTED: &str = "an abbreviation of at least three letters, such as CET or <+01>";
         let at = self.at;
@@ -163,8 +163,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// The zone as a POSIX `TZ` string. Its abbreviations are the offsets, since a zone has no
-/// names.
+/// Formats the zone as a POSIX `TZ` string. A zone stores no abbreviations, so the offsets are used instead.
 impl fmt::Display for Zone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_name(f, self.standard)?;
