@@ -1,56 +1,59 @@
-//! The model check of who counts: every reachable state of small fleets, on the production
-//! roster.
+//! Model check of the membership protocol: explores every reachable state of small fleets, using the production roster.
 //!
-//! What is real: [`quotum::ledger::Roster`], whole, with its messages, its shares by rank and
-//! its clocks. What is modelled: processes that start, crash, leave and start again in the same
-//! slot or a new one; a directory that lists every live registered process, and the dead or not;
-//! operators who prove deaths; patience that runs out (only while everybody silent is dead: the
-//! promise excepts the rest); a network that holds every roster message ever published, any of
-//! which arrives at any time, again, or never; two windows of 4 units that run at once, touched in
-//! any order or not at all; transfers of single units.
+//! [`quotum::ledger::Roster`] runs unmodified, with its messages, its shares by rank and its clocks. The rest is
+//! modelled:
 //!
-//! From every state that is reached, `calm.rs` lets everything go well: no more faults, the dead
-//! proven, letters of the living delivered in rounds. Within a handful of rounds everybody alive must
-//! take its share of the next window, the shares must sum up to the limit, and a replica that is asked for
-//! all of it must be able to gather it. So liveness is an invariant of states as well.
+//! - Processes start, crash, leave, and restart in the same slot or a new one. Each process is called a *life*.
+//! - Discovery lists every live registered process, and may or may not list dead ones.
+//! - Operators confirm deaths.
+//! - Newcomers give up waiting, but only when all unreachable peers are dead. The guarantee excludes the other case.
+//! - The network keeps every roster message ever published, and delivers each at any time, repeatedly or never.
+//! - Two overlapping windows have 4 units each. A replica first uses (*touches*) them in any order, or not at all.
+//! - Replicas transfer single units.
 //!
-//! Time is five instants, chosen in `replica.rs` so that every comparison of the rule is met at
-//! its edge with clocks at either end of epsilon.
+//! From every reached state, `calm.rs` runs a recovery phase: no more faults, all deaths confirmed, and the live
+//! replicas' messages delivered in rounds. Within a few rounds every live replica must take its share of the next
+//! window, the shares must add up to the limit, and each replica must be able to collect all of it. This turns liveness
+//! into a state invariant.
+//!
+//! Time consists of a few instants, chosen in `replica.rs` so that every time comparison in the protocol hits its
+//! boundary case with clocks at either end of epsilon.
 //!
 //! # What is left out
 //!
-//! `absence.rs` searches the proof by absence and self-fencing. tests/roster.rs and the simulator cover garbage
-//! collection, static lists, misjudged clocks, giving up on a live replica, and retransmission. A message is read by the
-//! process that it reaches, with the frame that it came in; relays are not distinguished.
+//! `absence.rs` checks confirmation of death by absence, and self-fencing. The roster's integration tests and the
+//! simulator cover garbage collection, static lists, misjudged clocks, giving up on a live replica, and retransmission.
+//! A message is handled together with its frame by the process that it reaches; relays are not modelled separately.
 //!
-//! # Why it is small
+//! # State space reduction
 //!
-//! What becomes of a replica is a function of itself, the instant and one event, so the production
-//! code runs once for each such triple; a state of the fleet is a handful of numbers. A window that
-//! could be touched now counts as touched in every check, and is touched for good only right before
-//! an event that would change what it holds; a process that dies has touched all it could. Letters
-//! that can change nobody any more are forgotten, and `Roster::essence` forgets what no longer
-//! decides anything. None of this loses a violation: rights only grow by touching, and what is
-//! merged by union, minimum or first word changes nobody twice.
+//! - A replica's next state depends only on its state, the instant and one event. The production code runs once per
+//!   such triple, and a fleet state is a handful of indices.
+//! - Every check treats a window that could be touched as touched. It is really touched only just before an event that
+//!   would change its share. A process that dies is assumed to have touched every window that it could.
+//! - Messages that can have no further effect are dropped, and `Roster::canonical` removes irrelevant state.
+//!
+//! None of this hides a violation. Touching only adds rights, and messages are merged by union, minimum or first write,
+//! so a second delivery has no effect.
 //!
 //! # What is covered
 //!
 //! | search | lives | covers | states |
 //! |---|---|---|---|
-//! | `two_lives_*` | 2 | all: every letter, early and late, a crash, a leave, a proof, giving up, looking again | exhausted |
-//! | `three_lives_*` | 3 | as each test says; of the searches with `newest`, only the newest letter of each sender is under way | exhausted |
-//! | `four_lives_*` | 4 | two members, two joiners, links cut as H1 and H2 want it | breadth-first, to a number of steps |
-//! | `three_lives_crash_*` | 3 | a crash, a leave, a proof and a newcomer that gives up; `wait` and `admit` | breadth-first, to a number of steps |
-//! | `sponsored_*` | 3-4 | a cached directory that lacks newcomers, while their sponsors leave, crash or restart | breadth-first to a number of steps, and random walks |
-//! | `no_history_of_changes_*` | 1 | every history of seven changes of one limit, on the production limiter | exhausted |
-//! | `everything_at_once_*` | 4 | three at once; every bound of [`EVERYTHING`] and every letter ever sent, three transfers | random walks, the same in every run |
-//! | `without_*`, `a_*`, `admit_*` | 2-3 | the rule without one clause: a violation must be found | to the first violation |
+//! | `two_lives_*` | 2 | every message, early and late; a crash, a leave, a confirmed death, giving up, repeated lookups | exhaustive |
+//! | `three_lives_*` | 3 | see each test; with `newest`, only each sender's newest message is in flight | exhaustive |
+//! | `four_lives_*` | 4 | two members and two newcomers, with links cut as H1 and H2 require | breadth-first, bounded steps |
+//! | `three_lives_crash_*` | 3 | a crash, a leave, a confirmed death and a newcomer that gives up; `wait` and `admit` | breadth-first, bounded steps |
+//! | `sponsored_*` | 3-4 | cached discovery that omits newcomers, while their sponsors leave, crash or restart | breadth-first, bounded steps; random walks |
+//! | `reconfiguration_*` | 1 | every sequence of seven changes to one limit, on the production limiter | exhaustive |
+//! | `everything_at_once_*` | 4 | three at a time; all of [`EVERYTHING`], every message ever sent, three transfers | seeded random walks |
+//! | `without_*`, `a_*`, `admit_*` | 2-3 | the protocol with one rule removed; a violation must be found | until the first violation |
 //!
 //! Each scenario of docs/algorithm.md section 7 must be reached by a search: H1 and H2 by `four_lives_*`, H3, H4, H5,
 //! H6 and J2 by `two_lives_wait`, J1 by `three_lives_admit_*`, J3 by `three_lives_restart_*`.
 //!
-//! `QUOTUM_MODEL=full cargo test --release -p quotum-sim --test model -- --nocapture`
-//! searches the larger bounds: minutes and gigabytes.
+//! `QUOTUM_MODEL=full cargo test --release -p quotum-sim --test model -- --nocapture` uses larger bounds, which takes
+//! minutes and gigabytes of memory.
 
 #![allow(unreachable_pub, reason = "a test binary has no reachable items")]
 
@@ -74,13 +77,13 @@ use model::walk::walk;
 use quotum::ledger::FirstWindow::{self, Admit, Wait};
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
-/// The first slot's clock is fast, the next two are slow.
+/// Clock offsets in ms by slot. The first slot's clock is fast, and the next two are slow.
 const FAST_FIRST: [i64; 4] = [2_000, -2_000, -2_000, 2_000];
 
-/// The other way round.
+/// Clock offsets in ms by slot. The second slot's clock is fast, and the others are slow.
 const SLOW_FIRST: [i64; 4] = [-2_000, 2_000, -2_000, -2_000];
 
-/// Everything that two lives can do.
+/// Two processes, with every kind of event except transfers.
 const TWO: Bounds = Bounds {
     cold: 0,
     warm: 0,
@@ -101,7 +104,7 @@ const TWO: Bounds = Bounds {
     instants: &[0, 1, 2, 3],
 };
 
-/// One process runs; of three lives, two at once.
+/// Three processes in total and at most two at a time, starting with one.
 const RESTART: Bounds = Bounds {
     cold: 1,
     lives: 3,
@@ -114,7 +117,7 @@ const RESTART: Bounds = Bounds {
     ..TWO
 };
 
-/// Two have joined, and a third comes.
+/// Two members and one newcomer.
 const NEWCOMER: Bounds = Bounds {
     cold: 2,
     warm: 2,
@@ -127,7 +130,7 @@ const NEWCOMER: Bounds = Bounds {
     ..TWO
 };
 
-/// Two have joined; two more have registered and hear one of them each, not one another.
+/// Two members and two newcomers. Each newcomer reaches a different member, and they do not reach each other.
 const CROSSED: Bounds = Bounds {
     cold: 4,
     warm: 2,
@@ -143,10 +146,10 @@ const CROSSED: Bounds = Bounds {
     ..TWO
 };
 
-/// Two have joined, and a third comes while one crashes and one leaves.
+/// Two members and one newcomer, with one crash and one graceful leave.
 const JOINT: Bounds = Bounds { leaves: 1, newest: true, old_letters: false, ..NEWCOMER };
 
-/// One member runs, and two newcomers start behind a cached directory. No address is used twice.
+/// One member, and two newcomers that start behind a discovery cache. No address is reused.
 const ROLLOUT: Bounds = Bounds {
     cold: 1,
     warm: 1,
@@ -165,7 +168,7 @@ const ROLLOUT: Bounds = Bounds {
 const SPONSOR_RESTARTS: Bounds =
     Bounds { alive: 2, leaves: 0, proofs: 0, reuses: true, instants: &[0, 2, 3], ..ROLLOUT };
 
-/// All of it at once: three run, of four lives, and every letter ever sent.
+/// All events combined: four processes, three at a time, and every message ever sent.
 const EVERYTHING: Bounds = Bounds { lives: 4, alive: 3, crashes: 2, leaves: 1, proofs: 3, gifts: 3, ..TWO };
 
 fn rule(first_window: FirstWindow, clocks: [i64; 4]) -> Rule {
@@ -180,16 +183,16 @@ fn is_full() -> bool {
     std::env::var("QUOTUM_MODEL").is_ok_and(|wanted| wanted == "full")
 }
 
-/// How far a search must get, so that it cannot shrink unseen.
+/// The required extent of a search, so that it cannot shrink unnoticed.
 #[derive(Clone, Copy)]
 enum Until {
-    /// Every reachable state, at least this many.
+    /// Explore all reachable states, of which there must be at least this many.
     Exhausted { states: usize },
     /// This many steps from the initial state, breadth-first.
     Steps(usize),
 }
 
-/// Searches, and expects every invariant to hold and everything in `reaches` to happen.
+/// Runs a search and asserts that every invariant holds and every fact in `reaches` occurs.
 fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
     let begin = Instant::now();
     let search = Fleet::new(rule, bounds).checker();
@@ -197,14 +200,14 @@ fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
         Until::Steps(steps) => search.target_state_count(steps),
         Until::Exhausted { .. } => search,
     };
-    // Not before every state was seen: nothing is done when its examples are found.
+    // Stop only on a failure. Finding all the examples must not end the search early.
     let checker = search.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
     let (replicas, letters, steps) = checker.model().book().sizes();
     let (calms, rounds) = checker.model().calms();
     println!(
-        "{name}: {states} states, {} steps, {} deep; {replicas} replicas, {letters} letters, {steps} steps of one \
-         replica; {calms} fleets calm after at most {rounds} rounds; {:?}",
+        "{name}: {states} states, {} steps, depth {}; {replicas} replica states, {letters} messages, {steps} \
+         replica transitions; {calms} fleets recovered within {rounds} rounds; {:?}",
         checker.state_count(),
         checker.max_depth(),
         begin.elapsed()
@@ -216,11 +219,11 @@ fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
         assert!(checker.discovery(fact.name()).is_some(), "{name}: {fact:?} was never reached");
     }
     if let Until::Exhausted { states: least } = until {
-        assert!(states >= least, "{name}: {states} states of at least {least}");
+        assert!(states >= least, "{name}: explored {states} states, expected at least {least}");
     }
 }
 
-/// Walks at random, and expects every invariant to hold and everything in `reaches` to happen.
+/// Runs random walks and asserts that every invariant holds and every fact in `reaches` occurs.
 fn holds_on_walks(name: &str, rule: Rule, bounds: Bounds, steps: usize) {
     let begin = Instant::now();
     let walked = match walk(rule, bounds, 4, steps) {
@@ -233,13 +236,13 @@ fn holds_on_walks(name: &str, rule: Rule, bounds: Bounds, steps: usize) {
     }
 }
 
-/// Searches the rule without a clause, and expects an invariant to fail.
+/// Searches the protocol with one rule removed, and asserts that an invariant fails.
 fn fails(removed: Removed, rule: Rule, bounds: Bounds) {
     let rule = Rule { removed, ..rule };
     let search = Fleet::new(rule, bounds).checker().finish_when(HasDiscoveries::AnyFailures);
     let checker = search.target_state_count(3_000_000).spawn_bfs().join();
     let broken = broken(&checker);
-    assert!(!broken.is_empty(), "{removed:?} is removed and nobody noticed");
+    assert!(!broken.is_empty(), "removing {removed:?} violated no invariant");
     let is_liveness = broken.iter().all(|name| facts::is_liveness(name));
     assert_eq!(is_liveness, removed.only_blocks(), "{removed:?} broke {broken:?}");
 }
@@ -251,15 +254,15 @@ fn broken(checker: &impl Checker<Fleet>) -> Vec<&'static str> {
     invariants.map(|invariant| invariant.name).filter(|name| checker.discovery(name).is_some()).collect()
 }
 
-/// Returns how the first invariant that does not hold was broken.
+/// Returns the counterexample of the first violated invariant.
 fn violation(checker: &impl Checker<Fleet>) -> Option<String> {
     let name = *broken(checker).first()?;
     Some(story(checker.model(), name, &checker.discovery(name)?.into_vec()))
 }
 
-/// What happened, and what everybody was at its end.
+/// Formats a counterexample: its actions and the final state of each replica.
 fn story(fleet: &Fleet, name: &str, path: &[(State, Option<Action>)]) -> String {
-    let mut text = format!("not so: {name}");
+    let mut text = format!("invariant violated: {name}");
     for (state, action) in path {
         if let Some(action) = action {
             text += &format!("\n  at {}: {action:?}", state.time);
@@ -326,7 +329,7 @@ fn three_lives_restart_in_any_slot_j3() {
 }
 
 #[test]
-fn three_lives_and_every_letter_ever_published() {
+fn three_lives_with_all_old_messages() {
     if is_full() {
         let bounds = Bounds { instants: &[0, 1, 3], ..NEWCOMER };
         holds("three lives, newcomer", rule(Wait, FAST_FIRST), bounds, Until::Exhausted { states: 1_000_000 });
@@ -404,13 +407,13 @@ fn sponsored_newcomers_share_safely_on_long_walks() {
 }
 
 #[test]
-fn without_the_lease_a_newcomer_shares_with_its_restarted_sponsor() {
+fn without_lease_newcomer_overlaps_restarted_sponsor() {
     fails(Removed::Lease, cached(SLOW_FIRST), SPONSOR_RESTARTS);
 }
 
 /// The condition in docs/guarantees.md is needed: the address of a sponsor that left must not be reused meanwhile.
 #[test]
-fn a_stale_response_at_the_address_of_a_sponsor_that_left_is_over() {
+fn a_stale_response_with_reused_sponsor_address_exceeds_limit() {
     fails(Removed::Nothing, cached(SLOW_FIRST), Bounds { crashes: 0, leaves: 1, ..SPONSOR_RESTARTS });
 }
 
@@ -464,7 +467,7 @@ fn everything_at_once_admit() {
 }
 
 #[test]
-fn walks_notice_what_is_removed() {
+fn walks_detect_removed_rules() {
     for removed in [
         Removed::Acks,
         Removed::Floor,
@@ -480,79 +483,79 @@ fn walks_notice_what_is_removed() {
     ] {
         let rule = Rule { removed, ..rule(Wait, FAST_FIRST) };
         let Err(found) = walk(rule, EVERYTHING, 4, 60_000) else {
-            panic!("{removed:?} is removed and nobody noticed");
+            panic!("removing {removed:?} violated no invariant");
         };
         assert_eq!(facts::is_liveness(found.1), removed.only_blocks(), "{removed:?} broke {:?}", found.1);
     }
 }
 
 #[test]
-fn without_acks_a_newcomer_shares_with_a_holder_that_does_not_count_it() {
+fn without_acks_holder_does_not_count_newcomer() {
     fails(Removed::Acks, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn without_the_floor_a_restarted_process_takes_the_window_again_h4() {
+fn without_floor_restart_spends_window_twice_h4() {
     fails(Removed::Floor, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn without_gone_in_first_a_newcomer_shares_with_the_dead() {
+fn without_gone_in_first_newcomer_overlaps_dead_replica() {
     fails(Removed::GoneInFirst, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn admit_although_somebody_is_gone_shares_with_the_dead() {
+fn admit_despite_dead_peer_is_unsafe() {
     fails(Removed::GoneInFirst, rule(Admit, FAST_FIRST), NEWCOMER);
 }
 
 #[test]
-fn without_the_first_unfrozen_start_in_answers_a_newcomer_shares_what_is_frozen() {
+fn without_start_window_in_acks_newcomer_overlaps_fixed_window() {
     fails(Removed::Counts, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn without_a_floor_read_when_giving_up_a_newcomer_shares_with_the_dead_j2() {
+fn without_new_floor_giving_up_is_unsafe_j2() {
     fails(Removed::LateFloor, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn admit_although_somebody_is_silent_shares_with_the_dead_h3_j1() {
+fn admit_despite_unreachable_peer_is_unsafe_h3_j1() {
     fails(Removed::LateFloor, rule(Admit, FAST_FIRST), Bounds { crashes: 2, newest: true, ..NEWCOMER });
 }
 
 #[test]
-fn without_the_floor_of_the_one_that_answers_it_answers_for_the_dead_j3() {
+fn without_floor_in_reply_restart_hides_dead_replica_j3() {
     fails(Removed::FloorOfAnswer, rule(Wait, FAST_FIRST), RESTART);
 }
 
 #[test]
-fn without_entitlement_newcomers_take_a_part_that_is_taken_h5() {
+fn without_entitlement_newcomer_takes_allocated_share_h5() {
     fails(Removed::Entitlement, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_proof_dated_one_tick_early_forgets_a_share_h6() {
+fn a_death_dated_one_tick_early_is_unsafe_h6() {
     fails(Removed::TickOfProof, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_goodbye_dated_one_tick_early_forgets_a_share_h6() {
+fn a_goodbye_dated_one_tick_early_is_unsafe_h6() {
     fails(Removed::TickOfGoodbye, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_leaver_that_takes_shares_on_is_over() {
+fn a_leaver_that_keeps_taking_shares_exceeds_limit() {
     fails(Removed::LeavingStops, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_list_that_lacks_a_registered_replica_is_over() {
+fn a_list_that_omits_a_replica_exceeds_limit() {
     fails(Removed::Listing, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_transfer_credited_twice_is_over() {
+fn a_transfer_credited_twice_exceeds_limit() {
     fails(
         Removed::MergeOfGifts,
         rule(Wait, FAST_FIRST),
@@ -561,31 +564,31 @@ fn a_transfer_credited_twice_is_over() {
 }
 
 #[test]
-fn a_transfer_without_debit_is_over() {
+fn a_transfer_without_debit_exceeds_limit() {
     fails(Removed::Debit, rule(Wait, FAST_FIRST), Bounds { cold: 3, warm: 3, gifts: 3, newest: true, ..NEWCOMER });
 }
 
 #[test]
-fn a_newcomer_that_asks_once_is_stuck() {
+fn without_retransmission_newcomer_is_stuck() {
     fails(Removed::Repetition, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_proof_of_death_that_is_not_passed_on_blocks() {
+fn without_propagating_deaths_fleet_is_stuck() {
     fails(Removed::Telling, rule(Wait, FAST_FIRST), NEWCOMER);
 }
 
 #[test]
-fn a_leaver_that_does_not_say_so_keeps_its_part() {
+fn without_goodbye_share_is_not_released() {
     fails(Removed::Goodbye, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
-fn a_roster_that_never_forgets_the_dead_keeps_their_part() {
+fn without_forget_dead_share_is_not_released() {
     fails(Removed::Forgetting, rule(Admit, FAST_FIRST), TWO);
 }
 
 #[test]
-fn without_echoes_a_listed_address_blocks_for_ever() {
+fn without_echoes_listed_address_blocks_forever() {
     fails(Removed::Echo, rule(Admit, FAST_FIRST), TWO);
 }

@@ -1,12 +1,13 @@
-//! Exhaustive search of the proof by absence, on the production roster (docs/algorithm.md section 3 e).
+//! Exhaustive check of confirming a death by absence from discovery, on the production roster (docs/algorithm.md
+//! section 3 e).
 //!
-//! A *suspect* is alive throughout. In each round the directory lists it or not, and it reaches its peers or not. The
-//! listing covers every reason for absence, including a pod past its `deletionTimestamp`. A *veteran* observes it from the
-//! start. A *newcomer* starts in any round and may receive the veteran's timers at once, late or never. A *predecessor*
-//! had the suspect's address under another name, and its old frames are replayed.
+//! A *suspect* is alive throughout. In each round discovery may or may not list it, and it may or may not reach its
+//! peers. This covers every reason for absence, including a pod past its `deletionTimestamp`. A *veteran* observes it
+//! from the start. A *newcomer* starts in any round and receives the veteran's timers immediately, late or never. A
+//! *predecessor* had the suspect's address under another name, and its old frames are replayed.
 //!
-//! Safety: the suspect takes no share of a window in which an observer no longer counts it. Liveness: a newcomer that
-//! receives a current timer continues it.
+//! Safety: the suspect takes no share of a window in which an observer has stopped counting it. Liveness: a newcomer
+//! that receives a current timer continues it.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -29,9 +30,9 @@ const NEWCOMER: usize = 2;
 enum Timers {
     Lost,
     Delivered,
-    /// They are held up in the network.
+    /// The timers are delayed in the network.
     Delayed,
-    /// Those that were held up arrive.
+    /// Previously delayed timers arrive.
     Late,
 }
 
@@ -52,7 +53,7 @@ struct State {
 struct Search {
     /// How far each replica's clock is ahead, in ms.
     clocks: [i64; 3],
-    /// The planted bug: a late timer is taken for a current one.
+    /// The planted bug: a stale timer is treated as current.
     ignores_age: bool,
 }
 
@@ -111,7 +112,7 @@ impl Search {
             state.rosters.push(roster(NEWCOMER, "newcomer", now(NEWCOMER)));
         }
         let replicas = 0..state.rosters.len();
-        // Its last frame echoed the veteran's first, before the suspect had started.
+        // The predecessor's last frame echoed the veteran's first, before the suspect had started.
         let last_echo = state.rosters[VETERAN].me().started();
         deliver(predecessor, &mut state.rosters[VETERAN], last_echo, now(VETERAN));
         for _ in 0..2 {
@@ -193,7 +194,7 @@ impl Search {
     }
 }
 
-/// Every way in which the next round can go.
+/// Returns every possible next round.
 fn rounds(state: &State) -> Vec<Round> {
     let has_newcomer = state.rosters.len() > NEWCOMER;
     let mut rounds = Vec::new();
@@ -207,7 +208,7 @@ fn rounds(state: &State) -> Vec<Round> {
 }
 
 #[test]
-fn a_live_replica_is_fenced_before_an_own_or_inherited_timer_declares_it_gone() {
+fn live_replica_is_fenced_before_any_timer_declares_it_dead() {
     for clocks in [[-2_000, -2_000, 2_000], [2_000, 2_000, -2_000]] {
         let found = Search { clocks, ignores_age: false }.run();
         println!("absence: {found:?}");
@@ -217,6 +218,6 @@ fn a_live_replica_is_fenced_before_an_own_or_inherited_timer_declares_it_gone() 
 }
 
 #[test]
-fn a_timer_inherited_across_a_gap_declares_a_live_replica_gone() {
+fn stale_inherited_timer_declares_live_replica_dead() {
     assert!(Search { clocks: [0; 3], ignores_age: true }.run().unsound > 0);
 }

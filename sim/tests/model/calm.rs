@@ -1,27 +1,25 @@
-//! The calm after any state: no fault happens any more, the dead are proven, and every letter of
-//! the living arrives.
+//! Liveness check: a recovery phase in which no more faults occur, all deaths are confirmed, and every message of a
+//! live replica is delivered.
 //!
-//! Knows what operators, the directory and the network then do, and what everybody alive must come
-//! to. Must not know how a state came about: what becomes of the living is a function of the living,
-//! as letters of the dead need never arrive.
+//! The outcome depends only on the live replicas' states, because messages from dead ones need never arrive.
 //!
-//! Liveness is a property of each state here, not of paths: "eventually" is a calm of at most
-//! [`MOST_ROUNDS`] rounds, run to its end from every state that a search reaches. So a
-//! counterexample is a finite schedule, and cycles hide nothing.
+//! Liveness is checked per state, not per path. "Eventually" means within a recovery of at most [`MOST_ROUNDS`] rounds,
+//! run from every state that a search reaches. A counterexample is therefore a finite schedule, and cycles cannot hide
+//! one.
 
 use super::replica::{Book, CALM, Event, LIMIT, LIVES, NEXT, Removed, Rule, bits};
 
-/// In so many rounds everybody knows all there is to know, or never will.
+/// Maximum rounds of a recovery. A fleet that has not converged by then counts as stuck.
 pub const MOST_ROUNDS: u8 = 6;
 
-/// What is left open about a calm. Each state sees all of [`CALMS`].
+/// A variant of the recovery phase. Every state is checked with all of [`CALMS`].
 #[derive(Clone, Copy, Debug)]
 struct Calm {
-    /// Whether the directory is read again by those who wait, without the dead.
+    /// Whether replicas that are waiting to join repeat their lookup, which then omits the dead.
     looks_again: bool,
-    /// Whether the newest replica that knows a dead one is told of its death, or the oldest.
+    /// Whether a death is reported to the newest replica that knows the dead one, or to the oldest.
     newest_is_told: bool,
-    /// Whether both windows are touched by everybody before the first letter arrives.
+    /// Whether all replicas take their shares of both windows before the first message arrives.
     touches: bool,
 }
 
@@ -30,17 +28,17 @@ const CALMS: [Calm; 2] = [
     Calm { looks_again: true, newest_is_told: true, touches: true },
 ];
 
-/// What the living come to.
+/// The result of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// How many rounds changed somebody.
+    /// Number of rounds that changed a replica.
     pub rounds: u8,
-    /// Somebody who is not leaving takes no share of the next window.
+    /// A replica that is not leaving takes no share of the next window.
     pub stuck: bool,
-    /// The shares of the next window do not sum up to the limit, or somebody counts others than
-    /// the living: a part of the limit is nobody's.
+    /// Part of the limit has no owner: the next window's shares do not add up to the limit, or a replica's members
+    /// differ from the live replicas.
     pub withheld: bool,
-    /// Somebody could not gather the whole limit of the next window from those it can ask.
+    /// A replica cannot collect the next window's whole limit from its peers.
     pub refused: bool,
 }
 
@@ -55,12 +53,12 @@ impl Outcome {
     }
 }
 
-/// Returns the worst that any calm makes of the living.
+/// Returns the worst outcome over all recovery variants.
 pub fn outcome(rule: &Rule, book: &mut Book, living: &[u32]) -> Outcome {
     CALMS.iter().fold(Outcome::default(), |worst, calm| worst.or(calm.outcome(rule, book, living).0))
 }
 
-/// Returns the living as the first calm that ends badly leaves them.
+/// Returns a description of the first recovery variant that fails, and the replicas' states after it.
 pub fn example(rule: &Rule, book: &mut Book, living: &[u32]) -> Option<(String, Vec<u32>)> {
     let mut ends = CALMS.iter().map(|calm| (format!("{calm:?}"), calm.outcome(rule, book, living)));
     ends.find_map(|(calm, (outcome, living))| {
@@ -78,7 +76,7 @@ impl Calm {
         (outcome, fleet.replicas)
     }
 
-    /// Rounds until one changes nobody. Returns how many did, `None` if there was no end.
+    /// Runs rounds until one changes nothing. Returns the number of earlier rounds, or `None` without convergence.
     fn settle(self, rule: &Rule, book: &mut Book, fleet: &mut Living) -> Option<u8> {
         if self.touches {
             (0..2).for_each(|window| fleet.everybody(rule, book, Event::Freeze { window }));
@@ -95,7 +93,7 @@ impl Calm {
         None
     }
 
-    /// The directory has forgotten the dead.
+    /// Performs discovery lookups, which list only the live replicas.
     fn look(self, rule: &Rule, book: &mut Book, fleet: &mut Living) {
         for place in 0..fleet.replicas.len() {
             let view = book.view(fleet.replicas[place]);
@@ -105,9 +103,9 @@ impl Calm {
         }
     }
 
-    /// An operator forgets each of the dead once, at one replica that knows it and is not about to
-    /// leave, and an address where nobody runs wherever it is shown: addresses are not passed on.
-    /// A leaver may take what it was told with it; who waits goes on saying so.
+    /// Simulates `quotum forget`. Each dead replica is forgotten once, at a replica that knows it and is not leaving,
+    /// because a leaving replica might not pass it on. An unused address is forgotten at every replica that waits for
+    /// it, because addresses are not propagated.
     fn prove(self, rule: &Rule, book: &mut Book, fleet: &mut Living) {
         let views: Vec<_> = fleet.replicas.iter().map(|replica| *book.view(*replica)).collect();
         let stay = || views.iter().filter(|view| !view.leaving);
@@ -117,7 +115,7 @@ impl Calm {
             let knows = |place: &usize| !views[*place].leaving && views[*place].knows & (1 << life) != 0;
             let mut places = 0..views.len();
             let told = if self.newest_is_told { places.rfind(knows) } else { places.find(knows) };
-            fleet.step(rule, book, told.expect("somebody knows it"), Event::Forget { life });
+            fleet.step(rule, book, told.expect("a live replica knows the dead one"), Event::Forget { life });
         }
         fleet.proven |= dead;
         for (place, view) in views.iter().enumerate() {
@@ -131,16 +129,16 @@ impl Calm {
     }
 }
 
-/// The living, as one calm changes them.
+/// The live replicas during one recovery.
 struct Living {
     replicas: Vec<u32>,
     lives: u8,
     slots: u8,
-    /// What each said when the calm began.
+    /// Each replica's roster message at the start of the recovery.
     said: Vec<u32>,
-    /// Of whom each has heard since that one looked: it can echo them.
+    /// For each replica, the peers whose frames it has received since their lookup, and can therefore echo.
     heard: [u8; LIVES],
-    /// Whose deaths an operator has proven.
+    /// Bitmask of the processes whose death an operator has confirmed.
     proven: u8,
 }
 
@@ -165,8 +163,8 @@ impl Living {
         (0..self.replicas.len()).for_each(|place| self.step(rule, book, place, event));
     }
 
-    /// Everybody sends what it has to say to those it takes for alive and to the addresses where
-    /// nobody has answered it, as the ledger does until it is read; all of it arrives at once.
+    /// Delivers each replica's roster message to the peers that it considers alive and to the addresses that have not
+    /// replied. This models the ledger's retransmission.
     fn exchange(&mut self, rule: &Rule, book: &mut Book) {
         let views: Vec<_> = self.replicas.iter().map(|replica| *book.view(*replica)).collect();
         let heard = self.heard;
@@ -186,7 +184,7 @@ impl Living {
         }
     }
 
-    /// What everybody takes of the window after the two of the search.
+    /// Checks the shares that replicas take of the window that follows the two searched ones.
     fn in_next_window(&self, rule: &Rule, book: &Book) -> Outcome {
         let views: Vec<_> = self.replicas.iter().map(|replica| book.view(*replica)).collect();
         let members: Vec<usize> = (0..views.len()).filter(|place| !views[*place].leaving).collect();
@@ -202,7 +200,7 @@ impl Living {
             outcome.withheld |= taken.counted | 1 << views[*place].life != lives || taken.counted_slots != 0;
         }
         outcome.withheld |= !members.is_empty() && !outcome.stuck && shares.iter().sum::<u64>() != LIMIT;
-        // A request for all of it: everybody asked gives what it has, if each knows the other alive.
+        // A replica requests the whole limit. A peer transfers its share if each considers the other alive.
         let takes_for_alive = |a: usize, b: usize| views[a].knows & !views[a].gone & (1 << views[b].life) != 0;
         for asks in &members {
             let gives =

@@ -1,9 +1,8 @@
-//! Every short history of one deployment's configuration, on the production limiter.
+//! Exhaustive check of short reconfiguration sequences, on the production limiter.
 //!
-//! A limit of six a minute becomes one of six in 20 s, is removed, comes back, or time passes, in
-//! every order; callers with every handle that ever was take all they can after each step. However
-//! often windows are forgotten and opened again, no 20 s hold more than six, and no minute in which
-//! only the minute's limit was in force does.
+//! Each step sets the limit to six per minute, sets it to six per 20 s, removes it, or lets time pass. After each step,
+//! callers take all they can through the current handle and any retained ones. No 20 s window may admit more than six,
+//! and neither may a minute in which only the per-minute limit was in force.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +14,10 @@ use quotum::{Builder, Claim, Clock, Limiter, Policy, Quota, Timestamp};
 const LIMIT: u64 = 6;
 const START_MS: u64 = 1_000 * 60_000;
 
-/// How many steps a history has.
+/// Number of steps in a sequence.
 const STEPS: u32 = 7;
 
-/// How long a step lasts in which time passes: no part of 20 s.
+/// Duration of a step in which time passes. It is deliberately not a divisor of 20 s.
 const PASSES_MS: u64 = 13_000;
 
 #[derive(Clone, Debug, Default)]
@@ -39,7 +38,7 @@ fn configured(quota: Option<Quota>) -> Builder {
     quota.into_iter().fold(Limiter::builder(), |builder, quota| builder.deployment_with("a", [quota], policy.clone()))
 }
 
-/// Carries a history out: its digits to the base of four are the steps.
+/// Runs one sequence. The base-4 digits of `history` are its steps.
 fn follow(history: u32) {
     let clock = Hand::default();
     clock.0.store(START_MS + 1_000, Ordering::Relaxed);
@@ -56,7 +55,7 @@ fn follow(history: u32) {
             while let Ok(mut permit) = handle.try_acquire(Claim::tokens(1)) {
                 permit.start();
                 *taken.entry(now_ms).or_default() += 1;
-                assert!(taken[&now_ms] <= LIMIT, "{history}: without a limit in step {step}");
+                assert!(taken[&now_ms] <= LIMIT, "history {history}: no limit was enforced in step {step}");
             }
         }
         let change = match history / 4u32.pow(step) % 4 {
@@ -68,7 +67,7 @@ fn follow(history: u32) {
         clock.0.store(now_ms + if change.is_some() { 100 } else { PASSES_MS }, Ordering::Relaxed);
         if let Some(quota) = change {
             limiter = limiter.reconfigure(configured(quota)).expect("valid");
-            // A caller may keep a handle when it is removed, or none does.
+            // After a removal, callers keep their old handles in odd steps and drop them in even ones.
             if quota.is_some() || step % 2 == 0 {
                 handles.clear();
             }
@@ -88,6 +87,6 @@ fn follow(history: u32) {
 }
 
 #[test]
-fn no_history_of_changes_deals_a_time_twice() {
+fn reconfiguration_never_allocates_a_period_twice() {
     (0..4u32.pow(STEPS)).for_each(follow);
 }

@@ -1,62 +1,63 @@
-//! What holds of a state of the fleet, good and bad.
+//! Predicates on a fleet state: invariant violations, and the situations that a search must reach.
 //!
-//! Knows what each name of docs/algorithm.md section 7 means as a state. Must not know how a state comes
-//! about.
+//! H1 to H6 and J1 to J3 are the scenarios of docs/algorithm.md section 7.
 
 use stateright::Property;
 
 use super::fleet::{Bounds, Fleet, State};
 use super::replica::{Book, LIMIT, LIVES, Removed, STARTS, View, bits};
 
-/// Something that holds of a state or does not.
+/// A predicate on a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fact {
     /// The rights of all replicas, dead or alive, exceed the limit in a window.
     OverLimit,
-    /// Two hold a share of the same window, and one did not count the other.
+    /// Two replicas hold shares of the same window, and one did not count the other as a member.
     HolderNotCounted,
-    /// After a calm, somebody alive takes no share of the next window.
+    /// After recovery, a live replica takes no share of the next window.
     Stuck,
-    /// After a calm, a part of the next window's limit is nobody's.
+    /// After recovery, part of the next window's limit has no owner.
     Withheld,
-    /// After a calm, somebody cannot gather the next window's limit.
+    /// After recovery, a replica cannot collect the next window's whole limit.
     Refused,
-    /// One process holds the later window and has not touched the earlier one yet.
+    /// A process has taken a share of the later window but not yet of the earlier one.
     LaterWindowFirst,
     /// A process runs in the slot of a dead one and has joined.
     Restarted,
-    /// A cold start may spend again what nobody it could hear had heard of.
+    /// After a cold start, a newcomer may spend a dead replica's share again, because no reachable peer knew that
+    /// replica.
     Excepted,
-    /// H1: two leave, and each has answered another joiner.
+    /// H1: two replicas are leaving, and each has acknowledged a different newcomer.
     TwoLeaversTwoJoiners,
-    /// H2: two are dead, and each of two joiners holds one's old answer and the other's end.
+    /// H2: two replicas are dead. Each of two newcomers has an old acknowledgement from one and knows of the other's
+    /// death.
     OldAckAndGone,
-    /// H3: two have looked, list each other, and neither has heard anything.
+    /// H3: two newcomers have discovered each other's addresses, and neither has received a message.
     SilentAtColdStart,
-    /// H4: a process died holding the running window and its successor, alone, has joined.
+    /// H4: a process died with a share of the current window, and its successor has joined alone.
     RestartedAlone,
     /// H5: a newcomer has joined and is not entitled to a window that others hold.
     NewcomerWithoutEntitlement,
-    /// H6: a replica is gone exactly at a window's start.
+    /// H6: a replica's end is dated exactly to a window's start.
     GoneAtStart,
-    /// J1: a holder died, then the only one that knew it, whom a newcomer still waits for.
+    /// J1: a share holder died, followed by the only replica that knew it. A newcomer still waits for the latter.
     OnlyWitnessDied,
-    /// J2: a newcomer gave up on a dead holder, and is not entitled to what that one froze.
+    /// J2: a newcomer gave up waiting for a dead share holder, and is not entitled to that holder's window.
     GaveUpOnHolder,
-    /// J3: a holder died unheard, and a new process at its address answered a newcomer.
+    /// J3: a share holder died before a newcomer learned of it, and a new process at its address replied instead.
     AnsweredForTheDead,
-    /// A newcomer that the directory has not listed yet holds a share.
+    /// A newcomer that discovery has not listed yet holds a share.
     Sponsored,
-    /// The same, after every replica that started before it has ended.
+    /// Like `Sponsored`, after every replica that started before the newcomer has ended.
     OutlivedSponsors,
 }
 
-/// What a search can be asked to reach.
+/// A condition on a state that a search can be required to reach.
 type Condition = fn(&Fleet, &State) -> bool;
 
 macro_rules! reachable {
     ($($fact:ident),* $(,)?) => {
-        /// Each fact that is no violation, with its name and condition.
+        /// The facts that are not violations, each with its name and condition.
         const REACHABLE: &[(Fact, &str, Condition)] =
             &[$((Fact::$fact, stringify!($fact), |_, state| state.facts.has(Fact::$fact))),*];
     };
@@ -83,15 +84,15 @@ impl Fact {
     /// Returns the name under which the checker keeps an example.
     pub fn name(self) -> &'static str {
         let known = REACHABLE.iter().find(|(fact, ..)| *fact == self);
-        known.expect("violations are not asked for").1
+        known.expect("only non-violations can be required to be reached").1
     }
 }
 
-const STUCK: &str = "everybody takes its share after a calm";
-const WITHHELD: &str = "the whole limit is somebody's after a calm";
-const REFUSED: &str = "a replica that is asked for the whole limit after a calm can gather it";
+const STUCK: &str = "every replica takes its share after recovery";
+const WITHHELD: &str = "the whole limit is allocated after recovery";
+const REFUSED: &str = "every replica can collect the whole limit after recovery";
 
-/// Whether an invariant of this name promises that something will happen.
+/// Returns whether the named invariant is a liveness property.
 pub fn is_liveness(name: &str) -> bool {
     [STUCK, WITHHELD, REFUSED].contains(&name)
 }
@@ -110,7 +111,7 @@ impl Facts {
     }
 }
 
-/// Returns what the checker asks of every state.
+/// Returns the properties that the checker evaluates in every state.
 pub fn properties(bounds: &Bounds) -> Vec<Property<Fleet>> {
     let mut properties = vec![
         Property::always("rights never exceed the limit", |_, state: &State| !state.facts.has(Fact::OverLimit)),
@@ -127,10 +128,10 @@ pub fn properties(bounds: &Bounds) -> Vec<Property<Fleet>> {
     properties
 }
 
-/// Returns what holds of a state.
+/// Computes the facts of a state.
 pub fn of(fleet: &Fleet, state: &State, book: &mut Book) -> Facts {
     let mut facts = Facts::default();
-    // Who holds each window, or would if it were touched now.
+    // For each window, the replicas that hold a share or could take one at this instant.
     let mut held = [0_u8; 2];
     for window in 0..2 {
         held[usize::from(window)] = of_window(fleet, state, book, window, &mut facts);
@@ -148,7 +149,7 @@ pub fn of(fleet: &Fleet, state: &State, book: &mut Book) -> Facts {
     facts
 }
 
-/// The invariants, in one window. Returns its holders.
+/// Checks the safety invariants in one window. Returns the bitmask of its share holders.
 fn of_window(fleet: &Fleet, state: &State, book: &mut Book, window: u8, facts: &mut Facts) -> u8 {
     let mut held = [None; LIVES];
     (0..state.started).for_each(|life| held[usize::from(life)] = fleet.held(state, book, life, window));
@@ -178,7 +179,7 @@ fn of_process(state: &State, book: &Book, life: u8, held: [u8; 2], facts: &mut F
     let view = book.view(process.replica);
     let dead = |other: &u8| !state.processes[usize::from(*other)].alive;
     let held_by_dead = |other: u8| state.processes[usize::from(other)].remains;
-    // What it may not take and somebody has taken.
+    // Whether this replica joined too late for a share of the window.
     let barred = |window: usize| view.first.is_some_and(|first| first.unix_ms() > STARTS[window]);
     let joined = view.first.is_some();
     let before = || (0..life).filter(dead).filter(|other| state.processes[usize::from(*other)].slot == process.slot);

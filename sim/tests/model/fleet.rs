@@ -1,7 +1,6 @@
-//! The fleet: who lives, what was ever published, what may happen next, what must hold.
+//! The model of a fleet: processes, faults, the network and discovery, as a `stateright` model.
 //!
-//! Knows processes, faults, the network and the directory. Must not know the roster's rule:
-//! it asks [`Book`] what becomes of a replica, and the book asks the production code.
+//! It contains no roster logic. Replica transitions come from [`Book`], which runs the production code.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -13,34 +12,33 @@ use super::calm::{self, Outcome};
 use super::facts::{self, Fact, Facts};
 use super::replica::{Book, Event, Frozen, GIFTS, LIVES, Removed, Rule, bits};
 
-/// What a search covers.
+/// The bounds of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Processes that run from the first instant on, each in its own slot, registered and
-    /// not having looked.
+    /// Number of processes that run from the start. Each is registered in its own slot and has not done a lookup yet.
     pub cold: u8,
-    /// How many of those have joined already, with every letter between them delivered.
+    /// How many of the `cold` processes have already joined, with all messages between them delivered.
     pub warm: u8,
-    /// Whether only the newest letter of each sender, living or dead, is still under way.
+    /// Whether only the newest message of each sender, alive or dead, stays in flight.
     pub newest: bool,
-    /// Links that lose everything at the first instant, from one life to another. Time then
-    /// passes only when nothing else but a fault or a proof can change anybody.
+    /// Links, as (sender, receiver), that lose every message at the first instant. With such links, time advances only
+    /// once nothing but a fault or a confirmed death can change a replica.
     pub cut: &'static [(u8, u8)],
-    /// Whether letters reach a process before it has looked.
+    /// Whether messages can reach a process before its first lookup.
     pub early_letters: bool,
-    /// Whether what was superseded before a process started may still reach it.
+    /// Whether messages that were superseded before a process started can still reach it.
     pub old_letters: bool,
-    /// Whether the directory is read again before joining.
+    /// Whether a newcomer may repeat its lookup before joining.
     pub looks_again: bool,
-    /// Processes that may ever start.
+    /// Maximum number of processes that ever start.
     pub lives: u8,
-    /// Processes that run at once.
+    /// Maximum number of processes that run at the same time.
     pub alive: u8,
     pub crashes: u8,
     pub leaves: u8,
-    /// Operators' proofs of death.
+    /// Maximum number of deaths that operators confirm.
     pub proofs: u8,
-    /// Whether a newcomer may give up waiting for the dead.
+    /// Whether a newcomer may give up waiting for dead peers.
     pub gives_up: bool,
     pub gifts: u8,
     /// Whether a process may start at the address of a dead one, and an operator may forget an address.
@@ -51,24 +49,24 @@ pub struct Bounds {
     pub instants: &'static [u8],
 }
 
-/// One process, from its start to its end and as what remains of it.
+/// One process, alive or dead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Process {
-    /// Its number in the book, 0 once it is dead.
+    /// Index of its state in the transition cache, or 0 once it is dead.
     pub replica: u32,
     pub slot: u8,
     pub alive: bool,
-    /// What it had frozen when it died.
+    /// The shares that it held when it died.
     pub remains: [Option<Frozen>; 2],
-    /// Who that was alive knew it when it died.
+    /// Bitmask of the live processes that knew it when it died.
     pub known_at_death: u8,
-    /// Who was alive when it looked.
+    /// Bitmask of the processes that were alive at its first lookup.
     pub alive_at_look: u8,
-    /// Whose windows it may spend again: `admit`'s promise excepts them.
+    /// Bitmask of the dead processes whose shares it may spend again. The guarantee of `admit` excludes them.
     pub excepted: u8,
 }
 
-/// A transfer of one unit. What was ever published is credited as a maximum.
+/// A transfer of one unit. Transfers are merged by maximum, so each is credited at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Gift {
     from: u8,
@@ -80,20 +78,20 @@ pub struct Gift {
 /// One state of the fleet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
-    /// Place in [`Bounds::instants`].
+    /// Index into [`Bounds::instants`].
     pub time: u8,
     pub started: u8,
-    /// How many processes had started when the directory's cache was filled; zero without a cache.
+    /// How many processes had started when the discovery cache was filled; zero without a cache.
     pub cached: u8,
     pub crashes: u8,
     pub leaves: u8,
     pub proofs: u8,
     pub processes: [Process; LIVES],
-    /// Every letter ever published that can still change somebody, and to whom its sender
-    /// has sent it again after they looked.
+    /// Every published message that can still have an effect, with the bitmask of the processes to which it was sent
+    /// again after their lookup.
     pub network: Vec<(u32, u8)>,
     pub gifts: Vec<Gift>,
-    /// What holds of all the above.
+    /// The facts derived from the other fields.
     pub facts: Facts,
 }
 
@@ -101,7 +99,7 @@ pub struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Time,
-    /// The directory's cache expires.
+    /// The discovery cache expires.
     Refresh,
     Start {
         slot: u8,
@@ -109,7 +107,7 @@ pub enum Action {
     Crash {
         life: u8,
     },
-    /// An event, and the windows that were touched since the replica's last one.
+    /// An event at one replica, with the windows that it first used since its previous event.
     Happens {
         life: u8,
         touched: u8,
@@ -125,13 +123,13 @@ pub enum Action {
     },
 }
 
-/// A search: the rule, what is covered, and everything met so far.
+/// The model for one search: protocol settings, bounds and caches.
 #[derive(Debug)]
 pub struct Fleet {
     pub rule: Rule,
     pub bounds: Bounds,
     book: Mutex<Book>,
-    /// What becomes of each fleet of living replicas, once nothing goes wrong any more.
+    /// Cached recovery outcomes, by the states of the live replicas.
     calms: Mutex<HashMap<Vec<u32>, Outcome>>,
 }
 
@@ -170,7 +168,7 @@ impl Fleet {
         state
     }
 
-    /// Everybody looks, and every letter reaches everybody.
+    /// Lets all running processes join: each does a lookup, and every message is delivered.
     fn warm_up(&self, state: &mut State, book: &mut Book) {
         let listed = state.slots(state.alive());
         for life in bits(state.alive()) {
@@ -184,7 +182,7 @@ impl Fleet {
             events.iter().any(|event| self.happens(state, book, life, 0, *event, 0))
         }) {}
         for life in bits(state.alive()) {
-            assert!(book.view(state.processes[usize::from(life)].replica).first.is_some(), "everybody has joined");
+            assert!(book.view(state.processes[usize::from(life)].replica).first.is_some(), "all replicas have joined");
         }
         state.network.clear();
         bits(state.alive()).for_each(|life| state.publish(book, life));
@@ -206,8 +204,7 @@ impl Fleet {
         let place = usize::from(life);
         let mut before = state.processes[place].replica;
         if touched != 0 {
-            // When exactly a window was touched before the event matters only if the event
-            // changes what the window would be.
+            // Whether a window was first used before or after the event matters only if the event changes the share.
             let after = book.step(&self.rule, before, instant, event);
             let learns = book.view(before).knows != book.view(after).knows;
             let moves = book.holds(&self.rule, before, instant) != book.holds(&self.rule, after, instant);
@@ -227,7 +224,7 @@ impl Fleet {
         let admits = self.rule.first_window == FirstWindow::Admit;
         if new.looked && !old.looked {
             state.processes[place].alive_at_look = if admits { state.alive() } else { 0 };
-            // Whatever lives may send what it has to say once more.
+            // After this lookup, every live process may send its current message again.
             for other in bits(state.alive()) {
                 let letter = book.view(state.processes[usize::from(other)].replica).letter;
                 state.post(letter, 1 << life);
@@ -254,7 +251,7 @@ impl Fleet {
         true
     }
 
-    /// Everything that may happen to one replica now, faults apart.
+    /// Collects the events that can happen to one replica in this state, except faults.
     fn events(&self, state: &State, book: &Book, life: u8, events: &mut Vec<Event>) {
         let process = &state.processes[usize::from(life)];
         let view = book.view(process.replica);
@@ -264,7 +261,7 @@ impl Fleet {
         } else if looks {
             let running = state.slots(state.alive());
             let dead = state.slots(state.ended()) & !running;
-            // The list may or may not still hold the dead.
+            // Try every subset of the dead, because discovery may still list any of them.
             let mut some = dead;
             loop {
                 events.push(Event::Look { listed: running | some });
@@ -288,7 +285,7 @@ impl Fleet {
             let from = book.letter(*letter).from;
             let is_cut = state.time == 0 && self.bounds.cut.contains(&(from, life));
             if from != life && !is_cut {
-                // Before a look an echo only renews a lease, and it is recent only if its sender is still alive.
+                // Before the first lookup, an echo only renews a lease. It is recent only if its sender is still alive.
                 let renews = self.rule.cached && !view.looked && state.processes[usize::from(from)].alive;
                 events.push(Event::Deliver { letter: *letter, echoed: renews || echoed & (1 << life) != 0 });
             }
@@ -312,10 +309,10 @@ impl Fleet {
             Action::Start { slot } => self.start(&mut next, &mut book, slot),
             Action::Crash { life } => {
                 let process = next.processes[usize::from(life)];
-                // A leaver that exits is no fault.
+                // The exit of a leaving replica does not count as a crash.
                 next.crashes += u8::from(!book.view(process.replica).leaving);
-                // To have touched every window it could is the worst a dead replica can
-                // have done: nobody else ever learns of it.
+                // Assume the worst case: the dead replica took a share of every window that it could, without any peer
+                // knowing.
                 let remains = book.holds(&self.rule, process.replica, self.instant(state));
                 next.processes[usize::from(life)] =
                     Process { replica: 0, alive: false, remains, alive_at_look: 0, ..process };
@@ -347,8 +344,8 @@ impl Fleet {
         Some(next)
     }
 
-    /// Forgets letters that can change nobody any more. A letter that changes nothing now
-    /// never will: everything in it is merged by union, minimum or first word.
+    /// Drops messages that can have no further effect. A message without effect now never has one later, because its
+    /// contents are merged by union, minimum or first write.
     fn prune(&self, state: &mut State, book: &mut Book) {
         if state.started < self.bounds.lives && self.bounds.old_letters {
             return;
@@ -372,7 +369,7 @@ impl Fleet {
         });
     }
 
-    /// What a process holds of a window, or would if it were touched now.
+    /// Returns a process's share of a window, or the share that it would take at this instant.
     pub fn held(&self, state: &State, book: &mut Book, life: u8, window: u8) -> Option<Frozen> {
         let process = &state.processes[usize::from(life)];
         let held =
@@ -393,20 +390,20 @@ impl Fleet {
         rights
     }
 
-    /// What becomes of the living if nothing goes wrong any more.
+    /// Returns the outcome of a recovery phase that starts in this state.
     pub fn calm(&self, state: &State, book: &mut Book) -> Outcome {
         let living = state.living();
         let mut calms = self.calms.lock().expect("no step panicked");
         *calms.entry(living.clone()).or_insert_with(|| calm::outcome(&self.rule, book, &living))
     }
 
-    /// How many different fleets were met by a calm, and the most rounds that one took.
+    /// Returns the number of distinct fleets checked for recovery, and the most rounds that one needed.
     pub fn calms(&self) -> (usize, u8) {
         let calms = self.calms.lock().expect("no step panicked");
         (calms.len(), calms.values().map(|outcome| outcome.rounds).max().unwrap_or_default())
     }
 
-    /// Whether nothing but a fault, a proof or time can change anybody.
+    /// Returns whether only a fault, a confirmed death or the passing of time can still change a replica.
     fn is_settled(&self, state: &State, book: &mut Book) -> bool {
         let mut events = Vec::new();
         bits(state.alive()).all(|life| {
@@ -424,7 +421,7 @@ impl State {
         self.mask(|process| process.alive)
     }
 
-    /// The replicas that run, by number in the book.
+    /// Returns the live replicas' indices in the transition cache.
     pub fn living(&self) -> Vec<u32> {
         bits(self.alive()).map(|life| self.processes[usize::from(life)].replica).collect()
     }
@@ -460,8 +457,8 @@ impl State {
         }
     }
 
-    /// Whose windows a cold start may spend again: those who died before anybody that a
-    /// newcomer could still hear had heard them.
+    /// Returns the dead processes whose shares a newcomer may spend again after a cold start: those that were not known
+    /// to any replica that it could still reach.
     fn excepted_for(&self, life: u8) -> u8 {
         let at_look = self.processes[usize::from(life)].alive_at_look;
         self.mask(|process| !process.alive)

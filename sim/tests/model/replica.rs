@@ -1,8 +1,7 @@
-//! One replica: the production roster, the two windows, and every clause that a test removes.
+//! The model of one replica: the production roster, two windows, and the protocol rules that tests can remove.
 //!
-//! Knows how an event changes one replica. Must not know the fleet. Every transition here is
-//! a pure function of (replica, instant, event), so [`Book`] remembers it: the production
-//! code runs once for each, however many states of the fleet it is a part of.
+//! Every transition is a pure function of (replica, instant, event), so [`Book`] memoizes it. The production code runs
+//! once per transition, however many fleet states contain it.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -17,31 +16,30 @@ use quotum::ledger::{
 /// The limit of each window.
 pub const LIMIT: u64 = 4;
 
-/// The most incarnations.
+/// Maximum number of processes in a search.
 pub const LIVES: usize = 4;
 
-/// The most transfers.
+/// Maximum number of transfers in a search.
 pub const GIFTS: usize = 3;
 
 const HOUR: u64 = 3_600_000;
 const MINUTE: u64 = 60_000;
 
-/// Where the two windows start: an hour's, and a minute's inside that hour. So from the
-/// second start on both may be frozen, in either order. The third is [`NEXT`].
+/// Window start times: an hour, a minute inside that hour, and the [`NEXT`] minute. From the second start on, a replica
+/// can take shares of the first two in either order.
 pub const STARTS: [u64; 3] = [1_000 * HOUR, 1_000 * HOUR + 2 * MINUTE, 1_000 * HOUR + 3 * MINUTE];
 
-/// The window that is opened after every calm: it starts after every floor that is read in one.
+/// The window that is checked after recovery. It starts after every floor computed during recovery.
 pub const NEXT: u8 = 2;
 
-/// The instants of true time. With every clock at one end of epsilon they meet each
-/// comparison of the rule at its edge.
+/// The instants of true time. With clocks at either end of epsilon, they hit the boundary case of every time comparison
+/// in the protocol. A floor is the earliest time from which a new replica gets a share.
 ///
-/// 0. No floor read now reaches a window.
-/// 1. A fast clock has just opened the first window; a slow one, asked for a floor, answers
-///    1 ms after its start.
-/// 2. The first window is open everywhere; a slow clock's floor is exactly the second
-///    window's start, which no clock has opened.
-/// 3. Both windows are open everywhere, and every floor is after both.
+/// 0. A floor computed now excludes neither window.
+/// 1. A fast clock has just opened the first window. A slow clock's floor is 1 ms after that window's start.
+/// 2. The first window is open everywhere. A slow clock's floor is exactly the start of the second window, which no
+///    clock has opened.
+/// 3. Both windows are open everywhere, and every floor is after both starts.
 /// 4. [`CALM`].
 /// 5. The next window is open everywhere.
 pub const INSTANTS: [u64; 6] = [
@@ -53,97 +51,96 @@ pub const INSTANTS: [u64; 6] = [
     STARTS[2] + 3_000,
 ];
 
-/// The calm after everything, when even the slowest clock has passed every floor.
+/// The instant of the recovery phase, when even the slowest clock has passed every floor.
 pub const CALM: u8 = 4;
 
-/// What a search takes out of the rule.
+/// The protocol rule that a search removes, to show that the rule is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Removed {
-    /// Nothing: the rule as it ships.
+    /// The unmodified protocol.
     #[default]
     Nothing,
-    /// `join` waits for no answer: hearing of a replica is taken as its answer.
+    /// A newcomer does not wait for acknowledgements. Any message from a replica counts as one.
     Acks,
-    /// The floor is not read: the look at the directory happened long ago.
+    /// A newcomer has no effective floor, as if its lookup had happened long ago.
     Floor,
-    /// `first` ignores deaths: a dead replica has answered, and its end is learnt later.
+    /// `first` ignores deaths. A dead replica counts as having acknowledged, and its death is learned later.
     GoneInFirst,
-    /// An answer does not say from which window on the newcomer counts.
+    /// An acknowledgement omits the first window in which the newcomer is a member.
     Counts,
-    /// A newcomer that gives up does not read its floor again (J2). With `admit` it takes
-    /// the running window: silence was an answer (H3, J1).
+    /// A newcomer that gives up waiting does not recompute its floor (J2). With `admit` it treats silence as an
+    /// acknowledgement and takes the current window (H3, J1).
     LateFloor,
-    /// The process that answers at a listed address brings no floor (J3).
+    /// The reply from a listed address omits the sender's floor (J3).
     FloorOfAnswer,
-    /// A newcomer that is not entitled takes a part all the same (H5).
+    /// A newcomer takes a share of a window to which it is not entitled (H5).
     Entitlement,
-    /// A death is dated 1 ms too early, to exactly a start that the dead froze (H6).
+    /// A death is dated 1 ms too early, exactly at the start of a window of which the dead replica took a share (H6).
     TickOfProof,
-    /// A leaver dates its end to the last window it froze, not after it.
+    /// A leaving replica dates its end to the start of its last window instead of just after it.
     TickOfGoodbye,
-    /// A leaver takes shares on after its goodbye.
+    /// A leaving replica keeps taking shares after its goodbye.
     LeavingStops,
-    /// The directory leaves out a replica that registered before the look (D).
+    /// Discovery omits a replica that registered before the lookup (condition D).
     Listing,
     /// A transfer is credited each time it arrives.
     MergeOfGifts,
-    /// A donor publishes a transfer and is not debited.
+    /// A replica publishes a transfer without debiting it.
     Debit,
-    /// What a replica has to say is sent once, not until it is read: a newcomer whose question
-    /// was lost never asks again.
+    /// Roster messages are not retransmitted, so a newcomer whose request was lost never retries.
     Repetition,
-    /// A proof of death is not passed on.
+    /// A confirmed death is not propagated to peers.
     Telling,
-    /// A leaver does not say so.
+    /// A leaving replica does not announce that it leaves.
     Goodbye,
-    /// Who was proven dead is never forgotten.
+    /// Confirming a death has no effect.
     Forgetting,
-    /// No frame echoes another: nobody can tell who runs at an address now.
+    /// Frames do not echo one another, so replicas cannot tell which process currently runs at an address.
     Echo,
     /// A sponsored newcomer's lease is renewed although its sponsor is dead.
     Lease,
 }
 
 impl Removed {
-    /// Whether it costs liveness and no safety.
+    /// Returns whether removing this rule breaks only liveness, not safety.
     pub fn only_blocks(self) -> bool {
         matches!(self, Self::Repetition | Self::Telling | Self::Goodbye | Self::Forgetting | Self::Echo)
     }
 }
 
-/// The rule and the clocks of one search.
+/// The protocol settings and clocks of one search.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
     pub first_window: FirstWindow,
     pub removed: Removed,
     /// How far each slot's clock is ahead of true time, in ms; at most epsilon either way.
     pub clocks: [i64; LIVES],
-    /// Whether the directory is read through a cache, so that a running process may be missing from a response.
-    /// Nobody gives up in such a search.
+    /// Whether discovery is cached, so that a response may omit a running process. Newcomers never give up in such a
+    /// search.
     pub cached: bool,
 }
 
-/// What may happen to one replica.
+/// An event at one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// The directory answers with these slots.
+    /// Discovery returns this bitmask of slots.
     Look { listed: u8 },
-    /// A frame arrives: this letter, and whether its sender has heard from us since we looked.
+    /// A roster message arrives. `echoed` is set if its sender has received a frame from this replica since its lookup.
     Deliver { letter: u32, echoed: bool },
     /// An operator declares a replica dead.
     Forget { life: u8 },
-    /// An operator declares the replica that is listed there dead.
+    /// An operator declares the replica listed at this slot dead.
     ForgetSlot { slot: u8 },
-    /// Patience has run out. The lives that are silent, for a rule that takes silence for an
-    /// answer.
+    /// The newcomer's `patience` expires. `silent` is the bitmask of unreachable processes, used by
+    /// [`Removed::LateFloor`].
     GiveUp { silent: u8 },
-    /// A window is touched for the first time.
+    /// The replica first uses a window, which fixes the window's members and its own share.
     Freeze { window: u8 },
     /// The process is asked to stop.
     Leave,
 }
 
-/// What a replica took of a window, and whom it counted.
+/// A replica's share of a window, and the processes and slots that it counted as members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Frozen {
     pub share: u8,
@@ -159,7 +156,7 @@ struct Replica {
     frozen: [Option<Frozen>; 2],
 }
 
-/// What the fleet needs to know of a replica.
+/// The parts of a replica's state that the fleet model reads. Sets are bitmasks.
 #[derive(Clone, Copy, Debug)]
 pub struct View {
     pub life: u8,
@@ -168,28 +165,28 @@ pub struct View {
     pub first: Option<Timestamp>,
     pub floor: Timestamp,
     pub leaving: bool,
-    /// Whom it has ever heard of.
+    /// The processes that it knows of.
     pub knows: u8,
-    /// Of those, who it knows is gone.
+    /// The processes that it knows have ended.
     pub gone: u8,
-    /// The windows at whose very start one of those is gone.
+    /// The windows whose start is exactly the end time of one of those processes.
     pub gone_at_start: u8,
-    /// Of those, whose answer it waits for before it joins, or gave up waiting for.
+    /// The processes whose acknowledgement it needs in order to join, or gave up waiting for.
     pub waits_for: u8,
-    /// Listed slots at which nobody has answered.
+    /// Listed slots from which it has had no reply.
     pub unresolved: u8,
     pub frozen: [Option<Frozen>; 2],
-    /// What it publishes.
+    /// Index of its current roster message.
     pub letter: u32,
 }
 
-/// What a letter says, as far as the fleet must know.
+/// The part of a message that the fleet model reads.
 #[derive(Clone, Copy, Debug)]
 pub struct Envelope {
     pub from: u8,
 }
 
-/// Every replica and letter met so far, by number, and every step between them.
+/// Transition cache. Interns replica states and messages as indices, and memoizes the transitions between states.
 #[derive(Debug, Default)]
 pub struct Book {
     replicas: Vec<(Arc<Replica>, View)>,
@@ -210,7 +207,7 @@ impl Book {
         self.letters[letter as usize].1
     }
 
-    /// How many distinct replicas, letters and steps between replicas were met.
+    /// Returns the numbers of distinct replica states, messages and transitions seen.
     pub fn sizes(&self) -> (usize, usize, usize) {
         (self.replicas.len(), self.letters.len(), self.steps.len())
     }
@@ -219,7 +216,7 @@ impl Book {
         format!("{:#?}", self.replicas[replica as usize].0)
     }
 
-    /// A process starts in a slot and registers.
+    /// Returns the state of a process that has just started and registered in a slot.
     pub fn start(&mut self, rule: &Rule, life: u8, slot: u8, instant: u8) -> u32 {
         if let Some(known) = self.starts.get(&(life, slot, instant)) {
             return *known;
@@ -229,7 +226,7 @@ impl Book {
             directory: Directory::Name,
             absent_for: Duration::from_secs(1 << 40),
             on_silence: OnSilence::FairShare,
-            // Out at once: when a newcomer gives up is an event of the search.
+            // Patience expires immediately, so that the search decides when a newcomer gives up.
             patience: Duration::from_secs(if rule.cached { 1 << 40 } else { 0 }),
             first_window: rule.first_window,
         };
@@ -239,7 +236,7 @@ impl Book {
         number
     }
 
-    /// Returns what becomes of a replica: itself, if the event changes nothing.
+    /// Returns a replica's state after an event. The index is unchanged if the event has no effect.
     pub fn step(&mut self, rule: &Rule, replica: u32, instant: u8, event: Event) -> u32 {
         if let Some(known) = self.steps.get(&(replica, instant, event)) {
             return *known;
@@ -255,7 +252,7 @@ impl Book {
         number
     }
 
-    /// What a replica holds of each window, or would if it were touched now.
+    /// Returns a replica's share of each window, or the share that it would take at this instant.
     pub fn holds(&mut self, rule: &Rule, replica: u32, instant: u8) -> [Option<Frozen>; 2] {
         if let Some(known) = self.holds.get(&(replica, instant)) {
             return *known;
@@ -267,7 +264,7 @@ impl Book {
         touched.frozen
     }
 
-    /// What a replica takes of a window if it touches it first when it is open everywhere.
+    /// Returns the share that a replica takes if it first uses a window once that is open everywhere.
     pub fn takes(&self, rule: &Rule, replica: u32, window: u8) -> Option<Frozen> {
         let mut replica = Replica::clone(&self.replicas[replica as usize].0);
         let now = rule.clock(replica.slot, INSTANTS.len() as u8 - 1);
@@ -280,7 +277,7 @@ impl Book {
             return *known;
         }
         let mut message = RosterMessage::clone(&replica.roster.clone().message());
-        // Revisions pace messages and decide nothing.
+        // Revisions only pace retransmission, so ignore them.
         message.revision = 0;
         message.members.iter_mut().for_each(|member| member.seen = 0);
         let floor = message.floor;
@@ -300,7 +297,7 @@ impl Book {
 }
 
 impl Rule {
-    /// The floor that `admit` puts in the place of one that was read: no other can be equal.
+    /// Returns the floor that `admit` substitutes for the computed one. No computed floor can equal it.
     pub fn admitting_floor(&self, slot: u8, instant: u8) -> Timestamp {
         running(self.clock(slot, instant))
     }
@@ -319,19 +316,19 @@ impl Replica {
                 self.roster.handle_listing(&addresses, read);
             }
             Event::Deliver { echoed, .. } => {
-                let message = letter.expect("a letter is delivered");
+                let message = letter.expect("a delivery has a message");
                 self.receive(rule, message, echoed, now);
             }
             Event::Forget { .. } | Event::ForgetSlot { .. } if rule.removed == Removed::Forgetting => {}
             Event::Forget { life } => {
                 let id = self.roster.everybody().map(|(id, ..)| id).find(|id| life_of(*id) == life);
-                let id = id.expect("only whom it knows").to_string();
+                let id = id.expect("only known replicas are forgotten").to_string();
                 let now = if rule.removed == Removed::TickOfProof { before(now) } else { now };
                 self.roster.forget(&id, now).expect("it is on the roster");
             }
             Event::ForgetSlot { slot } => {
                 let now = if rule.removed == Removed::TickOfProof { before(now) } else { now };
-                self.roster.forget(&address(slot).to_string(), now).expect("nobody answered there");
+                self.roster.forget(&address(slot).to_string(), now).expect("the address is unresolved");
             }
             Event::GiveUp { silent } => {
                 if rule.removed == Removed::LateFloor {
@@ -347,7 +344,7 @@ impl Replica {
                 self.roster.leave();
             }
         }
-        // As the ledger does after everything; whether to give up is another event.
+        // Try to join after every event, as the ledger does. Giving up is a separate event.
         let may_join = || self.roster.blocked().iter().all(|blocked| blocked.who == self.me());
         if rule.cached || self.roster.first().is_none() && may_join() {
             self.roster.handle_time(running(now), WindowLength::HOUR.duration(), now);
@@ -388,10 +385,10 @@ impl Replica {
         self.hear(rule, &message, echoed, now);
     }
 
-    /// Takes a frame as the ledger does: its header, the message, and the header again if
-    /// nobody knew its sender yet.
+    /// Handles a frame as the ledger does: the header, the message, and the header again in case its sender was
+    /// unknown.
     fn hear(&mut self, rule: &Rule, message: &RosterMessage, echoed: bool, now: Timestamp) {
-        // The latest send time: at or after the look, whenever that was.
+        // Echo the latest possible send time, which is never before the lookup.
         let echoed = echoed && rule.removed != Removed::Echo;
         let contact = Contact { from: message.from, sent_at: now, echo: echoed.then_some(now) };
         self.roster.handle_contact(&contact, now);
@@ -399,7 +396,7 @@ impl Replica {
         self.roster.handle_contact(&contact, now);
     }
 
-    /// A forged answer: `life` counts this replica from the epoch on.
+    /// Forges an acknowledgement in which `life` counts this replica as a member from the epoch on.
     fn answer_for(&mut self, rule: &Rule, life: u8, now: Timestamp) {
         let known = self.roster.everybody().find(|(id, ..)| life_of(*id) == life);
         let Some((from, slot)) = known.map(|(id, slot, _)| (id, slot.clone())) else { return };
@@ -436,7 +433,7 @@ impl Replica {
         let least = 1 + u64::from(counted.count_ones() + counted_slots.count_ones());
         let share = match self.roster.freeze(&key, span, now) {
             Some(place) => {
-                assert!(place.replicas >= least, "every replica that is known or silent counts");
+                assert!(place.replicas >= least, "every known or unreachable replica is a member");
                 place.share(LIMIT)
             }
             None if self.takes_unentitled(rule) => LIMIT / least,
@@ -490,12 +487,12 @@ impl Replica {
     }
 }
 
-/// The set bits of a mask.
+/// Returns the indices of the set bits of a mask.
 pub fn bits(mask: u8) -> impl Iterator<Item = u8> {
     (0..8).filter(move |bit| mask & (1 << bit) != 0)
 }
 
-/// Ids sort and rank by start, then by life.
+/// Returns an id that sorts by start time, then by process index.
 fn id(life: u8, started: Timestamp) -> ReplicaId {
     let started = started.plus(Duration::from_millis(u64::from(life)));
     ReplicaId::new(started, 1 + u128::from(life))
@@ -528,7 +525,7 @@ fn key_and_window(window: u8) -> (Key, Window) {
     (Key { limit: LimitId::of("gpt"), quota }, length.window_at(start))
 }
 
-/// The earliest start of the windows that run now, over both keys.
+/// Returns the start of the earlier of the two quotas' current windows.
 fn running(now: Timestamp) -> Timestamp {
     WindowLength::HOUR.window_at(now).start().min(WindowLength::MINUTE.window_at(now).start())
 }

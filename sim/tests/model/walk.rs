@@ -1,7 +1,6 @@
-//! Random walks through fleets too large to search: everything that may happen, together.
+//! Random walks through state spaces that are too large to search exhaustively.
 //!
-//! Knows how to pick a step. Must not know what a step does. The invariant it keeps: the same
-//! seed takes the same walks, so what one finds is found again.
+//! Invariant: the same seed takes the same walks, so every failure is reproducible.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -11,28 +10,28 @@ use stateright::{Expectation, Model};
 use super::fleet::{Action, Bounds, Fleet, State};
 use super::replica::Rule;
 
-/// The longest walk.
+/// Maximum number of steps in a walk.
 const LONGEST: usize = 250;
 
-/// After so many walks the book is closed: few of its pages are read twice.
+/// The transition cache is cleared after this many walks, because few of its entries are reused.
 const WALKS_OF_A_BOOK: usize = 500;
 
-/// What walks have seen.
+/// Statistics of a series of walks.
 #[derive(Debug, Default)]
 pub struct Walked {
     pub walks: usize,
-    /// How many states were met; the first ones of a walk again and again.
+    /// Number of states visited, including repeats.
     pub steps: usize,
-    /// The most rounds that a calm took.
+    /// The most rounds that a recovery needed.
     pub rounds: u8,
-    /// The names of everything that was reached.
+    /// The names of the facts that were reached.
     pub reached: BTreeSet<&'static str>,
 }
 
-/// A walk that broke an invariant, the invariant's name, and the fleet it walked through.
+/// A counterexample: the model, the name of the violated invariant, and the path.
 pub type Broken = (Fleet, &'static str, Vec<(State, Option<Action>)>);
 
-/// Walks at least so many steps, or until an invariant is broken.
+/// Walks for at least `steps` steps, or until an invariant is violated.
 pub fn walk(rule: Rule, bounds: Bounds, seed: u64, steps: usize) -> Result<Walked, Box<Broken>> {
     let mut walked = Walked::default();
     let mut random = Random(seed);
@@ -79,8 +78,8 @@ impl Random {
         ((mixed ^ (mixed >> 31)) % bound as u64) as usize
     }
 
-    /// A step that changes something, if there is one. Every other one is of a kind chosen first:
-    /// letters are many, and everything else would come too seldom.
+    /// Picks a random action that changes the state, if there is one. Half of the time the kind of action is picked
+    /// first, because message deliveries would otherwise crowd out everything else.
     fn step(&mut self, fleet: &Fleet, state: &State) -> Option<(Action, State)> {
         let mut actions = Vec::new();
         fleet.actions(state, &mut actions);
