@@ -1,7 +1,6 @@
-//! Callers with a limit of their own, beside the clients of the one deployment.
+//! Workload and checks for per-caller limits. It runs alongside the clients of the deployment.
 //!
-//! Knows what each replica's callers wait for and hold, and what all of them reserved. Must not know who holds
-//! whose rights. The invariant it keeps: its counts come from permits alone, and those of a dead replica stay.
+//! Invariant: the totals here are computed only from permits, and a dead replica's reservations stay in them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,39 +16,40 @@ use super::world::World;
 use crate::Micros;
 use crate::rng::Rng;
 
-/// How many callers there are: some that ask often, so that their requests meet, and some that ask so seldom that a replica may
-/// have left before they first come.
+/// The number of frequent callers, and of all callers. Frequent callers have overlapping requests. The others are so
+/// rare that a replica may have left before their first request.
 const OFTEN: usize = 3;
 const CALLERS: usize = 60;
 
-/// How many more there are that come to the replicas of one slot, or of a few.
+/// The number of additional sticky callers. Each sends only to the replicas of one slot, or of a few.
 const REGULARS: usize = 4;
 
-/// The most requests of one caller that one replica has at a time.
+/// Maximum number of waiting and admitted caller requests at one replica.
 const MOST: usize = 40;
 
 type Asking = Pin<Box<dyn Future<Output = Result<CallerPermit, CallerDenied>>>>;
 
-/// The callers of one replica.
+/// The callers of one replica, with their waiting and admitted requests.
 pub(super) struct Askers {
     callers: Vec<Caller>,
     asking: Vec<(usize, Asking)>,
     held: Vec<(usize, CallerPermit, Micros)>,
 }
 
-/// What all replicas together have reserved.
+/// Fleet-wide record of the callers' reservations and handoffs.
 #[derive(Debug)]
 pub(super) struct Reserved {
     rng: Rng,
-    /// By caller, quota and start of the window.
+    /// The amount reserved, by caller, quota and window start.
     sums: BTreeMap<(usize, Quota, Timestamp), u64>,
-    /// The instants from which a long window was recounted. Each allows its limit once more.
+    /// The times at which each long window's count restarted from zero. Each restart allows the full limit again.
     recounts: BTreeMap<WindowName, BTreeSet<Timestamp>>,
     /// The first window start of each replica that has joined.
     firsts: BTreeMap<usize, Timestamp>,
-    /// The window starts of each seat that a leaving replica has sent, by its number.
+    /// The window starts covered by each share assignment that a leaving replica has sent, by replica and assignment
+    /// number.
     seats: BTreeMap<(ReplicaId, u8), Range<Timestamp>>,
-    /// The seats that a leaving replica has sent with a window, as bits.
+    /// Bit set of the share assignments that a leaving replica has handed off with each window.
     handed: BTreeMap<(ReplicaId, WindowName), u64>,
     /// The handoff target that has confirmed a window of a leaving replica.
     targets: BTreeMap<(ReplicaId, WindowName), ReplicaId>,
@@ -73,7 +73,7 @@ impl Reserved {
         }
     }
 
-    /// Records the handoffs among what a replica sends. Returns whether it confirms one.
+    /// Records the handoffs in a replica's outgoing messages. Returns whether one of the messages confirms a handoff.
     pub(super) fn note_handoffs(&mut self, from: ReplicaId, transmits: &[Transmit]) -> bool {
         let mut confirms = false;
         for Transmit { to, message } in transmits {
@@ -96,7 +96,8 @@ impl Reserved {
         confirms
     }
 
-    /// Returns whether a replica was handed a seat that has a share of a window with this basis.
+    /// Returns whether a replica received, by handoff, a share assignment that covers the count of `window` starting at
+    /// `basis`.
     fn has_inherited(&self, id: ReplicaId, window: WindowName, basis: Timestamp) -> bool {
         self.seats.iter().any(|((from, number), starts)| {
             starts.contains(&basis)
@@ -107,10 +108,10 @@ impl Reserved {
 }
 
 impl Askers {
-    /// Returns the callers of a replica's limiter.
+    /// Creates the callers on a replica's limiter.
     pub(super) fn new(limiter: &Limiter, quotas: &[Quota]) -> Self {
         let template = (!quotas.is_empty()).then(|| limiter.callers(NAME, quotas.iter().copied()));
-        let template = template.transpose().expect("a plan's limits can be those of callers");
+        let template = template.transpose().expect("the plan's caller limits are valid");
         let callers = template
             .iter()
             .flat_map(|template| (0..CALLERS + REGULARS).map(move |caller| template.caller([[caller as u8]])));
@@ -125,7 +126,8 @@ impl fmt::Debug for Askers {
 }
 
 impl World {
-    /// Records the long windows that a replica has recounted, and checks that no running replica held them.
+    /// Records the long windows whose count a replica has restarted from zero. Checks that no running replica still had
+    /// the old count.
     fn check_recounts(&mut self, replica: usize) {
         let process = self.replicas[replica].process.as_ref().filter(|_| !self.plan.callers.is_empty());
         let Some(limiter) = process.map(|process| process.limiter.clone()) else { return };
@@ -150,13 +152,16 @@ impl World {
             });
             if let Some(holder) = holder {
                 self.oracle.violated(self.at, "never more than a caller's limit", || {
-                    format!("{quota} from {start:?} counts from zero at {basis:?}, while replica {holder} holds it")
+                    format!(
+                        "the count of {quota} in the window from {start:?} restarted at {basis:?}, but replica \
+                         {holder} still has the old count"
+                    )
                 });
             }
         }
     }
 
-    /// The callers of a replica ask, hear answers and settle what has ended: once a tick.
+    /// Runs one tick of a replica's callers: settles finished requests, starts new ones and polls the waiting ones.
     pub(super) fn serve_callers(&mut self, replica: usize) {
         self.set_clock(replica);
         self.check_recounts(replica);
@@ -190,7 +195,7 @@ impl World {
         }
         for _ in 0..if serves { rng.below(4) } else { 0 } {
             let of = if rng.chance(0.7) { OFTEN } else { CALLERS };
-            // The windows of a caller that stays with one replica are asked for ahead.
+            // Sticky callers exercise prefetching: their replica requests rights for their next window in advance.
             let caller = if rng.chance(0.2) { CALLERS + slot % REGULARS } else { rng.index(of) };
             let limit = callers[caller].quotas().map(|quota| quota.amount()).max().unwrap_or(1);
             let part = rng.pick(&[1, 3, 10, 30]);

@@ -1,9 +1,8 @@
-//! What the oracle checks beside its counts: that replicas tell the truth, that rights are
-//! conserved, that refusals are due, that the fleet recovers.
+//! Checks beyond the oracle's own counts: replicas count correctly, rights are conserved, rejections are justified, and
+//! the fleet recovers.
 //!
-//! Knows the promises. Must not change anything a replica would notice. The invariant it
-//! keeps: a check that depends on a condition says which, and is skipped where it is
-//! broken.
+//! Invariant: checks change nothing that a replica can observe. A check with a precondition states it, and is skipped
+//! when it does not hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,17 +16,17 @@ use crate::Micros;
 use crate::central::amount_of;
 use crate::workload::Request;
 
-/// Rights by quota and window.
+/// Entries of (quota index, window number, rights).
 pub(super) type Rights = Vec<(usize, u64, u64)>;
 
-/// What a replica has given of each of its windows, over all peers.
+/// The total that a replica has transferred to its peers, by window.
 pub(super) type Gifts = BTreeMap<(Key, WindowId), u64>;
 
-/// A request for rights: its number, and of what it asks.
+/// A rights request: its sequence number, quota key and window.
 pub(super) type Asked = (u64, Key, WindowId);
 
 impl World {
-    /// What a replica has given in its open windows.
+    /// Returns the rights that a replica has transferred away in its open windows.
     pub(super) fn gifts_of(&self, replica: usize) -> Gifts {
         let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
         let rows = process.map(|process| process.limiter.with_ledger(|ledger, _| ledger.own_rows()));
@@ -39,7 +38,7 @@ impl World {
         gifts
     }
 
-    /// What a replica owns in its open windows.
+    /// Returns the rights that a replica owns in its open windows.
     pub(super) fn rights_of(&self, replica: usize) -> Rights {
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
             return Vec::new();
@@ -65,7 +64,8 @@ impl World {
         all
     }
 
-    /// Looks inside every replica.
+    /// Inspects every replica's ledger. Checks its count against the oracle's, and that rights are conserved across the
+    /// fleet.
     pub(super) fn check(&mut self) {
         let mut sums: BTreeMap<(usize, u64), u64> = BTreeMap::new();
         for number in 0..self.replicas.len() {
@@ -92,12 +92,10 @@ impl World {
             for ((quota, window), (charged, rights)) in open {
                 *sums.entry((quota, window)).or_default() += rights;
                 let truth = self.oracle.charged_by(number, quota, window);
-                // While windows change, only the replica knows to which of them a request is charged.
+                // While window lengths change, the oracle cannot know which window a request was charged to.
                 if truth != charged && self.plan.http.is_none() && self.plan.sets.is_empty() {
-                    self.oracle.violated(self.at, "no spend is lost, none leaks", || {
-                        format!(
-                            "replica {number} counts {charged} in window {window}, clients were admitted for {truth}"
-                        )
+                    self.oracle.violated(self.at, "usage is counted exactly", || {
+                        format!("replica {number} counts {charged} in window {window}, but it admitted {truth}")
                     });
                 }
                 if rights == 0 && self.plan.quotas[quota].amount() < self.plan.slots as u64 {
@@ -116,14 +114,14 @@ impl World {
             let allowed = self.rights_allowed(quota, window);
             if rights > allowed {
                 self.oracle.violated(self.at, "rights are conserved", || {
-                    format!("{rights} rights exist in window {window}, {allowed} may")
+                    format!("{rights} rights exist in window {window}, but at most {allowed} are allowed")
                 });
             }
         }
     }
 
-    /// How many rights may exist in a slice; of a day as many as have vested by the clock
-    /// that is furthest ahead.
+    /// Returns the maximum rights that may exist in a slice. For a daily limit, that is the amount released so far
+    /// according to the clock that is furthest ahead.
     fn rights_allowed(&self, quota: usize, window: u64) -> u64 {
         let plan = &self.plan.quotas[quota];
         let Grid::Even(length) = plan.grid() else {
@@ -133,12 +131,12 @@ impl World {
             if plan.grid().window_at(Timestamp::from_unix_ms(latest)).number() != window {
                 return most;
             }
-            // A quarter at once, the rest in 144 equal steps; the first step is there at once.
+            // 25% is released at midnight and the rest in 144 equal steps, the first of them also at midnight.
             let steps = ((latest - from) * 144 / (to - from) + 1).min(144);
             return (most as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as u64;
         };
-        // Use beyond reservations in a bucket's ended slice, and use of an allowance, is covered by rights of later
-        // slices. So more rights may exist there.
+        // A bucket pays for two things with the rights of later slices: usage above the reservation in a slice that has
+        // ended, and the elastic allowance. Allow that many extra rights.
         let is_bucket = matches!(plan.kind(), WindowKind::Bucket { .. });
         let covered = if is_bucket {
             let modes = self.plan.sets.iter().map(|set| set.mode).chain([self.plan.mode]);
@@ -153,10 +151,10 @@ impl World {
         self.oracle.most_rights(quota, window * length.ms().get()) + covered
     }
 
-    /// A request that was answered with rights must not be answered with rights again. Of a frame with several, one may be too
-    /// early and is answered when it is repeated.
+    /// Checks that a repeated rights request does not cause a second transfer. If a frame has several requests, one new
+    /// request is enough, because a request that arrived too early is served when it is repeated.
     pub(super) fn check_answers(&mut self, replica: usize, from: ReplicaId, asked: Vec<Asked>, before: &Gifts) {
-        // Compares what the replica says it has given. Its rights would not show it, as they also fall when a bucket's
+        // Compare the replica's transfer totals. Its rights are no indicator, because they also fall when a bucket's
         // slices end.
         let after = self.gifts_of(replica);
         let given = after.into_iter().filter(|(place, given)| given > before.get(place).unwrap_or(&0));
@@ -171,14 +169,14 @@ impl World {
             }
         }
         if !news {
-            self.oracle.violated(self.at, "a request is answered once", || {
-                format!("replica {replica} gave rights again for an old request of {from}")
+            self.oracle.violated(self.at, "a rights request is granted only once", || {
+                format!("replica {replica} transferred rights again for an old request from {from}")
             });
         }
     }
 
-    /// A refusal is right only if this replica does not cover the request, or somebody
-    /// waits before it.
+    /// Checks that a rejection is justified: the replica's own rights do not cover the request, or other requests are
+    /// queued ahead of it.
     pub(super) fn check_refusal(&mut self, replica: usize, request: &Request, since: Micros, denied: &Denied) {
         let Some(process) = &self.replicas[replica].process else { return };
         let quota = denied.by();
@@ -189,8 +187,8 @@ impl World {
                 if asked <= self.plan.mode.largest(quota.largest_claim()) as i64
                     && self.options.canary.is_none_or(|canary| !canary.is_configured())
                 {
-                    self.oracle.violated(self.at, "refusals are due", || {
-                        format!("replica {replica} calls {asked} too large for {quota}")
+                    self.oracle.violated(self.at, "rejections are justified", || {
+                        format!("replica {replica} rejected {asked} as too large, but it fits {quota}")
                     });
                 }
                 return;
@@ -204,10 +202,10 @@ impl World {
             _ => {}
         }
         if self.pods.is_some() && since != self.at {
-            return; // It was decided earlier in this step, and what the replica owned then is not known.
+            return; // It was rejected earlier in this step, and the replica's rights at that time are unknown.
         }
         let unknown = process.twin.is_some() || !self.plan.sets.is_empty();
-        // What is left may be kept for another class.
+        // With classes, the remaining rights may be reserved for another class.
         let is_shared = !self.plan.classes.is_empty();
         if self.replicas[replica].leaving.is_some() || !process.parked.is_empty() || unknown || is_shared {
             return;
@@ -217,8 +215,8 @@ impl World {
             .into_iter()
             .map(|(quota, window, open)| ((quota, window), open))
             .collect();
-        // The ledger goes on from the latest instant that it was told. If the clock stepped back, hits have not told it
-        // of that, so the ledger's time is between the two.
+        // The ledger uses the latest time that it was given. The fast path does not update that time, so after a
+        // backward clock step it lies somewhere between the clock's current and highest readings. Check both.
         let latest = self.replicas[replica].latest_ms;
         let shown = self.replicas[replica].local_ms(self.at, self.plan.phase);
         let covered =
@@ -228,21 +226,23 @@ impl World {
             });
         if covered {
             let number = request.number;
-            self.oracle.violated(self.at, "refusals are due", || {
-                format!("replica {replica} refuses request {number} of {asked} and covers it: {denied}")
+            self.oracle.violated(self.at, "rejections are justified", || {
+                format!(
+                    "replica {replica} rejected request {number} for {asked} although it has enough rights: {denied}"
+                )
             });
         }
     }
 
-    /// Whether the calm has lasted long enough that everybody must have recovered: the
-    /// floor (6 s and a tick), the roster's slowest retry, and one window.
+    /// Returns whether the fleet has been free of faults and membership changes for long enough to recover. That takes
+    /// a new replica's lead time (6 s and a tick), the roster's slowest retry, and one window.
     pub(super) fn is_steady(&self) -> bool {
         let longest = self.plan.sets.iter().flat_map(|set| &set.quotas).map(|quota| quota.window().ms().get() * 1_000);
         let window = longest.max().unwrap_or(self.plan.window());
         self.at >= self.last_change.max(self.plan.storm) + 9_000_000 + window
     }
 
-    /// The fleet after the calm.
+    /// Runs the final checks, after the fault-free phase.
     pub(super) fn check_end(&mut self) {
         self.check_web_end();
         if !self.plan.recovers {
@@ -254,7 +254,7 @@ impl World {
         self.check_convergence();
     }
 
-    /// Lets one more process die. The one after it must learn from the others what was spent.
+    /// Kills and restarts one more process near the end of the run. Its successor must learn the usage from its peers.
     pub(super) fn finale(&mut self) {
         self.check_recovery();
         let serving = (0..self.replicas.len()).rev().find(|number| self.replicas[*number].serves());
@@ -278,7 +278,7 @@ impl World {
         }
     }
 
-    /// Whether somebody dead is not proven dead, or a listed address is silent.
+    /// Returns whether a dead replica has not been confirmed dead yet, or a listed address has no running replica.
     fn is_anybody_missing(&self) -> bool {
         let empty_slot = !self.plan.is_named() && (0..self.slots.len()).any(|slot| self.at_slot(slot).is_none());
         empty_slot
@@ -291,8 +291,8 @@ impl World {
             })
     }
 
-    /// Whether a replica's clock may be further off the median of all than epsilon, or was and is
-    /// not well within it again.
+    /// Returns whether a replica may consider its own clock wrong: it is near or beyond epsilon from the fleet's
+    /// median.
     fn is_clock_off(&self, number: usize) -> bool {
         let alive = self.replicas.iter().filter(|replica| replica.is_alive());
         let mut clocks: Vec<u64> = alive.map(|replica| replica.local_ms(self.at, self.plan.phase)).collect();
@@ -302,18 +302,19 @@ impl World {
         clocks.len() > 2 && clock.abs_diff(middle) > MAY_BE_OFF_MS
     }
 
-    /// Checks that every replica has its share, if no replica has died without proof.
+    /// Checks that every serving replica has a share and is not starved. Requires that all dead replicas are confirmed
+    /// dead.
     fn check_shares(&mut self) {
         for number in 0..self.replicas.len() {
             let replica = &self.replicas[number];
             let Some(process) = replica.process.as_ref().filter(|_| replica.serves()) else { continue };
             if self.is_clock_off(number) {
-                continue; // It takes no share, and says so.
+                continue; // A replica with a wrong clock takes no share, by design.
             }
             process.clock.set(replica.local_ms(self.at, self.plan.phase));
             let status = process.limiter.status();
             if self.plan.is_named() && status.joined > Some(process.clock.now()) {
-                // Until lately it waited for a dead process, which the name still listed.
+                // It joined only recently, because it waited for a dead process that DNS still listed.
                 self.reach("joined late");
                 continue;
             }
@@ -321,21 +322,28 @@ impl World {
                 let blocked = status.blocked;
                 let joined = status.joined;
                 self.oracle.violated(self.at, "the fleet recovers", || {
-                    format!("replica {number} has no share after the calm: joined {joined:?}, blocked {blocked:?}")
+                    format!(
+                        "replica {number} has no share after the fault-free phase: joined {joined:?}, blocked \
+                         {blocked:?}"
+                    )
                 });
                 continue;
             }
             let (offered, wrongful) = (replica.calm_offered, replica.calm_wrongful);
             let roomy = self.plan.wait.as_millis() >= 20 && self.is_roomy();
             if roomy && offered >= 20 && wrongful * 2 > offered {
-                self.oracle.violated(self.at, "nobody is starved", || {
-                    format!("replica {number} refused {wrongful} of {offered} requests that the fleet had budget for")
+                self.oracle.violated(self.at, "no replica is starved", || {
+                    format!(
+                        "replica {number} rejected {wrongful} of {offered} requests although the fleet had \
+                         enough quota"
+                    )
                 });
             }
         }
     }
 
-    /// Whether every replica's share is a few requests, and all are in one window.
+    /// Returns whether the starvation check applies: each share covers several requests, and the clocks agree on the
+    /// window.
     fn is_roomy(&self) -> bool {
         if self.plan.clock_range_ms > 20 || self.replicas.iter().any(|replica| replica.offset_ms.abs() > 20) {
             return false; // Peers whose clocks are behind have no rights to a window yet.
@@ -347,11 +355,11 @@ impl World {
         usual && self.plan.workload.large == 0.0 && self.plan.quotas.len() == 1 && share as f64 >= 5.0 * reserved
     }
 
-    /// Checks that all replicas know the same use after a quiet moment, and that it is the true one, except for what
-    /// died before it was sent.
+    /// Checks that all replicas report the same usage after a quiet period. It must equal the true usage, except for
+    /// updates that a replica did not send before it died.
     fn check_convergence(&mut self) {
-        // A replica that was just told other limits still goes by the old ones in windows it has opened,
-        // where its peers' counts are of another version.
+        // After a change of limits, a replica keeps the old ones for windows that it has already opened. Its counts for
+        // those windows cannot be compared with its peers'.
         let longest = self.plan.quotas.iter().map(|quota| quota.window().ms().get() * 1_000).max().unwrap_or(0);
         let switching = self.last_told.is_some_and(|told| told + 2 * longest + SWITCHES_AHEAD > self.at);
         if self.last_change + QUIET_AFTER_CHANGE > self.at || switching || !self.plan.sets.is_empty() {
@@ -360,11 +368,11 @@ impl World {
         for index in 0..self.plan.quotas.len() {
             let quota = self.plan.quotas[index];
             if matches!(quota.kind(), WindowKind::Bucket { .. }) {
-                continue; // The status shows use of a whole bucket, not of a slice.
+                continue; // The status shows the usage of the whole bucket, not of a slice.
             }
             let mut known: Vec<(usize, u64, u64)> = Vec::new();
             for (number, replica) in self.replicas.iter().enumerate() {
-                // A replica that leaves is told nothing more.
+                // Skip leaving replicas, because peers stop sending them updates.
                 let Some(process) = replica.process.as_ref().filter(|_| replica.serves()) else { continue };
                 let now = replica.local_ms(self.at, self.plan.phase).max(replica.latest_ms);
                 process.clock.set(now);
@@ -376,26 +384,32 @@ impl World {
                 known.push((number, quota.grid().window_at(standing.window_start).number(), standing.used));
             }
             let Some(&(_, number, used)) = known.first() else { continue };
-            // Clocks may show different windows.
+            // Skip the check if the replicas' clocks are in different windows, or the window has only just begun.
             if known.iter().any(|(_, other, _)| *other != number) || !self.has_settled_into(slice_ms(quota), number) {
                 continue;
             }
             self.reached.insert("converged");
             let count = self.oracle.count(index, number);
             let truth = count.reserved + count.excess;
-            // The last charges and refunds of a replica that died may never have reached anybody.
+            // A dead replica's last charges and refunds may never have reached its peers.
             let dead = || self.replicas.iter().enumerate().filter(|(_, replica)| !replica.is_alive());
             let lost: i64 = dead().map(|(dead, _)| self.oracle.charged_by(dead, index, number).max(0)).sum();
             let unheard: i64 = dead().map(|(dead, _)| self.oracle.given_back_by(dead, index, number)).sum();
             let (unit, at) = (quota.unit(), self.at);
             if let Some((other, _, theirs)) = known.iter().find(|(.., theirs)| *theirs != used) {
                 let (first, theirs) = (known[0].0, *theirs);
-                self.oracle.violated(at, "everybody converges", || {
-                    format!("replica {first} knows {used} {unit} used in window {number}, replica {other} {theirs}")
+                self.oracle.violated(at, "replicas converge", || {
+                    format!(
+                        "replica {first} reports {used} {unit} used in window {number}, but replica {other} \
+                         reports {theirs}"
+                    )
                 });
             } else if (used as i64) > truth + unheard || (used as i64) < truth - lost - unheard {
-                self.oracle.violated(at, "everybody converges", || {
-                    format!("everybody knows {used} {unit} used in window {number}; the truth is {truth}, {lost} of it by the dead")
+                self.oracle.violated(at, "replicas converge", || {
+                    format!(
+                        "all replicas report {used} {unit} used in window {number}, but the true usage is \
+                         {truth} ({lost} by dead replicas)"
+                    )
                 });
             }
         }
@@ -418,7 +432,7 @@ fn slice_ms(quota: Quota) -> Micros {
     }
 }
 
-/// One open window as its replica counts it.
+/// A replica's counters for one open window.
 #[derive(Clone, Copy, Debug, Default)]
 struct Open {
     reserved: u64,
@@ -432,11 +446,11 @@ impl Open {
     }
 }
 
-/// After a start or a death the next second may still bring news of it.
+/// How long the news of a replica's start or death may take to spread.
 const QUIET_AFTER_CHANGE: Micros = 1_200_000;
 
-/// How far ahead of a clock a window may have been opened: the longest lead, and peers' clocks.
+/// How far in advance a window may be opened: the longest lead time plus clock skew.
 const SWITCHES_AHEAD: Micros = 6_000_000;
 
-/// A clock that was wrong counts as right again below this: epsilon less a tenth, and less the error of a measurement.
+/// The offset below which a wrong clock is accepted again: 90% of epsilon, minus the measurement error.
 const MAY_BE_OFF_MS: u64 = 1_700;

@@ -1,7 +1,6 @@
-//! Clients: they ask, wait, go away, come back, settle, refund, forget.
+//! Simulated clients. They send requests, wait, hang up, retry, and settle, refund or drop their permits.
 //!
-//! Knows what a client sees. Must not know why. The invariant it keeps: the oracle is told
-//! of every permit a client gets and of what becomes of it, in that order.
+//! Invariant: the oracle records every permit that a client gets, and afterwards how that permit ends.
 
 use std::task::Poll;
 
@@ -16,7 +15,7 @@ use crate::oracle::quota_of;
 use crate::workload::{End, Request, choose};
 
 impl World {
-    /// A request of the workload arrives, and the next one is drawn.
+    /// Sends an arriving request and schedules the next arrival.
     pub(super) fn arrive(&mut self, request: Request) {
         let load = if self.in_calm() { self.plan.calm_load } else { 1.0 };
         let next = self.arrivals.next(load);
@@ -26,7 +25,7 @@ impl World {
         self.offer(request);
     }
 
-    /// A client asks whichever replica it is sent to.
+    /// Sends a request to one of the serving replicas, chosen by the workload's distribution.
     pub(super) fn offer(&mut self, request: Request) {
         let serves = |number: &usize| {
             let replica = &self.replicas[*number];
@@ -67,10 +66,10 @@ impl World {
             }
             _ => process.handle.clone(),
         };
-        // The classes in turn, and then a caller that names none.
+        // Cycle through the classes, plus one request without a class.
         let class = self.plan.classes.get(request.number as usize % (self.plan.classes.len() + 1));
         let handle = class.and_then(|(class, _)| handle.class(class)).unwrap_or(handle);
-        // Every third request is of the same caller.
+        // Every third request comes from the same caller.
         let caller = if request.number.is_multiple_of(3) { 0 } else { request.number % 50 };
         let handle = handle.for_caller(caller.to_le_bytes(), claim).clone();
         let mut waiting = Waiting::ask(&handle, claim, request, at, process.woken.bell(ticket));
@@ -87,7 +86,7 @@ impl World {
         self.flush(replica);
     }
 
-    /// Returns what the replica is asked for. It is what the request will use, unless a canary falsifies it.
+    /// Returns the claim for a request: its prompt and reserved output, unless a planted bug changes it.
     fn claimed(&mut self, replica: usize, request: &Request) -> Claim {
         let (mut prompt, output) = (request.prompt, request.reserved_output);
         match self.options.canary {
@@ -96,7 +95,7 @@ impl World {
                 let process = self.replicas[replica].process.as_ref();
                 let standings = process.map(|process| process.handle.standings()).unwrap_or_default();
                 if let Some(standing) = standings.iter().find(|standing| standing.spendable >= request.reserved()) {
-                    // The canary asks for more than is left, and takes the answer for one to the request.
+                    // Planted bug: claim more than is left, so that a request that fits is rejected.
                     prompt = (standing.remaining() + 1).min(standing.quota.amount()).max(prompt);
                 }
             }
@@ -105,7 +104,7 @@ impl World {
         Claim::prompt_and_output(prompt, output)
     }
 
-    /// Looks at every request that was woken.
+    /// Polls every queued request that was woken.
     pub(super) fn serve_woken(&mut self, replica: usize) {
         loop {
             let Some(process) = &mut self.replicas[replica].process else { return };
@@ -131,7 +130,7 @@ impl World {
         }
     }
 
-    /// A client that waits goes away.
+    /// Cancels a queued request because its client hangs up.
     pub(super) fn go_away(&mut self, replica: usize, ticket: u64) {
         self.set_clock(replica);
         let Some(process) = &mut self.replicas[replica].process else { return };
@@ -166,7 +165,7 @@ impl World {
 
     fn admitted(&mut self, replica: usize, ticket: u64, request: Request, mut permit: Permit<'static>) {
         let reserved_ms = permit.reserved_at().unix_ms();
-        self.line(Some(replica), || format!("admits request {} of {}", request.number, request.reserved()));
+        self.line(Some(replica), || format!("admits request {} for {}", request.number, request.reserved()));
         self.oracle.admitted(self.at, replica, ticket, &request, reserved_ms);
         if self.oracle.charged_windows(reserved_ms).len() > self.plan.quotas.len() {
             self.reach("edge guard");
@@ -194,11 +193,11 @@ impl World {
         let asked_ms = self.replicas[replica].local_ms(since, self.plan.phase);
         let at = self.at;
         let wrongful = self.oracle.refused(&request, asked_ms.max(local));
-        let rightly = if wrongful { "WRONGLY" } else { "rightly" };
+        let rightly = if wrongful { "UNNECESSARILY" } else { "correctly" };
         self.line(Some(replica), || {
             let waited = (at - since) / 1_000;
             format!(
-                "refuses {rightly}, after {waited} ms, request {} of {}: {denied}",
+                "rejects {rightly}, after {waited} ms, request {} for {}: {denied}",
                 request.number,
                 request.reserved()
             )
@@ -223,10 +222,10 @@ impl World {
         }
     }
 
-    /// A response ends.
+    /// Finishes an admitted request: settles, refunds or drops its permit.
     pub(super) fn end(&mut self, replica: usize, ticket: u64) {
         if self.at >= self.quiet_from() {
-            return; // The last moments are still, so that what is known can settle too.
+            return; // Nothing is settled at the end of a run, so that the replicas can converge.
         }
         let local = self.set_clock(replica);
         let Some(process) = &mut self.replicas[replica].process else { return };
@@ -237,7 +236,7 @@ impl World {
         if grid.window_at(permit.reserved_at()).end().unix_ms() <= local {
             self.reach("late settlement");
         }
-        // The oracle is told first, because a settlement can wake other requests.
+        // Update the oracle first, because a settlement can wake other requests.
         self.oracle.ended(self.at, ticket, request.end, arrived_ms);
         let end = request.end;
         self.line(Some(replica), || {
@@ -283,17 +282,16 @@ impl World {
 }
 
 impl World {
-    /// Returns when clients stop asking, so that all news reaches every replica before the end.
+    /// Returns the time at which clients stop sending, so that all updates reach every replica before the run ends.
     pub(super) fn quiet_from(&self) -> Micros {
         if let Some(http) = &self.plan.http {
             return http.quiet_from;
         }
-        // Who waits may be served until then.
+        // Leave time for queued requests to be served.
         let waits = self.plan.wait.as_micros() as Micros + 1_000_000;
         if self.plan.recovers { self.plan.end - QUIET.max(waits) } else { self.plan.end }
     }
 }
 
-/// Before the end of a run nothing is asked or settled for so long: news must be able to
-/// reach everybody.
+/// The period without requests or settlements at the end of a run, in which the last updates reach all replicas.
 const QUIET: Micros = 1_500_000;

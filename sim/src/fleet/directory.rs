@@ -1,8 +1,7 @@
-//! The simulated directory: a growing order of registrations, and answers that are
-//! snapshots of it.
+//! Simulated discovery: a log of address registrations. Each lookup returns a snapshot of it.
 //!
-//! Knows who is registered since when. Must not know who is alive. The invariant it keeps:
-//! an answer is the state of one moment, however old, unless a fault says that it lies.
+//! Invariant: a result may be stale, but it is the exact state at one instant, unless a fault makes discovery omit
+//! addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,11 +13,11 @@ use super::world::World;
 use crate::Micros;
 use crate::canary::Canary;
 
-/// Everything that was ever registered or removed, in order.
+/// The log of all registrations and removals, in order.
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     log: Vec<(Micros, SocketAddr, bool)>,
-    /// How much older than usual answers are.
+    /// Extra staleness of lookup results, set by a fault.
     pub(super) stale: Micros,
     pub(super) lies: bool,
 }
@@ -54,7 +53,7 @@ pub(super) fn address(slot: usize) -> SocketAddr {
 }
 
 impl World {
-    /// A replica asks its directory, and will ask again.
+    /// Runs a replica's discovery lookup and schedules the next one.
     pub(super) fn lookup(&mut self, replica: usize) {
         if !self.replicas[replica].is_alive() {
             return;
@@ -74,7 +73,7 @@ impl World {
         self.queue.push(self.at + pause, Event::Lookup { replica });
     }
 
-    /// What the directory answers a replica now.
+    /// Returns the addresses that a replica's lookup finds at this time.
     pub(super) fn directory_answer(&mut self, replica: usize) -> Vec<SocketAddr> {
         let own = self.replicas[replica].addr;
         let mut answer = if self.plan.is_named() {
@@ -90,11 +89,11 @@ impl World {
         }
         self.trace.note(&[1, replica as u64, answer.len() as u64]);
         let count = answer.len();
-        self.line(Some(replica), || format!("directory answers with {count} addresses"));
+        self.line(Some(replica), || format!("discovery returns {count} addresses"));
         answer
     }
 
-    /// The headless name forgets an address, unless somebody has it again.
+    /// Removes an address from the headless Service, unless a new process is using it.
     pub(super) fn delist(&mut self, addr: SocketAddr) {
         if !self.by_addr.contains_key(&addr) {
             self.registry.remove(addr, self.at);

@@ -1,8 +1,7 @@
-//! Makes faults happen, and ends them.
+//! Fault injection: the start and end of each scheduled fault.
 //!
-//! Knows how to break and mend this layer's world. Must not know why. The invariant it
-//! keeps: whatever a fault breaks it mends when it ends, except lives; and a clock stays
-//! within the range that the plan states.
+//! Invariant: a fault's effects are undone when it ends, except that processes it started or killed stay that way.
+//! Clocks stay within the range given in the plan.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,7 +25,7 @@ impl World {
     pub(super) fn begin_fault(&mut self, fault: usize) {
         let scheduled = self.plan.faults[fault].clone();
         self.trace.note(&[11, fault as u64]);
-        self.line(None, || format!("begins: {:?}", scheduled.fault));
+        self.line(None, || format!("fault begins: {:?}", scheduled.fault));
         self.reach(scheduled.fault.kind());
         match scheduled.fault {
             Fault::Loss(probability) => self.links.loss = probability,
@@ -109,7 +108,7 @@ impl World {
     pub(super) fn finish_fault(&mut self, fault: usize) {
         let scheduled = self.plan.faults[fault].clone();
         self.trace.note(&[12, fault as u64]);
-        self.line(None, || format!("ends: {:?}", scheduled.fault));
+        self.line(None, || format!("fault ends: {:?}", scheduled.fault));
         match scheduled.fault {
             Fault::Loss(_) => self.links.loss = 0.0,
             Fault::Delay(_) => self.links.delay = 0,
@@ -135,7 +134,7 @@ impl World {
         }
     }
 
-    /// The replica that runs in a slot.
+    /// Returns the replica that is running in a slot.
     pub(super) fn at_slot(&self, slot: usize) -> Option<usize> {
         self.slots.get(slot).and_then(|addr| self.by_addr.get(addr)).copied()
     }
@@ -163,7 +162,8 @@ impl World {
         }
     }
 
-    /// Replaces a process. In the same slot the new one starts after the old one has left, in a new slot before.
+    /// Replaces a process. In the same slot, the new process starts after the old one has left. In a new slot, it
+    /// starts first.
     fn replace(&mut self, slot: usize, same_slot: bool) {
         let Some(replica) = self.at_slot(slot) else { return };
         if !self.replicas[replica].serves() {

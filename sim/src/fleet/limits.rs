@@ -1,7 +1,6 @@
-//! Limits that change while the fleet runs, slot by slot.
+//! Limit changes at run time, rolled out one slot at a time.
 //!
-//! Knows which limits a slot has been told. Must not know when a replica switches. The
-//! invariant it keeps: the oracle is told before the first replica and after the last one.
+//! Invariant: the oracle is notified before the first replica is reconfigured, and again after the last one.
 
 use std::time::Duration;
 
@@ -15,13 +14,13 @@ use crate::Micros;
 use crate::canary::{self, Canary};
 
 impl World {
-    /// Which limits a process in a slot starts with.
+    /// Returns the version of the limits that a process in this slot starts with.
     pub(super) fn version_of(&self, slot: usize) -> usize {
         let first = if slot < self.plan.slots { 0 } else { self.versions.len() - 1 };
         self.told.get(&slot).copied().unwrap_or(first)
     }
 
-    /// What a limiter is built of, or reconfigured to.
+    /// Returns the limiter configuration for a version of the limits.
     pub(super) fn deployments(&self, version: usize) -> Builder {
         if let Some(builder) = self.pods.as_ref().and_then(|pods| pods.configured()) {
             return builder;
@@ -30,8 +29,7 @@ impl World {
         let edge = if guarded { self.plan.edge } else { Duration::ZERO };
         let mode = self.plan.sets.get(self.sets[version]).map_or(self.plan.mode, |set| set.mode);
         let mode = canary::mode(self.options.canary, mode);
-        // The bug: the new limits get another name, so that nothing is known of the shares that were dealt under the
-        // old one.
+        // Planted bug: the new limits get a different id, so the shares allocated under the old id are forgotten.
         let forgets = self.options.canary == Some(Canary::DealtForgotten) && version > 0;
         let limit_id = forgets.then(|| format!("limits {version}"));
         let policy = Policy { wait: self.plan.wait, edge, mode, limit_id };
@@ -58,11 +56,11 @@ impl World {
         }
     }
 
-    /// All slots are told new limits, one after the other.
+    /// Scales all limits to `percent` of the plan's amounts, reconfiguring one slot after another.
     pub(super) fn roll_out(&mut self, percent: u64, pause: Micros) {
         let quotas: Vec<Quota> = self.plan.quotas.iter().map(|quota| scaled(*quota, percent)).collect();
         self.oracle.rolls_out(&quotas, self.true_ms());
-        // Slots that come later know only the latest, earlier ones what they were told.
+        // Pin each existing slot to its current version. Slots created later start with the latest one.
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
             self.told.insert(slot, version);
@@ -75,7 +73,7 @@ impl World {
         }
     }
 
-    /// The deployment becomes one of the plan's sets of limits, in one slot or in all.
+    /// Switches the deployment to one of the plan's sets of limits, in one slot or in all.
     pub(super) fn change(&mut self, to: usize, only: Option<usize>, pause: Micros) {
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
@@ -89,7 +87,7 @@ impl World {
         }
     }
 
-    /// The process in a slot is told other limits, unless it knows later ones.
+    /// Reconfigures the process in a slot, unless the slot already has this version or a later one.
     pub(super) fn reconfigure(&mut self, slot: usize, version: usize) {
         if self.version_of(slot) >= version {
             return;
@@ -110,7 +108,7 @@ impl World {
     }
 
     fn reconfigure_replica(&mut self, replica: usize, version: usize) {
-        self.line(Some(replica), || format!("is told limits {version}"));
+        self.line(Some(replica), || format!("is reconfigured to version {version} of the limits"));
         self.last_told = Some(self.at);
         let (true_ms, set) = (self.true_ms(), self.sets[version]);
         if let Some(changes) = &mut self.oracle.changes {
@@ -127,8 +125,8 @@ impl World {
         let builder = self.deployments(version);
         let is_removed = self.versions[version].is_empty();
         let Some(process) = &mut self.replicas[replica].process else { return };
-        process.limiter = process.limiter.reconfigure(builder).expect("a plan's quotas can be built");
-        // Handles from before a change stay valid. Every second pod keeps its own, to test that.
+        process.limiter = process.limiter.reconfigure(builder).expect("the plan's quotas are valid");
+        // Handles created before a change stay valid. To test that, every second pod keeps its old handle.
         let is_kept = !replica.is_multiple_of(2) && process.knows;
         if is_removed {
             self.reached.insert(if is_kept {
@@ -137,7 +135,7 @@ impl World {
                 "a deployment is removed"
             });
             if !is_kept {
-                process.handle = process.limiter.handle(known(false)).expect("it is always there");
+                process.handle = process.limiter.handle(known(false)).expect("this deployment is always configured");
             }
             process.knows = is_kept;
             if let Some(changes) = self.oracle.changes.as_mut().filter(|_| !is_kept) {
@@ -154,8 +152,8 @@ impl World {
 }
 
 impl World {
-    /// Bugs: the old limiter goes on beside one with the new limits, or is replaced by it,
-    /// which takes a share of the running window.
+    /// Planted bugs in reconfiguration. Either the old limiter keeps running alongside a new one, or a new limiter
+    /// replaces it and takes a second share of the current window.
     fn reconfigure_wrongly(&mut self, replica: usize, version: usize) {
         let inside = self.options.canary == Some(Canary::SwitchInsideAWindow);
         let Some(process) = &self.replicas[replica].process else { return };
@@ -185,10 +183,10 @@ impl World {
     }
 }
 
-/// The same quota with another amount; a bucket keeps its burst.
+/// Scales a quota's amount to `percent`. A bucket is returned unchanged.
 fn scaled(quota: Quota, percent: u64) -> Quota {
     let amount = (quota.amount() * percent / 100).max(1);
-    let other = Quota::new(quota.unit(), amount, quota.window().duration()).expect("in range");
+    let other = Quota::new(quota.unit(), amount, quota.window().duration()).expect("the scaled amount is in range");
     let other = if quota.is_at_once() { other.at_once() } else { other };
     match quota.kind() {
         WindowKind::Bucket { .. } => quota,

@@ -1,8 +1,7 @@
-//! Replicas' lives: start, leave, die.
+//! Replica lifecycle on both layers: start, graceful shutdown and death.
 //!
-//! Knows what a life is on every layer. Must not know clients or faults, nor how a ledger is
-//! driven. The invariant it keeps: a process registers before it looks, and a process that
-//! leaves stays until it has handed over.
+//! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has handed
+//! off.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +20,7 @@ use super::world::World;
 use crate::canary::Canary;
 
 impl World {
-    /// A process starts in a slot, unless one runs there.
+    /// Starts a process in a slot, unless one is running there.
     pub(super) fn start(&mut self, slot: usize) {
         let addr = self.slots[slot];
         if self.by_addr.contains_key(&addr) || self.kubernetes.as_ref().is_some_and(|cluster| !cluster.can_start(slot))
@@ -84,7 +83,7 @@ impl World {
         self.queue.push(self.at + tick, Event::Tick { replica: number });
     }
 
-    /// The newest wire version of a process that starts now.
+    /// Returns the newest wire version supported by a process that starts at this time.
     fn wire_of_now(&mut self) -> u8 {
         let release = self.plan.releases.iter().rev().find(|(from, _)| *from <= self.at);
         let wire = release.map_or(WIRE_VERSION, |(_, wire)| *wire);
@@ -157,10 +156,10 @@ impl World {
     pub(super) fn limiter(&mut self, clock: &SharedClock, version: usize) -> Limiter {
         let seed = self.pods_rng.next();
         let builder = self.deployments(version).clock(clock.clone()).seed(seed);
-        builder.build().expect("a plan's quotas can be built")
+        builder.build().expect("the plan's quotas are valid")
     }
 
-    /// Sets a replica's clock to now and returns what it shows.
+    /// Updates a replica's clock to the current virtual time and returns its reading.
     pub(super) fn set_clock(&mut self, replica: usize) -> u64 {
         let ms = self.replicas[replica].local_ms(self.at, self.plan.phase);
         let incarnation = &mut self.replicas[replica];
@@ -171,7 +170,7 @@ impl World {
         ms
     }
 
-    /// Does something to a replica's ledger, and to its twin's.
+    /// Calls `act` on a replica's ledger, and on its twin's ledger if a planted bug has created one.
     pub(super) fn with(&mut self, replica: usize, act: impl Fn(&mut Ledger, Timestamp)) {
         self.set_clock(replica);
         let Some(process) = &self.replicas[replica].process else { return };
@@ -184,7 +183,7 @@ impl World {
         }
     }
 
-    /// Takes everything a replica wants done: wake-ups, and by hand what its loop would take.
+    /// Polls a replica's woken requests. On the event layer, also collects its ledger's output.
     pub(super) fn flush(&mut self, replica: usize) {
         self.set_clock(replica);
         self.serve_woken(replica);
@@ -193,7 +192,7 @@ impl World {
         }
     }
 
-    /// Notes which replicas have joined, are leaving, or were proven dead.
+    /// Notifies the oracle that the membership changed: a replica joined, began to leave or was confirmed dead.
     pub(super) fn note_lives(&mut self) {
         let true_ms = self.true_ms();
         if let Some(changes) = &mut self.oracle.changes {
@@ -201,7 +200,7 @@ impl World {
         }
     }
 
-    /// A replica begins to leave.
+    /// Starts a replica's graceful shutdown.
     pub(super) fn leave(&mut self, replica: usize) {
         if !self.replicas[replica].serves() {
             return;
@@ -213,7 +212,7 @@ impl World {
             self.reach("parked while the pod left");
         }
         self.trace.note(&[6, replica as u64]);
-        self.line(Some(replica), || "leaves".to_owned());
+        self.line(Some(replica), || "begins to leave".to_owned());
         match self.replicas[replica].process.as_ref().map(|process| &process.drive) {
             Some(Drive::Pod(pod)) => pod.hand_over(),
             _ => self.with(replica, Ledger::leave),
@@ -221,7 +220,7 @@ impl World {
         self.flush(replica);
     }
 
-    /// A replica that leaves goes when it has handed over, or when its time is up.
+    /// Ends a leaving replica once it has handed off, or when its drain time has run out.
     pub(super) fn leave_at_last(&mut self, replica: usize) {
         let Some(since) = self.replicas[replica].leaving else { return };
         let Some(process) = &self.replicas[replica].process else { return };
@@ -238,7 +237,7 @@ impl World {
         }
     }
 
-    /// A process ends. What it held is gone; what it reserved stays charged.
+    /// Ends a process. Its unspent rights are lost, and its reservations stay charged.
     pub(super) fn die(&mut self, replica: usize) {
         let left_behind = self.rights_of(replica);
         self.note_charges(replica);
@@ -268,7 +267,7 @@ impl World {
             .map(|(quota, window, rights)| (*window, *rights as i64 - self.oracle.charged_by(replica, *quota, *window)))
             .filter(|(_, left)| *left != 0)
             .collect();
-        self.line(Some(replica), || format!("is dead, and with it (window, rights unspent) {stranded:?}"));
+        self.line(Some(replica), || format!("dies; lost (window, unspent rights): {stranded:?}"));
         if self.kubernetes.is_some() {
             self.container_ended(replica);
         } else if self.plan.settings.directory == Directory::Name {
@@ -277,19 +276,18 @@ impl World {
     }
 }
 
-/// The name of the node at an address.
+/// Returns the node name for an address.
 pub(super) fn node(addr: SocketAddr) -> String {
     format!("node-{}", addr.ip())
 }
 
-/// The deployment that a replica has before it is told of the one that clients ask for.
+/// A placeholder deployment for replicas on which [`DEPLOYMENT`] is not configured.
 const OTHER: &str = "other";
 
-/// Returns the deployment that a replica has: the one that clients ask for, or [`OTHER`] as long as it does not know
-/// that.
+/// Returns [`DEPLOYMENT`] if the replica has it configured, and [`OTHER`] if not.
 pub(super) const fn known(knows: bool) -> &'static str {
     if knows { DEPLOYMENT } else { OTHER }
 }
 
-/// The one deployment.
+/// The deployment that all clients use.
 pub(super) const DEPLOYMENT: &str = "gpt-4o";

@@ -1,7 +1,7 @@
-//! Efficiency: what was admitted against what central counters admit on the same arrivals.
+//! Efficiency measurement: compares what the fleet admitted with what an ideal central counter admits for the same
+//! requests.
 //!
-//! Knows when to compare what. Must not know how a replica decides. The invariant it keeps:
-//! both sides count the same windows, in final charges.
+//! Invariant: both sides count the same windows, and use the final charges after settlement.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,14 @@ use crate::oracle::Oracle;
 use crate::scenario::Plan;
 use crate::workload::Request;
 
-/// The counters that run beside a run.
+/// The central counters that serve as the baseline for a run.
 #[derive(Debug)]
 pub(super) struct Measure {
-    /// Windows count that start after this.
+    /// Only windows that start after this time are measured.
     from: Micros,
     central: Central,
     cut: Option<Cut>,
-    /// Admitted during the cut, really and by the components' counters.
+    /// The amounts admitted during the partition: by the fleet, and by one central counter for each side.
     during_cut: Option<(i64, i64)>,
     offered: u64,
     wrongful: u64,
@@ -29,7 +29,7 @@ pub(super) struct Measure {
 #[derive(Debug)]
 struct Cut {
     central: Central,
-    /// What had been charged when the cut came, by window.
+    /// The amount charged in each window when the partition began.
     before: BTreeMap<u64, i64>,
     first_window: u64,
 }
@@ -40,17 +40,18 @@ impl Measure {
         Self { from, central, cut: None, during_cut: None, offered: 0, wrongful: 0 }
     }
 
-    /// Returns what was admitted and what the undivided counter admits, by window.
+    /// Returns, for each window, the amounts admitted by the fleet and by the fleet-wide central counter.
     pub(super) fn windows(&self, oracle: &Oracle) -> Vec<(u64, i64, i64)> {
         let central = |window| self.central.admitted.get(&window).copied().unwrap_or(0);
         oracle.first_quota().map(|(window, sum)| (window, sum, central(window))).collect()
     }
 
-    /// Returns efficiency against the undivided counter and against one per component.
+    /// Returns the efficiency relative to the fleet-wide counter, and relative to one counter for each side of a
+    /// partition.
     pub(super) fn results(mut self, oracle: &Oracle, plan: &Plan, end: Micros) -> (Option<f64>, Option<f64>) {
         self.central.settle_until(end);
         let ms = |at: Micros| EPOCH_MS + (plan.phase + at) / 1_000;
-        // Only the day in the middle of a run is whole.
+        // With a daily limit, only the middle day of the run is complete.
         let (from_ms, to_ms) = match plan.midnights[..] {
             [_, midnight, next, ..] => (midnight, next),
             _ => (ms(self.from), ms(end)),
@@ -95,14 +96,14 @@ impl World {
         }
     }
 
-    /// Everybody has been told other limits: the counters have them from here on.
+    /// Switches the central counter to new limits, once all replicas have them.
     pub(super) fn measure_change(&mut self, version: usize) {
         if let Some(measure) = &mut self.measure {
             measure.central.change(&self.versions[version]);
         }
     }
 
-    /// The fleet falls apart: each component's counter starts with the rights in it.
+    /// Starts measuring a partition. Each side's counter starts with the unspent rights of the replicas on that side.
     pub(super) fn measure_cut(&mut self) {
         if self.measure.as_ref().is_none_or(|measure| measure.cut.is_some() || measure.during_cut.is_some()) {
             return;
@@ -136,7 +137,7 @@ impl World {
         }
     }
 
-    /// The fleet is whole again.
+    /// Finishes measuring a partition when it heals.
     pub(super) fn measure_heal(&mut self) {
         let at = self.at;
         let Some(measure) = &mut self.measure else { return };

@@ -1,9 +1,9 @@
-//! One fleet in virtual time: replicas, clients, faults, clocks, directory and network.
+//! A simulated fleet in virtual time: replicas, clients, faults, clocks, discovery and network.
 //!
-//! Knows how a plan is carried out, on two layers: `events` drives the product's ledgers by
-//! hand, `pods` runs whole production pods. Must not know what a plan is meant to show. The
-//! invariant it keeps: every choice comes from a stream of the seed, and clients, faults,
-//! network and checks are the same on both layers.
+//! A plan runs on one of two layers. `events` drives the production ledgers directly, and `pods` runs complete
+//! production pods. Clients, faults, network and checks are the same on both.
+//!
+//! Invariant: every random choice comes from a stream derived from the seed.
 
 mod askers;
 mod checks;
@@ -25,6 +25,6 @@ mod world;
 
 pub(crate) use self::world::{Outcome, RunOptions, run};
 
-/// The fleet's key and name.
+/// The fleet's gossip key and cluster name.
 const KEY: [u8; 32] = [7; 32];
 const CLUSTER: &str = "sim";

@@ -1,8 +1,7 @@
-//! The simulated network: parcels become datagrams that are late, lost, repeated.
+//! The simulated UDP network, which delays, drops, duplicates and replays datagrams.
 //!
-//! Knows links between slots. Must not know what a datagram says, beyond what it takes to
-//! open it. The invariant it keeps: nothing arrives that was not sent, except what a fault
-//! forges; and no datagram is larger than a frame may be.
+//! Invariant: only datagrams that were sent arrive, apart from those that a fault forges. No datagram exceeds the
+//! maximum frame size.
 
 use std::net::SocketAddr;
 
@@ -14,26 +13,26 @@ use super::world::World;
 use crate::Micros;
 use crate::rng::mix;
 
-/// Something under way.
+/// A datagram in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Datagram {
     pub(super) to: SocketAddr,
     pub(super) from_slot: usize,
     pub(super) bytes: Bytes,
-    /// Whether it has been delivered, or may have been, before.
+    /// Whether this is a duplicate or a replay, which may have been delivered before.
     pub(super) repeated: bool,
     pub(super) delayed: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Bytes {
-    /// As it is on the wire.
+    /// An encrypted frame, as sent on the wire.
     Sealed(Vec<u8>),
-    /// The opened frame. A run without encryption takes a fifth of the time.
+    /// An unencrypted frame. Skipping encryption cuts the run time by 80%.
     Open { contact: Contact, receiver: Option<ReplicaId>, version: u8, payload: Vec<u8> },
 }
 
-/// What is wrong with the network now.
+/// The network faults that are currently active.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     pub(super) loss: f64,
@@ -47,13 +46,13 @@ pub(super) struct Links {
     pub(super) splits: Vec<(usize, u64)>,
     pub(super) flaps: Vec<(usize, Micros)>,
     pub(super) slow: Vec<(usize, Micros)>,
-    /// Datagrams of a while ago, to be replayed.
+    /// Earlier datagrams, saved for replay.
     past: Vec<Datagram>,
     past_cursor: usize,
 }
 
 impl Links {
-    /// Returns the component of a slot in the oldest split.
+    /// Returns which side of the oldest active partition a slot is on.
     pub(super) fn component(&self, slot: usize) -> usize {
         self.splits.first().map_or(0, |(ways, salt)| component(slot, *ways, *salt))
     }
@@ -103,7 +102,7 @@ impl World {
         delay + self.links.delay
     }
 
-    /// Keeps some datagrams and brings old ones back.
+    /// Saves a sample of datagrams, and sometimes replays a saved one.
     fn remember(&mut self, datagram: &Datagram) {
         if self.links.past.len() < 256 {
             self.links.past.push(datagram.clone());
@@ -119,19 +118,19 @@ impl World {
         }
     }
 
-    /// Sends garbage and other versions beside a datagram.
+    /// Injects a corrupted copy of a datagram, or a copy with another wire version, while those faults are active.
     fn forge(&mut self, datagram: &Datagram) {
         if self.links.garbage > 0.0 && self.network_rng.chance(self.links.garbage) {
             let mut forged = datagram.clone();
             let flip = self.network_rng.next();
             match &mut forged.bytes {
-                // Anybody can send this, so the seal must refuse it.
+                // An attacker without the key could send this, so authentication must reject it.
                 Bytes::Sealed(bytes) => {
                     let place = flip as usize % bytes.len();
                     bytes[place] ^= (flip >> 32) as u8 | 1;
                 }
-                // Without a seal, bytes that the decoder accepts would be those of a sender that has the key. So the
-                // payload is cut short, and the decoder must refuse it.
+                // Without encryption, a corrupted payload that still decodes would act like a message from a key
+                // holder. Truncate the payload instead, so that the decoder must reject it.
                 Bytes::Open { payload, .. } => {
                     let cut = flip as usize % payload.len().max(1);
                     payload.truncate(cut);
@@ -144,8 +143,8 @@ impl World {
         if self.links.other_versions > 0.0 && self.network_rng.chance(self.links.other_versions) {
             let mut forged = datagram.clone();
             match &mut forged.bytes {
-                // The next version may be one that is read here. Then the frame is refused because its seal covers that
-                // byte.
+                // The receiver may support the next version. It then still rejects the frame, because the version byte
+                // is authenticated.
                 Bytes::Sealed(bytes) => bytes[VERSION] = bytes[VERSION].wrapping_add(1),
                 Bytes::Open { version, .. } => *version = WIRE_VERSION + 1,
             }
@@ -154,8 +153,8 @@ impl World {
         }
     }
 
-    /// Takes note of a frame's version, if it is for the process that it reaches or was for one
-    /// before it.
+    /// Records and checks a frame's wire version. Frames addressed to an earlier process at the same address are only
+    /// counted, if their version is too new for this one.
     fn note_version(&mut self, replica: usize, datagram: &Datagram) {
         let (version, receiver) = match &datagram.bytes {
             Bytes::Open { version, receiver, .. } => (*version, *receiver),
@@ -179,19 +178,22 @@ impl World {
         }
     }
 
-    /// Whole pods find out what they read.
+    /// Checks that a pod sends the newest wire version that both sides support, once they have had time to negotiate
+    /// it. Applies only to the turmoil layer.
     fn check_announced(&mut self, replica: usize, from_slot: usize, version: u8) {
         let Some(sender) = self.at_slot(from_slot).filter(|_| self.pods.is_some()) else { return };
         let newest = self.replicas[replica].wire.min(self.replicas[sender].wire);
         let announced = ANNOUNCED.max(ROUNDS * self.plan.interval.as_micros() as Micros);
         if version < newest && self.at > self.plan.storm.max(self.last_change) + announced {
-            self.oracle.violated(self.at, "everybody is written to in the newest version that it reads", || {
-                format!("replica {sender} writes version {version} to replica {replica}, which reads {newest}")
+            self.oracle.violated(self.at, "peers use their newest common wire version", || {
+                format!(
+                    "replica {sender} sends version {version} to replica {replica}, but both support version {newest}"
+                )
             });
         }
     }
 
-    /// A datagram arrives at an address.
+    /// Delivers a datagram to the process at its destination address.
     pub(super) fn deliver(&mut self, mut datagram: Datagram) {
         let Some(&replica) = self.by_addr.get(&datagram.to) else { return };
         let slot = self.replicas[replica].slot;
@@ -211,12 +213,14 @@ impl World {
     }
 }
 
-/// How long after the last change of the fleet everybody knows what everybody reads, over lossy links.
+/// The time after the last membership change by which all pods must know each other's wire versions, even on lossy
+/// links.
 const ANNOUNCED: Micros = 10_000_000;
 
-/// As many intervals of gossip as that is in a fleet of 100, whose interval is 250 ms. Larger fleets gossip more seldom.
+/// The same bound in gossip intervals, for large fleets that gossip less often. It equals `ANNOUNCED` at 100 pods,
+/// where the interval is 250 ms.
 const ROUNDS: Micros = 40;
 
-/// Where a frame's header has its version and its receiver.
+/// Offsets of the version and the receiver in a frame header.
 const VERSION: usize = 3;
 const RECEIVER: std::ops::Range<usize> = 32..48;

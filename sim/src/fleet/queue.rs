@@ -1,7 +1,6 @@
-//! What happens next: events ordered by virtual time, then by when they were scheduled.
+//! The event queue, ordered by virtual time.
 //!
-//! Knows order. Must not know what an event does. The invariant it keeps: two events at
-//! one time come out in the order in which they went in.
+//! Invariant: events with the same time are returned in insertion order.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -12,7 +11,7 @@ use super::network::Datagram;
 use crate::Micros;
 use crate::workload::Request;
 
-/// Something that will happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A process starts in a slot.
@@ -23,12 +22,12 @@ pub(super) enum Event {
     Tick {
         replica: usize,
     },
-    /// A replica's ledger wants to be woken.
+    /// A ledger's deadline expires.
     Timeout {
         replica: usize,
         at_ms: u64,
     },
-    /// A replica asks its directory.
+    /// A replica runs a discovery lookup.
     Lookup {
         replica: usize,
     },
@@ -36,14 +35,14 @@ pub(super) enum Event {
     Datagram(Box<Datagram>),
     /// The next arrival of the workload.
     Arrival(Box<Request>),
-    /// A refused client comes back.
+    /// A rejected client retries.
     Retry(Box<Request>),
     /// A response ends.
     End {
         replica: usize,
         permit: u64,
     },
-    /// A client that waits goes away.
+    /// The client of a queued request hangs up.
     GoAway {
         replica: usize,
         ticket: u64,
@@ -61,20 +60,20 @@ pub(super) enum Event {
         pause: Micros,
         same_slot: bool,
     },
-    /// The process in a slot is told other limits.
+    /// The process in a slot gets new limits.
     Reconfigure {
         slot: usize,
         version: usize,
     },
-    /// The headless name forgets an address.
+    /// An address is removed from the headless Service.
     Delist {
         addr: SocketAddr,
     },
     /// An action of the Kubernetes cluster.
     Kubernetes(Action),
-    /// The last death of a run.
+    /// One more replica is killed shortly before the end of the run.
     Finale,
-    /// The oracle looks inside.
+    /// The periodic invariant check runs.
     Check,
 }
 
@@ -85,7 +84,7 @@ struct Entry {
     event: Event,
 }
 
-/// The queue.
+/// A priority queue of events.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     heap: BinaryHeap<Entry>,
@@ -102,7 +101,7 @@ impl Queue {
         self.heap.len()
     }
 
-    /// Returns the next event if it is before an instant.
+    /// Removes and returns the next event if it is due before `until`.
     pub(super) fn pop_before(&mut self, until: Micros) -> Option<(Micros, Event)> {
         self.heap.peek().is_some_and(|entry| entry.at < until).then(|| self.pop()).flatten()
     }
@@ -127,7 +126,7 @@ impl PartialOrd for Entry {
 }
 
 impl Ord for Entry {
-    // Reversed: the heap's greatest is the earliest.
+    // Reversed, so that the max-heap returns the earliest event first.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.order).cmp(&(self.at, self.order))
     }

@@ -1,8 +1,6 @@
-//! One incarnation of a replica: a real limiter, and who drives it.
+//! One incarnation of a replica: a real limiter, its clock and its driver.
 //!
-//! Knows what a process holds and what its clock shows. Must not know when anything
-//! happens. The invariant it keeps: what a process held dies with it; what clients and the
-//! upstream saw of it does not.
+//! Invariant: a process's state is lost when it dies, but what clients and the upstream observed is kept.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +22,7 @@ use crate::workload::Request;
 
 pub(super) use crate::catalogue::EPOCH_MS;
 
-/// One run of one process.
+/// The record of one process, which is kept after the process dies.
 #[derive(Debug)]
 pub(super) struct Replica {
     pub(super) slot: usize,
@@ -33,38 +31,38 @@ pub(super) struct Replica {
     pub(super) born: Micros,
     pub(super) died: Option<Micros>,
     pub(super) leaving: Option<Micros>,
-    /// The newest wire version that it reads, which tells its release.
+    /// The newest wire version that it supports, which identifies its release.
     pub(super) wire: u8,
-    /// How many datagrams of a newer one reached it that were for another process at its address.
+    /// The number of datagrams with a newer wire version that it received but that were addressed to another process.
     pub(super) misdirected: u64,
     pub(super) offset_ms: i64,
     pub(super) drift_ppm: i64,
     pub(super) paused: bool,
-    /// Since when it is not paused.
+    /// The time at which it started or last resumed from a pause.
     pub(super) free_since: Micros,
-    /// How far a canary sets the clock back, until the replica has looked at it for the first time.
+    /// How far a planted bug sets the clock back, until discovery first lists this replica.
     pub(super) behind_ms: i64,
     pub(super) process: Option<Process>,
-    /// What it owned when it died: quota, window, rights.
+    /// The rights that it owned when it died, as (quota index, window number, rights).
     pub(super) left_behind: Vec<(usize, u64, u64)>,
-    /// Whether it said goodbye, so that everybody can know that it is gone.
+    /// Whether it left gracefully, so that its peers can know that it is gone.
     pub(super) left_in_order: bool,
     /// Whether a new process starts in its slot when it has gone.
     pub(super) respawns: bool,
-    /// The latest that its clock has shown.
+    /// The highest reading of its clock so far.
     pub(super) latest_ms: u64,
-    /// Offered to it and refused by it although the fleet had enough, since the calm.
+    /// Requests since the fleet recovered: those rejected although the fleet had enough quota, and all those offered.
     pub(super) calm_wrongful: u64,
     pub(super) calm_offered: u64,
 }
 
-/// What dies with the process.
+/// The state that is lost when the process dies.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) limiter: Limiter,
-    /// Whether it has been told of the deployment.
+    /// Whether the clients' deployment is configured in this process.
     pub(super) knows: bool,
-    /// The second worker of a canary.
+    /// A second limiter with the same id, created by some planted bugs.
     pub(super) twin: Option<Limiter>,
     pub(super) handle: Handle,
     pub(super) clock: SharedClock,
@@ -75,12 +73,12 @@ pub(super) struct Process {
     pub(super) drive: Drive,
 }
 
-/// What drives a process's ledger.
+/// The driver of a process's ledger.
 #[derive(Debug)]
 pub(super) enum Drive {
-    /// The world, event by event.
+    /// The simulator, one event at a time.
     Hand(Box<Hand>),
-    /// The product's own loop.
+    /// The production cluster loop.
     Pod(Pod),
 }
 
@@ -114,10 +112,10 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Asks, without looking at the answer yet.
+    /// Creates the `acquire` future without polling it.
     pub(super) fn ask(handle: &Handle, claim: quotum::Claim, request: Request, since: Micros, wake: Arc<Bell>) -> Self {
         let handle = handle.clone();
-        // Every second one may wait in a burst, by an outlook that has nothing to do with the truth.
+        // Every second request uses `wait_in_burst`, with a deliberately unrealistic usage estimate.
         let wait = handle.policy().wait * u32::from(request.number.is_multiple_of(2));
         let outlook = move || quotum::Outlook { claim, likely: quotum::Claim::tokens(1), back: claim };
         let future =
@@ -125,7 +123,7 @@ impl Waiting {
         Self { request, since, future, waker: Waker::from(wake) }
     }
 
-    /// Looks at the answer.
+    /// Polls the `acquire` future.
     pub(super) fn poll(&mut self) -> Poll<Result<Permit<'static>, Denied>> {
         self.future.as_mut().poll(&mut Context::from_waker(&self.waker))
     }
@@ -137,7 +135,7 @@ impl fmt::Debug for Waiting {
     }
 }
 
-/// The tickets whose answer is there, in the order in which they were woken.
+/// The tickets of woken requests, in the order in which they were woken.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Woken(Arc<Mutex<Vec<u64>>>);
 
@@ -164,7 +162,7 @@ impl Wake for Bell {
     }
 }
 
-/// A clock that is set by hand.
+/// A manually set clock.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedClock(Arc<AtomicU64>);
 
@@ -181,8 +179,8 @@ impl Clock for SharedClock {
 }
 
 impl Replica {
-    /// Returns what this replica's clock shows at true time `true_us` since the epoch of
-    /// the run, `at` after the run's start.
+    /// Returns this replica's clock reading in Unix milliseconds, `at` after the start of the run. The run starts
+    /// `phase` after `EPOCH_MS`.
     pub(super) fn local_ms(&self, at: Micros, phase: Micros) -> u64 {
         let drifted = (at + phase) as i64 + (at as i64 / 1_000_000) * self.drift_ppm;
         (EPOCH_MS as i64 + drifted / 1_000 + self.offset_ms - self.behind_ms) as u64
@@ -192,7 +190,7 @@ impl Replica {
         self.process.is_some()
     }
 
-    /// Returns whether clients are sent here.
+    /// Returns whether the replica is running and not leaving, so that clients send requests to it.
     pub(super) fn serves(&self) -> bool {
         self.process.as_ref().is_some_and(Process::is_running) && self.leaving.is_none()
     }

@@ -1,7 +1,4 @@
-//! What a slot's processes leave one another.
-//!
-//! Knows bytes that outlive a process, as a directory in memory does. Must not know what a ledger
-//! writes there, but for the rights that are no more the dead one's.
+//! Persisted state that a process leaves for the next process in its slot, like a file on a tmpfs.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,7 +10,7 @@ use super::world::World;
 /// The boot id. The machine never restarts.
 const BOOT: Boot = [1; 16];
 
-/// Bytes that every process of a slot has in turn.
+/// An in-memory state file, shared by the successive processes of a slot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages(Arc<Mutex<Vec<u8>>>);
 
@@ -30,7 +27,8 @@ impl Keep for Pages {
 }
 
 impl World {
-    /// Lets a process that starts go on with what the one before it in its slot left.
+    /// Restores the state that the slot's previous process persisted. The restored rights are subtracted from those
+    /// recorded as lost with that process.
     pub(super) fn go_on(&mut self, replica: usize, limiter: &Limiter) {
         let slot = self.replicas[replica].slot;
         let pages = self.pages.entry(slot).or_default().clone();

@@ -1,4 +1,4 @@
-//! The check that every window uses a minimum part of the limit.
+//! The check that every window reaches a minimum utilization of the limit.
 
 use super::replica::EPOCH_MS;
 use super::world::World;
@@ -44,7 +44,7 @@ impl World {
             Some(_) => {}
         }
         if is_rolling_out {
-            self.oracle.violated(self.at, "a rollout finishes", || "old pods are left at the end".to_owned());
+            self.oracle.violated(self.at, "a rollout finishes", || "old pods remain at the end of the run".to_owned());
         }
         worst.map(|(_, used)| used)
     }

@@ -1,8 +1,7 @@
-//! One run: the state of the world and the loop over its events.
+//! The state of one simulation run, and its event loop.
 //!
-//! Knows everything there is, for the files beside it. Must not know what a scenario is
-//! meant to show. The invariant it keeps: after every event each replica's transmits,
-//! wake-ups and deadlines have been taken, as the product's loop takes them.
+//! Invariant: after every event, each replica's outgoing messages, wake-ups and deadlines have been collected, as the
+//! production loop would collect them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -28,32 +27,33 @@ use crate::scenario::{Layer, Plan};
 use crate::trace::{Line, Trace};
 use crate::workload::{Arrivals, zipf_weights};
 
-/// How a run is looked at.
+/// Options for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RunOptions {
-    /// Whether every event leaves a line.
+    /// Whether to record a trace line for every event.
     pub(crate) trace: bool,
     pub(crate) canary: Option<Canary>,
-    /// Breaks determinism on purpose, to prove that the check sees it.
+    /// Breaks determinism on purpose, to test that the determinism check detects it.
     pub(crate) entropy: Option<u64>,
 }
 
-/// What a run has shown.
+/// The result of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) hash: u64,
     pub(crate) violation: Option<Violation>,
     pub(crate) figures: Figures,
     pub(crate) reached: BTreeSet<&'static str>,
-    /// Admitted against the undivided counter and against a counter per component.
+    /// The amount admitted, relative to a fleet-wide central counter. The next field is relative to one counter for
+    /// each side of a partition.
     pub(crate) efficiency: Option<f64>,
     pub(crate) efficiency_of_components: Option<f64>,
-    /// How long those waited that were admitted and not at once.
+    /// The wait times of requests that were admitted after queueing.
     pub(crate) waits: Vec<Micros>,
     pub(crate) lines: Vec<Line>,
 }
 
-/// Carries out a plan.
+/// Runs a plan.
 pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     if let Some(script) = &plan.tenants {
         return super::pods::run_tenants(plan, script, options);
@@ -81,7 +81,7 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
     world.finish()
 }
 
-/// Everything there is in one run.
+/// The complete state of one run.
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) plan: Plan,
@@ -91,25 +91,25 @@ pub(super) struct World {
     pub(super) trace: Trace,
     pub(super) oracle: Oracle,
     pub(super) reached: BTreeSet<&'static str>,
-    /// Every incarnation that ever was; its place is its number.
+    /// All replicas, including dead ones. A replica's number is its index.
     pub(super) replicas: Vec<Replica>,
-    /// Which incarnation listens where.
+    /// The running replica at each address.
     pub(super) by_addr: BTreeMap<SocketAddr, usize>,
     pub(super) by_id: BTreeMap<ReplicaId, usize>,
     /// The slots' addresses; a slot may be empty.
     pub(super) slots: Vec<SocketAddr>,
-    /// Every set of limits that was ever rolled out; empty before the deployment is known.
+    /// Every version of the limits rolled out so far. A version is empty if the deployment is not configured in it.
     pub(super) versions: Vec<Vec<Quota>>,
-    /// Which of the plan's sets each of them is, where it has some.
+    /// For each version, its index in the plan's `sets`, if the plan has any.
     pub(super) sets: Vec<usize>,
-    /// Which of them each slot has been told; a later slot starts with the latest.
+    /// The version of the limits that each slot has. A slot created later starts with the latest.
     pub(super) told: BTreeMap<usize, usize>,
     pub(super) registry: Registry,
     pub(super) kubernetes: Option<Cluster>,
     pub(super) links: Links,
-    /// What processes leave in their slots, where a plan lets them.
+    /// The persisted state of each slot, if the plan enables it.
     pub(super) pages: BTreeMap<usize, Pages>,
-    /// Where the processes run, on the layer with whole pods.
+    /// The pods, on the turmoil layer only.
     pub(super) pods: Option<Box<Pods>>,
     pub(super) boundary: Boundary,
     pub(super) arrivals: Arrivals,
@@ -120,15 +120,15 @@ pub(super) struct World {
     pub(super) pods_rng: Rng,
     pub(super) reserved: Reserved,
     pub(super) next_permit: u64,
-    /// Rights requests that reached their donor: donor, requester, number.
+    /// Rights requests that were granted, as (donor, requester, sequence number).
     pub(super) answered: BTreeSet<(usize, ReplicaId, u64)>,
-    /// Which replica has learnt whose death.
+    /// Confirmed deaths, as (observing replica, dead replica).
     pub(super) deaths: BTreeSet<(usize, ReplicaId)>,
-    /// Who has joined, where only their own word tells.
+    /// The replicas whose status shows that they have joined. Used on the turmoil layer only.
     pub(super) joined: BTreeSet<usize>,
-    /// When somebody last started, joined, died or was proven dead.
+    /// The last time at which a replica started, joined, died or was confirmed dead.
     pub(super) last_change: Micros,
-    /// When somebody was last told other limits.
+    /// The last time at which a replica got new limits.
     pub(super) last_told: Option<Micros>,
 }
 
@@ -252,7 +252,7 @@ impl World {
             }
             (efficiency, efficiency_of_components) = measure.results(&self.oracle, &self.plan, self.at);
         }
-        // Processes that still run end here. That is no part of the run, so their refunds are not counted.
+        // Drop the remaining processes. This is not part of the run, so their refunds are not counted.
         self.replicas.clear();
         Outcome {
             hash: self.trace.hash(),
@@ -266,12 +266,12 @@ impl World {
         }
     }
 
-    /// How often the oracle looks inside: more rarely where a gossip interval is seconds.
+    /// Returns the interval between invariant checks. It is longer if the gossip interval is 1 s or more.
     fn check_every(&self) -> Micros {
         if self.plan.interval.as_millis() < 1_000 { CHECK_EVERY } else { self.plan.interval.as_micros() as Micros }
     }
 
-    /// True time now, in milliseconds since the Unix epoch.
+    /// Returns the true time in milliseconds since the Unix epoch.
     pub(super) fn true_ms(&self) -> u64 {
         EPOCH_MS + (self.plan.phase + self.at) / 1_000
     }
@@ -289,12 +289,12 @@ impl World {
     }
 }
 
-/// How long before the end one more replica dies, where a plan says so: long enough for
-/// everybody to learn what it spent, its successor too.
+/// How long before the end of the run the last replica is killed, if the plan asks for that. It is long enough for all
+/// replicas, including the successor, to learn its usage.
 const FINALE: Micros = 2_700_000;
 
-/// For every hundred slots. A hundred replicas with half a second of everybody's datagrams under way stay below this.
+/// Maximum number of pending events per 100 slots. 100 replicas with 0.5 s of datagrams in flight stay below it.
 const MOST_PENDING: usize = 100_000;
 
-/// How often the oracle looks inside.
+/// The default interval between invariant checks.
 const CHECK_EVERY: Micros = 200_000;

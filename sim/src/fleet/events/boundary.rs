@@ -1,7 +1,6 @@
-//! The boundary of a replica, where most canaries sit: what it says and what it hears.
+//! Hooks on a replica's outgoing and incoming messages. Most planted bugs work by altering messages here.
 //!
-//! Knows how to falsify messages. Must not know how that is noticed. The invariant it
-//! keeps: without a canary every message passes as it is.
+//! Invariant: without a planted bug, every message passes through unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +11,13 @@ use quotum::ledger::{CallerId, Message, ReplicaId, RosterMessage, Row, Say, Tran
 use crate::canary::Canary;
 use crate::fleet::world::World;
 
-/// What canaries remember.
+/// State of the planted bugs.
 #[derive(Debug)]
 pub(in crate::fleet) struct Boundary {
     canary: Option<Canary>,
-    /// Gifts added up, by receiving replica, donor and window.
+    /// Running sums of transfers, by receiving replica, donor and window.
     added: BTreeMap<(usize, ReplicaId, WindowId), u64>,
-    /// The same of a caller's rights.
+    /// The same sums for transfers of a caller's rights.
     told: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
     numbers: u64,
 }
@@ -30,7 +29,7 @@ impl Boundary {
 }
 
 impl World {
-    /// What a replica says, as it leaves it.
+    /// Records coverage for a replica's outgoing messages and applies the planted bug to them.
     pub(super) fn outgoing(&mut self, replica: usize, mut transmits: Vec<Transmit>) -> Vec<Transmit> {
         if transmits.iter().any(|transmit| matches!(&transmit.message, Message::Row(row) if !row.given.is_empty())) {
             self.reach("rights given");
@@ -47,7 +46,7 @@ impl World {
         transmits
     }
 
-    /// What a replica hears, as it reaches it.
+    /// Applies the planted bug to a replica's incoming messages.
     pub(in crate::fleet) fn incoming(
         &mut self,
         replica: usize,
@@ -87,7 +86,7 @@ impl World {
 }
 
 impl Boundary {
-    /// Bug: what was received is counted in the slice after it once more.
+    /// Planted bug: returns an extra row that credits a received transfer again in the next slice.
     fn kept(&self, message: &Message, me: ReplicaId) -> Option<Message> {
         let Message::Row(row) = message else { return None };
         let grid = row.key.quota.grid();
@@ -97,7 +96,7 @@ impl Boundary {
         (!again.given.is_empty()).then_some(Message::Row(again))
     }
 
-    #[expect(clippy::too_many_arguments, reason = "everything a bug can mistake for something else")]
+    #[expect(clippy::too_many_arguments, reason = "each planted bug needs different context")]
     fn mishear_row(
         &mut self,
         canary: Canary,
@@ -134,11 +133,11 @@ impl Boundary {
     }
 }
 
-/// Falsifies what a replica says.
+/// Alters an outgoing message as the planted bug requires.
 pub(in crate::fleet) fn misspeak(canary: Canary, me: ReplicaId, message: &mut Message) {
     match message {
         Message::Row(row) if row.replica == me => match canary {
-            // A twentieth is what elastic allows at least in its scenario.
+            // The excess must be above 5%, the smallest allowance in the `elastic` scenario.
             Canary::AllowanceGivenAway => row.given.iter_mut().for_each(|(_, total)| *total += *total / 10 + 1),
             Canary::DroppedHits => row.reserved -= row.reserved / 8,
             Canary::GiftWithoutDebit => row.given.iter_mut().for_each(|(_, total)| *total += *total / 20 + 1),

@@ -1,9 +1,8 @@
-//! The event layer: replicas driven by hand, without I/O, threads or a runtime.
+//! The event layer: the simulator drives each ledger directly, without I/O, threads or a runtime. It makes the same
+//! calls, in the same order, as the production cluster loop.
 //!
-//! Knows in which order a ledger wants to be driven, as the product's loop does it. Must not
-//! know clients, faults or what a plan is meant to show. The invariant it keeps: one queue
-//! ordered by virtual time and arrival decides what happens next, and after every event each
-//! replica's transmits, wake-ups and deadlines have been taken.
+//! Invariant: a single queue, ordered by virtual time and then by insertion, decides what happens next. After every
+//! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
 
 mod boundary;
 
@@ -27,7 +26,7 @@ use super::world::World;
 use crate::Micros;
 use crate::canary::Canary;
 
-/// What the product's loop would hold.
+/// The state that the cluster loop holds in production.
 #[derive(Debug)]
 pub(super) struct Hand {
     frames: Frames,
@@ -35,9 +34,10 @@ pub(super) struct Hand {
     assembler: Assembler,
     outbox: Outbox,
     timeout_ms: u64,
-    /// The roster's revision when peers were told last.
+    /// The roster revision at which the outbox's peer list was last updated.
     revision: u64,
-    /// The peers that were told last, once all of them had said which versions they read.
+    /// The peer list last given to the outbox, if the wire versions of all those peers were known. Used to skip
+    /// updates.
     settled: Vec<(ReplicaId, SocketAddr)>,
 }
 
@@ -90,7 +90,7 @@ impl World {
         self.leave_at_last(replica);
     }
 
-    /// Bug: silence is no proof of death.
+    /// Planted bug: declares a peer dead only because it has been unreachable for 2 s.
     fn reclaim_silent(&mut self, replica: usize) {
         self.with(replica, |ledger, now| {
             for peer in ledger.status(now).peers {
@@ -101,7 +101,7 @@ impl World {
         });
     }
 
-    /// A deadline of the ledger.
+    /// Fires a ledger's timeout, unless it has been rescheduled.
     pub(super) fn timeout(&mut self, replica: usize, at_ms: u64) {
         let Some(hand) = self.hand(replica) else { return };
         if hand.timeout_ms != at_ms {
@@ -113,7 +113,7 @@ impl World {
         self.flush(replica);
     }
 
-    /// A replica hears messages of one frame.
+    /// Passes the messages of one frame to a replica's ledger.
     pub(super) fn receive(&mut self, replica: usize, contact: Contact, messages: Vec<Message>, repeated: bool) {
         let requests: Vec<Asked> = messages
             .iter()
@@ -143,8 +143,8 @@ impl World {
         self.flush(replica);
     }
 
-    /// Tells a replica's outbox who its peers are, if somebody was learnt or proven gone: a thousand replicas hear a million
-    /// messages a second.
+    /// Updates the outbox's peer list if the roster has changed. Updating it on every frame would be too slow, because
+    /// 1,000 replicas receive a million messages a second.
     fn follow_roster(&mut self, replica: usize) {
         let Some(Process { limiter, drive: Drive::Hand(hand), .. }) = &mut self.replicas[replica].process else {
             return;
@@ -156,8 +156,8 @@ impl World {
         });
     }
 
-    /// Tells a replica's outbox who its peers are, and what they read: chitchat would tell that
-    /// a while after they have started.
+    /// Updates the outbox's peer list and the peers' wire versions. A peer's version becomes known shortly after it
+    /// starts, as it would through chitchat.
     pub(super) fn refresh_peers(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let peers = process.limiter.with_ledger(|ledger, _| ledger.peers());
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    /// Takes everything a ledger wants done: messages, notes, deadlines.
+    /// Collects and processes a ledger's output: messages, notes and its next deadline.
     pub(super) fn drain(&mut self, replica: usize) {
         let Some(process) = &mut self.replicas[replica].process else { return };
         let (transmits, addresses, notes, timeout) = process.limiter.with_ledger(|ledger, _| {
@@ -217,7 +217,7 @@ impl World {
     }
 
     fn take_note(&mut self, replica: usize, note: Note) {
-        self.line(Some(replica), || format!("notes {note:?}"));
+        self.line(Some(replica), || format!("reports {note:?}"));
         match note {
             Note::Roster(RosterNote::Joined { .. }) => {
                 self.last_change = self.at;
@@ -234,8 +234,8 @@ impl World {
             }
             Note::Roster(RosterNote::Gone { replica: dead, proof, .. }) => {
                 if !self.deaths.insert((replica, dead)) {
-                    self.oracle.violated(self.at, "a death is news once", || {
-                        format!("replica {replica} learns again that {dead} is gone")
+                    self.oracle.violated(self.at, "a death is reported only once", || {
+                        format!("replica {replica} reports the death of {dead} again")
                     });
                 }
                 self.last_change = self.at;
@@ -254,11 +254,15 @@ impl World {
         }
     }
 
-    /// Sends parcels of a replica.
+    /// Wraps a replica's parcels in frames and sends them.
     pub(super) fn send(&mut self, replica: usize, parcels: Vec<Parcel>) {
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
         for parcel in parcels {
-            assert!(parcel.payload.len() <= MAX_PAYLOAD, "a payload of {} bytes fits no frame", parcel.payload.len());
+            assert!(
+                parcel.payload.len() <= MAX_PAYLOAD,
+                "a payload of {} bytes does not fit in a frame",
+                parcel.payload.len()
+            );
             self.trace.note_bytes(&parcel.payload);
             let sent_at = Timestamp::from_unix_ms(local);
             let bytes = if self.plan.sealed {
@@ -266,7 +270,7 @@ impl World {
                 let mut nonce = [0; 24];
                 nonce.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&self.network_rng.next().to_le_bytes()));
                 let frame = parcel.seal(&frames, sent_at, nonce);
-                assert!(frame.len() <= MAX_DATAGRAM, "a datagram of {} bytes", frame.len());
+                assert!(frame.len() <= MAX_DATAGRAM, "a datagram of {} bytes is too large", frame.len());
                 Bytes::Sealed(frame)
             } else {
                 let contact = Contact { from: self.replicas[replica].id, sent_at, echo: parcel.echo };
@@ -278,7 +282,7 @@ impl World {
         }
     }
 
-    /// A datagram reaches a replica.
+    /// Decodes a datagram that has reached a replica, and processes its messages.
     pub(super) fn hear(&mut self, replica: usize, datagram: Datagram) {
         let repeated = datagram.repeated;
         let local = Timestamp::from_unix_ms(self.set_clock(replica));
@@ -287,7 +291,7 @@ impl World {
         let from = self.by_id.get(&contact.from).copied();
         self.line(Some(replica), || {
             let kinds: Vec<String> = messages.iter().map(describe).collect();
-            format!("hears replica {from:?}: {}", kinds.join("; "))
+            format!("receives from replica {from:?}: {}", kinds.join("; "))
         });
         self.receive(replica, contact, messages, repeated);
     }
@@ -304,7 +308,7 @@ impl World {
                 }
             }
             Bytes::Open { contact, receiver, version, payload } => {
-                // The checks of `Frames::open`, in its order.
+                // The same checks as in `Frames::open`, in the same order.
                 if !(wire::OLDEST_WIRE_VERSION..=newest).contains(&version)
                     || contact.from == me
                     || receiver.is_some_and(|receiver| receiver != me)
@@ -329,7 +333,7 @@ impl World {
     }
 }
 
-/// How long after its start everybody knows what a replica reads.
+/// The time from a replica's start until its peers know its wire version.
 const ANNOUNCED_AFTER: Micros = 1_000_000;
 
 fn describe(message: &Message) -> String {
@@ -339,7 +343,7 @@ fn describe(message: &Message) -> String {
             row.replica, row.window, row.version, row.reserved, row.refunded, row.spendable, row.given
         ),
         Message::Request(request) => format!(
-            "asks {:?} {}..{} in {:?}, number {}",
+            "rights request {:?} {}..{} in {:?}, number {}",
             request.kind, request.need, request.want, request.window, request.seq
         ),
         Message::RequestFor(class, request) => {
@@ -349,7 +353,7 @@ fn describe(message: &Message) -> String {
         Message::Digest(digest) => format!("digest {digest:016x}"),
         Message::Totals(totals) => format!("{totals:?}"),
         Message::Seat(seat) => format!("{seat:?}"),
-        Message::Heir(of) => format!("is the heir of {of:?}"),
+        Message::Heir(of) => format!("handoff target of {of:?}"),
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),
         Message::Roster(roster) => {
             let members: Vec<String> = roster

@@ -22,15 +22,15 @@ use crate::scenario::Discovery;
 pub(super) struct Endpoints {
     listed: BTreeSet<SocketAddr>,
     caches: Vec<CacheEntry>,
-    /// The ends of containers that kubelets have reported.
+    /// Container terminations that kubelets have reported.
     ended: Vec<Gone>,
     /// Addresses at which a process was killed and none has started since.
     dead: BTreeSet<SocketAddr>,
-    /// The last time at which the endpoints or a cache listed one of those.
+    /// The last time at which the endpoints or a cache listed an address in `dead`.
     dead_listed_at: Option<Micros>,
 }
 
-/// A cached DNS response. Without addresses it is a negative one.
+/// A cached DNS response. An empty address list is a negative response.
 #[derive(Debug, Default)]
 struct CacheEntry {
     addresses: Vec<SocketAddr>,
@@ -40,7 +40,8 @@ struct CacheEntry {
 impl Endpoints {
     pub(super) fn new(discovery: Discovery, rng: &mut Rng) -> Self {
         let Discovery::Dns { caches } = discovery else { return Self::default() };
-        // Every cache but the first starts with a negative response of some age, which gives it a phase of its own.
+        // Every cache but the first starts with a negative response of random age, so the caches expire at different
+        // times.
         let entry = |cache| CacheEntry { addresses: Vec::new(), expires: if cache == 0 { 0 } else { rng.below(TTL) } };
         Self { caches: (0..caches).map(entry).collect(), ..Self::default() }
     }
@@ -70,7 +71,7 @@ impl Cluster {
 }
 
 impl World {
-    /// Publishes the address of a process that has started. Its first lookup comes before that.
+    /// Schedules the publication of a new process's address. The process makes its first lookup before that.
     pub(in crate::fleet) fn container_started(&mut self, slot: usize) {
         let addr = self.slots[slot];
         let cluster = self.cluster();
@@ -129,7 +130,8 @@ impl World {
         self.queue.push(self.at + every.as_micros() as Micros, Event::Lookup { replica });
     }
 
-    /// Passes one response to a replica. Returns whether it lists the replica and every listed address has replied.
+    /// Passes one lookup result to a replica. Returns whether it lists the replica and every listed address has
+    /// replied.
     fn discover(&mut self, replica: usize) -> bool {
         let (at, slot, own) = (self.at, self.replicas[replica].slot, self.replicas[replica].addr);
         let Some(cluster) = &mut self.kubernetes else { return false };
@@ -166,5 +168,5 @@ impl World {
 /// The lifetime of a cached response, as kubeadm configures CoreDNS.
 const TTL: Micros = 30_000_000;
 
-/// The time from the start or end of a container until the endpoints show it, at least and at most.
+/// The minimum and maximum time from the start or end of a container until the endpoints show it.
 const PUBLISHING: (Micros, Micros) = (300_000, 1_500_000);

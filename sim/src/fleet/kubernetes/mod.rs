@@ -53,7 +53,7 @@ struct Pod {
 pub(super) enum Action {
     /// The controller and the readiness probes run.
     Reconcile,
-    /// The address of a slot is added to the endpoints or removed from them, if its pod still calls for that.
+    /// Adds a slot's address to the endpoints or removes it, unless the pod's state has changed in the meantime.
     Publish { slot: usize, is_listed: bool },
     /// The linger time after SIGTERM is over.
     Leave { replica: usize },
@@ -97,7 +97,7 @@ impl Cluster {
         self.ready_since.contains_key(&replica)
     }
 
-    /// Returns whether a pod of an earlier revision is left.
+    /// Returns whether a pod of an earlier revision remains.
     pub(super) fn is_rolling_out(&self) -> bool {
         self.pods.values().any(|pod| pod.revision < self.revision)
     }
@@ -176,8 +176,8 @@ impl World {
         slots.filter_map(|slot| Some((*slot, self.at_slot(*slot)?))).collect()
     }
 
-    /// Chooses a running pod for a fault. Two others must remain: the loss of a whole fleet breaks a condition of
-    /// `first_window: admit`.
+    /// Chooses a running pod for a fault. Two others must remain, because the guarantee of `first_window: admit` does
+    /// not hold if the whole fleet is lost.
     fn victim(&self, pod: usize) -> Option<(usize, usize)> {
         let running = self.running_pods();
         (running.len() > 2).then(|| running[pod % running.len()])
@@ -193,7 +193,7 @@ impl World {
         self.flush(replica);
     }
 
-    /// Does what chitchat does in a whole pod: passes the absence timers to every reachable pod that has run for a while.
+    /// Simulates chitchat: passes the absence timers to every reachable pod that has run for `GOSSIP_DELAY`.
     fn share_absence_timers(&mut self) {
         let running = self.running_pods();
         for &(from_slot, from) in &running {
@@ -312,8 +312,8 @@ const RECONCILE_EVERY: Micros = 200_000;
 /// The time from the start of a process until chitchat has brought it the values of its peers.
 const GOSSIP_DELAY: Micros = 2_000_000;
 
-/// The time from the creation of a pod to the start of its process, at least and at most.
+/// The minimum and maximum time from the creation of a pod to the start of its process.
 const SCHEDULING: (Micros, Micros) = (1_000_000, 2_000_000);
 
-/// The time from the start of a process until its TCP probe succeeds, at least and at most.
+/// The minimum and maximum time from the start of a process until its TCP probe succeeds.
 const STARTUP: (Micros, Micros) = (2_000_000, 5_000_000);

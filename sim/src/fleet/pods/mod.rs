@@ -1,13 +1,11 @@
-//! The turmoil layer: whole production pods, each with its own runtime in virtual time.
+//! The turmoil layer: complete production pods, each with its own runtime in virtual time. They run the real cluster
+//! loop, chitchat, frame encryption and fragmentation.
 //!
-//! Knows how a pod's process is started, stopped and stepped: the real cluster loop, real
-//! chitchat, sealed frames and fragments, as in production. Must not know faults, clients or
-//! what a plan is meant to show: those are the world's, the same as on the event layer. The
-//! invariant it keeps: everything a pod can observe is a function of the seed: time is
-//! turmoil's, entropy the thread's stream (`entropy.rs`), datagrams the world's.
+//! A step is one millisecond. First the world handles the events due in it, then every pod runs until it blocks, and
+//! then the world forwards the datagrams that the pods sent.
 //!
-//! A step is a millisecond: first the world does what falls into it, then every pod runs
-//! until it waits for something, then the world carries what they sent.
+//! Invariant: everything that a pod can observe depends only on the seed. Time comes from turmoil, randomness from the
+//! thread's stream (`entropy.rs`), and datagrams from the simulated network.
 
 mod http;
 mod net;
@@ -38,37 +36,37 @@ use crate::Micros;
 use crate::canary::Canary;
 use crate::scenario::Plan;
 
-/// All pods of a run, dead ones too.
+/// All pods of a run, including dead ones.
 pub(super) struct Pods {
     sim: turmoil::Sim<'static>,
     wire: Wire,
-    /// What is around the pods' proxies, if they have one.
+    /// The HTTP clients and upstreams, if the pods run a proxy.
     web: Option<Web>,
-    /// What the next process of each host is started with.
+    /// The start parameters for the next process on each host.
     hosts: BTreeMap<IpAddr, Rc<RefCell<Option<Start>>>>,
 }
 
-/// What a process is started with.
+/// The start parameters of a process.
 struct Start {
     limiter: Limiter,
     config: ClusterConfig,
     net: PodNet,
-    /// What it serves callers with, if it does.
+    /// The proxy settings, if the process runs a proxy.
     site: Option<Site>,
     orders: mpsc::UnboundedReceiver<Order>,
     seen: Rc<Seen>,
 }
 
-/// What the platform tells a process.
+/// A shutdown command from the simulator to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
-    /// Begin to leave.
+    /// Begin the handoff.
     HandOver,
-    /// Leave and end.
+    /// Leave the fleet and exit.
     Leave,
 }
 
-/// One run of a pod's process, from outside.
+/// The simulator's handle to a pod's process.
 #[derive(Debug)]
 pub(super) struct Pod {
     orders: mpsc::UnboundedSender<Order>,
@@ -76,20 +74,20 @@ pub(super) struct Pod {
     told_to_leave: Cell<bool>,
 }
 
-/// What is seen of a process from outside.
+/// The state that a process exposes to the simulator.
 #[derive(Debug, Default)]
 struct Seen {
     /// Its id, once it has joined.
     me: Cell<Option<ReplicaId>>,
-    /// Whether it has left in order.
+    /// Whether it has left gracefully.
     left: Cell<bool>,
     /// Why it could not join.
     failed: RefCell<Option<String>>,
-    /// What it is part of, to be asked for its counts.
+    /// Its cluster handle, used to read statistics and rotate keys.
     cluster: RefCell<Option<Arc<Cluster>>>,
     /// How many of the plan's key rings it has been given.
     rings: Cell<usize>,
-    /// Since when its failure detector does not run.
+    /// The time since which its failure detector has been down.
     unwell_since: Cell<Option<Micros>>,
 }
 
@@ -100,11 +98,11 @@ impl Pod {
     }
 
     pub(super) fn hand_over(&self) {
-        // An error is a process that has ended.
+        // Sending fails only if the process has already ended.
         let _ = self.orders.send(Order::HandOver);
     }
 
-    /// Tells it to go, once, and returns whether it has gone.
+    /// Sends the `Leave` command on the first call. Returns whether the process has left.
     pub(super) fn leave(&self) -> bool {
         if !self.told_to_leave.replace(true) {
             let _ = self.orders.send(Order::Leave);
@@ -129,7 +127,7 @@ impl Pods {
         Self { sim, wire: Wire::default(), web, hosts: BTreeMap::new() }
     }
 
-    /// What limiters are built of, where the pods have a configuration.
+    /// Returns a limiter builder from the configuration file, if the pods have one.
     pub(super) fn configured(&self) -> Option<Builder> {
         self.web.as_ref().map(Web::builder)
     }
@@ -160,12 +158,12 @@ impl Pods {
         self.sim.crash(addr.ip());
     }
 
-    /// A process's loop stands still, as if its socket took nothing, or goes on.
+    /// Pauses or resumes a process's cluster loop by blocking sends on its socket.
     pub(super) fn set_stuck(&mut self, addr: SocketAddr, stuck: bool) {
         self.wire.set_stuck(addr, stuck);
     }
 
-    /// A datagram arrives.
+    /// Delivers a datagram to a pod's socket.
     pub(super) fn deliver(&mut self, datagram: Datagram) {
         if let Bytes::Sealed(bytes) = datagram.bytes {
             self.wire.deliver(super::directory::address(datagram.from_slot), datagram.to, bytes);
@@ -179,8 +177,8 @@ impl fmt::Debug for Pods {
     }
 }
 
-/// A pod's process: `quotum serve` without its files and signals, and without its server where
-/// nobody asks that.
+/// The main function of a pod: `quotum serve` without file watching and signal handling. The proxy runs only if the
+/// plan uses HTTP.
 async fn process(start: Option<Start>) -> turmoil::Result {
     let Some(Start { limiter, config, net, site, mut orders, seen }) = start else {
         return Ok(());
@@ -206,14 +204,14 @@ async fn process(start: Option<Start>) -> turmoil::Result {
     seen.me.set(Some(cluster.me()));
     while let Some(order) = orders.recv().await {
         match order {
-            // A process with a proxy hands over when its callers are gone.
+            // A process with a proxy hands off later, after it has drained its requests.
             Order::HandOver if serving.is_some() => {}
             Order::HandOver => cluster.hand_over().await,
             Order::Leave => {
                 if let Some(serving) = serving.take() {
                     serving.leave().await;
                     seen.left.set(true);
-                    // Its sockets close when the process is taken down.
+                    // Keep running. The sockets close when the simulator stops the process.
                     return std::future::pending().await;
                 }
                 cluster.leave().await;
@@ -225,7 +223,7 @@ async fn process(start: Option<Start>) -> turmoil::Result {
     Ok(())
 }
 
-/// What a process at an address is configured with.
+/// Returns the cluster configuration for the process at an address.
 pub(super) fn config(plan: &Plan, slots: &[SocketAddr], addr: SocketAddr, keys: KeyRing) -> ClusterConfig {
     let settings = &plan.settings;
     let seeds = match settings.directory {
@@ -250,7 +248,7 @@ pub(super) fn config(plan: &Plan, slots: &[SocketAddr], addr: SocketAddr, keys: 
 }
 
 impl World {
-    /// Carries the plan out to its end, or to a violation.
+    /// Runs the plan until it ends or an invariant is violated.
     pub(super) fn run_pods(&mut self) {
         let step = step_of(&self.plan);
         while self.at < self.plan.end && self.oracle.violation.is_none() {
@@ -276,7 +274,8 @@ impl World {
         }
         let (sent, questions) = (pods.wire.take_sent(), pods.wire.take_questions());
         if let Some(length) = pods.wire.take_oversized() {
-            self.oracle.violated(self.at, "a datagram fits", || format!("{length} bytes were to be sent"));
+            self.oracle
+                .violated(self.at, "datagrams fit the size limit", || format!("a pod tried to send {length} bytes"));
         }
         for sent in sent {
             let sent = self.tampered(sent);
@@ -289,7 +288,7 @@ impl World {
         for question in questions {
             let replica = question.replica;
             let answer = self.directory_answer(replica).into_iter().map(|addr| addr.ip()).collect();
-            // The pod that asked may be dead by now.
+            // The pod may have died since it started the lookup.
             let _ = question.answer.send(answer);
         }
         self.listen_to_callers();
@@ -303,7 +302,7 @@ impl World {
         }
     }
 
-    /// Takes note of what a process has become.
+    /// Records a process's replica id once it has one, or reports that it failed to start.
     fn look_at(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
@@ -315,20 +314,20 @@ impl World {
         self.replicas[replica].id = id;
         self.by_id.insert(id, replica);
         self.trace.note(&[15, replica as u64, id.bits() as u64]);
-        self.line(Some(replica), || format!("is {id}"));
+        self.line(Some(replica), || format!("has id {id}"));
     }
 }
 
-/// How long a segment of TCP is on its way.
+/// The minimum and maximum latency of a TCP segment.
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(3));
 
-/// How many segments a connection holds, and how many connections a port that are not accepted.
+/// The number of segments that a connection buffers, and the size of a listener's backlog.
 const TCP_CAPACITY: usize = 256;
 
-/// How long a step is: what tokio's timers can tell apart.
+/// The length of a step, which is the resolution of tokio's timers.
 const STEP: Micros = 1_000;
 
-/// How long a step is in large fleets. Every host takes time at every step, so there are fewer.
+/// The length of a step in large fleets. Every step costs CPU time for every host, so they use fewer steps.
 const LONG_STEP: Micros = 5_000;
 
 fn step_of(plan: &Plan) -> Micros {

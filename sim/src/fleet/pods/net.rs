@@ -1,10 +1,7 @@
-//! The network that whole pods see: sockets whose datagrams the world carries, and names
-//! that it answers.
+//! UDP sockets and DNS lookups for pods on the turmoil layer. The world forwards the datagrams, with the same loss and
+//! delay as on the event layer, and resolves the lookups.
 //!
-//! Knows who is bound where and what waits for whom. Must not know what a datagram says or
-//! what becomes of it on the way: loss, delay and the rest are the world's, the same as on
-//! the layer without I/O. The invariant it keeps: no datagram larger than a frame may be
-//! leaves a socket, and an address is bound by one socket at a time.
+//! Invariant: a socket never sends a datagram above the maximum frame size, and each address has at most one socket.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -19,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::fleet::directory::PORT;
 
-/// What pods and the world share. Only one of them runs at a time.
+/// State shared by the pods and the world. Only one of them runs at a time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wire(Arc<Mutex<Shared>>);
 
@@ -30,9 +27,9 @@ struct Shared {
     carrier: Option<Waker>,
     sockets: BTreeMap<SocketAddr, Arrived>,
     questions: Vec<Question>,
-    /// Addresses whose sockets take nothing for now, with who waits for that to end.
+    /// Addresses whose sends are blocked, with the tasks waiting to send.
     stuck: BTreeMap<SocketAddr, Vec<Waker>>,
-    /// The length of a datagram that was larger than a frame may be.
+    /// The length of a datagram that exceeded the maximum frame size.
     oversized: Option<usize>,
 }
 
@@ -44,14 +41,14 @@ pub(super) struct Sent {
     pub(super) bytes: Vec<u8>,
 }
 
-/// What has reached a socket and was not taken yet.
+/// A socket's receive queue.
 #[derive(Debug, Default)]
 struct Arrived {
     datagrams: VecDeque<(SocketAddr, Vec<u8>)>,
     waiting: Option<Waker>,
 }
 
-/// A pod asks for the addresses of the headless name.
+/// A pending DNS lookup of the headless Service.
 #[derive(Debug)]
 pub(super) struct Question {
     pub(super) replica: usize,
@@ -63,12 +60,12 @@ impl Wire {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes what was sent since the last time, in order.
+    /// Takes the datagrams sent since the last call, in order.
     pub(super) fn take_sent(&self) -> Vec<Sent> {
         std::mem::take(&mut self.lock().sent)
     }
 
-    /// As [`Wire::take_sent`], but waits until there is something.
+    /// Like [`Wire::take_sent`], but waits for at least one datagram.
     pub(super) async fn next_sent(&self) -> Vec<Sent> {
         poll_fn(|cx| {
             self.lock().carrier = Some(cx.waker().clone());
@@ -86,7 +83,7 @@ impl Wire {
         self.lock().oversized.take()
     }
 
-    /// Delivers a datagram, or loses it: nobody is bound there, or too many wait there.
+    /// Delivers a datagram. Drops it if no socket is bound to the address or the receive queue is full.
     pub(super) fn deliver(&self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
         let mut shared = self.lock();
         let Some(arrived) = shared.sockets.get_mut(&to).filter(|arrived| arrived.datagrams.len() < BUFFER) else {
@@ -98,7 +95,7 @@ impl Wire {
         waiting.into_iter().for_each(Waker::wake);
     }
 
-    /// From now on a socket takes nothing, and senders wait; or no longer.
+    /// Blocks or unblocks sends on a socket.
     pub(super) fn set_stuck(&self, addr: SocketAddr, stuck: bool) {
         if stuck {
             self.lock().stuck.entry(addr).or_default();
@@ -154,7 +151,7 @@ impl PodSocket {
     fn take(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         let mut shared = self.wire.lock();
         let (from, bytes) = shared.sockets.get_mut(&self.addr)?.datagrams.pop_front()?;
-        // What does not fit is cut off, as a kernel does.
+        // Truncate a datagram that does not fit the buffer, as the kernel does.
         let length = bytes.len().min(buffer.len());
         buffer[..length].copy_from_slice(&bytes[..length]);
         Some((length, from))
@@ -212,5 +209,5 @@ impl Drop for PodSocket {
     }
 }
 
-/// The most datagrams that wait in a socket: about 200 kB, the kernel's default.
+/// The capacity of a receive queue in datagrams: about 200 kB, the kernel's default.
 const BUFFER: usize = 192;

@@ -1,8 +1,7 @@
-//! What is seen of whole pods beside what clients see: their status and their counts.
+//! Checks of a pod's status and statistics on the turmoil layer.
 //!
-//! Knows what must hold of a process whatever a plan does to it. Must not change anything a
-//! pod would notice. The invariant it keeps: a check that a fault excuses is skipped while the
-//! fault lasts, and is done again after it.
+//! Invariant: checks change nothing that a pod can observe. A check that a fault invalidates is skipped during the
+//! fault and resumes afterwards.
 
 use std::fmt::Write as _;
 
@@ -22,7 +21,8 @@ use crate::fleet::world::World;
 use crate::fleet::{CLUSTER, KEY};
 
 impl World {
-    /// Looks at what a process says of the fleet and of itself: its loop takes its notes.
+    /// Reads a pod's status to detect joins and deaths, and runs the per-pod checks. The ledger's notes are not
+    /// available here, because the pod's own loop consumes them.
     pub(in crate::fleet) fn observe(&mut self, replica: usize) {
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
             return;
@@ -38,7 +38,7 @@ impl World {
         if joined || !news.is_empty() {
             self.last_change = self.at;
             self.note_lives();
-            self.line(Some(replica), || format!("joined {:?}, knows as gone now {news:?}", status.joined));
+            self.line(Some(replica), || format!("joined {:?}, newly confirmed dead {news:?}", status.joined));
         }
         if !news.is_empty() {
             self.reach("gone");
@@ -49,7 +49,7 @@ impl World {
         self.check_counts(replica);
     }
 
-    /// A pod's key file changes while it runs, on one pod after the other.
+    /// Applies the next gossip key rotation that is due at a running pod. Pods get it one after another.
     fn rekey(&mut self, replica: usize) {
         let Replica { slot, born, process: Some(process), .. } = &self.replicas[replica] else { return };
         let Drive::Pod(pod) = &process.drive else { return };
@@ -59,29 +59,29 @@ impl World {
             return;
         }
         let Some(cluster) = pod.seen.cluster.borrow().clone() else { return };
-        cluster.rekey(ring(self.plan.keys[due - 1].1)).expect("a plan's keys are no cluster's without one");
+        cluster.rekey(ring(self.plan.keys[due - 1].1)).expect("the cluster was started with keys");
         self.reach("keys changed while it ran");
     }
 
-    /// Waiting requests are answered: the loop keeps the ledger's deadlines.
+    /// Checks that no request stays queued past its deadline, which shows that the loop fires the ledger's timeouts.
     fn check_parked(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         if self.replicas[replica].paused {
             return;
         }
-        // If a clock is set back, deadlines are later than they were.
+        // A backward clock step delays deadlines.
         let steps = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
         let patience = self.plan.wait.as_micros() as Micros + if steps { 6 * SECOND } else { SECOND };
         let since = process.parked.values().map(|waiting| waiting.since).min();
         if let Some(since) = since.filter(|since| (*since).max(self.replicas[replica].free_since) + patience < self.at)
         {
-            self.oracle.violated(self.at, "who waits is answered", || {
-                format!("replica {replica} has parked a request since {:.3} s", since as f64 / 1e6)
+            self.oracle.violated(self.at, "queued requests meet their deadline", || {
+                format!("replica {replica} has had a request queued since {:.3} s", since as f64 / 1e6)
             });
         }
     }
 
-    /// Its failure detector runs or is started again, and no honest frame is thrown away.
+    /// Checks that a pod's failure detector is running or restarts in time, and that the pod drops no valid frames.
     fn check_counts(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
@@ -97,16 +97,16 @@ impl World {
             self.reach("a pod is unwell");
         }
         if unwell.is_some_and(|since| since + UNWELL < self.at) {
-            self.oracle.violated(self.at, "chitchat is started again", || {
-                format!("replica {replica} is without it for {} s", UNWELL / SECOND)
+            self.oracle.violated(self.at, "chitchat restarts", || {
+                format!("chitchat has been down on replica {replica} for {} s", UNWELL / SECOND)
             });
         }
         let forged = |fault: &Fault| matches!(fault, Fault::Garbage(_) | Fault::OtherVersions(_) | Fault::Crowd { .. });
         if self.plan.faults.iter().any(|scheduled| forged(&scheduled.fault)) {
             return;
         }
-        // Frames of a newer release may be meant for the process that had this address before. A pod of the older
-        // release counts them as of an unknown version.
+        // Frames from a newer release may be addressed to an earlier process at this address. A pod of the older
+        // release counts them as having an unknown version.
         let misdirected = self.replicas[replica].misdirected;
         let excused = |reason: &str, count| match reason {
             "version" => count <= misdirected,
@@ -120,12 +120,11 @@ impl World {
             let _ = write!(rejected, "{count} {reason}; ");
         }
         if !rejected.is_empty() {
-            self.oracle
-                .violated(self.at, "no honest frame is thrown away", || format!("replica {replica}: {rejected}"));
+            self.oracle.violated(self.at, "no valid frame is dropped", || format!("replica {replica}: {rejected}"));
         }
     }
 
-    /// The keys of a process that starts now.
+    /// Returns the gossip keys for a process that starts at this time.
     pub(in crate::fleet) fn keys(&self, replica: usize) -> KeyRing {
         if self.options.canary == Some(Canary::WrongKey) && self.replicas[replica].slot == 0 {
             return KeyRing::of([9; 32]);
@@ -136,8 +135,8 @@ impl World {
         ring(keys)
     }
 
-    /// Somebody with the key sends one pod's chitchat a digest of more replicas than it may
-    /// know: it ends, and must be started again.
+    /// Crashes a pod's chitchat by sending it a correctly encrypted digest with more replicas than it allows. The pod
+    /// must restart it.
     pub(in crate::fleet) fn crowd(&mut self, slot: usize) {
         let (Some(to), Some(_)) = (self.slots.get(slot).copied(), &self.pods) else { return };
         let mut syn = vec![0x53, 0xb0, 0, 0]; // Magic number, version, SYN.
@@ -162,24 +161,24 @@ impl World {
     }
 }
 
-/// The keys that a file would hold, one a line.
+/// Builds a key ring by parsing a generated key file, one key per line.
 fn ring(keys: &[u8]) -> KeyRing {
     let line = |key: &u8| format!("{key:02x}").repeat(32);
     let file: Vec<String> = keys.iter().map(line).collect();
-    KeyRing::parse(&file.join("\n")).expect("a plan's keys can be read")
+    KeyRing::parse(&file.join("\n")).expect("the plan's keys are valid")
 }
 
-/// How much later than its neighbour a pod sees that its key file has changed.
+/// The delay between consecutive pods seeing a changed key file.
 const FILE_LAG: Micros = 700_000;
 
-/// Reasons for which a frame may be thrown away without anybody having forged one: it was for
-/// an earlier process, clocks are off, it came back late, or other fragments are lost.
+/// Reasons for which a genuine frame may be dropped: it was addressed to an earlier process, clocks are skewed, it was
+/// replayed late, or other fragments were lost.
 const EXCUSED: [&str; 5] = ["receiver", "own", "old", "early", "fragment"];
 
-/// After so long without chitchat it must run again: it is started after a second.
+/// The maximum time that chitchat may be down. A pod restarts it after 1 s.
 const UNWELL: Micros = 3 * SECOND;
 
-/// More than chitchat may know (900).
+/// A number of replicas above chitchat's limit of 900.
 const CROWD: u16 = 905;
 
 /// A slot that no pod has.

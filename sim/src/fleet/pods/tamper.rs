@@ -1,8 +1,7 @@
-//! Planted bugs between whole pods: a frame is opened, falsified and sealed again.
+//! Planted bugs on the turmoil layer. A frame is decrypted, altered and encrypted again.
 //!
-//! Knows the fleet's key. Must not know how a bug is noticed. The invariant it keeps: without
-//! a canary no frame is touched, and what cannot be opened or does not fit any more passes as
-//! it is.
+//! Invariant: without a planted bug, no frame is changed. A frame that cannot be decrypted, or that would become too
+//! large, passes through unchanged.
 
 use quotum::Timestamp;
 use quotum::cluster::KeyRing;
@@ -17,7 +16,7 @@ use crate::fleet::world::World;
 use crate::fleet::{CLUSTER, KEY};
 
 impl World {
-    /// What a pod with the planted bug would have sent in place of this.
+    /// Returns the datagram that a pod with the planted bug would have sent instead.
     pub(super) fn tampered(&mut self, sent: Sent) -> Sent {
         let Some(bytes) = self.falsified(&sent) else { return sent };
         Sent { bytes, ..sent }
@@ -32,7 +31,7 @@ impl World {
         let mut bytes = sent.bytes.clone();
         let opened = frames(receiver).open(&mut bytes, now).ok()?;
         let (contact, addressee, version) = (opened.contact, opened.to, opened.version);
-        // What the pod with the bug writes, and what it says that it writes.
+        // The wire version in which the buggy pod encodes the payload, and the version that it puts in the header.
         let is_ours = self.replicas[from].wire == WIRE_VERSION;
         let (written, said_to_be) = match canary {
             Canary::NewestToAll if is_ours => (WIRE_VERSION, WIRE_VERSION),

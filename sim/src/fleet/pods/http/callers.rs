@@ -1,7 +1,7 @@
-//! The host that callers are on: it sends what it is told to and says what it heard.
+//! The simulated host of the HTTP clients. It sends requests on command and reports their outcomes.
 //!
-//! Knows HTTP. Must not know pods, limits or what an answer should be. The invariant it
-//! keeps: of every request exactly one thing is said in the end, and never by a timeout.
+//! Invariant: exactly one outcome is reported for each request, and there is no timeout that could hide a missing
+//! response.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -24,35 +24,35 @@ pub(super) struct Ask {
     pub(super) to: SocketAddr,
     pub(super) body: String,
     pub(super) headers: Vec<(&'static str, String)>,
-    /// On a connection of its own.
+    /// Whether to use a new connection instead of a pooled one.
     pub(super) fresh: bool,
-    /// The caller is gone after this.
+    /// The time after which the client hangs up.
     pub(super) hangs_up: Option<Duration>,
 }
 
-/// What came of a request.
+/// The outcome of a request, as its client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Heard {
-    /// An answer with this status, to its end.
+    /// A complete response with this status.
     Whole(u16),
-    /// One that broke off.
+    /// A response with this status whose body was cut off.
     Broken(u16),
-    /// The connection ended without one, or could not be made.
+    /// The connection failed or closed without a response.
     Nothing,
-    /// The caller did not wait for it.
+    /// The client hung up before the response ended.
     HungUp,
 }
 
-/// What was heard since somebody looked, by the request's number.
+/// Outcomes that the simulator has not collected yet, with their request numbers.
 pub(super) type Told = Rc<RefCell<Vec<(u64, Heard)>>>;
 
-/// Sends what comes, for ever.
+/// Sends every request received on the channel and records its outcome.
 pub(super) async fn run(mut asks: mpsc::UnboundedReceiver<Ask>, told: Told) -> turmoil::Result {
     let dial = Dial { within: Duration::from_secs(1), delay: Duration::ZERO, canary: None };
     let client = |idle: usize| {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_max_idle_per_host(idle);
-        // The client repeats nothing, so a request that arrives twice was repeated by the pod.
+        // The client never retries, so a request that arrives twice was retried by the pod.
         builder.retry_canceled_requests(false).build::<_, Full<Bytes>>(dial)
     };
     let (keeps, fresh) = (client(64), client(0));
@@ -78,7 +78,7 @@ async fn asked(client: Client<Dial, Full<Bytes>>, ask: Ask) -> Heard {
     for (name, value) in &ask.headers {
         request = request.header(*name, value);
     }
-    let request = request.body(Full::new(ask.body.into())).expect("a plan's request can be written");
+    let request = request.body(Full::new(ask.body.into())).expect("the generated request is valid");
     let Ok(answer) = client.request(request).await else { return Heard::Nothing };
     let status = answer.status().as_u16();
     let mut body = answer.into_body();

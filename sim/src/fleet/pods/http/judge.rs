@@ -1,9 +1,8 @@
-//! The judge of whole pods over TCP: the upstreams' own count, what callers heard, and what
-//! pods have charged.
+//! The oracle for the `pods-http*` scenarios. It compares the upstreams' records, the clients' responses and the pods'
+//! charges.
 //!
-//! Knows records, windows and limits. Must not know how a pod decides or what a plan is meant
-//! to show. The invariant it keeps: what an upstream was sent is taken from the upstream alone,
-//! by the arrival of a request's last byte.
+//! Invariant: true usage comes only from the upstream's records. A request counts in the window in which its last byte
+//! arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,36 +13,37 @@ use super::callers::Heard;
 use crate::Micros;
 use crate::workload::Request;
 
-/// What is known of all requests of a run.
+/// The state of all requests in a run.
 #[derive(Debug)]
 pub(super) struct Judge {
     quota: Quota,
     edge_ms: u64,
-    /// Whether answers may get lost between upstream and pod. The upstream counts them, and no pod can know of it. A
-    /// request that was cut off is charged its prompt and what came (docs/algorithm.md, 4).
+    /// Whether responses can be lost between upstream and pod. The upstream counts their tokens, but the pod charges
+    /// only the prompt and the output that it received (docs/algorithm.md section 4).
     loses: bool,
-    /// Whether the upstream counts by itself, as a provider does. Its records then say nothing of the limit.
+    /// Whether the upstream enforces its own limit by a provider's rules. If so, its records are not checked against
+    /// the quota.
     is_limited: bool,
-    /// Those without an answer yet.
+    /// Requests that have no response yet.
     pub(super) open: BTreeMap<u64, Sent>,
-    /// Those that came to a regular end.
+    /// Requests that completed normally with status 200.
     clean: BTreeSet<u64>,
-    /// By incarnation, upstream and window: charged when somebody last looked.
+    /// The amount charged at the last check, by replica, upstream and window.
     charged: BTreeMap<(usize, usize, u64), i64>,
 }
 
-/// A request on its way.
+/// A request in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
     pub(super) request: Request,
     pub(super) at: Micros,
     pub(super) replica: usize,
-    /// Its upstream's answer ends, and says what was used.
+    /// Whether the upstream's response completes and reports its usage, and the client waits for it.
     pub(super) regular: bool,
     pub(super) stream: bool,
 }
 
-/// An invariant and how it is violated.
+/// A violated invariant and a description of the violation.
 pub(super) type Wrong = (&'static str, String);
 
 impl Judge {
@@ -59,7 +59,7 @@ impl Judge {
         }
     }
 
-    /// A caller has heard something, or hung up.
+    /// Records a request's outcome. Returns the request if it was still in flight.
     pub(super) fn heard(&mut self, number: u64, heard: Heard) -> Option<Sent> {
         let sent = self.open.remove(&number)?;
         if sent.regular && heard == Heard::Whole(200) {
@@ -68,7 +68,7 @@ impl Judge {
         Some(sent)
     }
 
-    /// A pod has charged so much in a window.
+    /// Records the amount that a pod has charged in a window.
     pub(super) fn charged(&mut self, replica: usize, upstream: usize, window: u64, amount: i64) {
         self.charged.insert((replica, upstream, window), amount);
     }
@@ -77,7 +77,7 @@ impl Judge {
         ms / self.quota.window().ms().get()
     }
 
-    /// How many windows have records.
+    /// Returns the number of windows that have records, summed over the upstreams.
     pub(super) fn windows(&self, upstreams: &[Vec<Record>]) -> u64 {
         let of = |records: &Vec<Record>| {
             records.iter().map(|record| self.window(record.arrived_unix_ms)).collect::<BTreeSet<u64>>().len() as u64
@@ -85,7 +85,7 @@ impl Judge {
         upstreams.iter().map(of).sum()
     }
 
-    /// What is wrong in what the upstreams were sent so far, if anything.
+    /// Checks the upstreams' records so far against the limit and the pods' charges. Returns the first violation.
     pub(super) fn wrong(&self, upstreams: &[Vec<Record>]) -> Option<Wrong> {
         for (upstream, records) in upstreams.iter().enumerate().filter(|_| !self.is_limited) {
             let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
@@ -102,7 +102,7 @@ impl Judge {
                 if charged < count as i64 && !self.loses {
                     let text =
                         format!("upstream {upstream} counts {count} tokens in window {window}, pods charged {charged}");
-                    return Some(("what is used is charged", text));
+                    return Some(("all usage is charged", text));
                 }
             }
         }
@@ -114,8 +114,7 @@ impl Judge {
         self.charged.iter().filter(of_it).map(|(_, charged)| charged).sum()
     }
 
-    /// Checks that nothing that may have been executed is sent again: all records of a request but the last one are
-    /// refusals.
+    /// Checks that a request is never sent again after it may have been executed. All its records but one must be 429s.
     fn executed_twice(&self, upstreams: &[Vec<Record>]) -> Option<Wrong> {
         let mut seen: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
         for record in upstreams.iter().flatten() {
@@ -124,18 +123,20 @@ impl Judge {
             *refused += u64::from(record.status == 429);
         }
         let twice = seen.into_iter().find(|(_, (all, refused))| all - refused > 1)?;
-        let text = format!("request {} arrived {} times, {} of them refused", twice.0, twice.1.0, twice.1.1);
+        let text = format!("request {} arrived {} times and was rejected only {} times", twice.0, twice.1.0, twice.1.1);
         Some(("nothing is executed twice", text))
     }
 
-    /// Looks at the end, when nobody asks any more: everybody has an answer, and in the running
-    /// window exactly what was used is charged. Returns of how many requests that was seen.
+    /// Checks the final state, after clients have stopped sending. Every request must have a response, and the charges
+    /// in the current window must equal the usage. Returns the number of requests whose charges were compared.
     pub(super) fn settled(&self, upstreams: &[Vec<Record>], now_ms: u64) -> Result<usize, Wrong> {
         if let Some((number, sent)) = self.open.first_key_value() {
             let (at, replica) = (sent.at as f64 / 1e6, sent.replica);
-            let text =
-                format!("request {number}, sent to replica {replica} at {at:.3} s, and {} others", self.open.len() - 1);
-            return Err(("every request is answered", text));
+            let text = format!(
+                "no response to request {number}, sent to replica {replica} at {at:.3} s, and to {} others",
+                self.open.len() - 1
+            );
+            return Err(("every request gets a response", text));
         }
         let mut seen = 0;
         let window = self.window(now_ms);
@@ -145,8 +146,8 @@ impl Judge {
             let records: Vec<&Record> = records.iter().filter(late).collect();
             let is_clean = |record: &&Record| record.id.parse().is_ok_and(|number| self.clean.contains(&number));
             if records.iter().any(|record| record.arrived_unix_ms < start) || !records.iter().all(is_clean) {
-                // A request near the window's end is charged in two windows, and of one that broke off only the pod knows
-                // how much came.
+                // No exact comparison is possible. A request near a window boundary is charged in both windows, and
+                // only the pod knows how much of an interrupted response it received.
                 continue;
             }
             seen += records.len();
@@ -154,14 +155,14 @@ impl Judge {
             if charged != count as i64 {
                 let text =
                     format!("{charged} tokens are charged in window {window}, upstream {upstream} counts {count}");
-                return Err(("everything settles", text));
+                return Err(("final charges equal usage", text));
             }
         }
         Ok(seen)
     }
 }
 
-/// The tokens of a request that was executed, as far as it has come.
+/// Returns the tokens that a request has used so far, or 0 if it was not executed.
 fn used(record: &Record) -> u64 {
     if record.status == 200 { record.prompt_tokens + record.completion_tokens.unwrap_or(0) } else { 0 }
 }

@@ -1,9 +1,7 @@
-//! The proxy of every pod over simulated TCP: callers, pods and upstreams on hosts of their own.
+//! The proxy over simulated TCP, with clients, pods and upstreams on separate hosts.
 //!
-//! Knows how the server of `quotum serve` is started in a pod's process, and who sends it
-//! what. Must not know faults between pods or what a plan is meant to show. The invariant it
-//! keeps: nothing of the server is replaced but the two ends of its connections and the order
-//! to stop.
+//! Invariant: each pod runs the unmodified server of `quotum serve`. Only its listener, its connector and the shutdown
+//! signal are replaced.
 
 mod callers;
 mod judge;
@@ -36,7 +34,7 @@ use crate::rng::Rng;
 use crate::scenario::{Http, Plan};
 use crate::workload::{End, Request};
 
-/// Everything around the pods' proxies.
+/// The HTTP environment of the pods: clients, upstreams and the oracle.
 pub(super) struct Web {
     plan: Http,
     config: Arc<Config>,
@@ -47,9 +45,9 @@ pub(super) struct Web {
     told: Told,
     judge: Judge,
     rng: Rng,
-    /// Upstreams that cannot be reached, or whose answers do not come.
+    /// Unreachable upstreams. The flag is true if only the responses are lost.
     away: Vec<(usize, bool)>,
-    /// Whether it is counted by now what the upstreams' limits let through.
+    /// Whether the measured period has begun, at which the upstreams' counters are reset.
     counts: bool,
 }
 
@@ -59,7 +57,7 @@ impl fmt::Debug for Web {
     }
 }
 
-/// What a pod's process serves with.
+/// The settings of a pod's proxy.
 #[derive(Clone, Debug)]
 pub(super) struct Site {
     config: Arc<Config>,
@@ -68,7 +66,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Serves callers from now on: `quotum serve` without its files and signals.
+    /// Starts the proxy as `quotum serve` does, without file watching and signal handling.
     pub(super) async fn serve(&self, limiter: &Limiter, cluster: &Arc<Cluster>) -> Result<Serving, String> {
         let (delay, canary) = (self.connect_delay, self.canary);
         let client = |timeouts: config::Timeouts| Client::over(Dial { within: timeouts.connect, delay, canary });
@@ -80,7 +78,7 @@ impl Site {
 }
 
 impl Web {
-    /// Puts the upstreams and the callers on their hosts.
+    /// Starts the hosts of the upstreams and the clients. Returns `None` if the plan does not use HTTP.
     pub(super) fn new(plan: &Plan, canary: Option<Canary>, sim: &mut turmoil::Sim<'static>) -> Option<Self> {
         let http = plan.http.clone()?;
         let clock = SharedClock::default();
@@ -123,7 +121,7 @@ impl Web {
             }
         });
         let config = config::parse(&written(plan, &http), "plan", &|_| None, &Flags::default());
-        let config = config.unwrap_or_else(|error| panic!("a plan's configuration is one: {error}"));
+        let config = config.unwrap_or_else(|error| panic!("the generated configuration is invalid: {error}"));
         let loses = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::UpstreamAway { .. }));
         let judge = Judge::new(plan.quotas[0], plan.edge.as_millis() as u64, loses, http.provider.is_some());
         let (config, rng) = (Arc::new(config), Rng::stream(plan.seed, "http"));
@@ -142,12 +140,12 @@ impl Web {
         })
     }
 
-    /// What a process that starts now serves with.
+    /// Returns the proxy settings for a new process.
     pub(super) fn site(&self) -> Site {
         Site { config: Arc::clone(&self.config), connect_delay: self.plan.connect_delay, canary: self.canary }
     }
 
-    /// What limiters are built of.
+    /// Returns a limiter builder for the configured deployments.
     pub(in crate::fleet) fn builder(&self) -> Builder {
         quotum::server::builder(&self.config.deployments)
     }
@@ -157,7 +155,7 @@ impl Web {
     }
 }
 
-/// The host that all callers are on.
+/// The host that all clients run on.
 const CALLERS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1));
 
 /// The host of an upstream.
@@ -170,7 +168,7 @@ fn deployment(number: usize) -> String {
     if number == 0 { DEPLOYMENT.to_owned() } else { format!("{DEPLOYMENT}-{number}") }
 }
 
-/// The file that an operator would write for this plan.
+/// Returns the text of the configuration file for a plan.
 fn written(plan: &Plan, http: &Http) -> String {
     let ms = |duration: std::time::Duration| format!("{}ms", duration.as_millis());
     let quota = plan.quotas[0];
@@ -207,7 +205,7 @@ impl World {
         self.pods.as_mut()?.web.as_mut()
     }
 
-    /// Returns whether callers still send to a pod that leaves. They hear of that a while later.
+    /// Returns whether clients still send requests to a leaving pod. They stop only after a delay.
     pub(in crate::fleet) fn is_still_asked(&self, replica: usize) -> bool {
         let Some(http) = &self.plan.http else { return false };
         let replica = &self.replicas[replica];
@@ -215,7 +213,7 @@ impl World {
         running && replica.leaving.is_some_and(|since| self.at < since + http.lag)
     }
 
-    /// A caller sends a request to a pod.
+    /// Sends an HTTP request to a pod.
     pub(in crate::fleet) fn ask_over_tcp(&mut self, replica: usize, request: &Request) {
         let (at, to) = (self.at, SocketAddr::new(self.replicas[replica].addr.ip(), PORT));
         let canary = self.options.canary;
@@ -254,15 +252,19 @@ impl World {
         let regular = ["", "zero-usage"].contains(&fault) && hangs_up.is_none();
         web.judge.open.insert(request.number, Sent { request: *request, at, replica, regular, stream });
         let ask = Ask { number: request.number, to, body, headers, fresh: rng.chance(0.3), hangs_up };
-        // The callers' host never ends.
+        // Sending cannot fail, because the clients' host never stops.
         let _ = web.asks.send(ask);
         self.trace.note(&[16, replica as u64, request.number, at]);
         self.line(Some(replica), || {
-            format!("is sent request {} of {}, {fault:?}, {hangs_up:?}", request.number, request.reserved())
+            format!(
+                "receives request {} for {}, fault {fault:?}, hang-up after {hangs_up:?}",
+                request.number,
+                request.reserved()
+            )
         });
     }
 
-    /// Before a step: the upstreams' clock is true.
+    /// Sets the upstreams' clock to the true time. Called before each step.
     pub(super) fn set_web_clock(&mut self) {
         let (ms, at) = (self.true_ms(), self.at);
         let Some(web) = self.web() else { return };
@@ -274,7 +276,7 @@ impl World {
         }
     }
 
-    /// After a step: takes note of what callers have heard.
+    /// Collects and checks the outcomes that clients have reported. Called after each step.
     pub(super) fn listen_to_callers(&mut self) {
         let Some(web) = self.web() else { return };
         let told = web.told.take();
@@ -308,25 +310,25 @@ impl World {
         if sent.at + 1_000 < self.at && self.replicas[sent.replica].leaving.is_some() && heard == Heard::Whole(200) {
             self.reach("answered while the pod left");
         }
-        // A process that has ended cuts its connections off, and so does an upstream that stalls.
+        // A missing response or an error is acceptable if the pod was killed, or the upstream stalls or fails.
         let is_excused = !sent.regular
             || self.replicas[sent.replica].died.is_some() && !self.replicas[sent.replica].left_in_order
             || self.plan.http.as_ref().is_some_and(|http| http.upstream_fails);
         let is_answer = matches!(heard, Heard::Whole(_) | Heard::HungUp);
         if !is_answer && !is_excused {
-            self.oracle.violated(self.at, "every request is answered", || {
-                format!("request {number} to replica {} came to {heard:?}", sent.replica)
+            self.oracle.violated(self.at, "every request gets a response", || {
+                format!("request {number} to replica {} ended with {heard:?}", sent.replica)
             });
         }
         if let Heard::Whole(status) = heard
             && ![200, 429].contains(&status)
             && !is_excused
         {
-            self.oracle.violated(self.at, "every request is answered", || format!("request {number}: {status}"));
+            self.oracle.violated(self.at, "every request gets a response", || format!("request {number}: {status}"));
         }
     }
 
-    /// What a pod has charged, as its ledger has it.
+    /// Copies a pod's charges from its ledger to the oracle.
     pub(in crate::fleet) fn note_charges(&mut self, replica: usize) {
         let quota = self.plan.quotas[0];
         let Some(process) = self.replicas[replica].process.as_ref().filter(|process| process.is_running()) else {
@@ -341,7 +343,7 @@ impl World {
         }
     }
 
-    /// Compares what the upstreams were sent with limits and charges.
+    /// Checks the upstreams' records against the limits and the pods' charges.
     pub(in crate::fleet) fn check_upstreams(&mut self) {
         for replica in 0..self.replicas.len() {
             self.note_charges(replica);
@@ -352,13 +354,13 @@ impl World {
         }
     }
 
-    /// How many windows the upstreams' counts were held against, where they judge.
+    /// Returns the number of windows checked at the upstreams, or `None` if the plan does not use HTTP.
     pub(in crate::fleet) fn windows_of_upstreams(&mut self) -> Option<u64> {
         let web = self.web()?;
         Some(web.judge.windows(&web.records()))
     }
 
-    /// At the end nobody waits, nothing is parked, and everything has settled.
+    /// Checks that, at the end of the run, no request is unanswered or queued and all charges are settled.
     pub(in crate::fleet) fn check_web_end(&mut self) {
         let now_ms = self.true_ms();
         self.check_upstreams();
@@ -374,7 +376,7 @@ impl World {
                 self.trace.note_bytes(record.id.as_bytes());
                 if record.status == 429 {
                     self.line(None, || {
-                        format!("upstream {upstream} refused request {} at {} ms", record.id, record.arrived_unix_ms)
+                        format!("upstream {upstream} rejected request {} at {} ms", record.id, record.arrived_unix_ms)
                     });
                 }
             }
@@ -395,33 +397,34 @@ impl World {
         }
         for replica in 0..self.replicas.len() {
             if self.has_parked_callers(replica) {
-                self.oracle.violated(self.at, "nobody is left parked", || format!("at replica {replica}"));
+                self.oracle.violated(self.at, "no request is left queued", || format!("at replica {replica}"));
             }
         }
     }
 
-    /// Checks how much an upstream with a provider's limit refused, and how much of what it would let through was used.
+    /// Checks the utilization and the rejection rate at an upstream that enforces a provider's limit.
     fn check_provider(&mut self, counts: Counts) {
         let Some(provider) = self.plan.http.as_ref().and_then(|http| http.provider) else { return };
         let (used, refused) = (counts.used / counts.room, counts.refused as f64 / counts.asked as f64);
         let text = format!(
-            "{}: {:.3} of what it lets through is used, {} of {} requests are refused",
+            "{}: {:.3} of the provider's limit was used, and {} of {} requests were rejected",
             provider.name, used, counts.refused, counts.asked
         );
         self.line(None, || text.clone());
         if used < provider.promise.0 || refused > provider.promise.1 {
-            self.oracle.violated(self.at, "pods learn what a provider lets through", || text);
+            self.oracle.violated(self.at, "pods learn the provider's limit", || text);
         }
     }
 
-    /// Whether callers of a pod's proxy wait for rights.
+    /// Returns whether a pod's proxy has requests queued for rights.
     pub(in crate::fleet) fn has_parked_callers(&self, replica: usize) -> bool {
         let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
         let parks = |process: &Process| process.limiter.status().limits.iter().any(|limit| limit.parked > 0);
         self.plan.http.is_some() && process.is_some_and(parks)
     }
 
-    /// An upstream cannot be reached from any pod, or only its answers get lost; or it is again.
+    /// Cuts or restores the links between all pods and an upstream. A cut affects both directions, or only the
+    /// responses.
     pub(in crate::fleet) fn cut_upstream(&mut self, number: usize, only_answers: bool, cut: bool) {
         let Some(pods) = &mut self.pods else { return };
         let Some(web) = &mut pods.web else { return };
@@ -434,7 +437,7 @@ impl World {
         hosts.into_iter().for_each(|host| pods.link_upstreams(host));
     }
 
-    /// An upstream answers everything so from now on.
+    /// Makes an upstream fail every request with this fault. An empty string clears the fault.
     pub(in crate::fleet) fn fail_upstream(&mut self, number: usize, fault: &'static str) {
         if let Some(stub) = self.web().and_then(|web| web.upstreams.get(number)) {
             stub.fail(fault);
@@ -443,7 +446,7 @@ impl World {
 }
 
 impl super::Pods {
-    /// The links of a host to the upstreams are what they should be now.
+    /// Applies the current upstream outages to a host's links.
     pub(super) fn link_upstreams(&mut self, host: IpAddr) {
         let Some(web) = &self.web else { return };
         for number in 0..web.upstreams.len() {
@@ -466,7 +469,7 @@ fn charges(limiter: &Limiter, deployment: &str, quota: Quota) -> Vec<(u64, i64)>
         .collect()
 }
 
-/// What was heard, as a number of the trace.
+/// Encodes an outcome as a number for the trace hash.
 fn code(heard: Heard) -> u64 {
     match heard {
         Heard::Whole(status) => u64::from(status),

@@ -1,7 +1,6 @@
-//! Both ends of simulated TCP, as the server takes them: a port, a connection, and who dials.
+//! Adapters from turmoil's TCP to the server's listener, stream and connector traits.
 //!
-//! Knows turmoil's sockets. Must not know what is spoken on them. The invariant it keeps: it
-//! adds nothing: every byte, delay and loss is the simulated network's.
+//! Invariant: every byte, delay and loss comes from the simulated network. The adapters add none.
 
 use std::future::Future;
 use std::io;
@@ -23,10 +22,10 @@ use crate::canary::Canary;
 /// The TCP port of every pod and upstream.
 pub(super) const PORT: u16 = 80;
 
-/// How long an upstream waits after a connection that could not be accepted.
+/// How long an upstream waits after a failed `accept`.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
 
-/// A port of a simulated host.
+/// A TCP listener on a simulated host.
 pub(super) struct Port(TcpListener);
 
 impl Port {
@@ -44,7 +43,7 @@ impl Listener for Port {
     }
 }
 
-/// The same port, as the stub upstream is served at it.
+/// Lets axum serve the stub upstream on the same listener type.
 impl axum::serve::Listener for Port {
     type Io = Line;
     type Addr = SocketAddr;
@@ -66,7 +65,7 @@ impl axum::serve::Listener for Port {
 /// One end of a connection.
 pub(super) struct Line {
     stream: TcpStream,
-    /// Set by a canary: events with text are turned into comments, so that the proxy does not count them.
+    /// Planted bug: turns SSE events with text into comments, so that the proxy does not count them.
     deaf: bool,
 }
 
@@ -92,14 +91,14 @@ impl AsyncRead for Line {
                     silenced.push(event);
                 }
             }
-            // A line that begins so is a comment.
+            // In SSE, a line that starts with a colon is a comment.
             silenced.into_iter().for_each(|at| came[at] = b':');
         }
         read
     }
 }
 
-/// How an event begins, and what is in one that brings text.
+/// The prefix of an SSE event, and a substring of the events that carry text.
 const EVENT: &[u8] = b"data: {";
 const TEXT: &[u8] = b"\"word ";
 
@@ -123,7 +122,7 @@ impl Connection for Line {
     }
 }
 
-/// Who connects a host to another one.
+/// An HTTP connector for simulated TCP.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dial {
     pub(super) within: Duration,
@@ -149,8 +148,7 @@ impl Service<Uri> for Dial {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
-            // In a network that is cut nobody refuses a connection, so it ends by its timeout. turmoil refuses it at
-            // once.
+            // On a real partitioned network a connection attempt times out. turmoil refuses it immediately instead.
             let stream = tokio::time::timeout(within, TcpStream::connect(addr)).await??;
             Ok(TokioIo::new(Line { stream, deaf: canary == Some(Canary::StreamNotCounted) }))
         })

@@ -16,12 +16,12 @@ use super::net::{Address, BUFFER, Chunks, Time, pause};
 use super::upstream::ID;
 use crate::tenants::{Api, Credential, Request, Script};
 
-/// What a client has seen of its request.
+/// The result of a request, as its client sees it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reply {
     /// `None` if no response began.
     pub(super) status: Option<u16>,
-    /// When the response began, or else `ended`.
+    /// When the response began. Equal to `ended` if there was no response.
     pub(super) began: u64,
     /// When the response was read, the connection broke, or the client hung up.
     pub(super) ended: u64,

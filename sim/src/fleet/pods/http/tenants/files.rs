@@ -1,4 +1,4 @@
-//! A setup as the text of the configuration file and the callers file.
+//! Generation of the configuration file and the callers file from a [`Setup`].
 
 use std::fmt::Write as _;
 use std::path::Path;

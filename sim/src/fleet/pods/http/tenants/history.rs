@@ -1,6 +1,6 @@
-//! What clients and upstreams saw in a run, and what follows from that alone.
+//! The observations of clients and upstreams in a run, and the bounds that follow from them.
 //!
-//! Nothing here comes from a pod's state. Where a charge cannot be seen from outside, the history gives its upper bound.
+//! Nothing here reads a pod's state. If a charge is not visible from outside, the history gives an upper bound for it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -52,7 +52,7 @@ pub(super) fn amount(unit: Unit, input: u64, output: u64) -> u64 {
     }
 }
 
-/// One limit's view of the history at the moment of a decision, which lies between `from` and `to`.
+/// The part of the history that affects one limit's decision, which was made between `from` and `to`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View {
     pub(super) unit: Unit,
@@ -61,18 +61,18 @@ pub(super) struct View {
     /// Requests that ended before this are settled.
     pub(super) from: u64,
     pub(super) to: u64,
-    /// The output that a request may be expected to have, by the responses under this limit so far.
+    /// The output tokens that a pod may expect of a request, given the responses under this limit so far.
     pub(super) expected_output: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct History<'a> {
     pub(super) script: &'a Script,
-    /// The first version, for everything that no reload changes.
+    /// The initial setup. Use it only for settings that reloads do not change.
     pub(super) setup: &'a Setup,
     start_unix_ms: u64,
     pub(super) replies: &'a [Reply],
-    /// All attempts in the order of their arrival, and those of each request.
+    /// All attempts in order of arrival. `attempts_of` groups them by request.
     pub(super) attempts: &'a [Attempt],
     pub(super) attempts_of: Vec<Vec<Attempt>>,
     /// The requests of each caller, in order.
@@ -122,8 +122,8 @@ impl<'a> History<'a> {
         model == served || (self.setup.deployments[0].falls_back && (model, served) == (MODEL, SECOND_MODEL))
     }
 
-    /// Returns the view of a limit with windows of `length`, over the requests that it applies to, while `id` was
-    /// being decided. What was settled less than `lag` before counts as in flight.
+    /// Returns the view of a limit with windows of `length` while request `id` was being decided. `requests` are those
+    /// that the limit applies to. Requests that ended less than `lag` earlier count as in flight.
     pub(super) fn view(&self, id: usize, requests: &[usize], unit: Unit, length: u64, lag: u64) -> View {
         let (at, to) = (self.script.requests[id].at, self.replies[id].began);
         let was_sent = |other: &&usize| self.attempts_of[**other].first().is_some_and(|attempt| attempt.at <= to);
@@ -132,20 +132,20 @@ impl<'a> History<'a> {
         View { unit, since: self.window(at, length).0, from: at.saturating_sub(lag), to, expected_output }
     }
 
-    /// Returns the most that one attempt of a request may reserve.
+    /// Returns the maximum that one attempt of a request may reserve.
     pub(super) fn ceiling(&self, id: usize, view: View) -> u64 {
         let request = &self.script.requests[id];
         amount(view.unit, request.prompt_bound(), request.max_tokens.unwrap_or(view.expected_output) * request.choices)
     }
 
-    /// Returns the most that a request may have been charged in a view: its usage if it was served, and otherwise its
-    /// ceiling for each attempt that was made or may be waiting. `deployment` selects the attempts that count.
+    /// Returns an upper bound on a request's charge in a view. That is its usage if it was served, and otherwise its
+    /// ceiling for each attempt that was made or may be waiting. If `deployment` is set, only attempts at it count.
     pub(super) fn charge(&self, id: usize, view: View, deployment: Option<usize>) -> u64 {
         let reply = &self.replies[id];
         if self.script.requests[id].at > view.to || reply.ended < view.since {
             return 0;
         }
-        // Text of a response that broke off is charged by its bytes.
+        // An interrupted response is charged by its bytes, which overestimates its tokens.
         let view = View { expected_output: view.expected_output * if reply.is_served() { 1 } else { 2 }, ..view };
         let has_ended = reply.ended < view.from;
         let mut sum = 0;
@@ -153,7 +153,8 @@ impl<'a> History<'a> {
         for attempt in self.attempts_of[id].iter().filter(|attempt| attempt.at <= view.to) {
             is_waiting &= attempt.status != 200 || self.script.outages.iter().any(|outage| outage.status.is_none());
             if attempt.at >= view.since && deployment.is_none_or(|only| only == attempt.deployment) {
-                // These providers count `max_tokens` whatever is generated, and so do their callers' limits.
+                // These providers count `max_tokens` regardless of the actual output, and caller limits do the same for
+                // them.
                 let counts_cap = view.unit == Unit::Tokens
                     && ["openai", "azure"].contains(&self.setup.deployments[attempt.deployment].provider);
                 let is_settled = has_ended && reply.is_served() && self.attempts_of[id].len() == 1 && !counts_cap;
@@ -191,7 +192,7 @@ pub(super) fn is_authorized(setup: &Setup, request: &Request) -> bool {
     has_key(request) && if tenant.is_behind_gateway { setup.has_gateway } else { tenant.is_listed }
 }
 
-/// Returns the callers whose limits apply to a request, by the rules of docs/configuration.md.
+/// Returns the callers whose limits apply to a request, by the rules of docs/caller-limits.md.
 fn callers_of(setup: &Setup, request: &Request) -> Vec<Caller> {
     let (number, tenant) = (request.tenant, &setup.tenants[request.tenant]);
     let value = |label: &&str| match *label {

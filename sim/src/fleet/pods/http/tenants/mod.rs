@@ -1,4 +1,4 @@
-//! The scenario `tenants`: production pods between scripted clients and upstreams, judged only by what those can see.
+//! The `tenants` scenario: production pods between scripted clients and upstreams, checked as a black box.
 //!
 //! Pods load and reload real files. Unlike in the other scenarios of this layer, all hosts share one runtime with
 //! paused time, which skips idle time instead of stepping through it. That makes thousands of seeds affordable.
@@ -42,7 +42,7 @@ const CALLERS_FILE: &str = "callers.yaml";
 /// Pods start this many milliseconds before the script, so that they are ready for its first request.
 const WARM_UP: u64 = 3_000;
 
-/// Runs a script and judges it.
+/// Runs a script and checks the result.
 pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let start_unix_ms = EPOCH_MS + plan.phase / 1_000;
@@ -87,7 +87,7 @@ pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -
     }
 }
 
-/// A pod that serves.
+/// A running pod.
 struct Running {
     address: Address,
     reload: Box<dyn Fn()>,
@@ -140,7 +140,7 @@ async fn play(plan: &Plan, script: Arc<Script>, start_unix_ms: u64, options: Run
     (replies, attempts)
 }
 
-/// Writes the files of a version, as a canary may have falsified it.
+/// Writes the files of a configuration version, after applying the planted bug if there is one.
 fn write(folder: &Path, version: &Version, canary: Option<Canary>) {
     let mut setup = version.setup.clone();
     match canary {

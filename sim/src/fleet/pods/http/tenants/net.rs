@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// The port of the first upstream. Each further one has the next.
+/// The port of the first upstream. The others use consecutive ports.
 pub(super) const FIRST_PORT: u16 = 8_000;
 
 /// The bytes that a connection buffers in each direction. It is small, so that a slow reader blocks its writer.

@@ -14,16 +14,16 @@ const BOUNDED: &str = "a caller's usage stays within its bound";
 const SERVED: &str = "a well-behaved tenant is served";
 const TRUE_429: &str = "every 429 is true";
 
-/// How old a pod's knowledge of its peers may be: two of the longest gossip intervals.
+/// The maximum age of a pod's view of its peers, in ms: twice the longest gossip interval.
 const GOSSIP_LAG: u64 = 500;
 
-/// How long a pod repeats a rejection by a caller's limit, with its figures, before it asks its peers again.
+/// How long a pod caches a rejection by a caller's limit before it queries its peers again, in ms.
 const REJECTION_CACHE: u64 = 1_000;
 
-/// A deployment also charges a request to the neighbouring window if it is this close to it.
+/// A request this close to a window boundary, in ms, is also charged to the deployment's neighbouring window.
 const EDGE: u64 = 50;
 
-/// By how much `retry-after` may exceed the time at which there is room, in addition to a jitter of 10% of the window.
+/// How far `retry-after` may exceed the time until quota is available, in ms, on top of a jitter of 10% of the window.
 const RETRY_SLACK: u64 = 1_000;
 
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ fn amounts(history: &History<'_>, caller: &Caller, index: usize, from: u64, to: 
 fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index: usize, verdict: &mut Verdict) {
     let Limit { unit, window, parts, .. } = caller.limits(history.setup)[index];
     let script = history.script;
-    // Only a request with `max_tokens` has an upper bound of its tokens.
+    // Only requests with `max_tokens` have a known upper bound on their tokens.
     let counts = |id: &&usize| unit == Unit::Requests || script.requests[**id].max_tokens.is_some();
     let mut attempts: Vec<&Attempt> = requests.iter().filter(counts).flat_map(|id| &history.attempts_of[*id]).collect();
     attempts.sort_by_key(|attempt| attempt.at);
@@ -124,7 +124,7 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
     verdict.windows += windows.len() as u64;
 }
 
-/// Checks a request of a well-behaved tenant, if it is under its limits and a deployment has capacity for it.
+/// Checks that a well-behaved tenant's request was served, if it is under its limits and a deployment has capacity.
 fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<(), String> {
     let (request, reply, attempts) = (&history.script.requests[id], &history.replies[id], &history.attempts_of[id]);
     let deployments = &history.setup.deployments;
@@ -144,10 +144,11 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
     }
     verdict.reached.insert("service was due");
     if !reply.is_served() {
-        return Err("it is under its limits and a deployment has capacity".into());
+        return Err("the request was not served, although it is under its limits and a deployment has capacity".into());
     }
-    // The preferred deployment is skipped if this pod's share of it is short, so only an ample one must be used.
-    let first = attempts.first().map(|attempt| &deployments[attempt.deployment]).ok_or("no upstream saw it")?;
+    // A pod may skip the preferred deployment when its own share runs low, so check only deployments with ample limits.
+    let first =
+        attempts.first().map(|attempt| &deployments[attempt.deployment]).ok_or("the request reached no upstream")?;
     let skipped = of_model().find(|number| {
         let deployment = &deployments[*number];
         let is_preferred = deployment.model != first.model || deployment.order < first.order;
@@ -156,8 +157,8 @@ fn check_served(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Resu
     skipped.map_or(Ok(()), |number| Err(format!("d{number} is healthy and was skipped")))
 }
 
-/// Returns whether a 429 names quota that is reserved for other classes, and the request's class has no room in 90% of
-/// its own share of that deployment.
+/// Returns whether a 429 cites quota reserved for other classes, and the request does not fit in 90% of its own class's
+/// share of that deployment.
 fn is_beyond_class_share(history: &History<'_>, id: usize) -> bool {
     let reply = &history.replies[id];
     let named = reply.header("x-quotum-limit").and_then(named_deployment);
@@ -177,7 +178,7 @@ fn is_beyond_class_share(history: &History<'_>, id: usize) -> bool {
     (used + history.ceiling(id, view)) * total * 10 > limit.amount * own * 9
 }
 
-/// Returns the deployment in a value of `x-quotum-limit`. The name of an alias may follow its digit.
+/// Parses the deployment number from an `x-quotum-limit` value. An alias name may follow the digit.
 fn named_deployment(limit: &str) -> Option<usize> {
     limit.split_once(";deployment=d")?.1.get(..1)?.parse().ok()
 }
@@ -196,7 +197,7 @@ fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: 
         let overlaps =
             |other: usize| history.script.requests[other].at <= view.to && history.replies[other].ended >= view.from;
         let mut needs = history.ceiling(id, view);
-        // A caller's only request in flight needs room for its expected output, however large its cap is.
+        // If a caller has no other request in flight, only the expected output must fit, however large `max_tokens` is.
         if !is_bound && !others().any(overlaps) {
             needs = needs.min(amount(limit.unit, request.prompt_bound(), view.expected_output));
         }
@@ -208,8 +209,8 @@ fn is_under_limits(history: &History<'_>, id: usize, caller: &Caller, requests: 
     })
 }
 
-/// Returns the most that other requests than `id` were charged in a caller's limit. In a sliding window that includes
-/// what earlier parts have overdrawn or were charged only after their end, because later parts repay it.
+/// Returns an upper bound on what requests other than `id` were charged under a caller's limit. In a sliding window
+/// this includes overdrafts and late charges from earlier parts, because later parts repay them.
 fn caller_load(
     history: &History<'_>,
     id: usize,
@@ -231,8 +232,8 @@ fn caller_load(
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
         overdrawn += (overdrawn + charged(part)).saturating_sub(least);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
-        // In a fleet, a request overdraws its own pod's rights even if other pods have some left. Requests of up to 5%
-        // of a part reserve their bound, so they cannot.
+        // In a fleet, a request can overdraw its own pod's rights even if other pods have some left. Requests of up to
+        // 5% of a part reserve their upper bound, so they cannot overdraw.
         let pods = history.script.versions[0].loaded.len();
         let others = requests.iter().filter(|other| **other != id && pods > 1);
         let charges = others.map(|other| history.charge(*other, part, None));
@@ -242,7 +243,8 @@ fn caller_load(
     charged(view) + overdrawn
 }
 
-/// Returns the view of a deployment's tight limit, and the most that other requests than `id` were charged in it.
+/// Returns the view of a deployment's tight limit, and an upper bound on what requests other than `id` were charged in
+/// it.
 fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (View, u64) {
     let all = history.script.requests.iter().enumerate();
     let requests: Vec<usize> =
@@ -254,7 +256,8 @@ fn load(history: &History<'_>, id: usize, deployment: usize, limit: Limit) -> (V
     (view, others.map(|other| history.charge(*other, view, Some(deployment))).sum())
 }
 
-/// Returns whether a request fits into 90% of a deployment's limit, beside everything that was sent or may be waiting.
+/// Returns whether a request fits in 90% of a deployment's limit, together with all requests that were sent or may be
+/// waiting.
 fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let Some(limit) = history.setup.deployments[deployment].tight else { return true };
     let (view, others) = load(history, id, deployment, limit);
@@ -275,7 +278,8 @@ fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Ite
         .filter(move |attempt| attempt.deployment == deployment && attempt.at <= until && attempt.status != 200)
 }
 
-/// Returns whether a deployment may be avoided for everybody: after an outage, or after failures of two callers.
+/// Returns whether a deployment may be in cooldown for all callers. That requires an outage, or failures from two
+/// callers.
 fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let tenant = |attempt: &Attempt| history.script.requests[attempt.request].tenant;
     let failing: BTreeSet<usize> = failures(history, id, deployment).map(tenant).collect();
@@ -287,7 +291,7 @@ fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
 fn may_be_paused(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let (from, to) = (history.script.requests[id].at, history.replies[id].began);
     let mut outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
-    // The circuit breaker's delay doubles, so it ends within the outage's length and a second after the outage.
+    // The circuit breaker doubles its delay, so after an outage it stays open for at most the outage's length plus 1 s.
     let is_down = outages.any(|outage| outage.from <= to && from <= 2 * outage.until - outage.from + 1_000);
     is_down || (may_cool_down(history, id, deployment) && failures(history, id, deployment).any(|it| it.status == 429))
 }
@@ -296,7 +300,7 @@ fn may_be_paused(history: &History<'_>, id: usize, deployment: usize) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 struct Figures {
     limit: u64,
-    /// `None` if the request is said to be too large for the limit.
+    /// `None` if the message reports the request as too large for the limit.
     used: Option<u64>,
     requested: u64,
     /// Whether the message gives a reason after the figures.
@@ -329,15 +333,19 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
             rejected.any(|attempt| is_own(attempt) || may_cool_down(history, id, number))
         };
         let mut reachable = (0..history.setup.deployments.len()).filter(|number| history.can_reach(request, *number));
-        ensure(reachable.any(has_cause), || "the upstream has rejected at most one other caller".into())?;
+        ensure(reachable.any(has_cause), || {
+            "the 429 blames the upstream, which has rejected at most one other caller".into()
+        })?;
         return ensure(retry_after.is_none_or(|ms| ms <= 60_000), || "the pause is longer than a minute".into());
     }
-    let figures = Figures::parse(&reply.message).ok_or("it has no figures")?;
-    let named = reply.header("x-quotum-limit").ok_or("it names no limit")?;
+    let figures = Figures::parse(&reply.message).ok_or("the message has no figures")?;
+    let named = reply.header("x-quotum-limit").ok_or("the x-quotum-limit header is missing")?;
     let is_named = |limit: &Limit| named.starts_with(&format!("{}=", limit.unit));
     let adds_up = figures.used.unwrap_or(0) + figures.requested > figures.limit;
-    ensure(adds_up || figures.has_reason, || "its figures leave room, and it gives no other reason".into())?;
-    ensure(figures.used.is_none() || retry_after.is_some(), || "it has no retry-after".into())?;
+    ensure(adds_up || figures.has_reason, || {
+        "the figures show enough quota, and the message gives no other reason".into()
+    })?;
+    ensure(figures.used.is_none() || retry_after.is_some(), || "the retry-after header is missing".into())?;
 
     let (view, limits, others) = if let Some((_, each)) = named.split_once(";each=") {
         verdict.reached.insert("429 of a caller's limit");
@@ -353,8 +361,8 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         let number = named_deployment(named);
         let number = number.filter(|number| history.can_reach(request, *number)).ok_or("no such deployment applies")?;
         let Some(limit) = history.setup.deployments[number].tight else {
-            // Only a limit that was learned from the upstream's 429s can be reached here.
-            return ensure(may_be_paused(history, id, number), || "the deployment's limit is far away".into());
+            // An ample deployment can only hit a limit that the pod learned from the upstream's 429s.
+            return ensure(may_be_paused(history, id, number), || "the deployment is far below its limit".into());
         };
         let (view, others) = load(history, id, number, limit);
         (view, history.setups(None, 0, view.to).filter_map(|setup| setup.deployments[number].tight).collect(), others)
@@ -364,7 +372,7 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
     ensure(figures.requested <= ceiling, || format!("the request needs at most {ceiling}"))?;
     let most = others + history.attempts_of[id].len() as u64 * ceiling;
     ensure(figures.used.unwrap_or(0) <= most, || format!("at most {most} can have been used"))?;
-    // Without a shortage there is no reason to wait for the next window.
+    // If the quota is not exhausted, the client should not be told to wait for the next window.
     let length = limits[0].slice().1;
     let rest = history.window(reply.began, length).1 - reply.began;
     let is_short = adds_up || most + figures.requested > figures.limit;

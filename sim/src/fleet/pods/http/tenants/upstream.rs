@@ -24,7 +24,7 @@ use crate::tenants::{Api, Request, Script};
 /// The header with a request's id.
 pub(super) const ID: &str = "x-test-id";
 
-/// The steps in which a stream is generated.
+/// The number of steps in which a stream is generated.
 const STEPS: u64 = 4;
 
 /// A request that has reached an upstream.
@@ -46,7 +46,7 @@ pub(super) struct Upstreams {
     pub(super) script: Arc<Script>,
     pub(super) time: Time,
     pub(super) attempts: Arc<Mutex<Vec<Attempt>>>,
-    /// Set by a canary: responses report a tenth of their output.
+    /// Planted bug: responses report only 10% of their output.
     pub(super) underreports: bool,
 }
 
