@@ -1,14 +1,14 @@
 # docker build -f deploy/Dockerfile -t quotum:0.1.0 .
 #
-# Two stages: the toolchain, and what runs. The second holds libc, the binary and no shell.
+# A two-stage build. The final image has only libc and the binary, and no shell.
 FROM rust:1.95-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# Optimised as one unit, as by release/build.
+# Uses the same whole-program optimization as release/build.
 ENV CARGO_PROFILE_RELEASE_LTO=true CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 RUN cargo build --locked --release --package quotum --bin quotum
-# Names on the PATH: `quotum` for kubectl exec, and `ratelimit` to replace Envoy's reference service.
+# Two names on the PATH: `quotum` for kubectl exec, and `ratelimit` to replace envoyproxy/ratelimit.
 RUN mkdir /names && ln -s /quotum /names/quotum && ln -s /quotum /names/ratelimit
 
 FROM gcr.io/distroless/cc-debian12:nonroot

@@ -1,6 +1,6 @@
-# An example, not applied by `kubectl apply -k deploy/`: more pods when they are busy. How many pods
-# there are changes no limit, so this scales for CPU and connections alone. Scaling down is slow on
-# purpose: who leaves drains first. autoscaling/v1, which every cluster still serves.
+# An example autoscaler, which `kubectl apply -k deploy/` does not include. More pods add CPU and connections,
+# but do not change any limit. Scaling down is slow on purpose, because each pod drains before it exits.
+# It uses autoscaling/v1, which every cluster supports.
 apiVersion: autoscaling/v1
 kind: HorizontalPodAutoscaler
 metadata:

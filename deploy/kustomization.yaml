@@ -1,13 +1,13 @@
 # kubectl apply -k deploy/
 #
-# Before: write the three files named below (docs/kubernetes.md says how), put your image below and
-# your deployments and limits into chart/quotum.yaml. Nothing here needs more than kubectl 1.21.
+# First create gossip.key, credentials and upstream.env (see docs/kubernetes.md), set your image below, and put
+# your deployments and limits into chart/quotum.yaml. Requires kubectl 1.21 or later.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - base
-# Ask the API server for the pods, too: peers are seen within a second, and a pod that crashed is
-# proven gone. Take away the # here and below, and put your namespace into kubernetes/rbac.yaml.
+# To discover pods through the API server as well, uncomment the next three lines and set your namespace in
+# kubernetes/rbac.yaml. Peers are then found within a second, and crashed pods are confirmed dead.
 #  - kubernetes/rbac.yaml
 #patches:
 #  - path: kubernetes/deployment.yaml
@@ -25,8 +25,8 @@ secretGenerator:
   - name: quotum-upstream
     envs:
       - upstream.env
-# Configuration, keys and credentials are read again while the pods run: a new name for each
-# change would restart them.
+# Pods reload the configuration, gossip key and credentials while they run. A hash suffix in the names would
+# restart them on every change.
 generatorOptions:
   disableNameSuffixHash: true
   labels:

@@ -7,10 +7,10 @@ metadata:
     app.kubernetes.io/instance: quotum
 spec:
   replicas: 3
-  # A newcomer takes its first share up to 6 s after it is ready; until then it lives on rights of others.
-  # Were all replaced within that time, a window could be nobody's.
+  # A new pod gets its first share up to 6 s after it is ready, and uses its peers' quota until then.
+  # If all pods were replaced within that time, a window could start in which no pod has a share.
   minReadySeconds: 10
-  # One more before one less: who leaves hands its rights to somebody.
+  # Start a new pod before stopping an old one, so that the old one has a peer to transfer its quota to.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -29,7 +29,7 @@ spec:
       serviceAccountName: quotum
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # QUOTUM_LINGER + QUOTUM_DRAIN + 10 s to hand rights over and say goodbye, and 5 s to spare.
+      # QUOTUM_LINGER + QUOTUM_DRAIN + 10 s to transfer quota and leave the fleet + 5 s to spare.
       terminationGracePeriodSeconds: 120
       securityContext:
         runAsNonRoot: true
@@ -76,13 +76,13 @@ spec:
               value: quotum-headless:7946
             - name: QUOTUM_GOSSIP_KEY_FILE
               value: /etc/quotum/gossip/gossip.key
-            # After SIGTERM: how long the service may take to hear of it, while requests are still
-            # served; and how long those in flight may take then.
+            # After SIGTERM, the pod keeps serving for QUOTUM_LINGER while the Service stops routing to it.
+            # It then waits up to QUOTUM_DRAIN for requests in flight.
             - name: QUOTUM_LINGER
               value: 5s
             - name: QUOTUM_DRAIN
               value: 100s
-            # What is left of the running windows, for a container that starts again in this pod.
+            # Preserves the current windows when the container restarts in its pod.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum
           envFrom:
@@ -113,8 +113,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # No CPU limit: a throttled pod gossips late. The memory is proxy.max_bodies and 256Mi;
-          # docs/operating.md says what the second part holds.
+          # No CPU limit, because a throttled pod sends its gossip late.
+          # The memory limit is proxy.max_bodies + 256Mi (docs/operating.md, Sizing).
           resources:
             requests:
               cpu: 250m
@@ -127,7 +127,7 @@ spec:
             capabilities:
               drop: ["ALL"]
           volumeMounts:
-            # Whole folders: a file mounted by subPath would never change.
+            # Mount whole directories, because Kubernetes never updates a file mounted with subPath.
             - name: config
               mountPath: /etc/quotum/config
               readOnly: true
@@ -151,7 +151,7 @@ spec:
           secret:
             secretName: quotum-proxy
             defaultMode: 288 # 0440
-        # In memory, so that no write waits for a disk; as long as the pod.
+        # In memory, so that writes never wait for a disk. It lasts as long as the pod.
         - name: state
           emptyDir:
             medium: Memory

@@ -1,4 +1,4 @@
-# Everything but configuration and secrets, which ../kustomization.yaml makes.
+# All objects except the ConfigMap and Secrets, which ../kustomization.yaml generates.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

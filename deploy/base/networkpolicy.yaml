@@ -1,5 +1,5 @@
-# Only the pods themselves gossip. Requests are taken from everywhere, the admin port answers
-# inside the cluster only. Probes of the kubelet are let through by every implementation.
+# Limits gossip to the fleet's pods, and the admin port to the cluster. The proxy port is open to all sources.
+# Kubelet probes need no rule, because every NetworkPolicy implementation allows them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

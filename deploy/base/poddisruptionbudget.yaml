@@ -1,4 +1,4 @@
-# Nodes are drained one pod at a time, so that each finds somebody to hand its rights to.
+# A node drain evicts one pod at a time, so that each has a peer to transfer its quota to.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,5 +1,5 @@
-# The directory: its name resolves to every pod. A pod that is not ready must be listed, too, or
-# nobody could ever become ready; that is the whole point of publishNotReadyAddresses here.
+# Peer discovery: the Service's DNS name resolves to every pod. publishNotReadyAddresses is required,
+# because a pod must find its peers before it can become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,7 +19,7 @@ spec:
       port: 7946
       targetPort: gossip
       protocol: UDP
-    # For scrapes: a pod that is not ready is the one whose metrics one wants to see.
+    # Prometheus scrapes through this Service, so that pods that are not ready are scraped too.
     - name: admin
       port: 9090
       targetPort: admin

@@ -1,4 +1,4 @@
-# Where callers send their requests.
+# The Service that callers send their requests to.
 apiVersion: v1
 kind: Service
 metadata:

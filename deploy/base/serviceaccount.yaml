@@ -1,4 +1,4 @@
-# Its token is not mounted: quotum asks the API server for nothing, unless ../kubernetes is used.
+# The token is not mounted, because quotum uses the Kubernetes API only if ../kubernetes is enabled.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: quotum
-description: One token budget for a whole fleet of LLM proxy pods, without a store
+description: An LLM proxy that enforces token limits across all its pods, without Redis or a database
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -1,5 +1,5 @@
-# With these and a key, credentials and upstream keys, the chart gives what
-# `kubectl apply -k deploy/` gives; a gate compares them.
+# With these defaults, a gossip key, credentials and upstream keys, the chart renders the same objects as
+# `kubectl apply -k deploy/`. tests/manifests/run checks that.
 
 image:
   repository: quotum
@@ -9,46 +9,46 @@ imagePullSecrets: []
 
 replicas: 3
 
-# quotum's own configuration, as text: helm install ... --set-file config=quotum.yaml
-# Default: quotum.yaml of this chart, which is an example.
+# The contents of quotum's configuration file: helm install ... --set-file config=quotum.yaml
+# Default: the example quotum.yaml in this chart.
 config: ""
 
 gossip:
   cluster: quotum
-  # 64 hex digits, one key a line: openssl rand -hex 32. An install needs one of the two.
+  # Gossip keys, one per line, each of 64 hex digits: openssl rand -hex 32. An install needs key or existingSecret.
   # An upgrade without a key keeps the installed one; docs/kubernetes.md describes rotation.
   key: ""
-  existingSecret: "" # With the entry gossip.key.
+  existingSecret: "" # A Secret with the entry gossip.key.
 
 proxy:
-  # What callers may present, one a line. One of the two is needed, unless callers has all the API keys.
+  # Callers' API keys, one per line. Set credentials or existingSecret, unless all API keys are in the callers file.
   credentials: ""
-  existingSecret: "" # With the entry credentials.
+  existingSecret: "" # A Secret with the entry credentials.
 
 # API keys and their limits: --set-file callers.file=callers.yaml
 # config must have, under proxy: callers_file: /etc/quotum/callers/callers.yaml
 callers:
   file: ""
-  existingSecret: "" # With the entry callers.yaml.
+  existingSecret: "" # A Secret with the entry callers.yaml.
 
 # HTTPS on the proxy port: --set-file tls.certificate=tls.crt --set-file tls.key=tls.key
 # config must have, under proxy: tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }
 tls:
   certificate: "" # PEM
   key: "" # PEM
-  existingSecret: "" # With the entries tls.crt and tls.key, as cert-manager writes them.
+  existingSecret: "" # A Secret with the entries tls.crt and tls.key, as cert-manager writes them.
 
 upstream:
-  # Variables that quotum.yaml names with os.environ/NAME. They are read at a pod's start.
+  # Environment variables that quotum.yaml refers to as os.environ/NAME. Pods read them at startup.
   env: {} # A change replaces the pods.
   existingSecret: "" # After a change, run kubectl rollout restart.
 
-# After SIGTERM: how long the service may take to hear of it, while requests are still served, and
-# how long those in flight may take then. The grace period follows from them.
+# After SIGTERM, a pod keeps serving for lingerSeconds while the Service stops routing to it. It then waits
+# up to drainSeconds for requests in flight. terminationGracePeriodSeconds is derived from both.
 lingerSeconds: 5
 drainSeconds: 100
 
-# The memory limit must hold proxy.max_bodies and 256Mi.
+# The memory limit must be at least proxy.max_bodies + 256Mi.
 resources:
   requests:
     cpu: 250m
@@ -60,8 +60,8 @@ service:
   type: ClusterIP
   annotations: {}
 
-# How a pod finds the others: by the headless name, or `kubernetes`, by the API server too: peers are
-# seen within a second, and a pod that crashed is proven gone. It needs a Role and the pod's token.
+# How pods find each other. `dns` uses the headless Service. `kubernetes` also watches the API server, so
+# peers are found within a second and crashed pods are confirmed dead. It adds a Role and mounts the token.
 discovery: dns # dns | kubernetes
 
 networkPolicy:
@@ -74,12 +74,13 @@ autoscaling:
   maxReplicas: 10
   targetCPUUtilizationPercentage: 70
 
-# ServiceMonitor, PrometheusRule and dashboard, where the Prometheus operator is installed.
+# Creates a ServiceMonitor, a PrometheusRule and a Grafana dashboard. Requires the Prometheus operator.
 monitoring:
   enabled: false
-  labels: {} # What your Prometheus selects, such as release: prometheus.
+  labels: {} # Labels that your Prometheus selects, such as release: prometheus.
 
-# For pods that carry quotum inside (LiteLLM): only directory, key, environment and network policy.
+# For your own pods that embed quotum, such as LiteLLM's. Installs no proxy, only the headless Service,
+# the gossip key, the environment variables and the NetworkPolicy.
 embedded:
   enabled: false
   podLabels:
@@ -97,6 +98,6 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
-env: [] # Further variables, as a container has them.
-volumes: [] # Further ones, such as a private certificate authority.
+env: [] # Extra environment variables, in the format of a container's env.
+volumes: [] # Extra volumes, for example with a private CA certificate.
 volumeMounts: []

@@ -1,5 +1,5 @@
-# Not applied: what to add to your own Deployment, as a patch of kustomize or by hand. `litellm` is
-# the name of your Deployment and of its container.
+# An example of what to add to your own Deployment, by hand or as a kustomize patch. The kustomization does
+# not include this file. Replace `litellm` with the names of your Deployment and its container.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -10,7 +10,7 @@ spec:
       labels:
         quotum-fleet: quotum
     spec:
-      # What your requests take, and 15 s to hand rights over and say goodbye.
+      # The duration of your longest requests, plus 15 s to transfer quota and leave the fleet.
       terminationGracePeriodSeconds: 120
       securityContext:
         fsGroup: 65532

@@ -1,10 +1,10 @@
-# For pods that carry quotum inside, as LiteLLM does with its callback: the directory, the key, the
-# environment, and who may gossip. No proxy of quotum's runs.
+# For your own pods that embed quotum, such as LiteLLM with the callback. Creates the headless Service, the
+# gossip key, the environment variables and a NetworkPolicy. It does not run the proxy.
 #
 #   openssl rand -hex 32 > deploy/embedded/gossip.key
 #   kubectl apply -k deploy/embedded
 #
-# Then give your pods what example.yaml shows.
+# Then change your Deployment as shown in example.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,5 +1,5 @@
-# Only the pods of the fleet gossip; whatever else reaches them by TCP still does. Pods that take
-# other UDP need a rule of their own beside this one.
+# Limits gossip to the fleet's pods, and allows all TCP traffic. If your pods receive other UDP traffic,
+# add a rule for it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

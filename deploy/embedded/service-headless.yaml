@@ -1,4 +1,4 @@
-# The directory: its name resolves to every pod labelled for this fleet, ready or not.
+# Peer discovery: the Service's DNS name resolves to every pod with this fleet's label, ready or not.
 apiVersion: v1
 kind: Service
 metadata:

@@ -46,7 +46,7 @@ spec:
       containers:
         - name: ratelimit
           image: quotum
-          # The name of the reference service: the rules lie where its variables say, and there is no other file.
+          # Under this name, quotum reads the variables of envoyproxy/ratelimit and needs no configuration file.
           command: ["/bin/ratelimit"]
           terminationMessagePolicy: FallbackToLogsOnError
           env:

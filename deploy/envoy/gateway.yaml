@@ -73,7 +73,7 @@ data:
               - name: state
                 mountPath: /var/lib/quotum
           pod:
-            # Tells quotum's pods from those of the service that they replace, which would count as silent peers.
+            # Keeps the old rate limit service's pods out of peer discovery, where they would count as unreachable peers.
             labels:
               quotum-fleet: envoy-ratelimit
             topologySpreadConstraints:
@@ -108,7 +108,7 @@ spec:
       port: 7946
       protocol: UDP
 ---
-# A drain evicts one pod at a time, so that each has a peer to hand its rights to.
+# A node drain evicts one pod at a time, so that each has a peer to transfer its quota to.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,5 +1,5 @@
-# Not applied: what Istio's ingress gateway needs, to ask whether a tenant's request may pass. `quotum` is the namespace of the
-# service.
+# An example that makes Istio's ingress gateway check each tenant's requests with the rate limit service.
+# The kustomization does not include this file. Replace the namespace `quotum` with that of your service.
 apiVersion: networking.istio.io/v1alpha3
 kind: EnvoyFilter
 metadata:

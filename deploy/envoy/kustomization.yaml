@@ -3,8 +3,8 @@
 #   openssl rand -hex 32 > deploy/envoy/gossip.key
 #   kubectl apply -k deploy/envoy
 #
-# Your rule files take the place of rules.yaml; several can stand beside one another. Envoy's filter names the service
-# `ratelimit` and its port 8081, as istio.yaml shows for Istio.
+# Replace rules.yaml with one or more of your own rule files. Point Envoy's rate limit filter at the Service
+# `ratelimit` on port 8081. istio.yaml shows how to do that in Istio.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,4 +1,4 @@
-# Where Envoy asks.
+# The Service that Envoy calls.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
       port: 8080
       targetPort: http
 ---
-# The directory: pods that are not ready are listed, too, or nobody could become ready.
+# Peer discovery. It also lists pods that are not ready, because a pod needs its peers to become ready.
 apiVersion: v1
 kind: Service
 metadata:

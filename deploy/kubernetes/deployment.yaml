@@ -1,4 +1,4 @@
-# A patch: the pod gets its token, and asks for the pods with these labels.
+# Patch: the service account's token, and the label selector of the fleet's pods.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

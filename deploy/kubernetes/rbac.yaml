@@ -1,4 +1,4 @@
-# What a pod may ask the API server: which pods there are in its namespace. Nothing else, and no change.
+# Permission to list and watch the pods of this namespace, and nothing else.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -25,4 +25,4 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: quotum
-    namespace: default # The namespace that you apply to.
+    namespace: default # Set this to the namespace that you install into.

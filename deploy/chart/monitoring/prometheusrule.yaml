@@ -1,4 +1,4 @@
-# docs/operating.md has a section for each alert: what it means, and the first move.
+# docs/operating.md has a runbook for each alert.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -16,23 +16,23 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.pod }} does not hear {{ $value }} peers that nothing proves gone"
+            summary: "{{ $labels.pod }} cannot reach {{ $value }} peers"
             description: >-
-              Limits hold, but the rights of the silent peers are out of reach until their windows end.
-              A pod that died is proven gone within absent_for (5 min), so this is a network that is cut,
-              or a pod that hangs. First move: quotum status on both sides; see docs/operating.md,
-              QuotumPartitioned.
+              Limits are still enforced, but the quota of those peers is unavailable. A removed pod is
+              confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost
+              node. Run quotum status on both sides.
+              See docs/operating.md, QuotumPartitioned.
         - alert: QuotumRosterBlocked
           expr: max by (namespace, replica) (quotum_roster_blocked) > 0
           for: 2m
           labels:
             severity: critical
           annotations:
-            summary: "{{ $labels.replica }} keeps pods from their share"
+            summary: "{{ $labels.replica }} prevents pods from getting their share"
             description: >-
-              Newcomers wait for it, and refuse what peers do not give them. First move: quotum status
-              names the reason and the command or change that resolves it; see docs/operating.md,
-              QuotumRosterBlocked.
+              New pods are waiting for it, and can serve only with quota from their peers. Run quotum status
+              on a blocked pod to see the reason and the fix.
+              See docs/operating.md, QuotumRosterBlocked.
         - alert: QuotumClockSkew
           expr: max by (namespace, pod, peer) (abs(quotum_clock_skew_seconds)) > 1
           for: 2m
@@ -41,19 +41,20 @@ spec:
           annotations:
             summary: "The clocks of {{ $labels.pod }} and {{ $labels.peer }} differ by {{ $value }} s"
             description: >-
-              The promise holds up to 2 s. A pod that is further off takes no share. First move: look at
-              time synchronisation on the nodes of both; see docs/operating.md, QuotumClockSkew.
+              Limits are guaranteed up to a difference of 2 s. A pod whose clock is further off takes no
+              share. Check time synchronization on both nodes.
+              See docs/operating.md, QuotumClockSkew.
         - alert: QuotumConfigMismatch
           expr: max by (namespace, deployment) (quotum_config_mismatch) > 0
           for: 10m
           labels:
             severity: warning
           annotations:
-            summary: "Pods disagree about the limit of {{ $labels.deployment }}"
+            summary: "Pods have different limits for {{ $labels.deployment }}"
             description: >-
-              Up to the larger limit is let through. A change takes a minute or two to reach every pod;
-              this lasts longer. First move: look for pods that refused the configuration
-              (config_refused in quotum status); see docs/operating.md, QuotumConfigMismatch.
+              Usage can reach the larger limit. A change normally reaches every pod within two minutes. Run
+              quotum status to find pods that rejected the configuration.
+              See docs/operating.md, QuotumConfigMismatch.
         - alert: QuotumRefusesWithBudgetLeft
           expr: >-
             sum by (namespace, deployment) (rate(quotum_refused_total{reason=~"exhausted|unreachable"}[5m]))
@@ -65,11 +66,12 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.deployment }} is refused while a fifth of its budget is left"
+            summary: "Requests for {{ $labels.deployment }} are rejected while 20% of its limit is unused"
             description: >-
-              The rest is where it cannot be spent: with peers out of reach, with newcomers that are
-              blocked, or requests are large beside a pod's share. First move: compare margin reachable
-              and unreachable on the dashboard; see docs/operating.md, QuotumRefusesWithBudgetLeft.
+              Unreachable peers hold the remaining quota, new pods are blocked, or requests are large compared
+              with a pod's share. Compare reachable and unreachable quota in the dashboard's Unused quota
+              panel.
+              See docs/operating.md, QuotumRefusesWithBudgetLeft.
         - alert: QuotumUncovered
           expr: >-
             sum by (namespace, deployment, unit, window) (increase(quotum_uncovered_total[10m]))
@@ -77,11 +79,11 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.deployment }} used {{ $value }} units beyond its limit"
+            summary: "{{ $labels.deployment }} exceeded its limit by {{ $value }} units"
             description: >-
-              Answers used more than was reserved for them, and no rights were left: a tenth of the limit
-              in ten minutes. First move: see whether it goes on, then set reserve to bound; see
-              docs/operating.md, QuotumUncovered.
+              Responses used more than they reserved, and no quota was left to cover the excess. Over ten
+              minutes it came to more than 10% of the limit. If it continues, set reserve to bound.
+              See docs/operating.md, QuotumUncovered.
         - alert: QuotumFramesRejected
           expr: >-
             sum by (namespace, pod, reason)
@@ -90,21 +92,22 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.pod }} throws away gossip: {{ $labels.reason }}"
+            summary: "{{ $labels.pod }} is dropping gossip (reason: {{ $labels.reason }})"
             description: >-
-              Somebody sends what this pod cannot or must not read: another key, another cluster, another
-              release, or a stranger. First move: by reason, see docs/operating.md, QuotumFramesRejected.
+              The sender has a different gossip key, cluster name, release or clock, or is not part of the
+              fleet. The action depends on the reason.
+              See docs/operating.md, QuotumFramesRejected.
         - alert: QuotumDiscoveryFellBack
           expr: max by (namespace, pod) (quotum_discovery_fallback) > 0
           for: 10m
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.pod }} asks the headless name only: the API server tells it nothing"
+            summary: "{{ $labels.pod }} cannot use the Kubernetes API and discovers peers through DNS only"
             description: >-
-              Limits hold. A pod that crashes is proven gone by its absence only, after absent_for
-              (5 min). First move: quotum status says since when and why; see docs/operating.md,
-              QuotumDiscoveryFellBack.
+              Limits are still enforced, but a crashed pod is confirmed dead only after it has been missing
+              from DNS for absent_for (5 min). Run quotum status to see when the failure began and why.
+              See docs/operating.md, QuotumDiscoveryFellBack.
         - alert: QuotumUpstreamFailing
           expr: >-
             sum by (namespace, deployment)
@@ -114,16 +117,17 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: "The upstream of {{ $labels.deployment }} fails more than half of its requests"
+            summary: "More than half of the requests to the upstream of {{ $labels.deployment }} fail"
             description: >-
-              It answers 5xx, too late, not at all or refuses the key. First move: the dashboard's Upstreams
-              says which; see docs/operating.md, QuotumUpstreamFailing.
+              The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's
+              Upstreams panel shows which.
+              See docs/operating.md, QuotumUpstreamFailing.
         - alert: QuotumConfigRefused
           expr: max by (namespace, pod) (quotum_config_refused) > 0
           labels:
             severity: warning
           annotations:
-            summary: "{{ $labels.pod }} refused its changed configuration"
+            summary: "{{ $labels.pod }} rejected a changed configuration file"
             description: >-
-              The old one is in force. First move: config_refused in quotum status names file, line and
-              field; see docs/operating.md, QuotumConfigRefused.
+              The last valid version stays in effect. Run quotum status to see the file, line and field.
+              See docs/operating.md, QuotumConfigRefused.

@@ -1,5 +1,5 @@
 {{/*
-The proxy's configuration and the optional files beside it. A `has` template renders "true" or nothing.
+The proxy's configuration and the optional files that go with it. A `has` template renders "true" or nothing.
 The parentheses in (.Values.tls) allow for `helm upgrade --reuse-values` from a release without these values.
 */}}
 {{- define "quotum.config" -}}

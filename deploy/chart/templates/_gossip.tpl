@@ -7,7 +7,7 @@ new one, so each list must contain the other's first key. Otherwise the fleet sp
 {{- define "quotum.gossip.file" -}}
 {{- $name := include "quotum.secret.gossip" . -}}
 {{- $installed := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "gossip.key" "" | b64dec -}}
-{{- $file := .Values.gossip.key | default $installed | required "gossip.key or gossip.existingSecret is needed: pods do not gossip without a key. Install with --set gossip.key=$(openssl rand -hex 32). Upgrades keep the installed key." -}}
+{{- $file := .Values.gossip.key | default $installed | required "gossip.key or gossip.existingSecret is required, because pods do not gossip without a key. Install with --set gossip.key=$(openssl rand -hex 32). Upgrades keep the installed key." -}}
 {{- $old := regexFindAll "(?m)^[0-9a-f]{64}" (lower $installed) -1 -}}
 {{- $new := regexFindAll "(?m)^[0-9a-f]{64}" (lower $file) -1 -}}
 {{- if and $old (not (and (has (first $old) $new) (has (first $new) $old))) -}}

@@ -7,7 +7,7 @@ app.kubernetes.io/name: quotum
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
-{{/* What tells the pods of this fleet from all others. */}}
+{{/* The labels that select this fleet's pods. */}}
 {{- define "quotum.selector" -}}
 {{- if .Values.embedded.enabled -}}
 {{- toYaml .Values.embedded.podLabels -}}
@@ -32,12 +32,12 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- (.Values.tls).existingSecret | default (printf "%s-tls" (include "quotum.name" .)) -}}
 {{- end -}}
 
-{{/* Where the pods are listed. */}}
+{{/* The address that pods use for peer discovery. */}}
 {{- define "quotum.seeds" -}}
 {{ include "quotum.name" . }}-headless:7946
 {{- end -}}
 
-{{/* The selector as QUOTUM_PODS takes it. */}}
+{{/* The label selector in the format of QUOTUM_PODS. */}}
 {{- define "quotum.pods" -}}
 {{- $pairs := list -}}
 {{- range $name, $value := include "quotum.selector" . | fromYaml -}}

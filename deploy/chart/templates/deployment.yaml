@@ -119,7 +119,7 @@ spec:
               value: {{ .Values.lingerSeconds }}s
             - name: QUOTUM_DRAIN
               value: {{ .Values.drainSeconds }}s
-            # What is left of the running windows, for a container that starts again in this pod.
+            # Preserves the current windows when the container restarts in its pod.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum
             {{- with .Values.env }}
@@ -184,7 +184,7 @@ spec:
             secretName: {{ include (printf "quotum.secret.%s" .) $ }}
             defaultMode: 288 # 0440
         {{- end }}
-        # In memory, so that no write waits for a disk; as long as the pod.
+        # In memory, so that writes never wait for a disk. It lasts as long as the pod.
         - name: state
           emptyDir:
             medium: Memory
