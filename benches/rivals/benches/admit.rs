@@ -1,18 +1,18 @@
-//! What one decision costs: quotum against governor and limitador, in the same run.
+//! Benchmark of one admission decision: quotum, governor and limitador in the same run.
 //!
-//! `cargo bench -p quotum-bench --features rivals --bench admit`, about 10 s. Prints the Markdown table that
-//! the README quotes. Clock included everywhere. CPU time; of several threads only rounds
-//! in which they really ran side by side: on a busy machine these are few, see the column.
+//! `cargo bench -p quotum-bench --features rivals --bench admit` takes about 10 s and prints a Markdown table. Times
+//! are CPU time and include reading the clock. With several threads, a round counts only if they really ran in
+//! parallel. A busy machine has few such rounds, as the `rounds` column shows.
 
 use std::time::Duration;
 
 use quotum_bench::{Contender, Times, contenders, race};
 
-/// Eight contenders, twice: about eight seconds.
+/// Sized so that the two tables take about 8 s.
 const TIMES: Times = Times { rounds: 2_001, batch: Duration::from_micros(200) };
 
 fn main() {
-    println!("| threads | one operation | fastest, ns | median, ns | ratio | to | rounds |");
+    println!("| threads | operation | fastest, ns | median, ns | ratio | compared with | rounds |");
     println!("|---:|---|---:|---:|---:|---|---:|");
     for threads in [1, 2] {
         table(threads, &contenders());
@@ -31,7 +31,7 @@ fn table(threads: usize, contenders: &[Contender<'_>]) {
     }
 }
 
-/// A figure, or a dash where no round counts: the machine had no core to spare.
+/// Formats a time, or a dash if no round counted because the machine had no free core.
 fn shown(ns: Option<f64>) -> String {
     ns.map_or("–".to_owned(), |ns| format!("{ns:.1}"))
 }

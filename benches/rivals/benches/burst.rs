@@ -1,8 +1,9 @@
-//! What a burst uses of a limit at three new pods of the real command, under several names of models.
+//! Benchmark of how much of a limit a burst can use, at three freshly started `quotum serve` pods and for several
+//! models.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench burst`, up to four minutes, and it needs 11,000 open files.
-//! Twice the limit is offered: prompts of 50 tokens, 50 to 250 back after 2 to 6 s, nothing sent again. Exits with 1 if a burst
-//! uses less than 0.70 of its limit.
+//! `cargo build --release && cargo bench -p quotum-bench --bench burst` takes up to four minutes and needs 11,000 file
+//! descriptors. It offers twice the limit, without retries. Prompts have 50 tokens, and responses have 50 to 250 tokens
+//! and take 2 to 6 s. Exits with 1 if a burst uses less than 70% of its limit.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,7 +16,7 @@ use tokio::time::sleep;
 
 const LEAST: f64 = 0.7;
 
-/// A deployment, and the cap of its requests.
+/// A deployment, and the `max_tokens` of its requests.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     model: &'static str,
@@ -29,7 +30,7 @@ impl Case {
     }
 }
 
-/// Returns the cases of each minute. Those of the largest limit have one each, because they take all connections.
+/// Returns the cases to run in each minute. Cases with the largest limit run alone, because they need all connections.
 fn minutes() -> [Vec<Case>; 3] {
     let both = |model, limit| [Some(300), None].map(|cap| Case { model, limit, cap });
     let names = |limit| ["gpt-4o", "claude-sonnet-4", "my-llama"].map(|model| both(model, limit)).concat();
@@ -62,9 +63,9 @@ async fn main() -> Result<(), Failure> {
         pods.push(pod);
     }
     let mut least = f64::MAX;
-    println!("| model | limit | cap | used |\n|---|---:|---:|---:|");
+    println!("| model | limit | max_tokens | used |\n|---|---:|---:|---:|");
     for cases in minutes() {
-        // Into the next minute that is far enough away for the pods to have shares of it.
+        // Wait for the next minute that starts late enough for the pods to have shares of it.
         sleep(Duration::from_secs(72 - (SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 10) % 60)).await;
         let mut bursts = Vec::new();
         for case in cases {
@@ -77,10 +78,11 @@ async fn main() -> Result<(), Failure> {
         }
         callers.iter().for_each(|callers| callers.close());
     }
-    if least >= LEAST { Ok(()) } else { Err(format!("a burst used {least:.2} of its limit").into()) }
+    if least >= LEAST { Ok(()) } else { Err(format!("a burst used only {least:.2} of its limit").into()) }
 }
 
-/// Sends twice the limit to the pods in turn, some 3,000 requests a second, and returns the tokens that each will have used.
+/// Sends twice the limit to the pods round-robin, at about 3,000 requests a second. Each task returns the tokens that
+/// its request used.
 async fn burst(case: Case, pods: &[Arc<Callers>]) -> JoinSet<Result<u64, Failure>> {
     let messages = json!([{ "role": "user", "content": "word ".repeat(40) }]);
     let body = json!({ "model": case.name(), "messages": messages, "max_tokens": case.cap }).to_string();

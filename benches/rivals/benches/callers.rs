@@ -1,7 +1,9 @@
-//! What limits for any caller cost: a decision beside that of a deployment and governor's keyed check, and memory.
+//! Benchmark of per-caller limits: the time of a decision, compared with a deployment's and with governor's keyed
+//! check, and the memory per caller.
 //!
-//! `cargo bench -p quotum-bench --features rivals --bench callers`, about 30 s. Prints the Markdown tables that docs/performance.md quotes,
-//! and exits with 1 if a million callers take more memory than they may. Times are CPU time, clock included.
+//! `cargo bench -p quotum-bench --features rivals --bench callers` takes about 30 s and prints the Markdown tables for
+//! docs/performance.md. Exits with 1 if a million callers exceed the memory target. Times are CPU time and include
+//! reading the clock.
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
@@ -16,20 +18,20 @@ use quotum_bench::{Contender, Times, race};
 
 const SHORT: Times = Times { rounds: 2_001, batch: Duration::from_micros(200) };
 
-/// Turns in which every caller comes several times, so that a contender has the caches to itself.
+/// Batches long enough to visit every caller several times, so that a contender has the CPU caches to itself.
 const LONG: Times = Times { rounds: 21, batch: Duration::from_millis(150) };
 
-/// Callers among whom one is found by its name.
+/// The number of callers in the lookup benchmarks.
 const KNOWN: u32 = 100_000;
 
-/// Callers whose memory is counted, and the most MB for them.
+/// The number of callers in the memory benchmark, and their memory target.
 const MANY: u32 = 1_000_000;
 const MAX_MB: f64 = 300.0;
 
 const TOKENS: u64 = 4;
 
 fn main() -> ExitCode {
-    println!("| one operation | fastest, ns | median, ns | ratio | to |");
+    println!("| operation | fastest, ns | median, ns | ratio | compared with |");
     println!("|---|---:|---:|---:|---|");
     print_race(&kept(), SHORT);
     print_race(&by_name("a caller by its name: 1,000 of 100,000 come", 1_000), LONG);
@@ -62,7 +64,7 @@ fn kept() -> Vec<Contender<'static>> {
     const DEPLOYMENT: &str = "a deployment's kept handle";
     const REFUNDING: &str = "a deployment's kept handle, with a refund";
     let quota = Quota::tokens(Quota::MAX_AMOUNT).per_minute();
-    let deployments = Limiter::builder().deployment("gpt-4o", [quota]).build().expect("the configuration is right");
+    let deployments = Limiter::builder().deployment("gpt-4o", [quota]).build().expect("the configuration is valid");
     let handle = deployments.handle("gpt-4o").expect("it was configured");
     let (_limiter, callers) = users(KNOWN);
     let kept = caller(&callers, 1);
@@ -73,25 +75,31 @@ fn kept() -> Vec<Contender<'static>> {
             for _ in 0..n {
                 handle
                     .try_acquire(black_box(Claim::tokens(TOKENS)))
-                    .expect("there is enough")
+                    .expect("the quota is large enough")
                     .settle(black_box(TOKENS));
             }
         }),
         Contender::new("a caller's kept handle", Some(DEPLOYMENT), move |_, n| (0..n).for_each(|_| ask(&kept))),
         Contender::new(REFUNDING, None, move |_, n| {
             for _ in 0..n {
-                refunding.try_acquire(black_box(Claim::tokens(TOKENS))).expect("there is enough").settle(black_box(1));
+                refunding
+                    .try_acquire(black_box(Claim::tokens(TOKENS)))
+                    .expect("the quota is large enough")
+                    .settle(black_box(1));
             }
         }),
         Contender::new("a caller's kept handle, with a refund", Some(REFUNDING), move |_, n| {
             for _ in 0..n {
-                refunded.try_acquire(black_box(Claim::tokens(TOKENS))).expect("there is enough").settle(black_box(1));
+                refunded
+                    .try_acquire(black_box(Claim::tokens(TOKENS)))
+                    .expect("the quota is large enough")
+                    .settle(black_box(1));
             }
         }),
     ]
 }
 
-/// Returns quotum and governor with all known callers, of whom so many come.
+/// Returns quotum and governor as contenders. Both hold `KNOWN` callers, of which `active` send requests.
 fn by_name(title: &'static str, come: usize) -> Vec<Contender<'static>> {
     const KEYED: &str = "governor keyed `check_key_n`";
     let (_limiter, callers) = users(KNOWN);
@@ -108,13 +116,17 @@ fn by_name(title: &'static str, come: usize) -> Vec<Contender<'static>> {
         Contender::new(KEYED, None, move |_, n| {
             for number in turns(&theirs, n, come) {
                 let tokens = NonZeroU32::new(TOKENS as u32).expect("it is not zero");
-                keyed.check_key_n(black_box(&name(number)), tokens).expect("it fits").expect("there is enough");
+                keyed
+                    .check_key_n(black_box(&name(number)), tokens)
+                    .expect("it fits")
+                    .expect("the quota is large enough");
             }
         }),
     ]
 }
 
-/// Returns the next `n` callers. A batch goes on where the last one ended, so that all callers come and not only those in the cache.
+/// Returns the next `n` callers. A batch continues where the last one ended, so that all active callers are visited and
+/// not only those in the CPU cache.
 fn turns(next: &AtomicUsize, n: usize, come: usize) -> impl Iterator<Item = u32> {
     let first = next.fetch_add(n, Ordering::Relaxed);
     (first..first + n).map(move |turn| (turn % come) as u32 * 7_919 % KNOWN)
@@ -122,17 +134,17 @@ fn turns(next: &AtomicUsize, n: usize, come: usize) -> impl Iterator<Item = u32>
 
 #[inline(always)]
 fn ask(caller: &Caller) {
-    caller.try_acquire(black_box(Claim::tokens(TOKENS))).expect("there is enough").settle(black_box(TOKENS));
+    caller.try_acquire(black_box(Claim::tokens(TOKENS))).expect("the quota is large enough").settle(black_box(TOKENS));
 }
 
 fn users(most: u32) -> (Limiter, Callers) {
-    let limiter = Limiter::builder().build().expect("the configuration is right");
+    let limiter = Limiter::builder().build().expect("the configuration is valid");
     let quota = Quota::tokens(Quota::MAX_AMOUNT).per_minute();
-    let callers = limiter.callers("user", [quota]).expect("it can be kept").at_most(2 * most as usize);
+    let callers = limiter.callers("user", [quota]).expect("the limit is valid").at_most(2 * most as usize);
     (limiter, callers)
 }
 
-/// Returns a name of 16 bytes. It is made and not looked up, because a request brings its caller's name along.
+/// Returns a 16-byte caller name. It is computed instead of looked up, because a real request already carries the name.
 fn name(number: u32) -> [u8; 16] {
     (u128::from_be_bytes(*b"the-user-no-0000") + u128::from(number)).to_be_bytes()
 }
@@ -141,7 +153,7 @@ fn caller(callers: &Callers, number: u32) -> Caller {
     callers.caller([black_box(&name(number)[..])])
 }
 
-/// Returns a limiter with so many callers that have reserved something in the running window.
+/// Returns a limiter in which this many callers have a reservation in the current window.
 fn spend(callers: u32) -> (Limiter, Callers) {
     let (limiter, users) = users(callers);
     for number in 0..callers {

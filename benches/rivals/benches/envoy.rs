@@ -1,8 +1,9 @@
-//! What an answer of Envoy's rate limit service costs, beside an empty one of gRPC's health check from the same port.
+//! Benchmark of the Envoy rate limit service, compared with an empty gRPC health check on the same port.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench envoy`, half a minute. One pod of the command; load and pod share the
-//! machine. Both kinds of calls take turns, and a ratio is the median of those within each round. Then 10,000 tenants ask, each with a
-//! limit of its own in the descriptor. Prints the Markdown table that docs/envoy.md quotes, and exits with 1 beyond a target.
+//! `cargo build --release && cargo bench -p quotum-bench --bench envoy` takes about 30 s. One pod shares the machine
+//! with the load generator. The two kinds of call alternate, and each result is the median of the per-round
+//! comparisons. Then 10,000 tenants send requests, each with its own limit in the descriptor. Prints a Markdown table,
+//! and exits with 1 if a target is missed.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -19,21 +20,21 @@ use tokio::net::TcpStream;
 const ASK: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 const EMPTY: &str = "/grpc.health.v1.Health/Check";
 
-/// Connections, and calls at a time on each: as two busy Envoys have them.
+/// The number of connections, and of concurrent calls on each. This models two busy Envoys.
 const CONNECTIONS: usize = 2;
 const CALLS: usize = 16;
 
 const ROUNDS: usize = 7;
 const TURN: Duration = Duration::from_secs(1);
 
-/// The least of an empty service's calls a second, and the most that one call alone may take longer in 99 of 100 cases.
+/// Targets relative to the health check: the minimum ratio of throughput, and the maximum added p99 latency.
 const LEAST: f64 = 0.5;
 const LONGER: Duration = Duration::from_micros(160);
 
 const TENANTS: u32 = 10_000;
 const LIMIT: u32 = 5;
 
-/// The most memory of a tenant with a limit of its own, in bytes.
+/// Maximum memory per tenant with its own limit, in bytes.
 const MOST: u64 = 512;
 
 #[tokio::main]
@@ -82,24 +83,27 @@ async fn run() -> Result<bool, Failure> {
     println!("| | | target |\n|---|---:|---|");
     let rows = [
         (
-            "calls a second, of what an empty service answers".to_owned(),
+            "throughput, relative to the health check".to_owned(),
             format!("{busy:.2}"),
             format!("at least {LEAST}"),
             busy >= LEAST,
         ),
         (
-            "one call alone: p99 above an empty one".into(),
+            "p99 latency added to that of the health check".into(),
             format!("{alone:.0} us"),
             format!("at most {} us", LONGER.as_micros()),
             alone <= LONGER.as_micros() as f64,
         ),
         (
-            format!("{TENANTS} tenants, {LIMIT} a minute each, {} asked: passed", LIMIT + 2),
+            format!(
+                "requests admitted for {TENANTS} tenants that send {} each, with a limit of {LIMIT} a minute",
+                LIMIT + 2
+            ),
             format!("{least} to {most} each"),
             format!("{LIMIT}"),
             (least, most) == (LIMIT, LIMIT),
         ),
-        ("memory of each of them".into(), format!("{each} bytes"), format!("at most {MOST}"), each <= MOST),
+        ("memory per tenant".into(), format!("{each} bytes"), format!("at most {MOST}"), each <= MOST),
     ];
     let all = rows.iter().all(|(.., met)| *met);
     for (what, figure, target, met) in rows {
@@ -108,7 +112,7 @@ async fn run() -> Result<bool, Failure> {
     Ok(all)
 }
 
-/// Asks for all tenants within a minute; returns the fewest and the most hits that any was granted.
+/// Sends requests for all tenants within one minute. Returns the minimum and maximum number admitted for a tenant.
 async fn tenants(at: SocketAddr) -> Result<(u32, u32), Failure> {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs() % 60;
     if since > 40 {
@@ -120,7 +124,8 @@ async fn tenants(at: SocketAddr) -> Result<(u32, u32), Failure> {
         let body = framed(&request(&format!("tenant-{tenant}"), Some(LIMIT)));
         let mut passed = 0;
         for _ in 0..LIMIT + 2 {
-            // A message's first byte is the number of its first field, and the second what is answered: OK is 1.
+            // After the 5-byte gRPC prefix come the tag of the first field and then its value, the response code. OK is
+            // 1.
             passed += u32::from(call(&mut sender, ASK, &body).await?.get(6) == Some(&1));
         }
         (least, most) = (least.min(passed), most.max(passed));
@@ -128,7 +133,7 @@ async fn tenants(at: SocketAddr) -> Result<(u32, u32), Failure> {
     Ok((least, most))
 }
 
-/// Returns how many calls a second are answered while there are always as many under way.
+/// Returns the calls completed per second at constant concurrency.
 async fn per_second(at: SocketAddr, path: &'static str, body: &Bytes) -> Result<f64, Failure> {
     let begun = Instant::now();
     let mut callers = tokio::task::JoinSet::new();
@@ -149,7 +154,7 @@ async fn per_second(at: SocketAddr, path: &'static str, body: &Bytes) -> Result<
     Ok(f64::from(answered) / begun.elapsed().as_secs_f64())
 }
 
-/// Returns within what time 99 of 100 calls are answered that come one after the other.
+/// Returns the p99 latency of sequential calls.
 async fn p99(at: SocketAddr, path: &'static str, body: &Bytes) -> Result<Duration, Failure> {
     let mut sender = connect(at).await?;
     let mut times = Vec::with_capacity(2_000);
@@ -177,19 +182,19 @@ async fn call(sender: &mut SendRequest<Full<Bytes>>, path: &'static str, body: &
     Ok(answer.into_body().collect().await?.to_bytes())
 }
 
-/// Returns a RateLimitRequest for one tenant, with a limit a minute if one is given.
+/// Encodes a `RateLimitRequest` for one tenant, optionally with a limit per minute.
 fn request(tenant: &str, limit: Option<u32>) -> Vec<u8> {
     let entry = [field(1, b"tenant"), field(2, tenant.as_bytes())].concat();
     let limit = limit.map(|limit| field(2, &[1 << 3, limit as u8, 2 << 3, 2]));
     [field(1, b"d"), field(2, &[field(1, &entry), limit.unwrap_or_default()].concat())].concat()
 }
 
-/// Returns a field of fewer than 128 bytes as Protocol Buffers have it.
+/// Encodes a length-delimited protobuf field of fewer than 128 bytes.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     [&[number << 3 | 2, bytes.len() as u8], bytes].concat()
 }
 
-/// Returns a message as gRPC has it.
+/// Adds the gRPC length prefix to a message.
 fn framed(message: &[u8]) -> Bytes {
     [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat().into()
 }

@@ -1,21 +1,18 @@
-//! What gossip costs and how fast news travels, in fleets of up to 100 pods.
+//! Benchmark of gossip cost and propagation delay in fleets of up to 100 pods.
 //!
-//! `cargo bench -p quotum-bench --bench fleet [-- --quick | 50x200 ...]`. Every pod is whole: a
-//! limiter and the product's own cluster loop, chitchat in it, on a simulated network with a
-//! delay of 1 to 5 ms and no loss. All of them share one thread and virtual time: the clock
-//! stands still while anybody works, so no figure but CPU depends on the machine, and 100 pods
-//! are never late. Every pod reserves on every active account ten times a second, just before
-//! its tick, so that every row of every pod changes at every tick: there is no busier fleet.
-//! Prints the Markdown table that docs/cost.md quotes, and exits with 1 if a pod of 50 with 200
-//! accounts sends more than it may, or a datagram is larger.
+//! Run it with `cargo bench -p quotum-bench --bench fleet [-- --quick | 50x200 ...]`. It prints a Markdown table, and
+//! exits with 1 if a datagram is too large or a pod exceeds the traffic target (50 pods, 200 accounts).
 //!
-//! Bytes and datagrams are counted by each pod's own `ClusterStats`, and the largest datagram
-//! by the network. CPU is that of the thread, all of the runtime's included, less what the
-//! network, the callers and the bookkeeping of this bench use, over the pods; only the
-//! kernel's part of real sockets is not in it (the bench `idle` has that). Staleness is how
-//! old what a peer knows of another pod's row is, at any time, over all rows of all pods and
-//! the first ten peers; rows that arrive by chitchat are not looked at, so with them it can
-//! only be less.
+//! Each pod has a limiter and the production cluster loop with chitchat. The simulated network has a delay of 1 to 5 ms
+//! and no loss. All pods share one thread and a virtual clock that is paused while any of them works, so only the CPU
+//! figure depends on the machine. Every pod reserves on every account just before each tick, ten times a second. Every
+//! row therefore changes at every tick, which is the worst case.
+//!
+//! - Bytes and datagrams come from each pod's `ClusterStats`. The network records the largest datagram.
+//! - CPU per pod is the thread's time, including the runtime but not the benchmark's own network, callers and
+//!   bookkeeping. It lacks the kernel's cost for real sockets, which the `idle` benchmark includes.
+//! - Staleness is the age of a pod's copy of a peer's row, over time and over all rows, measured at the first ten pods.
+//!   Rows that arrive through chitchat are ignored, so it is an upper bound.
 
 mod network;
 
@@ -34,7 +31,7 @@ use tokio::time::Instant;
 
 use self::network::{START_MS, SimulatedNet, Virtual};
 
-/// Pods, active accounts, seconds measured; the last one is held against the target.
+/// The cases, as (pods, active accounts, seconds measured). The last one is checked against the target.
 const CELLS: [(usize, usize, u64); 13] = [
     (3, 1, 20),
     (3, 100, 20),
@@ -53,20 +50,20 @@ const CELLS: [(usize, usize, u64); 13] = [
 const QUICK: [(usize, usize, u64); 4] = [(3, 1, 5), (10, 100, 5), (30, 100, 5), (TARGET.0, TARGET.1, 5)];
 const TARGET: (usize, usize, u64) = (50, 200, 10);
 
-/// The most that a pod of [`TARGET`] may send, in MB/s (issue 4).
+/// Maximum traffic of a pod in the [`TARGET`] case, in MB/s.
 const MAX_TRAFFIC: f64 = 1.0;
 
-/// The default of production, in ms.
+/// The production default for the gossip interval.
 const INTERVAL_MS: u64 = 100;
 
-/// Tokens of one reservation: a row's count tells how many it includes.
+/// Tokens per reservation. It is constant, so a row's total shows how many reservations it includes.
 const TOKENS: u64 = 10;
 
-/// Every pod runs out of rights to one more deployment this often, and asks for some.
+/// How often each pod exhausts its rights on an extra deployment, to measure how long it waits for more.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
 const PROBE: &str = "probe";
 
-/// How many pods are asked what they know; all are asked for the other figures.
+/// The number of pods at which staleness is measured. The other figures use all pods.
 const KNOWERS: usize = 10;
 
 fn main() -> ExitCode {
@@ -78,38 +75,38 @@ fn main() -> ExitCode {
         cells = if quick { QUICK.iter().collect() } else { CELLS.iter().collect() };
     }
     println!(
-        "| pods | accounts | rows, kB/s | chitchat, kB/s | most of a pod, kB/s | datagrams/s | largest, B \
-        | CPU a pod, % | stale p50 / p99 / max, ms | miss to rights p50 / p99 / max, ms | target |"
+        "| pods | accounts | rows, kB/s | chitchat, kB/s | busiest pod, kB/s | datagrams/s | largest, B \
+        | CPU per pod, % | staleness p50 / p99 / max, ms | wait for rights p50 / p99 / max, ms | target |"
     );
     println!("|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|---|");
     let mut missed = false;
     for cell in cells {
         let begun = Stopwatch::now();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        let found = runtime.expect("a runtime without I/O needs nothing").block_on(measure(*cell));
+        let found = runtime.expect("a runtime without I/O can be built").block_on(measure(*cell));
         missed |= !found.print(*cell);
         eprintln!("fleet: {} pods x {} accounts took {:.1?}", cell.0, cell.1, begun.elapsed());
     }
     if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Per pod, and per second where there is a time in it.
+/// The results of one case. Traffic and CPU are per pod and per second.
 struct Found {
     direct: f64,
     chitchat: f64,
-    /// Of the pod that sent most.
+    /// The traffic of the busiest pod, sent or received.
     most: f64,
     frames: f64,
     largest: usize,
     cpu: f64,
     stale: Ages,
-    /// Waits that ended with rights, in ms, in order; and how many ended without.
+    /// The sorted wait times of the probes that got rights, in ms. `rejected` counts the other probes.
     rights: Vec<u64>,
     refused: usize,
 }
 
 impl Found {
-    /// Prints a line of the table; returns whether all that must be met is.
+    /// Prints a row of the table. Returns whether all targets are met.
     fn print(&self, (pods, accounts, _): (usize, usize, u64)) -> bool {
         let is_target = (pods, accounts) == (TARGET.0, TARGET.1);
         let met = self.largest <= MAX_DATAGRAM && (!is_target || self.most <= MAX_TRAFFIC * 1e6);
@@ -139,14 +136,14 @@ impl Found {
         let waits = [50, 99, 100].map(|part| at(part).map_or("-".to_owned(), ToString::to_string)).join(" / ");
         match self.refused {
             0 => waits,
-            some => format!("{waits}, {some} of {} refused", some + self.rights.len()),
+            some => format!("{waits}, {some} of {} rejected", some + self.rights.len()),
         }
     }
 }
 
-/// How long something was how old, by milliseconds.
+/// A time-weighted histogram of ages, with 1 ms buckets.
 struct Ages {
-    /// Differences of the counts of neighbouring ages.
+    /// The histogram as a difference array: each entry is a bucket's count minus that of the previous bucket.
     steps: Vec<i64>,
 }
 
@@ -155,7 +152,7 @@ impl Ages {
         Self { steps: vec![0; 65_537] }
     }
 
-    /// Adds something that was `from` ms old and then got older, until it was `until`.
+    /// Records a value whose age grew from `from` to `until` ms.
     fn add(&mut self, from: u64, until: u64) {
         let [from, until] = [from, until].map(|age| age.min(65_536) as usize);
         self.steps[from] += 1;
@@ -178,13 +175,13 @@ struct Pod {
     limiter: Limiter,
     cluster: Cluster,
     accounts: Vec<Handle>,
-    /// Opens what arrives a second time, for the bookkeeping.
+    /// Decodes a copy of each incoming datagram, to measure staleness.
     inbox: Inbox,
-    /// When its ticks are, from the start of each interval.
+    /// The offset of its ticks within the gossip interval, in ms.
     phase: u64,
     /// Reservations so far on each account.
     loads: u64,
-    /// When the first one is made.
+    /// The time of the first reservation.
     loaded_ms: u64,
 }
 
@@ -194,7 +191,7 @@ impl Pod {
         let builder = Limiter::builder().clock(clock).seed(number as u64 + 1);
         let builder = builder.deployment(PROBE, [Quota::tokens(10_000_000).per_minute()]);
         let builder = names.iter().fold(builder, |builder, name| builder.deployment(name, [quota]));
-        let limiter = builder.build().expect("the configuration is right");
+        let limiter = builder.build().expect("the configuration is valid");
         let phase = clock.now_ms() % INTERVAL_MS;
         let (cluster, inbox) = net.join(&limiter, number, pods).await;
         Self {
@@ -208,7 +205,7 @@ impl Pod {
         }
     }
 
-    /// Callers come, if they do yet: one for each account.
+    /// Makes one reservation on each account, once the load has started.
     fn reserve(&mut self, now_ms: u64) {
         if self.loaded_ms > now_ms {
             return;
@@ -223,7 +220,7 @@ impl Pod {
     }
 }
 
-/// What a pod knows of a row: how many reservations are in it, and since when.
+/// A pod's copy of a peer's row: the number of reservations in it, and when it arrived.
 #[derive(Clone, Copy, Default)]
 struct Knows {
     loads: u32,
@@ -238,11 +235,11 @@ struct Fleet {
     pods: Vec<Pod>,
     by_id: HashMap<ReplicaId, usize>,
     by_limit: HashMap<u64, usize>,
-    /// By knower, known pod and account.
+    /// Indexed by observing pod, observed pod and account.
     known: Vec<Knows>,
     stale: Ages,
     measuring: bool,
-    /// What this bench itself has used.
+    /// The CPU time used by the benchmark's own code.
     own_cpu: Duration,
 }
 
@@ -251,7 +248,7 @@ async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Found {
     fleet.settle().await;
     let probes: Arc<Mutex<(Vec<u64>, usize)>> = Arc::default();
     let probing = fleet.pods.iter().enumerate().map(|(number, pod)| {
-        // Not all at once: somebody must have rights to give.
+        // Stagger the probes, so that some pods always have rights to transfer.
         let first = PROBE_EVERY * (number as u32 * 41 % 500) / 500;
         tokio::spawn(probe(pod.limiter.clone(), first, Arc::clone(&probes)))
     });
@@ -266,7 +263,7 @@ async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Found {
     let sent: Vec<_> = before.iter().zip(&after).map(|(before, after)| Sent::between(before, after)).collect();
     let per_pod = 1.0 / (seconds as f64 * pods as f64);
     let sum = |of: fn(&Sent) -> u64| sent.iter().map(of).sum::<u64>() as f64 * per_pod;
-    let (mut rights, refused) = std::mem::take(&mut *probes.lock().expect("nobody panics with it"));
+    let (mut rights, refused) = std::mem::take(&mut *probes.lock().expect("the lock is not poisoned"));
     rights.sort_unstable();
     Found {
         direct: sum(|sent| sent.bytes - sent.chitchat),
@@ -281,7 +278,7 @@ async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Found {
     }
 }
 
-/// What one pod sent and received in the time that is measured.
+/// One pod's traffic during the measurement.
 struct Sent {
     bytes: u64,
     chitchat: u64,
@@ -317,7 +314,7 @@ impl Fleet {
             largest: 0,
         };
         for number in 0..count {
-            // Nobody started at the same instant, and all within one interval.
+            // Spread the starts over one interval, so that no two pods tick at the same instant.
             let due = START_MS + number as u64 * INTERVAL_MS / count as u64;
             fleet.run(due.saturating_sub(clock.now_ms())).await;
             let pod = Pod::join(number, count, &names, &fleet.net, clock).await;
@@ -327,18 +324,18 @@ impl Fleet {
         fleet
     }
 
-    /// Lets the fleet join, load and come to rest.
+    /// Waits for the pods to join, starts the load, and runs until the fleet reaches a steady state.
     async fn settle(&mut self) {
         while !self.pods.iter().all(|pod| pod.limiter.status().has_share) {
             self.run(INTERVAL_MS).await;
-            assert!(self.clock.now_ms() < START_MS + 25_000, "the fleet does not join");
+            assert!(self.clock.now_ms() < START_MS + 25_000, "the fleet did not join in time");
         }
         let now_ms = self.clock.now_ms();
         eprintln!("fleet: joined after {} ms", now_ms - START_MS);
         self.pods.iter_mut().for_each(|pod| pod.loaded_ms = now_ms);
         while self.known.iter().enumerate().any(|(place, known)| known.loads == 0 && !self.is_own(place)) {
             self.run(INTERVAL_MS).await;
-            assert!(self.clock.now_ms() < START_MS + 45_000, "some rows never arrive");
+            assert!(self.clock.now_ms() < START_MS + 45_000, "some rows did not arrive in time");
         }
         self.run(1_000).await;
     }
@@ -350,7 +347,7 @@ impl Fleet {
     }
 
     fn end(&mut self) {
-        assert!(self.clock.now_ms() < START_MS + 58_900, "the window is over");
+        assert!(self.clock.now_ms() < START_MS + 58_900, "the measurement ran past the end of the window");
         for place in 0..self.known.len() {
             if !self.is_own(place) {
                 self.age(place);
@@ -362,7 +359,7 @@ impl Fleet {
         self.pods.iter().map(|pod| pod.cluster.stats()).collect()
     }
 
-    /// Lets time pass: delivers what is due and lets callers come.
+    /// Advances virtual time, delivering datagrams and making reservations when they are due.
     async fn run(&mut self, ms: u64) {
         for _ in 0..ms {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -394,7 +391,7 @@ impl Fleet {
         }
     }
 
-    /// Notes what a pod has just learnt of a row.
+    /// Records a row that a pod has just received.
     fn observe(&mut self, pod: usize, row: &Row, now_ms: u64) {
         let Some(account) = self.by_limit.get(&row.key.limit.bits()) else { return };
         let Some(about) = self.by_id.get(&row.replica).filter(|about| **about != pod) else { return };
@@ -408,7 +405,7 @@ impl Fleet {
         }
     }
 
-    /// Counts how old what is known has become since it was learnt.
+    /// Adds the ages that a row's copy has had since it arrived to the staleness histogram.
     fn age(&mut self, place: usize) {
         let known = self.known[place];
         let about = &self.pods[place / self.by_limit.len() % self.pods.len()];
@@ -423,7 +420,7 @@ impl Fleet {
     }
 }
 
-/// A pod spends all it has, and then wants more; again and again, for ever.
+/// Repeatedly spends all of a pod's rights, requests more, and records the wait.
 async fn probe(limiter: Limiter, first: Duration, probes: Arc<Mutex<(Vec<u64>, usize)>>) {
     let handle = limiter.handle(PROBE).expect("configured");
     tokio::time::sleep(first).await;
@@ -435,7 +432,7 @@ async fn probe(limiter: Limiter, first: Duration, probes: Arc<Mutex<(Vec<u64>, u
         let waited = since.elapsed().as_millis() as u64;
         drop(emptied);
         {
-            let mut probes = probes.lock().expect("nobody panics with it");
+            let mut probes = probes.lock().expect("the lock is not poisoned");
             match asked {
                 Ok(permit) => {
                     permit.refund();

@@ -1,11 +1,10 @@
-//! What a fleet costs that does little: CPU and traffic of ten pods over loopback.
+//! Benchmark of the CPU time and traffic of a mostly idle fleet: ten pods over loopback.
 //!
-//! `cargo bench -p quotum-bench --bench idle`, about 25 s. Ten whole replicas in one
-//! process, first idle, then each with 50 reservations a second. Prints the Markdown table
-//! that the README quotes, and exits with 1 if an idle pod costs more than it may.
+//! `cargo bench -p quotum-bench --bench idle` takes about 25 s. It runs ten replicas in one process, first idle and
+//! then with 50 reservations a second each. Prints a Markdown table, and exits with 1 if an idle pod misses a target.
 //!
-//! CPU is the process's, all threads and the kernel's part included, so it holds a tenth of
-//! the runtime's own cost, too. Traffic is what a pod sends, without IP and UDP headers.
+//! CPU per pod is 10% of the process's time, including all threads, the runtime and the kernel. Traffic is the bytes
+//! that a pod sends, without IP and UDP headers.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::ExitCode;
@@ -15,25 +14,24 @@ use quotum::cluster::{Cluster, ClusterConfig, KeyRing, Seeds, UdpNet};
 use quotum::{Claim, Limiter, Quota};
 use rustix::time::{ClockId, clock_gettime};
 
-/// How many pods.
 const PODS: usize = 10;
 
 /// How long each load is measured.
 const MEASURED: Duration = Duration::from_secs(10);
 
-/// How long the fleet is left alone before: shares are taken, everybody knows everybody.
+/// The warm-up before each measurement, in which the fleet reaches a steady state.
 const SETTLED: Duration = Duration::from_secs(2);
 
-/// How long the fleet may take to find itself.
+/// How long the pods may take to join.
 const JOINED_WITHIN: Duration = Duration::from_secs(30);
 
-/// How often somebody else may take a port that has just been free.
+/// Attempts to start the fleet. Another process may take a free port before a pod binds it.
 const TRIES: u32 = 5;
 
-/// The most a pod may use of one core, in percent (issue 2).
+/// Maximum CPU use of a pod, in percent of one core.
 const MAX_CPU: f64 = 1.0;
 
-/// The most a pod may send, in kB/s (issue 2).
+/// Maximum traffic sent by a pod, in kB/s.
 const MAX_TRAFFIC: f64 = 25.0;
 
 /// Reservations per second and pod.
@@ -44,7 +42,7 @@ struct Pod {
     cluster: Cluster,
 }
 
-/// What one pod costs, on average.
+/// The average cost of one pod.
 struct Cost {
     /// Percent of one core.
     cpu: f64,
@@ -80,9 +78,9 @@ async fn run() -> ExitCode {
     for load in LOADS {
         let Cost { cpu, traffic, frames, admitted } = measure(&fleet, load).await;
         let met = cpu <= MAX_CPU && traffic <= MAX_TRAFFIC;
-        // The target is one of idle pods; under load it is only compared.
+        // The target applies to idle pods. Under load it is shown only for comparison.
         missed |= load == 0 && !met;
-        let target = format!("<= {MAX_CPU} %, <= {MAX_TRAFFIC} kB/s: {}", if met { "met" } else { "missed" });
+        let target = format!("<= {MAX_CPU}%, <= {MAX_TRAFFIC} kB/s: {}", if met { "met" } else { "missed" });
         println!("| {admitted:.0} | {cpu:.2} | {traffic:.1} | {frames:.0} | {target} |");
     }
     if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -93,7 +91,7 @@ fn failed(why: &str) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Starts pods that list one another, with what a deployment has: two quotas of a minute.
+/// Starts the pods with a static seed list and a typical deployment: token and request quotas per minute.
 async fn start() -> Option<Vec<Pod>> {
     'again: for _ in 0..TRIES {
         let addrs = free_ports()?;
@@ -117,7 +115,7 @@ async fn start() -> Option<Vec<Pod>> {
     None
 }
 
-/// Returns addresses that are free now: bound all at once, so that they differ.
+/// Returns addresses that are currently free. All are bound at the same time, so they are distinct.
 fn free_ports() -> Option<Vec<SocketAddr>> {
     let sockets: Result<Vec<_>, _> = (0..PODS).map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))).collect();
     sockets.ok()?.iter().map(|socket| socket.local_addr().ok()).collect()
@@ -140,7 +138,7 @@ async fn measure(fleet: &[Pod], load: u32) -> Cost {
     }
 }
 
-/// Reserves so often a second, for ever: a prompt of a hundred tokens.
+/// Reserves 100 tokens `per_second` times a second until it is aborted.
 async fn reserve(limiter: Limiter, per_second: u32) {
     let Ok(handle) = limiter.handle("model") else { return };
     if per_second == 0 {

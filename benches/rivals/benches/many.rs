@@ -1,9 +1,8 @@
-//! What deployments cost a pod that are configured and not used.
+//! Benchmark of the cost of configured but unused deployments.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench many`, half a minute. Pods of the
-//! command with ever more deployments, each with a limit of tokens and one of requests, joined to
-//! a fleet of their own and without traffic. Prints the Markdown table that docs/cost.md quotes, and
-//! exits with 1 beyond a target.
+//! `cargo build --release && cargo bench -p quotum-bench --bench many` takes about 30 s. It starts pods with increasing
+//! numbers of deployments, each with a token limit and a request limit. Every pod forms a fleet of one and gets no
+//! traffic. Prints a Markdown table, and exits with 1 if a target is missed.
 
 use std::fmt::Write;
 use std::io;
@@ -13,16 +12,16 @@ use std::time::Duration;
 
 use quotum_bench::{Folder, Process, free_addrs, quotum};
 
-/// How long a pod is left alone before it is looked at: tables of tokenizers are read meanwhile.
+/// The wait before measuring, in which the pod loads its tokenizer tables.
 const SETTLES: Duration = Duration::from_secs(8);
 
-/// How long it is looked at.
+/// The length of the measurement.
 const LOOKED_AT: Duration = Duration::from_secs(5);
 
-/// The most that 10,000 deployments may cost: percent of a core, and MB.
+/// Targets for 10,000 deployments: CPU in percent of a core, and memory in MB.
 const MOST: (f64, f64) = (1.0, 64.0);
 
-/// How much longer ten times as many may take to start with.
+/// Maximum factor by which startup CPU time may grow for ten times as many deployments.
 const LINEAR: f64 = 15.0;
 
 fn main() -> ExitCode {
@@ -37,7 +36,7 @@ fn main() -> ExitCode {
 }
 
 fn run() -> io::Result<bool> {
-    println!("| deployments | CPU until it serves, ms | CPU without traffic, % of a core | resident, MB | target |");
+    println!("| deployments | startup CPU, ms | CPU without traffic, % of a core | resident, MB | target |");
     println!("|---:|---:|---:|---:|---|");
     let (mut all_met, mut before) = (true, 0.0);
     for deployments in [1, 100, 1_000, 10_000] {
@@ -55,7 +54,7 @@ fn run() -> io::Result<bool> {
         if deployments == 10_000 {
             let met = cpu <= MOST.0 && resident <= MOST.1 && starting <= LINEAR * before;
             let verdict = if met { "met" } else { "missed" };
-            target = format!("<= {} %, {} MB, {LINEAR} x the row before: {verdict}", MOST.0, MOST.1);
+            target = format!("<= {}%, {} MB, {LINEAR} x the previous startup: {verdict}", MOST.0, MOST.1);
             all_met &= met;
         }
         println!("| {deployments} | {starting:.0} | {cpu:.2} | {resident:.1} | {target} |");

@@ -1,17 +1,15 @@
-//! The proxy under faults for a minute: what it must not lose, and what it must not keep.
+//! Soak test of the proxy under faults. It checks that no request is lost and no resource leaks.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench soak`, about 75 s;
-//! `-- --quick` takes 6 s of load. Two real pods that share every limit, a stub that fails in
-//! all its ways, 200 streams at once and 500 requests/s at one of the pods, callers that hang
-//! up. Afterwards, of that pod:
+//! `cargo build --release && cargo bench -p quotum-bench --bench soak` takes about 75 s. `-- --quick` shortens the load
+//! to 6 s. Two real pods share all limits, in front of a stub that injects every kind of fault. One pod gets 200
+//! concurrent streams and 500 requests/s, and some clients hang up. The test then checks on that pod:
 //!
-//! - every request whose caller stayed was answered, as its fault has it;
-//! - nothing is parked, and every reservation was settled: what the limits say was used is
-//!   what the stub says it was asked for, and the charges of faults that docs/algorithm.md
-//!   section 4 has;
-//! - memory is where it was after a third of the load, and descriptors where they were before.
+//! - Every client that did not hang up got the response expected for its fault.
+//! - No request is queued and every reservation is settled. The usage in `/status` matches the stub's records, with
+//!   faults charged as in docs/algorithm.md section 4.
+//! - Memory has not grown since the first third of the load, and file descriptors are back at their initial number.
 //!
-//! Exits with 1 if one of these does not hold.
+//! Exits with 1 if a check fails.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,40 +21,40 @@ use http_body_util::BodyExt;
 use quotum_bench::{Ask, Callers, Failure, Folder, Process, free_addrs, open_loop, quotum};
 use serde_json::{Value, json};
 
-/// How long the load is.
+/// The duration of the load.
 const FULL: Duration = Duration::from_secs(60);
 const QUICK: Duration = Duration::from_secs(6);
 
-/// Streams at once, and how long one of them is.
+/// The number of concurrent streams, and the duration of each.
 const STREAMS: usize = 200;
 const STREAM_MS: u64 = 1_000;
 
-/// Requests per second beside them.
+/// The rate of non-streaming requests.
 const PER_SECOND: f64 = 500.0;
 
-/// Longer than any answer takes.
+/// The timeout for every wait, far above the expected durations.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How much more memory than after a third of the load there may be at its end: less than a
-/// hundred bytes a request, and what an allocator keeps of a busier moment.
+/// Allowed memory growth after the first third of the load. It covers under 100 bytes per request, plus memory that the
+/// allocator retains after a peak.
 const MORE_MEMORY: u64 = 4 << 20;
 
-/// Tokens of a prompt, as the proxy reserves them and as the stub is told to count them.
+/// The prompt's bytes of content, and its tokens (the same for the proxy and the stub).
 const CONTENT: usize = 50;
 const PROMPT: u64 = CONTENT as u64 + 4 + 8 + 3;
 
-/// The most tokens of an answer, and how many there are.
+/// The `max_tokens` of a request, and the tokens actually generated.
 const CAP: u64 = 200;
 const COMPLETION: u64 = 20;
 
-/// The most bytes of text that a token of the stub's comes to, and what else an event counts.
+/// The maximum bytes of text per stub token, and the extra bytes counted for a stream's role.
 const TOKEN_BYTES: u64 = 5;
 const ROLE_BYTES: u64 = 16;
 
-/// What becomes of a request.
+/// A kind of request: its fault, and the expected response and charge.
 struct Kind {
     name: &'static str,
-    /// The deployment it is for: each is counted by itself.
+    /// The deployment. Usage is checked separately for each one.
     model: &'static str,
     stream: bool,
     fault: &'static str,
@@ -64,16 +62,16 @@ struct Kind {
     /// When the caller hangs up.
     hang_up: Option<Duration>,
     statuses: &'static [u16],
-    /// The least and the most that is charged, when the stub has sent that many tokens.
+    /// Returns the minimum and maximum expected charge, given the tokens that the stub has sent.
     charge: fn(u64) -> (u64, u64),
 }
 
-/// What a request costs whose answer says so.
+/// The charge for a response that reports its usage.
 const fn told(completion: u64) -> (u64, u64) {
     (PROMPT + completion, PROMPT + completion)
 }
 
-/// What it costs that came to nothing, or to what the stub sent until then.
+/// The charge for an interrupted response: the prompt, plus at most the bytes that the stub has sent.
 fn broken(completion: u64) -> (u64, u64) {
     (PROMPT, PROMPT + (completion * TOKEN_BYTES + ROLE_BYTES).min(CAP))
 }
@@ -93,7 +91,7 @@ const PLAIN: Kind = Kind {
     charge: told,
 };
 
-/// What the open loop asks, in turns.
+/// The kinds of non-streaming request, used round-robin.
 const ASKED: [Kind; 10] = [
     PLAIN,
     Kind { name: "error", fault: "500", statuses: &[500], ..PLAIN },
@@ -117,7 +115,7 @@ const ASKED: [Kind; 10] = [
 
 const STREAM: Kind = Kind { name: "stream", stream: true, ..PLAIN };
 
-/// What the streams are, in turns.
+/// The kinds of stream, used round-robin.
 const STREAMED: [Kind; 4] = [
     STREAM,
     Kind { name: "cut", model: "broken", fault: "cut", charge: broken, ..STREAM },
@@ -139,7 +137,7 @@ fn main() -> ExitCode {
         runtime.map_err(Failure::from).and_then(|runtime| runtime.block_on(soak(if quick { QUICK } else { FULL })));
     match done {
         Ok(wrong) if wrong.is_empty() => {
-            println!("nothing was lost and nothing was kept");
+            println!("passed: no request was lost and nothing leaked");
             ExitCode::SUCCESS
         }
         Ok(wrong) => {
@@ -153,7 +151,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Two pods before one stub.
+/// Two pods in front of one stub.
 struct Fleet {
     folder: Folder,
     pods: Vec<Process>,
@@ -190,28 +188,28 @@ fn config(upstream: SocketAddr, gossip: &[SocketAddr], own: SocketAddr) -> Strin
         "gossip: {{ cluster: soak, listen: '{own}', advertise: '{own}', seeds: [{seeds}] }}\n\
          proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
          deployments:\n{deployments}{}",
-        // What is asked of it in a second comes to more than that: half of it lies with the peer.
+        // The load per second exceeds this limit, and the peer holds half of it, so requests must queue for rights.
         deployment("tight", 4_000, "1s")
     )
 }
 
-/// What the callers met.
+/// The outcomes of the clients' requests.
 #[derive(Default)]
 struct Met {
     /// How many requests were sent of each kind.
     sent: BTreeMap<&'static str, u64>,
-    /// How many were parked.
+    /// The number of requests that were queued.
     parked: u64,
-    /// What should not have happened.
+    /// Descriptions of unexpected outcomes.
     wrong: Vec<String>,
 }
 
-/// Runs the load and returns what was wrong.
+/// Runs the test and returns its failures.
 async fn soak(length: Duration) -> Result<Vec<String>, Failure> {
     let fleet = Fleet::start()?;
     let pod = &fleet.pods[0];
     let admin = Callers::new(pod.addr("admin")?);
-    until("the pods share", async || {
+    until("the pods have joined", async || {
         let status = get(&admin, "/status").await?;
         Ok((status["has_share"] == true && status["peers"][0]["reachable"] == true).then_some(()))
     })
@@ -222,10 +220,10 @@ async fn soak(length: Duration) -> Result<Vec<String>, Failure> {
     callers.close();
 
     let Met { sent, parked, mut wrong } = std::mem::take(&mut *met.lock().unwrap_or_else(PoisonError::into_inner));
-    println!("{} requests, {parked} of them parked: {sent:?}", sent.values().sum::<u64>());
+    println!("{} requests, {parked} of them queued: {sent:?}", sent.values().sum::<u64>());
     let stub = Callers::new(fleet.stub.addr("stub")?);
     for model in ["exact", "broken", "pausing"] {
-        let settled = until("it is settled", async || is_settled(&admin, &stub, model).await).await;
+        let settled = until("all reservations are settled", async || is_settled(&admin, &stub, model).await).await;
         match settled {
             Ok(line) => println!("{line}"),
             Err(error) => wrong.push(format!("{model}: {error}; {}", counted(&admin, &stub, model).await?.0)),
@@ -233,25 +231,30 @@ async fn soak(length: Duration) -> Result<Vec<String>, Failure> {
     }
     let status = get(&admin, "/status").await?;
     for limit in status["limits"].as_array().into_iter().flatten().filter(|limit| limit["parked"] != 0) {
-        wrong.push(format!("{}: {} are still parked", limit["limit_id"], limit["parked"]));
+        wrong.push(format!("{}: {} requests are still queued", limit["limit_id"], limit["parked"]));
     }
-    // Without it there is nothing to keep connections for.
+    // Stop the stub, so that the pod's pooled upstream connections close.
     drop(fleet.stub);
-    let closed = until("it closes its connections", async || Ok((pod.descriptors()? <= descriptors).then_some(())));
+    let closed =
+        until("the pod has closed its connections", async || Ok((pod.descriptors()? <= descriptors).then_some(())));
     if let Err(error) = closed.await {
-        wrong.push(format!("{error}: {} descriptors, and before there were {descriptors}", pod.descriptors()?));
+        wrong.push(format!("{error}: {} descriptors are open, up from {descriptors}", pod.descriptors()?));
     }
     let cold = pod.resident()?;
-    println!("{descriptors} descriptors; {} kB after a third of it, {} kB at the end", warm >> 10, cold >> 10);
+    println!(
+        "{descriptors} descriptors; memory: {} kB after a third of the load, {} kB at the end",
+        warm >> 10,
+        cold >> 10
+    );
     if cold > warm + MORE_MEMORY {
-        wrong.push(format!("{} kB more memory than after a third of it", (cold - warm) >> 10));
+        wrong.push(format!("memory grew by {} kB after the first third of the load", (cold - warm) >> 10));
     }
     let log = std::fs::read_to_string(fleet.folder.path().join("pod-0.log"))?;
     wrong.extend(log.lines().filter(|line| line.contains("panicked")).map(str::to_owned));
     Ok(wrong)
 }
 
-/// Runs the load; returns what memory the pod had after a third of it.
+/// Runs the load. Returns the pod's resident memory after the first third.
 async fn load(callers: &Arc<Callers>, met: &Arc<Mutex<Met>>, pod: &Process, length: Duration) -> Result<u64, Failure> {
     let ends = Instant::now() + length;
     let mut tasks = tokio::task::JoinSet::new();
@@ -283,7 +286,7 @@ async fn load(callers: &Arc<Callers>, met: &Arc<Mutex<Met>>, pod: &Process, leng
     Ok(warm)
 }
 
-/// Sends one request and notes whether it was answered as it should be.
+/// Sends one request and records whether its response was as expected.
 async fn request(callers: &Callers, met: &Mutex<Met>, kind: &'static Kind) {
     let number = {
         let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
@@ -297,7 +300,7 @@ async fn request(callers: &Callers, met: &Mutex<Met>, kind: &'static Kind) {
         Ok(Ok(parked)) => (parked, None),
         Ok(Err(error)) => (false, Some(error.to_string())),
         Err(_) if kind.hang_up.is_some() => (false, None),
-        Err(_) => (false, Some("no answer".to_owned())),
+        Err(_) => (false, Some("no response".to_owned())),
     };
     let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
     met.parked += u64::from(parked);
@@ -306,10 +309,10 @@ async fn request(callers: &Callers, met: &Mutex<Met>, kind: &'static Kind) {
     }
 }
 
-/// Returns whether the request was parked.
+/// Sends a request and checks its response. Returns whether the request was queued.
 async fn exchange(callers: &Callers, ask: &Ask, kind: &Kind) -> Result<bool, Failure> {
     if kind.fault == "cut" {
-        // The last words are an event; then the connection ends as the upstream's did.
+        // The proxy must send an error event and then abort the connection, as the upstream did.
         let mut begun = callers.send(ask).await?;
         let mut text = Vec::new();
         let broke_off = loop {
@@ -320,14 +323,18 @@ async fn exchange(callers: &Callers, ask: &Ask, kind: &Kind) -> Result<bool, Fai
             }
         };
         let said = String::from_utf8_lossy(&text).contains("upstream_cut");
-        return if broke_off && said { Ok(false) } else { Err("it was cut, and its caller was not told".into()) };
+        return if broke_off && said {
+            Ok(false)
+        } else {
+            Err("a cut stream must end with an error event and an abort".into())
+        };
     }
     let answer = callers.ask(ask).await?;
     if !kind.statuses.contains(&answer.status().as_u16()) && kind.hang_up.is_none() {
         return Err(format!("{}: {}", answer.status(), String::from_utf8_lossy(answer.body())).into());
     }
     if kind.stream && kind.fault.is_empty() && !answer.body().ends_with(b"data: [DONE]\n\n") {
-        return Err("the stream is not whole".into());
+        return Err("the stream is incomplete".into());
     }
     Ok(answer.headers().contains_key("x-quotum-wait-ms"))
 }
@@ -346,18 +353,18 @@ fn ask(kind: &Kind, number: u64) -> Ask {
     Ask { path: "/v1/chat/completions", headers, body: body.to_string().into() }
 }
 
-/// Says how a deployment was settled, once it was.
+/// Returns a summary of a deployment's usage if it has settled.
 async fn is_settled(admin: &Callers, stub: &Callers, model: &str) -> Result<Option<String>, Failure> {
     let (line, settled) = counted(admin, stub, model).await?;
     Ok(settled.then_some(line))
 }
 
-/// Compares what the limits of a deployment say with what the stub does.
+/// Compares a deployment's usage in `/status` with the stub's records. Returns a summary and whether they agree.
 async fn counted(admin: &Callers, stub: &Callers, model: &str) -> Result<(String, bool), Failure> {
     let status = get(admin, "/status").await?;
     let limits = status["limits"].as_array();
     let limit = limits.and_then(|limits| limits.iter().find(|limit| limit["limit_id"] == model));
-    let quotas = limit.and_then(|limit| limit["quotas"].as_array()).ok_or("no limit of this name")?;
+    let quotas = limit.and_then(|limit| limit["quotas"].as_array()).ok_or("the limit is missing from /status")?;
     let used = |unit: &str| quotas.iter().find(|quota| quota["unit"] == unit).and_then(|quota| quota["used"].as_u64());
     let (tokens, requests) = (used("tokens").unwrap_or(0), used("requests").unwrap_or(0));
     let records = get(stub, "/_ledger").await?;
@@ -374,14 +381,14 @@ async fn counted(admin: &Callers, stub: &Callers, model: &str) -> Result<(String
         let (low, high) = (kind.charge)(record["completion_tokens"].as_u64().unwrap_or(0));
         (least, most) = (least + low, most + high);
     }
-    // A caller that hung up may have done so before its request reached the stub.
+    // A client may have hung up before its request reached the stub.
     let gone = ASKED.iter().chain(&STREAMED).any(|kind| kind.model == model && kind.hang_up.is_some());
     let counted = if gone { requests >= asked } else { requests == asked };
     let most = if gone { most + (requests.saturating_sub(asked)) * (PROMPT + CAP) } else { most };
     let settled = open == 0 && counted && (least..=most).contains(&tokens);
     let line = format!(
-        "{model}: {tokens} tokens used, {least} to {most} by the stub's count; {requests} requests, {asked} by the \
-         stub's; {open} open there"
+        "{model}: {tokens} tokens charged (expected {least} to {most}), {requests} requests charged (the stub \
+         received {asked}), {open} still open at the stub"
     );
     Ok((line, settled))
 }
@@ -391,7 +398,7 @@ async fn get(from: &Callers, path: &'static str) -> Result<Value, Failure> {
     Ok(serde_json::from_slice(answer.body())?)
 }
 
-/// Asks again and again until there is something.
+/// Polls `condition` until it returns a value or times out.
 async fn until<T>(what: &str, condition: impl AsyncFn() -> Result<Option<T>, Failure>) -> Result<T, Failure> {
     let begun = Instant::now();
     while begun.elapsed() < PATIENCE {
@@ -400,5 +407,5 @@ async fn until<T>(what: &str, condition: impl AsyncFn() -> Result<Option<T>, Fai
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Err(format!("it never came that {what}").into())
+    Err(format!("timed out waiting until {what}").into())
 }

@@ -1,11 +1,12 @@
-//! Limits of callers in a fleet: how much of them is used, who waits, and what the messages cost.
+//! Benchmark of per-caller limits in a fleet: utilization, waiting and message cost.
 //!
-//! `cargo bench -p quotum-bench --bench spread [-- --quick]`: 30 whole pods and 100,000 callers, or a tenth of the callers, in
-//! virtual time, with a round trip of 2 ms.
+//! `cargo bench -p quotum-bench --bench spread` runs 30 pods and 100,000 callers in virtual time, with a round trip of
+//! 2 ms. `-- --quick` uses 10,000 callers. Prints a Markdown table, and exits with 1 if a target is missed.
 //!
-//! Requests come at random, to any pod or always to their caller's own. Each reserves a prompt of 500 to 1,500 tokens
-//! and a cap of 2,000, and settles 1 to 5 s later with 100 to 900 tokens of output. One store without delay gets the same requests.
-//! The third minute is measured. Prints the table of docs/cost.md, and exits with 1 if a target is missed.
+//! Requests come from random callers, and go either to a random pod or always to the same pod for each caller. Each
+//! reserves a prompt of 500 to 1,500 tokens plus `max_tokens` of 2,000, and settles 1 to 5 s later with 100 to 900
+//! output tokens. The baseline is a central store without delay that gets the same requests. The third minute is
+//! measured.
 
 mod network;
 
@@ -25,33 +26,33 @@ use self::network::{START_MS, SimulatedNet, Virtual};
 const PODS: usize = 30;
 const MINUTE_MS: u64 = 60_000;
 
-/// What a request uses in the mean.
+/// The mean usage of a request.
 const MEAN: Claim = Claim::tokens(1_500);
 
-/// Requests begin in the minute after the pods have started. This one is measured.
+/// The number of the measured minute. The load starts in the minute after the pods start.
 const MEASURED: u64 = START_MS / MINUTE_MS + 3;
 
 /// One row of the table.
 #[derive(Clone, Copy)]
 struct Case {
     quota: Quota,
-    /// How many times their limits callers offer.
+    /// The offered load, as a multiple of each caller's limit.
     load: f64,
     is_sticky: bool,
     callers: u64,
 }
 
-/// What happened in the minute that is measured.
+/// The counters for the measured minute.
 #[derive(Default)]
 struct Count {
     requests: u64,
     admitted: u64,
     waited: u64,
     questions: u64,
-    /// Reserved and not refunded, by caller: in the fleet, and in the store.
+    /// The amount reserved and not refunded, by caller: in the fleet, and in the central store.
     fleet: HashMap<u64, u64>,
     store: HashMap<u64, u64>,
-    /// How often the fleet reserved beyond a limit.
+    /// The number of reservations that exceeded a caller's limit.
     over: u64,
 }
 
@@ -68,7 +69,7 @@ struct Fleet {
     net: SimulatedNet,
     pods: Vec<(Callers, Cluster, Inbox)>,
     count: Arc<Mutex<Count>>,
-    /// What the store gets back, and when.
+    /// The central store's pending refunds, by due time.
     refunds: BTreeMap<u64, Vec<(u64, u64)>>,
     random: u64,
 }
@@ -79,13 +80,14 @@ fn main() -> ExitCode {
     let tokens = Case { quota: Quota::tokens(20_000).per_minute(), ..requests };
     let sticky = [requests, tokens].map(|case| Case { is_sticky: true, ..case });
     println!(
-        "| limit of each | callers | offered | pods of a caller | over | used, % of a store's | wait, % | questions a request | kB/s a pod | targets |"
+        "| limit per caller | callers | offered | pods per caller | over | used, % of a central store | waited, \
+         % | queries per request | kB/s per pod | targets |"
     );
     println!("|---|---:|---:|---|---:|---:|---:|---:|---:|---|");
     let mut are_met = true;
     for case in [requests, tokens, Case { load: 3.0, callers: callers / 10, ..tokens }].into_iter().chain(sticky) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        are_met &= runtime.expect("a runtime without I/O needs nothing").block_on(measure(case));
+        are_met &= runtime.expect("a runtime without I/O can be built").block_on(measure(case));
     }
     if are_met { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -127,8 +129,8 @@ impl Fleet {
         let mut pods = Vec::new();
         for number in 0..PODS {
             let limiter =
-                Limiter::builder().clock(clock).seed(number as u64 + 1).build().expect("nothing is configured");
-            let callers = limiter.callers("user", [quota]).expect("it can be kept");
+                Limiter::builder().clock(clock).seed(number as u64 + 1).build().expect("the configuration is valid");
+            let callers = limiter.callers("user", [quota]).expect("the limit is valid");
             let (cluster, inbox) = net.join(&limiter, number, PODS).await;
             pods.push((callers, cluster, inbox));
             // No two pods tick at the same instant.
@@ -137,7 +139,7 @@ impl Fleet {
         Self { clock, net, pods, count: Arc::default(), refunds: BTreeMap::new(), random: 1 }
     }
 
-    /// Offers a load until an instant. Returns the kB that a pod has sent in a second.
+    /// Offers a load until `until_ms`. Returns the mean traffic per pod, in kB/s.
     async fn run(&mut self, case: Case, until_ms: u64) -> f64 {
         let a_minute = case.load * (case.callers * case.quota.amount()) as f64 / MEAN.amount(case.quota.unit()) as f64;
         let length_ms = until_ms - self.clock.now_ms();
@@ -156,7 +158,7 @@ impl Fleet {
         bytes as f64 / (length_ms * PODS as u64) as f64
     }
 
-    /// Delivers what is due and counts the questions in it. Returns its bytes.
+    /// Delivers the datagrams that are due and counts the rights queries in them. Returns their total size.
     fn deliver(&mut self) -> usize {
         let mut bytes = 0;
         for (pod, mut datagram) in self.net.deliver() {
@@ -174,7 +176,7 @@ impl Fleet {
         bytes
     }
 
-    /// Sends a request to the fleet, and to the store.
+    /// Sends a request to the fleet and to the central store.
     fn request(&mut self, case: Case) {
         let prompt = 500 + self.below(1_001);
         let request = Request {
@@ -202,7 +204,7 @@ impl Fleet {
         }
     }
 
-    /// Returns a random number, by the high bits of Knuth's linear generator.
+    /// Returns a random number below `bound`, from the high bits of Knuth's linear congruential generator.
     fn below(&mut self, bound: u64) -> u64 {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((self.random >> 32) * bound) >> 32
@@ -227,5 +229,5 @@ async fn ask(caller: Caller, request: Request, quota: Quota, count: Arc<Mutex<Co
 }
 
 fn lock(count: &Mutex<Count>) -> MutexGuard<'_, Count> {
-    count.lock().expect("nobody panics with it")
+    count.lock().expect("the lock is not poisoned")
 }

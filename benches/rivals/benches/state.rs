@@ -1,11 +1,10 @@
-//! What a replica's state costs in memory, and that it stays within bounds.
+//! Benchmark of the memory used by a replica's state.
 //!
-//! `cargo bench -p quotum-bench --bench state`, a second. One limiter of a fleet of 100, with
-//! 10,000 deployments of two quotas each, built up through the public API as a pod's is:
-//! reservations here, rows and requests of peers. Prints the Markdown table that docs/cost.md
-//! quotes, and exits with 1 if anything is larger than it may be.
+//! `cargo bench -p quotum-bench --bench state` takes a second. It builds one limiter in a fleet of 100, with 10,000
+//! deployments of two quotas each. The state is filled through the public API, with local reservations and with rows
+//! and requests from peers. Prints a Markdown table, and exits with 1 if a target is missed.
 //!
-//! Bytes are what the heap was asked for and has not been given back, by a counting allocator.
+//! Sizes are live heap bytes, measured with a counting allocator.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -24,11 +23,11 @@ const DEPLOYMENTS: usize = 10_000;
 const ROSTER: usize = 100;
 const TOUCHED_BY: usize = 5;
 
-/// The most bytes for an open window, and for each replica that touched it (issue 4).
+/// Maximum bytes per open window, and per replica that has used the window.
 const MAX_WINDOW: f64 = 512.0;
 const MAX_REPLICA: f64 = 64.0;
 
-/// The most bytes for all of it, in MB (issue 4).
+/// Maximum total size, in MB.
 const MAX_TOTAL: f64 = 64.0;
 
 /// In the middle of a minute.
@@ -59,12 +58,12 @@ fn main() -> ExitCode {
     let bytes = allocated(|| {
         let builder = Limiter::builder().clock(clock.clone()).seed(1);
         let build = names.iter().fold(builder, |builder, name| builder.deployment(name, quotas)).build();
-        limiter = Some(build.expect("the configuration is right"));
+        limiter = Some(build.expect("the configuration is valid"));
     });
     let limiter = limiter.expect("built above");
     table.line("a configured quota without an open window", bytes, windows, None);
     let bytes = allocated(|| join(&limiter));
-    table.line("a replica of the roster", bytes, ROSTER as f64, None);
+    table.line("a replica in the roster", bytes, ROSTER as f64, None);
 
     let bytes = allocated(|| {
         for name in &names {
@@ -73,25 +72,25 @@ fn main() -> ExitCode {
     });
     table.line("an open window", bytes, windows, Some(MAX_WINDOW));
     let bytes = allocated(|| tell(&limiter, &keys, false));
-    table.line("a replica that touched it", bytes, windows * TOUCHED_BY as f64, Some(MAX_REPLICA));
+    table.line("a replica that used the window", bytes, windows * TOUCHED_BY as f64, Some(MAX_REPLICA));
     let total = table.total;
     let bytes = allocated(|| tell(&limiter, &keys, true));
-    table.line("... that gave rights", bytes, windows * TOUCHED_BY as f64, None);
+    table.line("... and transferred rights", bytes, windows * TOUCHED_BY as f64, None);
     let bytes = allocated(|| ask(&limiter, &keys));
-    table.line("... and that asked for some, and was answered", bytes, windows * TOUCHED_BY as f64, None);
+    table.line("... and requested rights, and got a reply", bytes, windows * TOUCHED_BY as f64, None);
     let before = limiter.status().ignored;
     let bytes = allocated(|| tick(&limiter));
-    table.line("rows on their way out, room that is kept", bytes, windows, None);
+    table.line("capacity retained for outgoing rows", bytes, windows, None);
 
     let (total_mb, all_mb) = (total / 1e6, table.total / 1e6);
     let met = total_mb <= MAX_TOTAL && all_mb <= MAX_TOTAL;
     table.missed |= !met;
-    println!("| together, without gifts and questions | | {total_mb:.1} | <= {MAX_TOTAL} MB: {} |", verdict(met));
-    println!("| together | | {all_mb:.1} | <= {MAX_TOTAL} MB: {} |", verdict(met));
+    println!("| total without transfers and requests | | {total_mb:.1} | <= {MAX_TOTAL} MB: {} |", verdict(met));
+    println!("| total | | {all_mb:.1} | <= {MAX_TOTAL} MB: {} |", verdict(met));
 
     let ignored = limiter.status().ignored;
     if ignored != before || ignored.stale_request + ignored.unknown_key + ignored.too_many_replicas != 0 {
-        eprintln!("state: messages were ignored, so this measured too little: {ignored:?}");
+        eprintln!("state: the ledger ignored some messages, so the sizes are too low: {ignored:?}");
         return ExitCode::from(2);
     }
     if table.missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -133,7 +132,7 @@ fn slot(replica: usize) -> Slot {
     Slot { node: format!("pod-{replica}").into(), addr, exclusive: true }
 }
 
-/// Joins a fleet: everybody is listed and has answered.
+/// Joins a fleet in which every peer is listed and has replied.
 fn join(limiter: &Limiter) {
     let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
     limiter.attach(id(0), slot(0), settings, INTERVAL).expect("it joins once");
@@ -162,7 +161,7 @@ fn join(limiter: &Limiter) {
     assert!(limiter.status().has_share, "{:?}", limiter.status().blocked);
 }
 
-/// Rows of peers about every window, each replica a fifth of the deployments after the last.
+/// Passes the ledger rows for every window, from the `TOUCHED_BY` peers that use its deployment.
 fn tell(limiter: &Limiter, keys: &[Key], gifts: bool) {
     limiter.with_ledger(|ledger, now| {
         for (number, key) in keys.iter().enumerate() {
@@ -185,7 +184,7 @@ fn tell(limiter: &Limiter, keys: &[Key], gifts: bool) {
     });
 }
 
-/// Which peers touch a deployment.
+/// Returns the peers that use a deployment.
 fn touching(deployment: usize) -> impl Iterator<Item = usize> {
     (0..TOUCHED_BY).map(move |place| 1 + (deployment + place * 17) % (ROSTER - 1))
 }
@@ -204,7 +203,7 @@ fn ask(limiter: &Limiter, keys: &[Key]) {
     });
 }
 
-/// Three ticks, as long as a row is repeated; whatever is sent is taken away at once.
+/// Runs three ticks, the number for which a row is repeated, and discards the outgoing messages.
 fn tick(limiter: &Limiter) {
     for _ in 0..3 {
         limiter.with_ledger(|ledger, now| {

@@ -1,9 +1,9 @@
-//! What a gossip tick costs under the limiter's one lock, and how long it holds it at a time.
+//! Benchmark of a gossip tick: its total time under the limiter's lock, and the longest single hold.
 //!
-//! `cargo bench -p quotum-bench --bench tick`, some seconds. One limiter of a large and busy fleet,
-//! without sockets: every limit is used here and by every peer, and a tenth of all rows changes
-//! between two ticks. Prints the Markdown table that docs/cost.md quotes, and exits with 1 beyond a
-//! target. Times are CPU time of the thread, so that work beside it does not count.
+//! `cargo bench -p quotum-bench --bench tick` takes a few seconds. It runs one limiter of a large, busy fleet without
+//! sockets. This pod and every peer use every limit, and 10% of all rows change between ticks. Prints a Markdown table,
+//! and exits with 1 if a target is missed. Times are the thread's CPU time, so other work on the machine does not
+//! count.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -23,7 +23,7 @@ const NOON: u64 = 1_800_000_000_000 + 30_000;
 const MINUTE: u64 = 60_000;
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most milliseconds that a tick may take with 1,000 limits and 300 peers: in all, and at a time.
+/// Targets with 1,000 limits and 300 peers, in ms: the total time of a tick, and the longest single lock hold.
 const MOST: (f64, f64) = (10.0, 1.0);
 
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ impl Clock for Set {
 }
 
 fn main() -> ExitCode {
-    println!("| limits in use | peers | what happens | a tick, ms | at a time, ms | target |");
+    println!("| limits in use | peers | case | tick, ms | longest lock hold, ms | target |");
     println!("|---:|---:|---|---:|---:|---|");
     let mut missed = false;
     for (limits, peers) in [(100, 10), (1_000, 30), (1_000, 300)] {
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Returns the median over ticks of what they took, in all and at a time; of a single one itself.
+/// Returns the median over the ticks of their total time, and of their longest lock hold.
 fn worst(ticks: &[Vec<f64>]) -> (f64, f64) {
     let median = |mut all: Vec<f64>| {
         all.sort_unstable_by(f64::total_cmp);
@@ -90,13 +90,13 @@ fn slot(replica: usize) -> Slot {
 }
 
 impl Fleet {
-    /// Returns a pod that has joined so many peers, and whose limits are all in use.
+    /// Returns a pod that has joined a fleet with this many peers, and whose limits are all in use.
     fn new(limits: usize, peers: usize) -> Self {
         let clock = Set(Arc::new(AtomicU64::new(NOON)));
         let names: Vec<String> = (0..limits).map(|limit| format!("gpt-4o-region-{limit:05}")).collect();
         let builder = Limiter::builder().clock(clock.clone()).seed(1);
         let builder = names.iter().fold(builder, |builder, name| builder.deployment(name, [quota()]));
-        let limiter = builder.build().expect("the configuration is right");
+        let limiter = builder.build().expect("the configuration is valid");
         let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
         limiter.attach(id(0), slot(0), settings, INTERVAL).expect("it joins once");
         let mut fleet = Self { limiter, clock, names, peers, version: 0 };
@@ -123,7 +123,7 @@ impl Fleet {
         fleet
     }
 
-    /// Every peer is heard, and hears us.
+    /// Records two-way contact with every peer.
     fn hear(&mut self) {
         let peers = self.peers;
         self.limiter.with_ledger(|ledger, now| {
@@ -133,7 +133,7 @@ impl Fleet {
         });
     }
 
-    /// A peer says what it has used of every limit, and what it has left.
+    /// Passes the ledger a peer's rows for every limit, with `spendable` rights left.
     fn tell(&mut self, peer: usize, spendable: i64) {
         self.version += 1;
         let now = self.clock.now().unix_ms();
@@ -163,7 +163,7 @@ impl Fleet {
         }
     }
 
-    /// Lets an interval pass and returns how long each part of its tick held the lock, in ms.
+    /// Advances the clock by one interval and runs a tick. Returns the duration of each lock hold, in ms.
     fn tick(&mut self) -> Vec<f64> {
         self.clock.0.fetch_add(INTERVAL.as_millis() as u64, Ordering::Relaxed);
         self.hear();
@@ -181,7 +181,7 @@ impl Fleet {
         parts
     }
 
-    /// Ticks between which a part of the peers uses every limit, and this pod, too.
+    /// Runs ticks. Before each one, this pod and one in `part` of its peers use every limit.
     fn busy(&mut self, ticks: usize, part: usize) -> Vec<Vec<f64>> {
         let tick = |at| {
             (1..=self.peers).filter(|peer| peer % part == at % part).for_each(|peer| self.tell(peer, 100));
@@ -191,7 +191,7 @@ impl Fleet {
         (0..ticks).map(tick).collect()
     }
 
-    /// Ticks in which every wallet is nearly empty and peers have plenty.
+    /// Runs ticks while every wallet is nearly empty and the peers have plenty of rights.
     fn short(&mut self, ticks: usize) -> Vec<Vec<f64>> {
         (1..=self.peers).for_each(|peer| self.tell(peer, 3_000));
         let standing = self.limiter.get(&self.names[0]).expect("configured").standings()[0];
@@ -203,7 +203,7 @@ impl Fleet {
         (0..ticks).map(tick).collect()
     }
 
-    /// The longest of the ticks in which the limits' next windows open.
+    /// Runs ticks across a window boundary, where the next windows open, and returns the slowest one.
     fn roll(&mut self) -> Vec<Vec<f64>> {
         let now = self.clock.now().unix_ms();
         self.clock.0.store(now - now % MINUTE + MINUTE - 2_000, Ordering::Relaxed);

@@ -1,11 +1,12 @@
-//! What counting a prompt's tokens costs: the tables, a kB of each kind of text, the worst.
+//! Benchmark of prompt token counting: loading the tables, the time per kB for several kinds of text, and the worst
+//! case.
 //!
-//! `cargo bench -p quotum-bench --bench tokenizer`, about two minutes. Prints the Markdown tables that
-//! docs/decisions/0010 quotes, and exits with 1 if one request can hold a core for longer than it
-//! may. Through the public API, as a request is counted: its JSON is read, its texts are cut.
+//! `cargo bench -p quotum-bench --bench tokenizer` takes about two minutes and prints Markdown tables. Exits with 1 if
+//! one request can occupy a core for longer than the target. Counting goes through the public API, so it includes
+//! reading the request's JSON and splitting its texts.
 //!
-//! CPU time of the counting thread, medians. Every text is counted by a new thread, whose memory
-//! of pieces is empty, as at a first request; the tables are read in new processes.
+//! Times are medians of the counting thread's CPU time. Each count runs on a new thread, so the tokenizer's per-thread
+//! cache is empty as for a first request. Tables are loaded in new processes.
 
 use std::process::{Command, ExitCode};
 use std::thread;
@@ -17,22 +18,23 @@ use rustix::time::{ClockId, clock_gettime};
 
 const ENCODINGS: [(&str, Tokenizer); 2] = [("o200k_base", Tokenizer::O200k), ("cl100k_base", Tokenizer::Cl100k)];
 
-/// What makes this program read a table, print what that cost, and end.
+/// The flag that makes this program load one table, print the cost and exit.
 const LOAD: &str = "--load";
 
-/// How often each is measured.
+/// The number of repetitions of each measurement.
 const ROUNDS: usize = 7;
 
-/// How large a text of each kind is, in bytes.
+/// The size of each sample text, in bytes.
 const ORDINARY: usize = 64 << 10;
 
-/// Larger than what is counted of a request: the rest counts with its bytes.
+/// The size of the worst-case request. It exceeds the tokenized part of a prompt, beyond which bytes are counted
+/// instead.
 const LARGEST: usize = 2 << 20;
 
-/// The most that a request may use of one core, in milliseconds.
+/// Maximum CPU time for one request, in ms.
 const MAX_REQUEST: f64 = 250.0;
 
-/// A kind of text, made to a size.
+/// The name of a kind of text, and a function that generates it at a given size.
 type Text = (&'static str, fn(usize) -> String);
 
 const USUAL: [Text; 3] = [
@@ -57,7 +59,7 @@ const CODE: [&str; 4] = [
     include_str!("../../../src/quota/amount.rs"),
 ];
 
-/// What costs most: pieces without an end that no table holds, and characters of all scripts.
+/// The most expensive texts: long unbroken runs that are not in the vocabulary, and characters from all scripts.
 const HARD: [Text; 10] = [
     ("one letter", |size| "a".repeat(size)),
     ("random small letters", |size| letters(size, |n| char::from(b'a' + (n % 26) as u8))),
@@ -73,7 +75,7 @@ const HARD: [Text; 10] = [
     ("any character", |size| letters(size, |n| scalar(0x20 + n % 0x2_0000))),
 ];
 
-/// Words of the trade, as a prompt in Chinese has them.
+/// Technical words typical of a Chinese prompt.
 const CHINESE: [&str; 40] = [
     "我们", "需要", "一个", "系统", "，", "可以", "在", "多个", "节点", "之间", "共享", "预算", "。", "请求", "到达",
     "时", "先", "检查", "余额", "如果", "不够", "就", "向", "邻居", "借用", "；", "每", "分钟", "重新", "开始", "计算",
@@ -85,16 +87,16 @@ fn main() -> ExitCode {
     if let Some(place) = arguments.iter().position(|argument| argument == LOAD) {
         return load(arguments.get(place + 1).map_or("", String::as_str));
     }
-    println!("| table | read in, ms | memory, MB | at most, MB |");
+    println!("| table | load time, ms | memory, MB | peak memory, MB |");
     println!("|---|---:|---:|---:|");
     for (name, _) in ENCODINGS {
         let Some([ms, resident, peak]) = loaded(name) else {
-            eprintln!("tokenizer: {name} could not be read");
+            eprintln!("tokenizer: cannot load {name}");
             return ExitCode::from(2);
         };
         println!("| {name} | {ms:.0} | {resident:.1} | {peak:.1} |");
     }
-    println!("\n| text | o200k, us/kB | bytes a token | cl100k, us/kB | bytes a token |");
+    println!("\n| text | o200k, us/kB | bytes per token | cl100k, us/kB | bytes per token |");
     println!("|---|---:|---:|---:|---:|");
     let mut worst = ("", None::<fn(usize) -> String>, 0.0);
     for (name, make) in USUAL.into_iter().chain(HARD) {
@@ -120,7 +122,7 @@ fn main() -> ExitCode {
     if met { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// What counting a text takes and gives.
+/// The CPU time and the result of counting a text.
 struct Cost {
     ms: f64,
     tokens: f64,
@@ -128,12 +130,12 @@ struct Cost {
 
 fn cost(text: &str, tokenizer: Tokenizer) -> Cost {
     let body = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": text}]}).to_string();
-    let call = OpenAiChat.call(body.into()).expect("a request as the API has it");
+    let call = OpenAiChat.call(body.into()).expect("the request is valid");
     tokenizer.load();
     let counts: Vec<(Duration, u64)> = (0..ROUNDS)
         .map(|_| {
             let count = || {
-                // The thread's memory of pieces is made before the clock starts.
+                // Allocate the thread's cache before timing starts.
                 tokenizer.load();
                 let begun = cpu();
                 let tokens = OpenAiChat.prompt(&call, tokenizer);
@@ -146,7 +148,7 @@ fn cost(text: &str, tokenizer: Tokenizer) -> Cost {
     Cost { ms, tokens: counts[0].1 as f64 }
 }
 
-/// Reads a table, and prints for [`loaded`] what that cost.
+/// Loads a table and prints the cost for `measure_load` to parse.
 fn load(name: &str) -> ExitCode {
     let Some((_, tokenizer)) = ENCODINGS.into_iter().find(|(known, _)| *known == name) else {
         return ExitCode::from(2);
@@ -158,8 +160,8 @@ fn load(name: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns the milliseconds it takes to read a table, the MB that stay and the MB it takes
-/// meanwhile: medians, each of a process of its own.
+/// Returns a table's load time in ms, and its resident and peak memory in MB. Each is the median over several new
+/// processes.
 fn loaded(name: &str) -> Option<[f64; 3]> {
     let mut rounds = [const { Vec::new() }; 3];
     for _ in 0..ROUNDS {
@@ -174,7 +176,7 @@ fn loaded(name: &str) -> Option<[f64; 3]> {
     Some([ms?, resident?, peak?])
 }
 
-/// Returns this process's memory in MB, as the kernel calls it.
+/// Returns a memory field of `/proc/self/status`, in MB.
 fn memory(what: &str) -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(what));
@@ -206,20 +208,20 @@ fn letters(size: usize, of: fn(u32) -> char) -> String {
 }
 
 fn cut(mut text: String, size: usize) -> String {
-    assert!(text.len() >= size, "a text is as long as it is said to be");
+    assert!(text.len() >= size, "the sample text is shorter than the requested size");
     let end = (0..=size).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     text.truncate(end);
     text
 }
 
-/// Where there is no such character, one that is in no table either.
+/// Returns the character with this code point, or a private-use character if the code point is invalid.
 fn scalar(code: u32) -> char {
     char::from_u32(code).unwrap_or('\u{e000}')
 }
 
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A xorshift generator: the same texts in every run.
+/// A xorshift generator, so that every run uses the same texts.
 fn next(state: &mut u64) -> u32 {
     *state ^= *state << 13;
     *state ^= *state >> 7;

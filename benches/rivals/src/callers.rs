@@ -1,8 +1,7 @@
-//! Callers of an HTTP API, as many at once as it takes.
+//! An HTTP/1.1 client for load generation, with an unbounded connection pool.
 //!
-//! Knows connections, requests and how long answers take. Must not know what they mean. The
-//! invariants it keeps: an open loop sends what is due, whatever became of what was sent
-//! before; and a connection is used again only once its answer was read to the end.
+//! Invariants: the open loop sends on schedule, regardless of earlier requests. A connection is reused only after its
+//! response has been read to the end.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -16,48 +15,48 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-/// What may go wrong on the way.
+/// Any error in a benchmark.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Where requests go, and the connections there.
+/// A client for one server, with its idle connections.
 #[derive(Debug)]
 pub struct Callers {
     to: SocketAddr,
     idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
 }
 
-/// A request: where it goes and what it carries.
+/// An HTTP request.
 #[derive(Clone, Debug)]
 pub struct Ask {
-    /// The path; empty to `GET` nothing.
+    /// The request path.
     pub path: &'static str,
-    /// Headers beside those that every request has.
+    /// Headers in addition to `Host` and `Content-Type`.
     pub headers: Vec<(&'static str, String)>,
-    /// The body; empty: a `GET`.
+    /// The body. The method is `GET` if it is empty, and `POST` otherwise.
     pub body: Bytes,
 }
 
-/// An answer that has begun.
+/// A response whose headers have arrived.
 #[derive(Debug)]
 pub struct Begun {
-    /// The answer, its body still to come. Dropped with the rest, the caller hangs up.
+    /// The response with its unread body. Dropping the whole struct closes the connection.
     pub answer: Response<Incoming>,
     connection: SendRequest<Full<Bytes>>,
 }
 
 impl Callers {
-    /// Returns callers of the server at this address.
+    /// Returns a client for the server at this address.
     pub fn new(to: SocketAddr) -> Self {
         Self { to, idle: Mutex::default() }
     }
 
-    /// Sends a request and returns the answer as soon as it begins.
+    /// Sends a request and returns as soon as the response headers arrive.
     ///
     /// # Errors
-    /// If there is none.
+    /// If no response arrives.
     ///
     /// # Cancel safety
-    /// Dropping the future hangs up.
+    /// Dropping the future closes the connection.
     pub async fn send(&self, ask: &Ask) -> Result<Begun, Failure> {
         let request = Request::builder().uri(ask.path).header(HOST, "bench").header(CONTENT_TYPE, "application/json");
         let request = request.method(if ask.body.is_empty() { "GET" } else { "POST" });
@@ -68,10 +67,10 @@ impl Callers {
         Ok(Begun { answer, connection })
     }
 
-    /// Sends a request and returns its whole answer.
+    /// Sends a request and reads the complete response.
     ///
     /// # Errors
-    /// If there is none, or it breaks off.
+    /// If no response arrives, or its body is cut off.
     pub async fn ask(&self, ask: &Ask) -> Result<Response<Bytes>, Failure> {
         let Begun { answer, connection } = self.send(ask).await?;
         let (head, body) = answer.into_parts();
@@ -100,7 +99,7 @@ impl Callers {
         let io = TcpStream::connect(self.to).await?;
         io.set_nodelay(true)?;
         let (connection, driver) = handshake(TokioIo::new(io)).await?;
-        // Its errors are those of the requests on it.
+        // Connection errors surface in the requests that use it.
         tokio::spawn(driver);
         Ok(connection)
     }
@@ -110,7 +109,7 @@ impl Callers {
     }
 }
 
-/// Calls `send` with the number of each request when it is due, so often a second for so long.
+/// Calls `send` with consecutive request numbers, `per_second` times a second for `length`.
 pub async fn open_loop(per_second: f64, length: Duration, mut send: impl FnMut(u64)) {
     let begun = Instant::now();
     let mut sent = 0;
@@ -120,7 +119,7 @@ pub async fn open_loop(per_second: f64, length: Duration, mut send: impl FnMut(u
             send(sent);
             sent += 1;
         }
-        // The runtime's clock ticks once a millisecond.
+        // tokio's timers have a resolution of 1 ms.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

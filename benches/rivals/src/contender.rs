@@ -1,8 +1,7 @@
-//! The contenders of the bench `admit`.
+//! The contenders of the `admit` benchmark. All use the same claim, keys and order.
 //!
-//! Knows how each limiter is asked, with the same claim, keys and order. Must not know how
-//! time is measured. The invariant it keeps: every quota admits every request of the bench,
-//! and every answer is looked at, so that all of them do the work of a hit.
+//! Invariant: every request is admitted and every result is checked, so each contender does the full work of an
+//! admission.
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
@@ -14,11 +13,11 @@ use quotum::{Claim, Handle, Limiter, Quota};
 
 use crate::measure::Contender;
 
-/// Tokens asked for by one request. Small, because governor's finest quota is one token a
-/// nanosecond, and every request must be admitted.
+/// Tokens per request. It is small because governor's highest rate is one token per nanosecond, and every request must
+/// be admitted.
 const TOKENS: u32 = 4;
 
-/// Keys of the contenders that look one up, as deployments of one pod: they take turns.
+/// The number of keys that the keyed contenders cycle through, like the deployments of one pod.
 const KEYS: usize = 64;
 
 /// Returns all contenders, in the order of the table.
@@ -40,18 +39,18 @@ pub fn contenders() -> Vec<Contender<'static>> {
     ]
 }
 
-/// try_acquire; the request starts and its reservation stays charged: nothing to settle.
+/// `try_acquire` and `start`, without a settlement. The reservation stays charged.
 fn quotum_decision(name: &'static str, rival: &'static str, handle: Handle) -> Contender<'static> {
     Contender::new(name, Some(rival), move |_, n| {
         for _ in 0..n {
             let mut permit = handle.try_acquire(black_box(claim())).expect("the quota is large enough");
             permit.start();
-            black_box(&permit); // A caller holds it.
+            black_box(&permit); // A real caller would hold the permit.
         }
     })
 }
 
-/// try_acquire, then a settlement that uses exactly what was reserved.
+/// `try_acquire`, then a settlement for exactly the reserved amount.
 fn quotum_settle(name: &'static str, rival: &'static str) -> Contender<'static> {
     let handle = handle();
     Contender::new(name, Some(rival), move |_, n| {
@@ -62,7 +61,7 @@ fn quotum_settle(name: &'static str, rival: &'static str) -> Contender<'static> 
     })
 }
 
-/// As above, with the deployment looked up by its id first.
+/// Looks up the deployment by its id, then acquires and settles.
 fn quotum_by_key(name: &'static str, rival: &'static str, names: Vec<String>) -> Contender<'static> {
     let limiter = limiter(&names);
     Contender::new(name, Some(rival), move |thread, n| {
@@ -74,7 +73,7 @@ fn quotum_by_key(name: &'static str, rival: &'static str, names: Vec<String>) ->
     })
 }
 
-/// As above, through a handle of its own: two reference counts move.
+/// Like `quotum_by_key`, but with an owned handle, which updates two reference counts.
 fn quotum_owned(name: &'static str, rival: &'static str, names: Vec<String>) -> Contender<'static> {
     let limiter = limiter(&names);
     Contender::new(name, Some(rival), move |thread, n| {
@@ -114,7 +113,7 @@ fn governor_keyed(name: &'static str, names: Vec<String>) -> Contender<'static> 
     })
 }
 
-/// One limit a namespace, and no conditions: the least that limitador can be asked.
+/// limitador's cheapest configuration: one limit per namespace, and no conditions.
 fn limitador(name: &'static str, rival: &'static str, names: Vec<String>) -> Contender<'static> {
     let limiter = limitador::RateLimiter::new(KEYS as u64 * 2);
     let namespaces: Vec<Namespace> = names.iter().map(|name| Namespace::from(name.as_str())).collect();
@@ -125,12 +124,12 @@ fn limitador(name: &'static str, rival: &'static str, names: Vec<String>) -> Con
     Contender::new(name, Some(rival), move |thread, n| {
         for namespace in turns(&namespaces, thread, n) {
             let answer = limiter.check_rate_limited_and_update(black_box(namespace), &context, u64::from(TOKENS));
-            assert!(!black_box(answer.expect("memory does not fail")).limited, "the quota is large enough");
+            assert!(!black_box(answer.expect("in-memory storage does not fail")).limited, "the quota is large enough");
         }
     })
 }
 
-/// Every key in turn; threads begin at different ones.
+/// Cycles through the keys. Each thread starts at a different one.
 fn turns<T>(keys: &[T], thread: usize, n: usize) -> impl Iterator<Item = &T> {
     keys.iter().cycle().skip(thread * keys.len() / 2 % keys.len()).take(n)
 }
@@ -139,25 +138,25 @@ fn handle() -> Handle {
     limiter(&["gpt-4o".to_owned()]).handle("gpt-4o").expect("it was configured")
 }
 
-/// The handle of one of three classes of callers that share a limit.
+/// Returns the handle of one of three classes that share a limit.
 fn class() -> Handle {
     let quota = Quota::tokens(Quota::MAX_AMOUNT).per(Duration::from_secs(86_400));
     let builder = Limiter::builder().deployment("gpt-4o", [quota]).classes("gpt-4o", [("prod", 7), ("dev", 3)]);
-    let limiter = builder.build().expect("the configuration is right");
+    let limiter = builder.build().expect("the configuration is valid");
     limiter.handle("gpt-4o").expect("it was configured").class("dev").expect("it was configured")
 }
 
 fn limiter(names: &[String]) -> Limiter {
     let quota = Quota::tokens(Quota::MAX_AMOUNT).per(Duration::from_secs(86_400));
     let builder = names.iter().fold(Limiter::builder(), |builder, name| builder.deployment(name, [quota]));
-    builder.build().expect("the configuration is right")
+    builder.build().expect("the configuration is valid")
 }
 
 fn claim() -> Claim {
     Claim::tokens(u64::from(TOKENS))
 }
 
-/// One token a nanosecond: as fast as governor counts.
+/// One token per nanosecond, governor's highest rate.
 fn governor_quota() -> governor::Quota {
     governor::Quota::per_second(NonZeroU32::MAX)
 }
@@ -173,7 +172,7 @@ mod tests {
     #[test]
     fn every_contender_admits_every_request() {
         for contender in contenders() {
-            // A refusal panics.
+            // A rejection panics.
             contender.run(0, 2_000);
             contender.run(1, 2_000);
         }

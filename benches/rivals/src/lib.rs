@@ -1,13 +1,11 @@
-//! quotum beside the best local limiters, in one run.
+//! Support code for the benchmarks that compare quotum with other rate limiters in the same run.
 //!
-//! Knows how to run contenders in short interleaved batches and how to put the figures into
-//! a table. Must not know anything of quotum but its public API. This package is the only
-//! place where the rivals' dependencies appear.
+//! This package uses only quotum's public API, and is the only one that depends on the other limiters.
 //!
-//! Machines are noisy: the contenders take turns in batches of a fifth of a
-//! millisecond, each
-//! batch is timed in CPU time of its own thread, and a ratio is the median over the rounds
-//! of the ratios *within* a round, so that a slow moment hits both sides of it.
+//! To cancel out machine noise, contenders alternate in batches of 0.2 ms, each timed in its thread's CPU time. A
+//! reported ratio is the median of the ratios *within* each round, so a slow moment affects both sides equally.
+//!
+//! Servers are compared as separate processes instead, in turns of about a second. See `benches/proxy/`.
 
 //!
 //! Whole servers are raced as processes instead, in turns of about a second:

@@ -1,8 +1,7 @@
-//! Interleaved batches, CPU time, medians.
+//! Measurement of CPU time in interleaved batches.
 //!
-//! Knows how to let contenders take turns and what the figures mean. Must not know what a
-//! contender does. The invariant it keeps: all contenders of one race have equally many and
-//! equally long turns, in an order that shifts from round to round.
+//! Invariant: all contenders in a comparison run the same number of batches of about the same duration, in an order
+//! that rotates from round to round.
 
 use std::fmt;
 use std::hint;
@@ -12,7 +11,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Something that admits requests.
+/// A limiter operation to measure.
 pub struct Contender<'a> {
     name: &'static str,
     rival: Option<&'static str>,
@@ -20,8 +19,8 @@ pub struct Contender<'a> {
 }
 
 impl<'a> Contender<'a> {
-    /// Returns a contender that does `n` operations when it is called with a thread's number
-    /// and `n`. It is compared with the contender of the name `rival`.
+    /// Creates a contender. `run(thread, n)` must perform `n` operations. `rival` names the contender to compare it
+    /// with.
     pub fn new(name: &'static str, rival: Option<&'static str>, run: impl Fn(usize, usize) + Sync + 'a) -> Self {
         Self { name, rival, run: Box::new(run) }
     }
@@ -31,7 +30,7 @@ impl<'a> Contender<'a> {
         self.name
     }
 
-    /// Returns the name of the contender this one is measured by, if it is measured.
+    /// Returns the name of the contender that this one is compared with, if any.
     pub const fn rival(&self) -> Option<&'static str> {
         self.rival
     }
@@ -47,33 +46,32 @@ impl fmt::Debug for Contender<'_> {
     }
 }
 
-/// How long a race is.
+/// The length of a comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
-    /// How often every contender takes its turn.
+    /// The number of batches per contender.
     pub rounds: usize,
-    /// About how long one turn takes. Long against the clock's 300 ns, short against the
-    /// scheduler's time slice.
+    /// The approximate duration of a batch. It should be much longer than a clock reading (300 ns), and much shorter
+    /// than the scheduler's time slice.
     pub batch: Duration,
 }
 
-/// Nanoseconds of CPU per operation, one figure a round; none for a round in which the
-/// threads did not really run side by side.
+/// CPU time per operation in each round, in ns. A round is `None` if the threads did not run in parallel.
 #[derive(Clone, Debug)]
 pub struct Figures(Vec<Option<f64>>);
 
 impl Figures {
-    /// Returns how many rounds count.
+    /// Returns the number of valid rounds.
     pub fn rounds(&self) -> usize {
         self.0.iter().flatten().count()
     }
 
-    /// Returns the fastest round: what the code costs when nothing disturbs it.
+    /// Returns the time of the fastest round, which is closest to the undisturbed cost.
     pub fn min(&self) -> Option<f64> {
         self.0.iter().copied().flatten().min_by(f64::total_cmp)
     }
 
-    /// Returns the middle round.
+    /// Returns the median time.
     pub fn median(&self) -> Option<f64> {
         median(self.0.iter().copied().flatten().collect())
     }
@@ -85,8 +83,8 @@ impl Figures {
     }
 }
 
-/// Lets the contenders take turns on that many threads at once, and returns the figures of
-/// each, in their order. The first tenth of the rounds warms up and does not count.
+/// Runs the contenders in interleaved batches on `threads` threads, and returns their results in the same order. An
+/// extra 10% of rounds runs first as a warm-up.
 pub fn race(contenders: &[Contender], threads: usize, times: Times) -> Vec<Figures> {
     let meeting = Meeting::new(threads);
     let warm_up = times.rounds / 10;
@@ -118,7 +116,7 @@ pub fn race(contenders: &[Contender], threads: usize, times: Times) -> Vec<Figur
     (0..contenders.len()).map(|place| Figures((0..times.rounds).map(|round| figure(place, round)).collect())).collect()
 }
 
-/// How many operations take about that long.
+/// Returns the number of operations that take about `duration`.
 fn batch_of(contender: &Contender<'_>, long: Duration) -> usize {
     const TRIAL: usize = 1_000;
     contender.run(0, TRIAL);
@@ -126,7 +124,7 @@ fn batch_of(contender: &Contender<'_>, long: Duration) -> usize {
     (long.as_nanos() as usize * TRIAL / trial.cpu_ns.max(1) as usize).max(1)
 }
 
-/// One thread's batch: from when to when, and how much CPU.
+/// The start, end and CPU time of one thread's batch.
 #[derive(Clone, Copy, Debug)]
 struct Lap {
     start_ns: u64,
@@ -144,8 +142,8 @@ impl Lap {
     }
 }
 
-/// Says whether all threads ran at once for at least nine tenths of the time that any of
-/// them ran: on a busy machine they often take turns, and then nothing contends.
+/// Returns whether every thread ran for at least 90% of the round. On a busy machine, threads often run one after
+/// another, and such a round does not measure contention.
 fn side_by_side(laps: &[Lap]) -> bool {
     let first = laps.iter().map(|lap| lap.start_ns).min().unwrap_or_default();
     let last = laps.iter().map(|lap| lap.end_ns).max().unwrap_or_default();
@@ -153,7 +151,7 @@ fn side_by_side(laps: &[Lap]) -> bool {
     laps.len() == 1 || laps.iter().all(all_ran)
 }
 
-/// Returns the middle value; the upper one of an even number.
+/// Returns the median, or the upper of the two middle values if the count is even.
 pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
     values.get(values.len() / 2).copied()
@@ -164,7 +162,7 @@ fn clock_ns(clock: ClockId) -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// A barrier that spins: waking a sleeper takes longer than a batch should.
+/// A spinning barrier. Waking a sleeping thread would take longer than a batch.
 struct Meeting {
     threads: usize,
     arrived: AtomicUsize,
@@ -182,7 +180,7 @@ impl Meeting {
         while self.arrived.load(Ordering::SeqCst) < full {
             spins += 1;
             if spins.is_multiple_of(1_000) {
-                // With more threads than cores the other one may want this core.
+                // With more threads than cores, the thread being waited for may need this core.
                 thread::yield_now();
             }
             hint::spin_loop();
@@ -195,8 +193,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ratio_is_taken_within_the_rounds_that_count() {
-        // The second round was ten times slower for both, the third counts for one only.
+    fn ratio_uses_only_rounds_valid_for_both() {
+        // The second round is ten times slower for both. The third is valid for only one.
         let own = Figures(vec![Some(2.0), Some(20.0), Some(9.0), Some(2.0)]);
         let theirs = Figures(vec![Some(4.0), Some(40.0), None, Some(4.0)]);
         assert_eq!(own.ratio_to(&theirs), Some(0.5));
@@ -206,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_take_turns_do_not_count() {
+    fn rounds_without_parallelism_are_invalid() {
         let lap = |start_ns, end_ns, cpu_ns| Lap { start_ns, end_ns, cpu_ns };
         assert!(side_by_side(&[lap(0, 100, 98), lap(2, 100, 96)]));
         assert!(!side_by_side(&[lap(0, 100, 98), lap(100, 200, 98)]));
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_has_equally_many_turns() {
+    fn contenders_run_equally_often() {
         let turns: [AtomicUsize; 2] = Default::default();
         let count = |place: usize| {
             let turns = &turns[place];
@@ -224,7 +222,7 @@ mod tests {
         };
         let figures = race(&[count(0), count(1)], 2, Times { rounds: 10, batch: Duration::from_micros(1) });
         assert_eq!(figures.len(), 2);
-        // Two to measure a batch; then eleven rounds, one of them warm-up, on two threads.
+        // Two runs to size the batch, then eleven rounds (one of them warm-up) on two threads.
         assert_eq!(turns.map(AtomicUsize::into_inner), [2 + 22, 2 + 22]);
     }
 }

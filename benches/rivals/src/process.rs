@@ -1,8 +1,6 @@
-//! Child processes on loopback: what the benches put under load.
+//! Child processes for the benchmarks: starting them, measuring their resources and stopping them.
 //!
-//! Knows how to start one, where it listens, what it holds and how to end it. Must not know
-//! what is asked of it. The invariant it keeps: every child ends with the value that stands
-//! for it.
+//! Invariant: a child is stopped when its [`Process`] is dropped.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,20 +16,20 @@ pub use rustix::process::Signal;
 use rustix::process::{Pid, PidfdFlags, kill_process, pidfd_open};
 use serde_json::Value;
 
-/// How long a process may take until it listens.
+/// How long a process may take to start listening.
 const STARTS_WITHIN: Duration = Duration::from_secs(20);
 
-/// How often a server that prints nothing is asked whether it listens.
+/// How often to check whether a server that prints no address is listening.
 const ASKED_EVERY: Duration = Duration::from_millis(10);
 
-/// How long it may take to end when it is asked to, before it is killed.
+/// How long a process may take to exit after a signal before it is killed.
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
 
-/// A process and where it listens.
+/// A running child process and its listen addresses.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// The one line it printed, if it prints one.
+    /// The JSON line with its addresses, or null if it prints none.
     line: Value,
     ends_by: Signal,
 }
@@ -50,15 +48,15 @@ impl CpuTimes {
 }
 
 impl Process {
-    /// Starts a program and waits for the line in which it says where it listens. Its log
-    /// goes to a file of this name in the folder.
+    /// Starts a program and waits for the JSON line with its listen addresses. Its log goes to `{name}.log` in the
+    /// folder.
     ///
     /// # Errors
-    /// If it does not start or does not say so; the error ends with its exit code and log.
+    /// If it does not start or does not print that line. The error includes its exit status and log.
     pub fn start(folder: &Folder, name: &str, program: &Path, arguments: &[&str]) -> Result<Self> {
         let log = folder.path.join(format!("{name}.log"));
         let mut command = Command::new(program);
-        // What is set for the caller's own pods must not reach these.
+        // Clear the environment, so that the user's own quotum settings do not affect the child.
         command.env_clear().args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(fs::File::create(&log)?);
         let started = command.spawn();
         let mut child = started.map_err(|error| Error::other(format!("{}: {error}", program.display())))?;
@@ -67,7 +65,7 @@ impl Process {
             BufReader::new(out).read_line(&mut line)?;
         }
         match serde_json::from_str(&line) {
-            // Killed: a pod that drains would wait for streams that nobody ends.
+            // Use SIGKILL, because a draining pod would wait for streams that never end.
             Ok(line) => Ok(Self { child, line, ends_by: Signal::KILL }),
             Err(_) => {
                 let _ = child.kill();
@@ -77,8 +75,8 @@ impl Process {
         }
     }
 
-    /// Starts a server that prints nothing, and waits until it accepts connections there. It
-    /// has children of its own, so it is asked to end.
+    /// Starts a server that prints no address, and waits until it accepts connections at `at`. It is later stopped with
+    /// SIGTERM, so that it can stop its own children.
     ///
     /// # Errors
     /// If it does not start or does not listen in time.
@@ -86,10 +84,10 @@ impl Process {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let process = Self { child, line: Value::Null, ends_by: Signal::TERM };
         let begun = Instant::now();
-        // That it listens shows in nothing else: it is asked again and again.
+        // Polling is the only way to find out that it is listening.
         while TcpStream::connect(at).is_err() {
             if process.ends_within(ASKED_EVERY)? || begun.elapsed() > STARTS_WITHIN {
-                return Err(Error::other("it does not listen"));
+                return Err(Error::other("the server did not start listening"));
             }
         }
         Ok(process)
@@ -101,7 +99,7 @@ impl Process {
     /// If it printed none.
     pub fn addr(&self, what: &str) -> Result<SocketAddr> {
         let addr = self.line[what].as_str().and_then(|addr| addr.parse().ok());
-        addr.ok_or_else(|| Error::other(format!("no address of its {what} in {}", self.line)))
+        addr.ok_or_else(|| Error::other(format!("no {what} address in {}", self.line)))
     }
 
     /// Sends it a signal.
@@ -112,17 +110,17 @@ impl Process {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// Waits for its end, for so long at most, and returns whether it has come.
+    /// Waits up to `within` for the process to exit. Returns whether it did.
     fn ends_within(&self, within: Duration) -> Result<bool> {
         let end = pidfd_open(Pid::from_child(&self.child), PidfdFlags::empty())?;
         let within = Timespec::try_from(within).map_err(Error::other)?;
         Ok(poll(&mut [PollFd::new(&end, PollFlags::IN)], Some(&within))? > 0)
     }
 
-    /// Returns its exit code if it has ended: `None` in it if a signal ended it.
+    /// Returns `None` while the process runs, and then its exit code. The inner value is `None` if a signal killed it.
     ///
     /// # Errors
-    /// If the operating system does not say.
+    /// If its status cannot be read.
     pub fn ended(&mut self) -> Result<Option<Option<i32>>> {
         Ok(self.child.try_wait()?.map(|status| status.code()))
     }
@@ -152,7 +150,7 @@ impl Process {
         for id in self.ids() {
             for thread in fs::read_dir(format!("/proc/{id}/task"))? {
                 let thread = thread?;
-                // A thread that has just ended takes what it used with it.
+                // A thread that has just exited has no `schedstat`, so its time is not counted.
                 let times = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
                 let ns = times.split(' ').next().and_then(|ns| ns.parse().ok());
                 threads.extend(ns.map(|ns| (thread.file_name(), Duration::from_nanos(ns))));
@@ -190,7 +188,7 @@ fn resident(id: u32) -> Result<u64> {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // One that has already ended needs no signal.
+        // Errors are ignored, because the process may already have exited.
         let _ = self.signal(self.ends_by);
         let _ = self.ends_within(ENDS_WITHIN);
         let _ = self.child.kill();
@@ -198,25 +196,24 @@ impl Drop for Process {
     }
 }
 
-/// Returns where the `quotum` command of this build is: beside the benches, or where
-/// `QUOTUM_BIN` says.
+/// Returns the path of the `quotum` binary: `QUOTUM_BIN` if it is set, and otherwise this build's.
 ///
 /// # Errors
-/// If it was not built.
+/// If the file does not exist.
 pub fn quotum() -> Result<PathBuf> {
     let path = match std::env::var_os("QUOTUM_BIN") {
         Some(path) => PathBuf::from(path),
         None => std::env::current_exe()?.ancestors().nth(2).unwrap_or(Path::new("")).join("quotum"),
     };
-    let missing = || Error::other(format!("no {}: run `cargo build --release` first", path.display()));
+    let missing = || Error::other(format!("{} does not exist. Run `cargo build --release` first.", path.display()));
     path.is_file().then_some(path.clone()).ok_or_else(missing)
 }
 
-/// Returns TCP and UDP addresses on loopback that are free now: bound all at once, so that
-/// they differ, and given up again.
+/// Returns loopback addresses that are currently free for both TCP and UDP. All are bound at the same time, so they are
+/// distinct, and then released.
 ///
 /// # Errors
-/// If there are none.
+/// If binding fails.
 pub fn free_addrs(count: usize) -> Result<Vec<SocketAddr>> {
     let bind = |_| {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -227,17 +224,17 @@ pub fn free_addrs(count: usize) -> Result<Vec<SocketAddr>> {
     Ok(bound.into_iter().map(|(_, _, addr)| addr).collect())
 }
 
-/// A temporary folder that goes when it is dropped.
+/// A temporary folder that is deleted on drop.
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
 }
 
 impl Folder {
-    /// Makes a folder.
+    /// Creates a temporary folder.
     ///
     /// # Errors
-    /// If it cannot.
+    /// If it cannot be created.
     pub fn new(name: &str) -> Result<Self> {
         let path = std::env::temp_dir().join(format!("quotum-{name}-{}", std::process::id()));
         fs::create_dir(&path)?;
@@ -247,14 +244,14 @@ impl Folder {
     /// Writes a file and returns its path.
     ///
     /// # Errors
-    /// If it cannot.
+    /// If the write fails or the path is not UTF-8.
     pub fn write(&self, name: &str, text: &str) -> Result<String> {
         let path = self.path.join(name);
         fs::write(&path, text)?;
         path.into_os_string().into_string().map_err(|_| Error::other("the temporary folder's path is not UTF-8"))
     }
 
-    /// Returns where it is.
+    /// Returns the folder's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -262,7 +259,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // A folder that stays behind is untidy and no more.
+        // A leftover folder is harmless, so ignore errors.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

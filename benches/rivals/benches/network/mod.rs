@@ -1,4 +1,4 @@
-//! Whole pods on a simulated network, in virtual time and without loss.
+//! A lossless simulated network for running complete pods in virtual time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -19,7 +19,7 @@ pub(crate) const START_MS: u64 = 1_800_000_000_000 + 1_000;
 const KEY: [u8; 32] = [7; 32];
 const CLUSTER: &str = "bench";
 
-/// Virtual time, as a limiter wants it.
+/// A limiter clock that follows tokio's virtual time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Virtual(pub(crate) Instant);
 
@@ -37,7 +37,7 @@ impl Clock for Virtual {
 
 type Arrival = (Vec<u8>, SocketAddr);
 
-/// The network: what arrives when, in the order in which it was sent.
+/// The network's state. Datagrams in flight are ordered by arrival time, then by the order of sending.
 #[derive(Debug)]
 struct Wires {
     clock: Virtual,
@@ -58,7 +58,7 @@ pub(crate) struct SimulatedSocket {
 }
 
 impl SimulatedNet {
-    /// Returns a network on which a datagram takes from 1 ms to so many.
+    /// Returns a network with a delay of 1 to `slowest_ms` ms.
     pub(crate) fn new(clock: Virtual, slowest_ms: u64) -> Self {
         Self(Arc::new(Mutex::new(Wires {
             clock,
@@ -69,7 +69,8 @@ impl SimulatedNet {
         })))
     }
 
-    /// Starts one of so many pods. Returns it with an inbox that opens its datagrams a second time, for the bookkeeping.
+    /// Starts pod `number` of `pods`. Also returns an inbox with which the benchmark can decode copies of the pod's
+    /// datagrams.
     pub(crate) async fn join(&self, limiter: &Limiter, number: usize, pods: usize) -> (Cluster, Inbox) {
         let addrs: Vec<SocketAddr> = (0..pods).map(|pod| SocketAddr::from(([10, 0, 0, pod as u8], 7946))).collect();
         let config = ClusterConfig {
@@ -86,7 +87,7 @@ impl SimulatedNet {
 
     /// Delivers the datagrams that are due. Returns a copy of each, with the number of the pod that got it.
     pub(crate) fn deliver(&self) -> Vec<(usize, Vec<u8>)> {
-        let wires = &mut *self.0.lock().expect("nobody panics with it");
+        let wires = &mut *self.0.lock().expect("the lock is not poisoned");
         let later = wires.under_way.split_off(&(wires.clock.now_ms() + 1));
         let due = std::mem::replace(&mut wires.under_way, later).into_values().flatten();
         let delivered = due.filter_map(|(to, (datagram, from))| {
@@ -103,7 +104,7 @@ impl Net for SimulatedNet {
 
     async fn bind(&self, own: SocketAddr) -> io::Result<SimulatedSocket> {
         let (sender, arrivals) = mpsc::unbounded_channel();
-        self.0.lock().expect("nobody panics with it").bound.insert(own, sender);
+        self.0.lock().expect("the lock is not poisoned").bound.insert(own, sender);
         Ok(SimulatedSocket { own, wires: Arc::clone(&self.0), arrivals: Mutex::new(arrivals) })
     }
 
@@ -122,7 +123,7 @@ impl Datagrams for SimulatedSocket {
     }
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        let mut wires = self.wires.lock().expect("nobody panics with it");
+        let mut wires = self.wires.lock().expect("the lock is not poisoned");
         // splitmix64
         wires.random = wires.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = (wires.random ^ (wires.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -133,12 +134,12 @@ impl Datagrams for SimulatedSocket {
     }
 
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let arrival = poll_fn(|cx| self.arrivals.lock().expect("nobody panics with it").poll_recv(cx)).await;
+        let arrival = poll_fn(|cx| self.arrivals.lock().expect("the lock is not poisoned").poll_recv(cx)).await;
         copy(arrival, buffer)
     }
 
     fn try_recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        copy(self.arrivals.lock().expect("nobody panics with it").try_recv().ok(), buffer)
+        copy(self.arrivals.lock().expect("the lock is not poisoned").try_recv().ok(), buffer)
     }
 }
 

@@ -1,8 +1,6 @@
-//! What is done to fleets.
+//! The test cases: partitions, signals and replacements applied to a fleet under load.
 //!
-//! Knows cuts, signals and the order of replacements. Must not know how anything is counted.
-//! The invariant it keeps: a case is graceful only if every pod that ends was told to and
-//! ended by itself.
+//! Invariant: a case is graceful only if every pod that ends was sent SIGTERM and exited by itself.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,29 +9,29 @@ use quotum_bench::{Failure, Signal};
 
 use super::fleet::{Fleet, Kind, Seeds};
 
-/// A case: a fleet and what is done to it while it is loaded.
+/// A fleet configuration and the faults to inject while it is under load.
 #[derive(Clone, Copy)]
 pub(crate) struct Case {
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
     pub(crate) expects: Expects,
-    /// Whether the short form has it.
+    /// Whether `--quick` includes this case.
     pub(crate) quick: bool,
-    /// Runs from a window's start.
+    /// Injects the faults. Called at the start of a window.
     pub(crate) run: for<'a> fn(&'a mut Fleet) -> Doing<'a>,
     pub(crate) does: &'static str,
 }
 
 pub(crate) type Doing<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
-/// What must be so, beside that nothing is over.
+/// The expected result of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expects {
-    /// Nothing failed, and 98 % of every window was used.
+    /// No window exceeds the limit, no request fails, and every window uses 98% of the limit.
     Grace,
-    /// Nothing more.
+    /// No window exceeds the limit.
     Nothing,
-    /// That much is over: the judge is not blind.
+    /// The limit is exceeded. This control case shows that the check can detect it.
     Over,
 }
 
@@ -46,7 +44,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Over,
         quick: true,
         run: |fleet| Box::pin(windows(fleet, 1.0)),
-        does: "three pods that do not know of one another: what the judge must see",
+        does: "control case: three pods that are not in one fleet must exceed the limit",
     },
     Case {
         name: "halves",
@@ -54,7 +52,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(halves(fleet)),
-        does: "cut between two and two for two windows, healed for one",
+        does: "partition into two pairs for two windows, then healed for one",
     },
     Case {
         name: "one-way",
@@ -62,7 +60,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(one_way(fleet)),
-        does: "the first pod is heard by nobody for two windows and hears all; healed for one",
+        does: "all gossip sent by the first pod is lost for two windows, then healed for one",
     },
     Case {
         name: "lossy",
@@ -70,7 +68,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(windows(fleet, 2.0)),
-        does: "30 % of all datagrams are lost, for two windows",
+        does: "30% of all datagrams are lost for two windows",
     },
     Case {
         name: "paused",
@@ -78,7 +76,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(paused(fleet)),
-        does: "SIGSTOP while it spends, for a window and a half; requests lie before it when it goes on",
+        does: "SIGSTOP under load for 1.5 windows; requests are waiting when the pod resumes",
     },
     Case {
         name: "killed",
@@ -86,7 +84,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(killed(fleet)),
-        does: "kill -9 while it streams; another process takes the slot at once",
+        does: "kill -9 during a stream; a new process takes the slot immediately",
     },
     Case {
         name: "rolling",
@@ -94,7 +92,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Grace,
         quick: true,
         run: |fleet| Box::pin(rolling(fleet)),
-        does: "all pods replaced, each in its slot: told to stop, ended, started again, with a share before the next one",
+        does: "each pod is stopped gracefully and restarted in its slot, and gets a share before the next one stops",
     },
     Case {
         name: "surging",
@@ -102,7 +100,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Grace,
         quick: false,
         run: |fleet| Box::pin(surging(fleet)),
-        does: "all pods replaced, the new one at a new address and ready before the old one is told to stop",
+        does: "each pod is replaced at a new address; the new pod is ready before the old one gets SIGTERM",
     },
     Case {
         name: "scaled",
@@ -110,7 +108,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Grace,
         quick: true,
         run: |fleet| Box::pin(scaled(fleet)),
-        does: "one pod becomes five at once, and one again",
+        does: "scale from one pod to five in one step, and back to one",
     },
     Case {
         name: "restarted",
@@ -118,7 +116,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(restarted(fleet, true)),
-        does: "kill -9 of the whole fleet in mid-window, all started again: `first_window: wait`",
+        does: "kill -9 and restart of the whole fleet in mid-window, with `first_window: wait`",
     },
     Case {
         name: "redeployed",
@@ -126,7 +124,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: false,
         run: |fleet| Box::pin(restarted(fleet, false)),
-        does: "the whole fleet told to stop at once, and started again: `first_window: wait`",
+        does: "SIGTERM to all pods together, then a restart, with `first_window: wait`",
     },
     Case {
         name: "releases",
@@ -134,7 +132,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Grace,
         quick: false,
         run: |fleet| Box::pin(releases(fleet)),
-        does: "all pods replaced by ones of an earlier release, and back again",
+        does: "rolling downgrade to an earlier release, then a rolling upgrade",
     },
     Case {
         name: "told-twice",
@@ -142,7 +140,7 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Nothing,
         quick: true,
         run: |fleet| Box::pin(told_twice(fleet)),
-        does: "SIGTERM while a stream runs, and again: it ends at once, with 143",
+        does: "two SIGTERMs during a stream: the pod exits immediately with code 143",
     },
 ];
 
@@ -177,7 +175,8 @@ async fn paused(fleet: &mut Fleet) -> Result<(), Failure> {
     fleet.part(0.15).await;
     let pod = &fleet.pods[0];
     pod.signal(Signal::STOP)?;
-    // Only what was under way may lie there for so long: it could be of either window.
+    // Send it no more requests. One that waits this long could count in either window, so keep those to the ones in
+    // flight.
     pod.withdraw();
     fleet.part(1.5).await;
     pod.surprise(100);
@@ -190,7 +189,7 @@ async fn paused(fleet: &mut Fleet) -> Result<(), Failure> {
 
 async fn killed(fleet: &mut Fleet) -> Result<(), Failure> {
     fleet.part(0.15).await;
-    // The busiest, with an answer that would last.
+    // Kill the busiest pod during a long stream.
     let stream = fleet.pods[0].begin(60_000).await?;
     fleet.pods[0].signal(Signal::KILL)?;
     let dead = fleet.pods.remove(0);
@@ -209,8 +208,8 @@ async fn rolling(fleet: &mut Fleet) -> Result<(), Failure> {
         fleet.terminate(0).await?;
         fleet.run(slot).await?;
         fleet.until_ready(&fleet.pods[fleet.pods.len() - 1]).await?;
-        // As `minReadySeconds` does: a newcomer's first window starts up to 6 s later, and if all
-        // are newcomers at once, nobody has the window in between.
+        // Wait as `minReadySeconds` would. A new pod's first window starts up to 6 s later, so if all pods were new at
+        // the same time, one window would have no members.
         fleet.until_all_share().await?;
     }
     fleet.part(1.0).await;
@@ -262,7 +261,7 @@ async fn restarted(fleet: &mut Fleet, killed: bool) -> Result<(), Failure> {
     for pod in std::mem::take(&mut fleet.pods) {
         match (pod.end().await?, killed) {
             (None, true) | (Some(0), false) => {}
-            (code, _) => return Err(format!("a pod ended with {code:?}").into()),
+            (code, _) => return Err(format!("a pod exited with {code:?}").into()),
         }
     }
     for slot in slots {
@@ -274,7 +273,7 @@ async fn restarted(fleet: &mut Fleet, killed: bool) -> Result<(), Failure> {
 }
 
 async fn told_twice(fleet: &mut Fleet) -> Result<(), Failure> {
-    // The load may have spent the window: then the first stream of the next one.
+    // The load may have used up this window, so retry until a stream is admitted.
     let pod = &fleet.pods[0];
     let mut stream = super::fleet::until("a stream is admitted", async || {
         let begun = pod.begin(60_000).await?;
@@ -283,25 +282,24 @@ async fn told_twice(fleet: &mut Fleet) -> Result<(), Failure> {
     .await?;
     let pod = fleet.pods.remove(0);
     pod.signal(Signal::TERM)?;
-    // It must have heard of it before it is told again: two at once are one to the system.
-    super::fleet::until(
-        "it says that it is going",
-        async || Ok((pod.status().await?["leaving"] == true).then_some(())),
-    )
+    // Wait until the pod has handled the first signal, because the kernel merges pending signals.
+    super::fleet::until("the pod reports that it is leaving", async || {
+        Ok((pod.status().await?["leaving"] == true).then_some(()))
+    })
     .await?;
     pod.signal(Signal::TERM)?;
     let code = pod.end().await?;
     if code != Some(143) {
-        return Err(format!("told twice, it ended with {code:?} and not with 143").into());
+        return Err(format!("after two SIGTERMs the pod exited with {code:?} instead of 143").into());
     }
-    // The answer would have lasted longer than anybody waits: it was cut off.
+    // The stream was due to last 60 s, so it must have been cut off.
     use http_body_util::BodyExt;
     loop {
         match tokio::time::timeout(super::fleet::PATIENCE, stream.answer.body_mut().frame()).await {
             Ok(Some(Ok(_))) => {}
             Ok(Some(Err(_))) => return Ok(()),
-            Ok(None) => return Err("the answer ended as if it were whole".into()),
-            Err(_) => return Err("the answer goes on".into()),
+            Ok(None) => return Err("the stream ended normally instead of being cut off".into()),
+            Err(_) => return Err("the stream is still open".into()),
         }
     }
 }

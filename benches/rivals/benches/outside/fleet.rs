@@ -1,9 +1,7 @@
-//! A fleet of real pods, a stub upstream, a load balancer and callers.
+//! A fleet of real pods, with a stub upstream, a load balancer and clients.
 //!
-//! Knows how pods are started, found ready, loaded and ended. Must not know what is done to
-//! them or why. The invariants it keeps: the balancer knows of a pod only what `/readyz` says;
-//! the load is an open loop; and every request carries the instant at which it was sent to the
-//! upstream, whose count is all there is.
+//! Invariants: the balancer knows only what `/readyz` reports. The load is an open loop. Every request carries its send
+//! time, which the upstream records, and only the upstream's count is checked.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,46 +16,46 @@ use tokio::task::JoinHandle;
 
 use super::net::{Ground, Slot, Wires};
 
-/// Tokens of a window.
+/// The limit, in tokens per window.
 pub(crate) const LIMIT: u64 = 24_000;
 
-/// Tokens of a prompt as the proxy reserves them and as the stub counts them, and the cap.
+/// The prompt's bytes of content, its tokens (the same for the proxy and the stub), and `max_tokens`.
 const CONTENT: usize = 25;
 const PROMPT: u64 = CONTENT as u64 + 4 + 8 + 3;
 const CAP: u64 = 80;
 
-/// A request uses 20 to 80 tokens beside its prompt, 50 in the mean.
+/// A response has 20 to 80 tokens, 50 on average.
 const LEAST: u64 = 20;
 const MEAN: f64 = (PROMPT + 50) as f64;
 
-/// What is asked for, in limits.
+/// The offered load, as a multiple of the limit.
 const OVERLOAD: f64 = 2.0;
 
-/// From the request's last byte to the answer's first, and from there to its last.
+/// The stub's time to first byte, and the time it takes to send the body.
 const FIRST_BYTE_MS: &str = "20";
 const BODY_MS: &str = "150";
 
-/// How long a transit may take by the promise: a busy machine takes its time.
+/// The `edge` setting: the longest a request may take to reach the upstream. It is generous, for busy machines.
 pub(crate) const EDGE_MS: u64 = 250;
 
-/// Longer than anything here takes.
+/// The timeout for every wait, far above the expected durations.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How often the balancer asks whether a pod is ready, and how long it waits for the answer.
+/// The interval and timeout of the balancer's readiness probes.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 const PROBE_WAITS: Duration = Duration::from_secs(1);
 
-/// What kind of fleet.
+/// The configuration of a fleet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
-    /// How many pods there are at the start, and how many places.
+    /// The initial number of pods, and the number of slots.
     pub(crate) pods: usize,
     pub(crate) slots: usize,
-    /// Where the pods find one another.
+    /// How the pods discover one another.
     pub(crate) seeds: Seeds,
-    /// `wait` instead of `admit`.
+    /// Whether `first_window` is `wait` instead of `admit`.
     pub(crate) first_window_waits: bool,
-    /// Of a hundred datagrams, how many are lost; not zero: through a relay.
+    /// The percentage of datagrams lost. Any loss requires the relay.
     pub(crate) loss: u32,
     /// Whether pods of the first release take part.
     pub(crate) mixed: bool,
@@ -70,12 +68,12 @@ pub(crate) enum Seeds {
     Name,
 }
 
-/// What all fleets share.
+/// The environment shared by all fleets.
 pub(crate) struct Site {
     pub(crate) folder: Folder,
     pub(crate) ground: Ground,
     pub(crate) quotum: PathBuf,
-    /// The program of the first release, if it was built.
+    /// The binary of the first release, if it was built.
     pub(crate) first_release: Option<PathBuf>,
     pub(crate) namespaces: bool,
     pub(crate) window: Duration,
@@ -86,7 +84,7 @@ struct Member {
     proxy: Callers,
     ready: AtomicBool,
     gone: AtomicBool,
-    /// The longest that `/readyz` has taken while it was ready, in ms.
+    /// The slowest successful `/readyz` probe, in ms.
     slowest_ms: AtomicU64,
 }
 
@@ -98,17 +96,17 @@ pub(crate) struct Pod {
     member: Arc<Member>,
 }
 
-/// What callers met.
+/// The outcomes of the clients' requests.
 #[derive(Debug, Default)]
 pub(crate) struct Met {
     pub(crate) answered: u64,
     pub(crate) refused: u64,
-    /// Due while no pod was ready.
+    /// Requests that were not sent because no pod was ready.
     pub(crate) turned_away: u64,
     pub(crate) failed: Vec<String>,
 }
 
-/// A stub and pods before it.
+/// A stub upstream and the pods in front of it.
 pub(crate) struct Fleet {
     pub(crate) name: &'static str,
     site: Arc<Site>,
@@ -119,7 +117,7 @@ pub(crate) struct Fleet {
     _stub: Process,
     stub_at: SocketAddr,
     started: usize,
-    /// What pods run that are started from now on.
+    /// The binary for newly started pods.
     pub(crate) program: PathBuf,
     members: Arc<Mutex<Vec<Arc<Member>>>>,
 }
@@ -140,7 +138,7 @@ impl Fleet {
         let members = Arc::default();
         let (pods, started) = (Vec::new(), 0);
         let mut fleet = Self { name, site, kind, pods, wires, slots, _stub: stub, stub_at, started, program, members };
-        // All are listed before the first of them looks, as a deployment's pods are.
+        // List all pods before the first lookup, as for a Kubernetes Deployment.
         for slot in 0..kind.pods {
             fleet.list(slot)?;
         }
@@ -151,7 +149,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Puts a place on the list that a name resolves to; nothing if there is none.
+    /// Adds a slot's address to the fleet's DNS name. Does nothing if the fleet does not use DNS.
     pub(crate) fn list(&self, slot: usize) -> Result<(), Failure> {
         match self.kind.seeds {
             Seeds::Name => self.site.ground.list(&self.host(), self.slots[slot].ip),
@@ -159,7 +157,7 @@ impl Fleet {
         }
     }
 
-    /// Strikes it off.
+    /// Removes a slot's address from the fleet's DNS name.
     pub(crate) fn unlist(&self, slot: usize) -> Result<(), Failure> {
         match self.kind.seeds {
             Seeds::Name => self.site.ground.unlist(&self.host(), self.slots[slot].ip, &self.site.folder),
@@ -167,9 +165,9 @@ impl Fleet {
         }
     }
 
-    /// Lets pods that are started from now on be of the first release, or of this one.
+    /// Chooses whether new pods run the first release or the current one.
     pub(crate) fn run_first_release(&mut self, first: bool) -> Result<(), Failure> {
-        let first_release = || self.site.first_release.clone().ok_or("QUOTUM_FIRST_RELEASE names no program");
+        let first_release = || self.site.first_release.clone().ok_or("QUOTUM_FIRST_RELEASE is not set");
         self.program = if first { first_release()? } else { self.site.quotum.clone() };
         Ok(())
     }
@@ -178,7 +176,7 @@ impl Fleet {
         format!("{}.outside", self.name)
     }
 
-    /// Starts a pod at a place. It gets requests once it says that it is ready.
+    /// Starts a pod in a slot. It gets requests once it reports ready.
     pub(crate) async fn run(&mut self, slot: usize) -> Result<(), Failure> {
         let name = format!("{}-{slot}-{}", self.name, self.started);
         self.started += 1;
@@ -248,13 +246,13 @@ impl Fleet {
         until("a pod is ready", async || Ok(pod.member.ready.load(Ordering::Relaxed).then_some(()))).await
     }
 
-    /// Tells a pod to stop and waits until it has, having drained.
+    /// Sends SIGTERM to a pod and waits until it has drained and exited.
     pub(crate) async fn terminate(&mut self, place: usize) -> Result<(), Failure> {
         let pod = self.pods.remove(place);
         let slot = pod.slot;
         match pod.terminate().await? {
             Some(0) => self.unlist(slot),
-            code => Err(format!("a pod told to stop ended with {code:?}").into()),
+            code => Err(format!("a pod exited with {code:?} after SIGTERM").into()),
         }
     }
 
@@ -266,7 +264,7 @@ impl Fleet {
         next
     }
 
-    /// Waits for a part of a window.
+    /// Sleeps for this many windows.
     pub(crate) async fn part(&self, windows: f64) {
         tokio::time::sleep(self.site.window.mul_f64(windows)).await;
     }
@@ -279,12 +277,12 @@ impl Fleet {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The longest that a ready pod has let the balancer wait, in ms.
+    /// Returns the slowest successful readiness probe of any pod, in ms.
     pub(crate) fn slowest_ms(&self) -> u64 {
         self.members().iter().map(|member| member.slowest_ms.load(Ordering::Relaxed)).max().unwrap_or(0)
     }
 
-    /// Loads the fleet until it is told to stop.
+    /// Starts the load. It runs until a value is sent on the returned channel.
     pub(crate) fn load(&self) -> (watch::Sender<bool>, JoinHandle<Met>) {
         let (stop, mut stopped) = watch::channel(false);
         let members = Arc::clone(&self.members);
@@ -307,10 +305,10 @@ impl Fleet {
         (stop, loading)
     }
 
-    /// Returns the stub's records once all of them are closed.
+    /// Returns the stub's records once all its responses have ended.
     pub(crate) async fn records(&self) -> Result<Vec<Value>, Failure> {
         let stub = Callers::new(self.stub_at);
-        until("every answer has ended", async || {
+        until("every response has ended", async || {
             let Value::Array(records) = get(&stub, "/_ledger").await? else { return Err("no ledger".into()) };
             let open = records.iter().any(|record| record["completion_tokens"].is_null());
             Ok((!open).then_some(records))
@@ -328,46 +326,46 @@ impl Pod {
         Ok(self.process.signal(signal)?)
     }
 
-    /// Gives it no request any more, whatever it says: a balancer that knows better.
+    /// Removes the pod from the balancer, regardless of its readiness.
     pub(crate) fn withdraw(&self) {
         self.member.gone.store(true, Ordering::Relaxed);
         self.member.ready.store(false, Ordering::Relaxed);
     }
 
-    /// Gives it so many requests at once, ready or not, and notes what becomes of them nowhere.
+    /// Sends the pod this many concurrent requests, even if it is not ready. Their outcomes are ignored.
     pub(crate) fn surprise(&self, requests: u64) {
         for number in 0..requests {
             tokio::spawn(request(Arc::clone(&self.member), Arc::default(), number));
         }
     }
 
-    /// Gives it requests again once it says that it is ready.
+    /// Returns the pod to the balancer, which uses it again once it reports ready.
     pub(crate) fn restore(&self) -> Result<(), Failure> {
         self.member.gone.store(false, Ordering::Relaxed);
         tokio::spawn(watch_over(Arc::clone(&self.member), self.process.addr("admin")?));
         Ok(())
     }
 
-    /// Begins an answer that lasts so long, and returns once it has begun.
+    /// Starts a stream that lasts `lasts_ms`, and returns when its headers arrive.
     pub(crate) async fn begin(&self, lasts_ms: u64) -> Result<quotum_bench::Begun, Failure> {
         let mut ask = ask(true, LEAST);
         ask.headers.push(("x-stub-body-ms", lasts_ms.to_string()));
         self.member.proxy.send(&ask).await
     }
 
-    /// Tells it to stop and returns its exit code.
+    /// Sends SIGTERM and returns the exit code.
     pub(crate) async fn terminate(self) -> Result<Option<i32>, Failure> {
         self.signal(Signal::TERM)?;
         self.end().await
     }
 
-    /// Returns its exit code once it has ended.
+    /// Waits for the pod to exit and returns its exit code.
     pub(crate) async fn end(mut self) -> Result<Option<i32>, Failure> {
         let begun = Instant::now();
         let code = loop {
             match self.process.ended()? {
                 Some(code) => break code,
-                None if begun.elapsed() > PATIENCE => return Err("a pod does not end".into()),
+                None if begun.elapsed() > PATIENCE => return Err("a pod did not exit in time".into()),
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         };
@@ -382,7 +380,7 @@ impl Drop for Pod {
     }
 }
 
-/// Returns a pod that is ready. The load is uneven: half of all goes to the first.
+/// Picks a ready pod. The load is uneven: half goes to the first pod, and the rest is spread over all of them.
 fn chosen(members: &Mutex<Vec<Arc<Member>>>, number: u64) -> Option<Arc<Member>> {
     let members = members.lock().unwrap_or_else(PoisonError::into_inner);
     let ready: Vec<_> = members.iter().filter(|member| member.ready.load(Ordering::Relaxed)).collect();
@@ -391,7 +389,7 @@ fn chosen(members: &Mutex<Vec<Arc<Member>>>, number: u64) -> Option<Arc<Member>>
     ready.get(place).map(|member| Arc::clone(member))
 }
 
-/// Starts the command where it belongs. Others run meanwhile: it takes a while on a busy machine.
+/// Starts a process, in a network namespace if one is given. Startup can be slow, so it runs on a blocking thread.
 async fn start(
     site: &Arc<Site>,
     program: &Path,
@@ -414,7 +412,7 @@ async fn start(
     Ok(started.await??)
 }
 
-/// Asks a pod again and again whether it is ready.
+/// Probes a pod's readiness until it is removed from the balancer.
 async fn watch_over(member: Arc<Member>, admin: SocketAddr) {
     let admin = Callers::new(admin);
     let ask = Ask { path: "/readyz", headers: Vec::new(), body: Default::default() };
@@ -446,7 +444,7 @@ async fn request(member: Arc<Member>, met: Arc<Mutex<Met>>, number: u64) {
             met.failed.push(format!("{}: {}", answer.status(), String::from_utf8_lossy(answer.body())));
         }
         Ok(Err(error)) => met.failed.push(error.to_string()),
-        Err(_) => met.failed.push("no answer".into()),
+        Err(_) => met.failed.push("no response".into()),
     }
 }
 
@@ -466,7 +464,7 @@ async fn get(from: &Callers, path: &'static str) -> Result<Value, Failure> {
     Ok(serde_json::from_slice(answer.body())?)
 }
 
-/// Asks again and again until there is something. Who is not there yet may come.
+/// Polls `condition` until it returns a value or times out. Errors are retried, because a pod may still be starting.
 pub(crate) async fn until<T>(
     what: &str,
     condition: impl AsyncFn() -> Result<Option<T>, Failure>,
@@ -477,8 +475,8 @@ pub(crate) async fn until<T>(
         match found {
             Ok(Some(found)) => return Ok(found),
             _ if begun.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(50)).await,
-            Ok(None) => return Err(format!("it never came that {what}").into()),
-            Err(error) => return Err(format!("it never came that {what}: {error}").into()),
+            Ok(None) => return Err(format!("timed out waiting until {what}").into()),
+            Err(error) => return Err(format!("timed out waiting until {what}: {error}").into()),
         }
     }
 }

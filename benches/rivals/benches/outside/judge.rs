@@ -1,8 +1,7 @@
-//! The judge: what the upstream counted, window by window.
+//! The upstream's token count for each window, which is the ground truth for all cases.
 //!
-//! Knows records and windows. Must not know what was done to the fleet. The invariant it
-//! keeps: every token that the upstream was asked for counts in the window in which the
-//! request arrived there, whatever any pod says.
+//! Invariant: a request's tokens count in the window in which it arrived at the upstream, regardless of what a pod
+//! reports.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +12,19 @@ use serde_json::Value;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Count {
     pub(crate) tokens: u64,
-    /// Those of requests that were sent in an earlier window and took longer than the promise
-    /// allows for: on a machine that stood still, or to a pod that did. Their pod may have
-    /// charged them to the window they were sent in.
+    /// Tokens of requests that were sent in an earlier window and took longer than `edge` to arrive, because the
+    /// machine or the pod was paused. The pod may have charged them to the window in which they were sent.
     pub(crate) late: u64,
 }
 
 impl Count {
-    /// What is over the limit, and cannot be laid on requests that were late.
+    /// Returns the tokens over the limit that late requests do not explain.
     pub(crate) fn over(self, limit: u64) -> u64 {
         self.tokens.saturating_sub(limit).saturating_sub(self.late)
     }
 }
 
-/// Counts records by the start of their window, in ms.
+/// Sums the records by window. The keys are window starts in Unix ms.
 pub(crate) fn count(records: &[Value], window_ms: u64, edge_ms: u64) -> Result<BTreeMap<u64, Count>, Failure> {
     let mut windows = BTreeMap::<u64, Count>::new();
     for record in records {

@@ -1,22 +1,24 @@
-//! The fleet from outside, without simulation: real processes, real UDP, real cuts.
+//! Black-box test of a fleet with real processes, real UDP and real partitions.
 //!
-//! `cargo build --release && cargo bench -p quotum-bench --bench outside`, about three minutes;
-//! `-- --quick` about one; `-- NAME...` those cases alone. Each case is a fleet of `quotum serve`
-//! processes before a `quotum stub`, loaded over HTTP with twice the limit through a balancer
-//! that knows only `/readyz`, while pods are cut off, stopped, killed, replaced. The stub's own
-//! count is the judge, by the arrival of each request:
+//! `cargo build --release && cargo bench -p quotum-bench --bench outside` takes about three minutes, or one with
+//! `-- --quick`. `-- NAME...` runs only the named cases.
 //!
-//! - nothing is over the limit in any window of any case;
-//! - in the graceful ones no request fails and 98 % of every window under load is used.
+//! Each case runs a fleet of `quotum serve` processes in front of a `quotum stub`. A balancer that knows only `/readyz`
+//! offers twice the limit while pods are partitioned, paused, killed or replaced. The stub counts each request by its
+//! arrival time, and its count must show that:
 //!
-//! Where the machine allows it, every pod has a network namespace and a cut is a neighbour that
-//! is no card's; else gossip runs through a relay that drops it (`--relay` asks for that), and
-//! cases that need names are skipped. The table says which. A machine that stands still makes
-//! figures, not failures: where a ready pod kept the balancer waiting for longer than a quarter of a
-//! second the use is reported and not asserted, nor failures after a second; what reached the upstream later than the promise allows
-//! for is shown as late, and may be of the window it was sent in.
+//! - No window exceeds the limit in any case.
+//! - In graceful cases, no request fails and every window under load uses 98% of the limit.
 //!
-//! Exits with 1 if something of this does not hold or a case could not be run, with 2 if none could.
+//! If the machine allows it, every pod has a network namespace, and a link is cut with a neighbour entry for a
+//! nonexistent MAC address. Otherwise, or with `--relay`, gossip goes through a relay that drops datagrams, and cases
+//! that need DNS are skipped. The table shows which method was used.
+//!
+//! A stalled machine does not fail the test. If a readiness probe takes over 250 ms, utilization is reported but not
+//! checked. Over 1 s, the same goes for failed requests. Requests that take longer than `edge` to reach the upstream
+//! are shown as late, and may count in the window in which they were sent.
+//!
+//! Exits with 1 if a check fails or a case cannot run, and with 2 if no case can run.
 
 mod cases;
 mod fleet;
@@ -33,23 +35,24 @@ use cases::{CASES, Case, Expects};
 use fleet::{EDGE_MS, Fleet, LIMIT, Met, Seeds, Site};
 use net::Ground;
 
-/// Windows of both forms.
+/// The window length in a full run and with `--quick`.
 const WINDOW: Duration = Duration::from_secs(8);
 const QUICK: Duration = Duration::from_secs(5);
 
-/// Fleets at a time: two cores carry them, with time to spare.
+/// The number of fleets that run concurrently. Two cores handle this many easily.
 const AT_A_TIME: usize = 5;
 
-/// The least that must be used of a window in which pods come and go in good order.
+/// The minimum utilization of each window in a graceful case.
 const FLOOR: f64 = 0.98;
 
-/// A ready pod that takes longer than this to say so is on a machine that stands still.
+/// A readiness probe slower than this means that the machine stalled.
 const STALLED_MS: u64 = 250;
 
-/// And than this: the balancer may have heard too late that a pod was going (`linger`).
+/// A readiness probe slower than this (the pods' `linger`) means that the balancer may have noticed a shutdown too
+/// late.
 const DEAF_MS: u64 = 1_000;
 
-/// What a run of this is.
+/// The command-line options.
 struct Asked {
     quick: bool,
     relay: bool,
@@ -63,17 +66,17 @@ fn main() -> ExitCode {
     let asked = Asked { quick: is("--quick"), relay: is("--relay"), names };
     if let Some(unknown) = asked.names.iter().find(|name| !CASES.iter().any(|case| case.name == **name)) {
         let known: Vec<&str> = CASES.iter().map(|case| case.name).collect();
-        eprintln!("outside: no case {unknown}; there are {}", known.join(", "));
+        eprintln!("outside: unknown case {unknown}. The cases are: {}", known.join(", "));
         return ExitCode::from(2);
     }
     let confined = if asked.relay { Some("--relay".to_owned()) } else { net::enter() };
     match &confined {
-        None => println!("cut by: a network namespace for each pod"),
-        Some(why) => println!("cut by: a relay of datagrams; no network namespaces: {why}"),
+        None => println!("partition method: a network namespace for each pod"),
+        Some(why) => println!("partition method: a datagram relay, because network namespaces are not used: {why}"),
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let done = runtime.map_err(Failure::from).and_then(|runtime| {
-        // The cases take turns in this thread; what they spawn runs anywhere.
+        // The cases run concurrently on this thread. The tasks that they spawn run on the worker threads.
         tokio::task::LocalSet::new().block_on(&runtime, run(&asked, confined.is_none()))
     });
     match done {
@@ -89,7 +92,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the cases and returns what was wrong.
+/// Runs the cases and returns their failures.
 async fn run(asked: &Asked, namespaces: bool) -> Result<Vec<String>, Failure> {
     let folder = Folder::new("outside")?;
     folder.write("key", &"5a".repeat(32))?;
@@ -98,9 +101,10 @@ async fn run(asked: &Asked, namespaces: bool) -> Result<Vec<String>, Failure> {
     let first_release = std::env::var_os("QUOTUM_FIRST_RELEASE").map(Into::into);
     let site = Arc::new(Site { folder, ground, quotum: quotum()?, first_release, namespaces, window });
     println!(
-        "{LIMIT} tokens per {window:?}, twice that offered; used: the stub's count, in each whole window under load\n\n\
-         | case | cut by | over, tokens | used, % of the limit | lost, % | answered / refused / turned away / failed \
-         | late, tokens | slowest probe, ms | |\n|---|---|---:|---|---:|---:|---:|---:|---|"
+        "{LIMIT} tokens per {window:?}, with twice that offered. Usage is the stub's count for each full window under load.\n\n\
+         | case | partition method | over, tokens | used, % of the limit | lost, % \
+         | served / rejected / no ready pod / failed | late, tokens | slowest probe, ms | |\n\
+         |---|---|---:|---|---:|---:|---:|---:|---|"
     );
     let chosen = |case: &&Case| match asked.names.is_empty() {
         true => case.quick || !asked.quick,
@@ -110,11 +114,11 @@ async fn run(asked: &Asked, namespaces: bool) -> Result<Vec<String>, Failure> {
     let mut running = tokio::task::JoinSet::new();
     for (number, case) in CASES.iter().filter(chosen).enumerate() {
         if !namespaces && case.kind.seeds == Seeds::Name {
-            println!("| {} | SKIPPED: a name needs namespaces | | | | | | | |", case.name);
+            println!("| {} | SKIPPED: DNS discovery needs namespaces | | | | | | | |", case.name);
             continue;
         }
         if case.kind.mixed && site.first_release.is_none() {
-            println!("| {} | SKIPPED: QUOTUM_FIRST_RELEASE names no program | | | | | | | |", case.name);
+            println!("| {} | SKIPPED: QUOTUM_FIRST_RELEASE is not set | | | | | | | |", case.name);
             continue;
         }
         if running.len() == AT_A_TIME {
@@ -139,12 +143,12 @@ fn note(judged: Option<Judged>, wrong: &mut Vec<String>) -> Result<(), Failure> 
             println!("{row}");
             wrong.extend(found);
         }
-        Err(error) => wrong.push(format!("it could not be run: {error}")),
+        Err(error) => wrong.push(format!("a case could not run: {error}")),
     }
     Ok(())
 }
 
-/// Runs a case; returns its row and what was wrong.
+/// Runs a case. Returns its table row and its failures.
 async fn judged(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(String, Vec<String>), Failure> {
     let told = |error: Failure| Failure::from(format!("{}: {error}", case.name));
     attempt(site, number, case).await.map_err(told)
@@ -152,7 +156,8 @@ async fn judged(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(Str
 
 async fn attempt(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(String, Vec<String>), Failure> {
     let mut fleet = Fleet::start(site, number, case.name, case.kind).await?;
-    // What begins within `edge` of a window's end is charged in the next one, too: a load that began there would leave less of that.
+    // Requests within `edge` of a window's end are also charged to the next window. Start the load at a window
+    // boundary, one window before measuring, so that the start does not reduce a measured window's usage.
     fleet.next_window().await;
     let (stop, loading) = fleet.load();
     let from = fleet.next_window().await;
@@ -174,11 +179,11 @@ async fn attempt(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(St
 
     let mut wrong = Vec::new();
     match case.expects {
-        // What is late is over all the same where nobody keeps it in bounds.
+        // In the control case, late requests count as over the limit too.
         Expects::Over if !stalled && !used.iter().any(|used| *used > 1.0) => {
-            wrong.push("nothing is over, and something must be: the judge is blind".into())
+            wrong.push("the control case did not exceed the limit, so the check cannot be trusted".into())
         }
-        Expects::Grace | Expects::Nothing if over > 0 => wrong.push(format!("{over} tokens over")),
+        Expects::Grace | Expects::Nothing if over > 0 => wrong.push(format!("{over} tokens over the limit")),
         _ => {}
     }
     if case.expects == Expects::Grace {
@@ -190,22 +195,26 @@ async fn attempt(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(St
                 .map(|failed| format!("{} failed: {failed}", met.failed.len())),
         );
         if least < FLOOR && !stalled {
-            wrong.push(format!("{:.2} % of a window was used, and not {:.0}", least * 100.0, FLOOR * 100.0));
+            wrong.push(format!(
+                "a window used only {:.2}% of the limit, expected at least {:.0}%",
+                least * 100.0,
+                FLOOR * 100.0
+            ));
         }
     }
     let verdict = match (wrong.is_empty(), case.expects, least < FLOOR) {
-        (false, ..) => "WRONG",
-        (true, Expects::Grace, true) => "the machine stood still: reported only",
-        (true, Expects::Over, _) if over == 0 => "the machine stood still: reported only",
-        (true, Expects::Over, _) => "seen",
-        (true, ..) => "held",
+        (false, ..) => "FAILED",
+        (true, Expects::Grace, true) => "not checked: the machine stalled",
+        (true, Expects::Over, _) if over == 0 => "not checked: the machine stalled",
+        (true, Expects::Over, _) => "over the limit, as expected",
+        (true, ..) => "passed",
     };
     let first = met.failed.first().map_or(String::new(), |failed| format!("; first failure: {failed}"));
     let shown: Vec<String> = used.iter().map(|used| format!("{:.1}", used * 100.0)).collect();
     let lost = (1.0 - least).max(0.0) * 100.0;
     let Met { answered, refused, turned_away, failed } = &met;
     let row = format!(
-        "| {} | {} | {over} ({:.2} %) | {} | {lost:.1} | {answered} / {refused} / {turned_away} / {} | {late} | {slowest} \
+        "| {} | {} | {over} ({:.2}%) | {} | {lost:.1} | {answered} / {refused} / {turned_away} / {} | {late} | {slowest} \
          | {verdict}{first} |",
         case.name,
         fleet.wires.name(),

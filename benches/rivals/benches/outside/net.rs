@@ -1,9 +1,7 @@
-//! The wires between pods, and how they are cut.
+//! The links between pods, and two ways to cut them: network namespaces and a datagram relay.
 //!
-//! Knows network namespaces and a relay of datagrams. Must not know what is sent over them or
-//! why they are cut. The invariants it keeps: a cut loses datagrams silently, in one direction,
-//! and leaves alone what callers and the upstream say; and nothing stays behind, for all of it
-//! lies in namespaces that end with this process.
+//! Invariants: a cut drops datagrams silently and in one direction, and does not affect traffic of clients or the
+//! upstream. All changes are made in namespaces that end with this process, so nothing is left behind.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,28 +16,28 @@ use std::sync::{Arc, Mutex, PoisonError};
 use quotum_bench::{Failure, Folder, free_addrs};
 use tokio::net::UdpSocket;
 
-/// Set in the process that has namespaces of its own.
+/// The environment variable that marks the process re-executed in its own namespaces.
 const INSIDE: &str = "QUOTUM_OUTSIDE_INSIDE";
 
-/// Where the upstream and the callers are, on the bridge that all pods are plugged into.
+/// The address of the upstream and the clients, on the bridge that connects all pods.
 const BRIDGE: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 254);
 
-/// The gossip port of pods that have an address of their own.
+/// The gossip port of pods that have their own IP address.
 const PORT: u16 = 7_946;
 
-/// An address that no card has: what is sent there is gone.
+/// A MAC address that no interface has. Frames sent to it are dropped.
 const NOBODY: &str = "02:00:00:00:00:01";
 
-/// Starts this program over in namespaces of its own, and returns only if that cannot be, with
-/// the reason; or `None` in the process that was started over.
+/// Re-executes this program in new network and mount namespaces. Returns `None` in the re-executed process, or the
+/// reason if namespaces are not available.
 pub(crate) fn enter() -> Option<String> {
     if std::env::var_os(INSIDE).is_some() {
         return None;
     }
-    // A user without rights may have them in a user namespace.
+    // An unprivileged user needs a user namespace to create the others.
     let root = rustix::process::geteuid().is_root();
     let flags: &[&str] = if root { &["-n", "-m"] } else { &["-U", "-r", "-n", "-m"] };
-    // All that is needed later; run there, it leaves nothing behind.
+    // Try every operation needed later, in throwaway namespaces.
     let probe = "mount -t tmpfs none /run && ip link add outside type bridge && ip netns add pod && \
                  ip link add veth type veth peer name eth0 netns pod && nsenter --net=/run/netns/pod true && \
                  mount --bind /etc/hostname /etc/hosts";
@@ -56,13 +54,13 @@ pub(crate) fn enter() -> Option<String> {
     }
 }
 
-/// The machine's side of the wires: a bridge and the names, if there are namespaces.
+/// The host side of the network: a bridge and a private `/etc/hosts`, if namespaces are available.
 pub(crate) struct Ground {
     hosts: Option<Mutex<File>>,
 }
 
 impl Ground {
-    /// Lays the ground; without namespaces there is only loopback.
+    /// Sets up the bridge and the hosts file. Without namespaces, everything uses loopback.
     pub(crate) fn new(folder: &Folder, namespaces: bool) -> Result<Self, Failure> {
         if !namespaces {
             return Ok(Self { hosts: None });
@@ -78,42 +76,42 @@ impl Ground {
         Ok(Self { hosts: Some(Mutex::new(file)) })
     }
 
-    /// Returns where an upstream of all pods listens.
+    /// Returns a listen address for the upstream that all pods can reach.
     pub(crate) fn upstream(&self, relayed: bool) -> SocketAddr {
         let ip = if self.hosts.is_some() && !relayed { BRIDGE } else { Ipv4Addr::LOCALHOST };
         (ip, 0).into()
     }
 
-    /// Lists an address under a name. A look-up meanwhile sees the old list or the new one.
+    /// Adds an address to a DNS name. A concurrent lookup sees either the old list or the new one.
     pub(crate) fn list(&self, name: &str, ip: IpAddr) -> Result<(), Failure> {
-        let Some(hosts) = &self.hosts else { return Err("names need namespaces".into()) };
+        let Some(hosts) = &self.hosts else { return Err("DNS discovery needs namespaces".into()) };
         let mut hosts = hosts.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(hosts.write_all(format!("{ip} {name}\n").as_bytes())?)
     }
 
-    /// Strikes it off again: one byte makes a comment of its line.
+    /// Removes an address from a DNS name, by a one-byte write that comments out its line.
     pub(crate) fn unlist(&self, name: &str, ip: IpAddr, folder: &Folder) -> Result<(), Failure> {
         let path = folder.path().join("hosts");
         let text = fs::read_to_string(&path)?;
         let line = format!("\n{ip} {name}\n");
-        let at = text.find(&line).ok_or("it was not listed")?;
+        let at = text.find(&line).ok_or("the address is not in the hosts file")?;
         Ok(fs::OpenOptions::new().write(true).open(path)?.write_all_at(b"#", at as u64 + 1)?)
     }
 }
 
-/// A place for one pod at a time: another may take it over.
+/// The network identity of a pod. A replacement pod can reuse it.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     /// Where its proxy and its admin endpoints listen.
     pub(crate) ip: IpAddr,
-    /// Where it listens for gossip, and where its peers send it.
+    /// The address on which it listens for gossip, and the address to which its peers send.
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: SocketAddr,
     /// The namespace it runs in.
     pub(crate) namespace: Option<String>,
 }
 
-/// The wires of one fleet.
+/// The links of one fleet.
 pub(crate) enum Wires {
     Namespaces { fleet: u8, cut: Mutex<BTreeSet<(usize, usize)>> },
     Relay(Relay),
@@ -127,7 +125,7 @@ impl Wires {
         })
     }
 
-    /// How it cuts, in words.
+    /// Returns the name of the partition method.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Namespaces { .. } => "namespaces",
@@ -135,7 +133,7 @@ impl Wires {
         }
     }
 
-    /// Makes a place for a pod.
+    /// Creates a slot for a pod.
     pub(crate) fn slot(&self, number: usize) -> Result<Slot, Failure> {
         match self {
             Self::Namespaces { fleet, .. } => {
@@ -156,7 +154,7 @@ impl Wires {
         }
     }
 
-    /// Loses from now on what one pod sends to another.
+    /// Starts dropping the datagrams that pod `from` sends to pod `to`.
     pub(crate) fn cut(&self, from: usize, to: usize) -> Result<(), Failure> {
         match self {
             Self::Namespaces { fleet, cut } => {
@@ -171,7 +169,7 @@ impl Wires {
         Ok(())
     }
 
-    /// Loses nothing any more.
+    /// Restores all cut links.
     pub(crate) fn heal(&self) -> Result<(), Failure> {
         match self {
             Self::Namespaces { fleet, cut } => {
@@ -194,13 +192,13 @@ fn ip(fleet: u8, number: usize) -> IpAddr {
     Ipv4Addr::new(10, 77, fleet, number as u8 + 1).into()
 }
 
-/// Stands between pods on loopback: each sends to the addresses of the others here, and
-/// receives from them, so that it cannot tell.
+/// A transparent UDP relay between pods on loopback. Each pod advertises a relay socket as its address, so all gossip
+/// passes through here.
 pub(crate) struct Relay {
     listen: Vec<SocketAddr>,
     advertise: Vec<SocketAddr>,
     cut: Arc<Mutex<BTreeSet<(usize, usize)>>>,
-    /// Of a hundred datagrams, how many are lost.
+    /// The percentage of datagrams to drop.
     pub(crate) loss: Arc<AtomicU32>,
 }
 
@@ -218,7 +216,7 @@ impl Relay {
             tokio::spawn(async move {
                 let (mut datagram, mut random) = ([0; 2_048], to as u64);
                 loop {
-                    // An error tells that somebody does not listen any more.
+                    // An error only means that a pod has stopped listening.
                     let Ok((length, sender)) = sockets[to].recv_from(&mut datagram).await else { continue };
                     let Some(from) = listen.iter().position(|addr| *addr == sender) else { continue };
                     random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);

@@ -22,16 +22,16 @@ const TEXT: &str = concat!(
     include_str!("../../../../docs/configuration.md"),
 );
 
-/// How many different requests a case cycles through.
+/// The number of different requests that a case cycles through.
 const VARIANTS: usize = 8;
 
-/// The largest message. A long prompt is a conversation of many.
+/// The maximum size of a message. A long prompt is split into many messages.
 const MESSAGE_BYTES: usize = 1_500;
 
 /// The generated text, one token at a time.
 const TOKENS: [&str; 8] = [" The", " limit", " is", " \"shared\"", " by", " every", " pod", ".\n"];
 
-/// A request and the response that it must get.
+/// A request and its expected response.
 pub(crate) struct Request {
     pub(crate) ask: Ask,
     id: String,

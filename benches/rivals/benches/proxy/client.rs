@@ -33,12 +33,12 @@ impl Batch {
         receiver
     }
 
-    /// Waits for all responses and checks them. Returns each one's time to the first bytes of its body: that is a whole
-    /// response, or the first event of a stream.
+    /// Waits for all responses and checks them. Returns each one's time to the first body chunk, which is a complete
+    /// non-streaming response or the first event of a stream.
     pub(crate) async fn finish(self) -> Result<Vec<Duration>, Failure> {
         let exchanges = timeout(FINISH_WITHIN, self.0.join_all()).await;
         let exchanges = exchanges.map_err(|_| format!("responses did not end within {FINISH_WITHIN:?}"))?;
-        // Checking only now keeps the parsing from delaying other requests.
+        // Check only after all have ended, so that parsing does not delay other requests.
         let check = |exchange: Result<Exchange, Failure>| {
             let Exchange { request, body, latency } = exchange?;
             request.check(&body).map(|()| latency)
@@ -57,7 +57,7 @@ async fn exchange(
     let (status, response) = (begun.answer.status(), begun.answer.body_mut());
     let mut frame = response.frame().await;
     let latency = sent.elapsed();
-    // Only the memory case listens.
+    // Only the memory case waits for this signal.
     let _ = started.send(());
     let mut body = Vec::new();
     while let Some(next) = frame {

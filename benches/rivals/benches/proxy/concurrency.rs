@@ -42,7 +42,7 @@ async fn idle_streams(contender: Contender, scheme: Scheme, extent: &Extent) -> 
     let process = process.as_ref().ok_or("only a proxy's memory can be measured")?;
     let requests = chat::requests(MODEL, PROMPT_BYTES, true, 1);
 
-    // Enough to reach every worker, whose first request allocates what later ones share.
+    // Warm up every worker, because its first request allocates memory that later ones share.
     let mut warm_up = Batch::default();
     requests.iter().for_each(|request| drop(warm_up.send(callers, request)));
     warm_up.finish().await.map_err(|error| contender.failed(error))?;

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::upstream::{Scheme, Upstream};
 
-/// A model whose prompts quotum bounds by their bytes, as it does for all but OpenAI's.
+/// A model whose prompt tokens quotum estimates from the byte count, as it does for all models but OpenAI's.
 pub(crate) const MODEL: &str = "llama-3.3-70b";
 
 /// A model whose prompts quotum tokenizes by default.

@@ -21,10 +21,10 @@ pub(crate) const HEADER: &str = "\
 /// The goal for a request over HTTPS, as a multiple of nginx's CPU time.
 const MAX_CPU_RATIO: f64 = 2.0;
 
-/// The length of a whole response.
+/// The tokens in a non-streaming response.
 const WHOLE_TOKENS: u64 = 300;
 
-/// The fractional parts of its multiples are evenly spread and never repeat.
+/// Used for jitter: the fractional parts of its multiples are evenly spread and never repeat.
 const GOLDEN_RATIO: f64 = 1.618_033_988_749_895;
 
 #[derive(Clone, Copy)]

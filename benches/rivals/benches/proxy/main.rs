@@ -36,7 +36,7 @@ QUOTUM_BIN and NGINX_BIN name the programs. The defaults are this build's quotum
 /// The size of a run.
 struct Extent {
     whole_rounds: usize,
-    /// Fewer than for whole responses, because a turn also waits for its last stream to end.
+    /// Fewer than for non-streaming responses, because a turn also waits for its last stream to end.
     stream_rounds: usize,
     /// How long requests arrive in one turn.
     turn: Duration,

@@ -139,7 +139,7 @@ impl Drop for Upstream {
     }
 }
 
-/// Errors here and on connections are not reported: the client sees its request fail.
+/// Accepts connections. Errors are not reported here, because the client sees its request fail.
 async fn accept(listener: std::net::TcpListener, tls: Option<TlsAcceptor>, state: Arc<State>) -> Result<(), Failure> {
     let listener = TcpListener::from_std(listener)?;
     loop {

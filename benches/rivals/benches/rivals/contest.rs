@@ -1,8 +1,7 @@
-//! The rivals: how each of them decides.
+//! The rate limiters under comparison, behind a common interface for reserving and refunding tokens.
 //!
-//! Knows how a pod asks for tokens and gives back what it did not use. Must not know the
-//! arrivals or what the judge counts. The invariant it keeps: each is used as its
-//! documentation says, with the limit that makes its fleet right if it can be.
+//! Invariant: each is used as its documentation recommends, with the per-pod limit that gives the correct fleet-wide
+//! limit where that is possible.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -19,34 +18,34 @@ use quotum_bench::{Failure, Process, Signal, free_addrs};
 use super::redis;
 use super::trace::{Extent, LIMIT, PODS};
 
-/// The pods that are there from the start.
+/// The number of pods at the start.
 const FIRST: usize = PODS - 1;
 
-/// What a pod holds for a request that was admitted.
+/// The reservation of an admitted request.
 #[derive(Debug)]
 pub(crate) enum Held {
-    /// What cannot be given back.
+    /// Admitted without a reservation, so there is nothing to refund.
     Nothing,
-    /// Of that window.
+    /// Reserved in the window with this number.
     Of(u64),
     Permit(Permit<'static>),
-    /// By limitador's id.
+    /// A limitador reservation id.
     Reserved(Option<ReservationId>),
 }
 
-/// A fleet that decides.
+/// A way to enforce a limit across a fleet.
 pub(crate) enum Rival {
-    /// A counter in each pod, with that part of the limit.
+    /// A counter in each pod, with a fixed part of the limit.
     Split { limit: u64, pods: Vec<Mutex<(u64, u64)>> },
     /// limitador's own counters in each pod, with the whole limit.
     Limitador { namespace: Namespace, pods: Vec<limitador::RateLimiter> },
-    /// One counter for all. Without it, everything is let through or nothing.
+    /// One shared counter. While Redis is down, all requests are admitted if `open` is set, and rejected otherwise.
     Redis { pods: Vec<redis::Client>, at: SocketAddr, server: Mutex<Option<Process>>, dies: bool, open: bool },
-    /// Rights, given from pod to pod over UDP.
+    /// quotum: pods transfer rights to each other over UDP.
     Quotum(Fleet),
 }
 
-/// Pods that share rights.
+/// A fleet of quotum pods.
 pub(crate) struct Fleet {
     addrs: Vec<SocketAddr>,
     directories: Vec<Arc<Scripted>>,
@@ -70,7 +69,7 @@ impl Rival {
         Self::Limitador { pods: (0..PODS).map(pod).collect(), namespace }
     }
 
-    /// `None` if there is no such server here.
+    /// Returns `None` if `redis-server` is not installed.
     pub(crate) fn redis(dies: bool, open: bool) -> Result<Option<Self>, Failure> {
         let at = free_addrs(1)?[0];
         let Some(server) = redis::server(at)? else { return Ok(None) };
@@ -92,7 +91,7 @@ impl Rival {
         for pod in 0..FIRST {
             fleet.start(pod).await?;
         }
-        // Until each has a share, and a path to the others.
+        // Wait until each pod has a share and can reach the others.
         for pod in &fleet.pods[..FIRST] {
             let spends = || pod.get().is_some_and(|pod| pod.try_acquire(Claim::tokens(LIMIT / 4)).is_ok());
             while !spends() {
@@ -103,7 +102,7 @@ impl Rival {
         Ok(Self::Quotum(fleet))
     }
 
-    /// Decides about a request at a pod. `window` is the number of the running one.
+    /// Admits or rejects a request at a pod. `window` is the number of the current window.
     pub(crate) async fn admit(&self, pod: usize, window: u64, tokens: u64, keep: Duration) -> Option<Held> {
         match self {
             Self::Split { limit, pods } => {
@@ -131,7 +130,7 @@ impl Rival {
         }
     }
 
-    /// Gives back what a request did not use.
+    /// Refunds the tokens that a request did not use.
     pub(crate) fn settle(&self, pod: usize, held: Held, reserved: u64, used: u64) {
         match (self, held) {
             (Self::Split { pods, .. }, Held::Of(window)) => {
@@ -142,7 +141,7 @@ impl Rival {
             }
             (Self::Redis { pods, .. }, Held::Of(window)) => pods[pod].give_back(window, reserved - used),
             (Self::Limitador { namespace, pods }, Held::Reserved(id)) => {
-                // It fails only for storage that is elsewhere.
+                // This can fail only with remote storage.
                 let _ = pods[pod].commit_reservation(namespace, &Context::default(), id.as_ref(), used);
             }
             (_, Held::Permit(permit)) => permit.settle(used),
@@ -150,7 +149,7 @@ impl Rival {
         }
     }
 
-    /// What happens to the fleet while it is asked, in its own time.
+    /// Runs the fleet's scheduled events during the load: Redis is killed and restarted, or the last quotum pod joins.
     pub(crate) async fn live(&self, extent: Extent) -> Result<(), Failure> {
         match self {
             Self::Redis { at, server, dies: true, .. } => {
@@ -167,7 +166,7 @@ impl Rival {
             }
             Self::Quotum(fleet) => {
                 tokio::time::sleep(extent.joins().saturating_sub(Duration::from_millis(500))).await;
-                // It is listed before it looks; the others are told a second later, as by a name.
+                // The new pod sees itself in its first lookup. The others see it a second later, as with DNS.
                 for directory in &fleet.directories[..FIRST] {
                     directory.then(Duration::from_secs(1), Ok(Answer::listing(fleet.addrs.iter().copied())));
                 }
@@ -178,7 +177,7 @@ impl Rival {
         }
     }
 
-    /// Ends what runs by itself.
+    /// Shuts down the background tasks.
     pub(crate) async fn end(self) {
         if let Self::Quotum(fleet) = self {
             let clusters = std::mem::take(&mut *fleet.clusters.lock().unwrap_or_else(PoisonError::into_inner));

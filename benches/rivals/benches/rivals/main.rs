@@ -1,14 +1,14 @@
-//! quotum beside what a fleet would do instead, on the same arrivals.
+//! Comparison of quotum with other ways to limit a fleet, on the same requests.
 //!
-//! `cargo bench -p quotum-bench --features rivals --bench rivals`, about four minutes; `-- --quick` one, and worth
-//! nothing. Admission only, in real time: three pods with 60, 30 and 10 % of the load, in bursts,
-//! and a fourth that joins; one and a half times the limit; a request reserves its prompt and its
-//! cap, and gives back what it did not use 200 ms later. A counter outside sums what was used of
-//! what was admitted, by windows. Prints the Markdown table that docs/rivals.md quotes.
+//! `cargo bench -p quotum-bench --features rivals --bench rivals` takes about four minutes and prints a Markdown table.
+//! `-- --quick` takes one minute, but its figures are meaningless.
 //!
-//! Redis is the distribution's `redis-server` on loopback, one pipelined connection a pod; its
-//! rows say SKIPPED where it is not installed. limitador's distributed store is not here:
-//! docs/rivals.md says why, and what a copy of it did.
+//! Only admission is measured, in real time. Three pods get 60%, 30% and 10% of a bursty load of 1.5 times the limit,
+//! and a fourth joins later. A request reserves its prompt plus `max_tokens`, and refunds the unused part 200 ms later.
+//! An independent counter sums the usage of admitted requests by window.
+//!
+//! Redis is the system's `redis-server` on loopback, with one pipelined connection per pod. Its rows show SKIPPED if it
+//! is not installed. docs/rivals.md explains why limitador's distributed store is not included.
 
 mod contest;
 mod redis;
@@ -44,7 +44,7 @@ async fn contest(extent: Extent) -> Result<(), Failure> {
     let trace = Arc::new(arrivals(extent, SEED));
     println!(
         "{} requests in {} windows of {:?}, seed {SEED}\n\n\
-         | rival | over, % (worst window) | used, % (mean; worst) | admitted / refused | decision p50 / p99, us |\n\
+         | rival | over, % (worst window) | used, % (mean; worst) | admitted / rejected | decision p50 / p99, us |\n\
          |---|---:|---:|---:|---:|",
         trace.len(),
         extent.windows,
@@ -60,7 +60,7 @@ async fn contest(extent: Extent) -> Result<(), Failure> {
     show("Redis, killed and back: fails closed", Rival::redis(true, false)?, &trace, extent).await
 }
 
-/// What one rival did.
+/// The decisions of one rival: the number admitted, and the latency of each.
 #[derive(Debug, Default)]
 struct Decisions {
     admitted: u64,
@@ -93,7 +93,7 @@ async fn show(name: &str, rival: Option<Rival>, trace: &Arc<Vec<Arrival>>, exten
     Ok(())
 }
 
-/// Gives a rival the arrivals when they are due.
+/// Replays the arrivals against a rival in real time.
 async fn drive(rival: Rival, trace: &Arc<Vec<Arrival>>, extent: Extent) -> Result<(Arc<Counter>, Decisions), Failure> {
     let rival = Arc::new(rival);
     let (counter, decisions) = (Arc::new(Counter::new(extent)), Arc::new(Mutex::new(Decisions::default())));
@@ -136,7 +136,7 @@ async fn drive(rival: Rival, trace: &Arc<Vec<Arrival>>, extent: Extent) -> Resul
     Ok((counter, decisions))
 }
 
-/// Returns the start of a window by everybody's clock, soon, and its number.
+/// Returns the start of the next wall-clock window, and its number.
 fn boundary(extent: Extent) -> Result<(Instant, u64), Failure> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let number = now.as_nanos() / extent.window.as_nanos() + 1;

@@ -1,8 +1,7 @@
-//! A budget in Redis: INCRBY, and the difference back.
+//! A limit in Redis: `INCRBY` to reserve, and `DECRBY` to refund.
 //!
-//! Knows a pod's one pipelined connection and four commands. Must not know what is admitted
-//! when there is no answer. The invariant it keeps: what a refused request added is taken
-//! back, so that nothing is admitted beyond the limit while the server keeps its memory.
+//! Invariant: the increment of a rejected request is undone. The limit is never exceeded as long as the server keeps
+//! its data.
 
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Result};
@@ -15,17 +14,17 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
-/// How long a caller waits for the server, as one would set it on a request's path.
+/// The timeout for a Redis call, typical for a request path.
 const PATIENCE: Duration = Duration::from_millis(50);
 
-/// What is written, and where its first reply goes; there are so many.
+/// Pipelined commands, the number of replies to expect, and a channel for the first reply.
 struct Job {
     commands: String,
     replies: usize,
     first: oneshot::Sender<i64>,
 }
 
-/// A pod's connection. Made again for the next command after it has broken.
+/// A pod's connection. If it breaks, the next command reconnects.
 #[derive(Debug)]
 pub(crate) struct Client(mpsc::UnboundedSender<Job>);
 
@@ -36,10 +35,10 @@ impl Client {
         Self(jobs)
     }
 
-    /// Reserves, if the window has room.
+    /// Reserves tokens if they fit in the window. Returns whether they did.
     ///
     /// # Errors
-    /// If the server does not answer in time.
+    /// If the server does not reply in time.
     pub(crate) async fn reserve(&self, window: u64, limit: u64, tokens: u64, keep: Duration) -> Result<bool> {
         let commands = format!("INCRBY w{window} {tokens}\r\nPEXPIRE w{window} {}\r\n", keep.as_millis());
         let used = self.ask(commands, 2).await?;
@@ -50,7 +49,7 @@ impl Client {
         Ok(false)
     }
 
-    /// Gives back, without waiting for the answer.
+    /// Refunds tokens without waiting for the reply.
     pub(crate) fn give_back(&self, window: u64, tokens: u64) {
         let (first, _) = oneshot::channel();
         let _ = self.0.send(Job { commands: format!("DECRBY w{window} {tokens}\r\n"), replies: 1, first });
@@ -64,7 +63,7 @@ impl Client {
     }
 }
 
-/// Serves jobs, and drops those that it cannot: their callers see that.
+/// Runs jobs on one connection. If the connection fails, its jobs are dropped and their callers get an error.
 async fn connected(server: SocketAddr, mut todo: mpsc::UnboundedReceiver<Job>) {
     while let Some(first) = todo.recv().await {
         let Ok(mut stream) = TcpStream::connect(server).await else { continue };
@@ -97,7 +96,7 @@ async fn connected(server: SocketAddr, mut todo: mpsc::UnboundedReceiver<Job>) {
     }
 }
 
-/// Starts a server that keeps nothing on disk; `None` if there is no such program.
+/// Starts a server without persistence. Returns `None` if `redis-server` is not installed.
 pub(crate) fn server(at: SocketAddr) -> std::result::Result<Option<Process>, Failure> {
     if Command::new("redis-server").arg("--version").output().is_err() {
         return Ok(None);

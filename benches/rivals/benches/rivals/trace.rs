@@ -1,30 +1,29 @@
-//! The arrivals that every rival gets, and the counter that judges them.
+//! The request trace that every rival gets, and the counter that measures their usage.
 //!
-//! Knows when which pod is asked for how much, and what was admitted. Must not know who
-//! decides. The invariant it keeps: the same seed gives the same arrivals.
+//! Invariant: the same seed gives the same arrivals.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Tokens of a window.
+/// The limit, in tokens per window.
 pub(crate) const LIMIT: u64 = 300_000;
 
-/// What is asked for, in limits.
+/// The offered load, as a multiple of the limit.
 const OVERLOAD: f64 = 1.5;
 
-/// A request reserves its prompt and the cap, and uses its prompt and some of it.
+/// The `max_tokens` of a request. It reserves its prompt plus this, and uses less.
 const CAP: u64 = 300;
 const MEAN_USED: f64 = 250.0;
 
-/// From admission to settlement.
+/// The time from admission to settlement.
 const HELD: Duration = Duration::from_millis(200);
 
-/// The parts of the load that go to each pod, before the last one joins and afterwards.
+/// The number of pods, and each pod's fraction of the load before and after the last one joins.
 pub(crate) const PODS: usize = 4;
 const BEFORE: [f64; PODS] = [0.6, 0.3, 0.1, 0.0];
 const AFTER: [f64; PODS] = [0.4, 0.3, 0.1, 0.2];
 
-/// A burst of half a second, and then a second and a half with little.
+/// The load has a 2 s cycle: 0.5 s at 2.5 times the mean rate, then 1.5 s at half of it.
 const CYCLE: f64 = 2.0;
 const BURST: f64 = 0.5;
 const IN_BURST: f64 = 2.5;
@@ -40,7 +39,7 @@ pub(crate) struct Arrival {
     pub(crate) held: Duration,
 }
 
-/// How long a run is.
+/// The length of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extent {
     pub(crate) window: Duration,
@@ -48,18 +47,18 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    /// When that many windows have passed.
+    /// Returns the duration of this many windows.
     pub(crate) fn at(self, windows: f64) -> Duration {
         self.window.mul_f64(windows)
     }
 
-    /// When the last pod joins.
+    /// Returns the time at which the last pod joins.
     pub(crate) fn joins(self) -> Duration {
         self.at(f64::from(self.windows) * 0.5 + 0.25)
     }
 }
 
-/// Draws the arrivals.
+/// Generates the arrivals.
 pub(crate) fn arrivals(extent: Extent, seed: u64) -> Vec<Arrival> {
     let mut random = Random(seed);
     let mean = OVERLOAD * LIMIT as f64 / extent.window.as_secs_f64() / MEAN_USED;
@@ -88,7 +87,7 @@ pub(crate) fn arrivals(extent: Extent, seed: u64) -> Vec<Arrival> {
     }
 }
 
-/// Counts what was used of what was admitted, by the window of its admission.
+/// Sums the usage of admitted requests by the window in which they were admitted.
 #[derive(Debug)]
 pub(crate) struct Counter {
     windows: Vec<AtomicU64>,
@@ -99,13 +98,13 @@ impl Counter {
         Self { windows: (0..=extent.windows).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    /// Counts a request that was admitted so long after the start.
+    /// Counts a request that was admitted `after` the start.
     pub(crate) fn admitted(&self, extent: Extent, after: Duration, used: u64) {
         let window = (after.as_nanos() / extent.window.as_nanos()) as usize;
         self.windows[window.min(self.windows.len() - 1)].fetch_add(used, Ordering::Relaxed);
     }
 
-    /// Returns what was used in each window of the run, in limits.
+    /// Returns each window's usage as a fraction of the limit.
     pub(crate) fn used(&self) -> Vec<f64> {
         let windows = &self.windows[..self.windows.len() - 1];
         windows.iter().map(|used| used.load(Ordering::Relaxed) as f64 / LIMIT as f64).collect()
@@ -124,7 +123,7 @@ impl Random {
         value ^ (value >> 31)
     }
 
-    /// Above zero, and at most one.
+    /// Returns a number in (0, 1].
     fn uniform(&mut self) -> f64 {
         ((self.next() >> 11) + 1) as f64 / (1u64 << 53) as f64
     }
