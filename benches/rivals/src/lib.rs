@@ -7,10 +7,6 @@
 //!
 //! Servers are compared as separate processes instead, in turns of about a second. See `benches/proxy/`.
 
-//!
-//! Whole servers are raced as processes instead, in turns of about a second:
-//! `benches/proxy/`.
-
 mod callers;
 #[cfg(feature = "rivals")]
 mod contender;

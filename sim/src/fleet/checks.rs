@@ -194,10 +194,10 @@ impl World {
                 return;
             }
             Denied::Unreachable { why: Obstacle::NotJoined, .. } => {
-                self.reached.insert("refused: not joined");
+                self.reached.insert("rejected: not joined");
             }
             Denied::Unreachable { why: Obstacle::PeersSilent, .. } => {
-                self.reached.insert("refused: peers silent");
+                self.reached.insert("rejected: peers unreachable");
             }
             _ => {}
         }

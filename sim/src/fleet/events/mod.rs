@@ -244,7 +244,7 @@ impl World {
                     Proof::Told => "gone: told",
                     Proof::SameSlot => "gone: same slot",
                     Proof::Absent => "gone: absent",
-                    _ => "gone: forgotten",
+                    _ => "death confirmed by forget",
                 });
             }
             Note::Roster(RosterNote::NotListed) => self.reach("not listed"),

@@ -94,7 +94,7 @@ impl World {
             self.reach("chitchat started again");
         }
         if unwell.is_some() {
-            self.reach("a pod is unwell");
+            self.reach("a pod is unhealthy");
         }
         if unwell.is_some_and(|since| since + UNWELL < self.at) {
             self.oracle.violated(self.at, "chitchat restarts", || {
