@@ -26,7 +26,7 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
     let flags = Flags { is_ratelimit: true, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
     assert!(
-        keyless.starts_with("defaults: gossip.key_file: without a key"),
+        keyless.starts_with("defaults: gossip.key_file: is required when gossip listens"),
         "the gossip key must be the only problem: {keyless}"
     );
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
@@ -84,7 +84,7 @@ fn rate_limit_service_ports_match_manifests() {
     let flags = Flags { is_ratelimit: told.is_ratelimit, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
     assert!(
-        keyless.starts_with("defaults: gossip.key_file: without a key"),
+        keyless.starts_with("defaults: gossip.key_file: is required when gossip listens"),
         "the gossip key must be the only problem: {keyless}"
     );
     let alone = |name: &str| env(name).filter(|_| name != "QUOTUM_SEEDS");
