@@ -74,7 +74,7 @@ const SCENARIOS: &[Scenario] = &[
         most_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm_waits,
-        requires: Requires { uncovered: true, sometimes: &[("parked and admitted", 0.5)], ..Requires::NOTHING },
+        requires: Requires { uncovered: true, sometimes: &[("queued and admitted", 0.5)], ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-amounts",
@@ -91,7 +91,7 @@ const SCENARIOS: &[Scenario] = &[
         twice_every: 10,
         draw: edge,
         requires: Requires {
-            sometimes: &[("edge guard", 0.9), ("upstream window crossed", 0.3), ("upstream window before", 0.2)],
+            sometimes: &[("boundary guard", 0.9), ("upstream window crossed", 0.3), ("upstream window before", 0.2)],
             ..Requires::NOTHING
         },
     },
@@ -117,7 +117,7 @@ const SCENARIOS: &[Scenario] = &[
         most_seeds: 200,
         twice_every: 10,
         draw: lying_directory,
-        requires: Requires { sometimes: &[("lying directory", 0.9)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("incomplete discovery", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "false-death",

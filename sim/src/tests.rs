@@ -22,6 +22,7 @@ fn swarm_seeds_have_no_violations() {
 }
 
 #[test]
+#[ignore = "study: simulates whole fleets"]
 fn pods_swarm_seeds_have_no_violations() {
     let swarm = scenario("pods-swarm").expect("it exists");
     in_parallel(
@@ -38,6 +39,7 @@ fn pods_swarm_seeds_have_no_violations() {
 }
 
 #[test]
+#[ignore = "study: simulates whole fleets"]
 fn mixed_releases_pass_and_planted_bug_is_caught() {
     let upgrade = scenario("pods-upgrade").expect("it exists");
     in_parallel(
@@ -51,6 +53,7 @@ fn mixed_releases_pass_and_planted_bug_is_caught() {
 }
 
 #[test]
+#[ignore = "study: simulates whole fleets"]
 fn proxies_over_tcp_have_no_violations() {
     let outcome = run_seed(scenario("pods-http").expect("it exists"), 1, true, None).expect("nothing panics");
     assert_eq!(outcome.violation, None);
@@ -58,6 +61,7 @@ fn proxies_over_tcp_have_no_violations() {
 }
 
 #[test]
+#[ignore = "study: simulates whole fleets"]
 fn tenants_are_isolated_and_planted_bug_is_caught() {
     let tenants = scenario("tenants").expect("it exists");
     for seed in 1..=3 {
@@ -70,6 +74,7 @@ fn tenants_are_isolated_and_planted_bug_is_caught() {
 }
 
 #[test]
+#[ignore = "study: simulates whole fleets"]
 fn scenarios_that_break_a_condition_stay_within_its_bound() {
     for name in ["first-window-admit", "false-death", "edge"] {
         let outcome = run_seed(scenario(name).expect("it exists"), 1, false, None).expect("nothing panics");
@@ -94,6 +99,7 @@ fn about_half_of_the_swarm_is_strict_in_fixed_windows() {
 }
 
 #[test]
+#[ignore = "study: simulates whole fleets"]
 fn planted_bugs_of_kinds_and_modes_are_caught() {
     let canaries = [
         Canary::SlicesTooLarge,

@@ -225,9 +225,9 @@ pub fn over_upstreams_limit(model: &str) -> Refusal {
 /// Describes a quota for the 429 message: its window and, if lower than the quota, the most that can be used at once.
 fn scope(quota: &Quota, at_once: u64) -> String {
     if at_once == quota.amount() {
-        return format!("{} per {:?}", quota.unit(), quota.window());
+        return format!("{} per {}", quota.unit(), quota.window().readable());
     }
-    format!("{} ({quota}, of which at most {at_once} at once)", quota.unit())
+    format!("{} ({}, of which at most {at_once} at once)", quota.unit(), quota.readable())
 }
 
 /// Returns the 429 for a request that is not sent because the upstream requested a backoff.
@@ -436,8 +436,11 @@ mod tests {
         let refused = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
         let message = denied(&refused, "m", "d", claim).message;
         // 25% is released at the start, and three of the six steps of the remainder have followed.
-        assert!(message.contains("Limit 100000, Used 0, Requested 90000; of the limit 62500 have vested"), "{message}");
-        assert!(message.ends_with("comes in instalments. Please try again in 30m0s."), "{message}");
+        assert!(
+            message.contains("Limit 100000, Used 0, Requested 90000; the limit is released gradually, and 62500"),
+            "{message}"
+        );
+        assert!(message.ends_with("have vested so far. Please try again in 30m0s."), "{message}");
     }
 
     #[test]

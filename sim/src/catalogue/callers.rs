@@ -12,7 +12,7 @@ use crate::rng::Rng;
 use crate::scenario::{Plan, Requires, Scenario};
 
 const SOMETIMES: &[(&str, f64)] = &[("a caller waits for its rights", 0.5)];
-const IN_STORMS: &[(&str, f64)] = &[("a caller waits for its rights", 0.5), ("an heir receives callers", 0.2)];
+const IN_STORMS: &[(&str, f64)] = &[("a caller waits for its rights", 0.5), ("handoff of callers", 0.2)];
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {

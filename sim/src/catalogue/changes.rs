@@ -29,7 +29,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         requires: Requires {
             sometimes: &[
                 ("windows change", 0.95),
-                ("one replica is told other limits", 0.3),
+                ("one replica is reconfigured", 0.3),
                 ("a deployment is removed", 0.3),
                 ("a removed deployment's handle is kept", 0.2),
             ],
@@ -43,7 +43,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 200,
         twice_every: 6,
         draw: held,
-        requires: Requires { sometimes: &[("rights given", 0.9)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("rights transferred", 0.9)], ..Requires::NOTHING },
     },
 ];
 

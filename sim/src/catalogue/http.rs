@@ -88,9 +88,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         draw: drain,
         requires: Requires {
             sometimes: &[
-                ("left in order", 1.0),
+                ("left gracefully", 1.0),
                 ("answered while the pod left", 0.9),
-                ("parked while the pod left", 0.3),
+                ("queued while the pod left", 0.3),
             ],
             ..Requires::NOTHING
         },
@@ -115,7 +115,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             sometimes: &[
                 ("spilled over", 1.0),
                 ("upstream away", 0.3),
-                ("answers lost", 0.3),
+                ("responses lost", 0.3),
                 ("the upstream refused", 0.3),
             ],
             ..Requires::NOTHING

@@ -39,7 +39,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 60,
         twice_every: 6,
         draw: sigterm,
-        requires: Requires { sometimes: &[("left in order", 0.9)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("left gracefully", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-window-edge",
@@ -47,7 +47,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 60,
         twice_every: 6,
         draw: window_edge,
-        requires: Requires { sometimes: &[("late settlement", 0.9), ("edge guard", 0.9)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("late settlement", 0.9), ("boundary guard", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-endless",
@@ -71,7 +71,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 60,
         twice_every: 6,
         draw: parked,
-        requires: Requires { sometimes: &[("left in order", 0.5)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("left gracefully", 0.5)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-directory",
@@ -79,7 +79,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 60,
         twice_every: 6,
         draw: lagging_directory,
-        requires: Requires { sometimes: &[("lagging directory", 0.9), ("joined", 0.9)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("stale discovery", 0.9), ("joined", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-lying-directory",
@@ -87,7 +87,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 60,
         twice_every: 6,
         draw: lying_directory,
-        requires: Requires { sometimes: &[("lying directory", 0.9)], ..Requires::NOTHING },
+        requires: Requires { sometimes: &[("incomplete discovery", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-keys",
@@ -97,7 +97,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         twice_every: 6,
         draw: keys,
         requires: Requires {
-            sometimes: &[("left in order", 0.4), ("recovered", 0.9), ("keys changed while it ran", 0.4)],
+            sometimes: &[("left gracefully", 0.4), ("recovered", 0.9), ("keys changed while it ran", 0.4)],
             ..Requires::NOTHING
         },
     },
@@ -120,7 +120,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 ("two releases at once", 0.9),
                 ("a frame of the oldest version", 0.9),
                 ("a frame of the newest version", 0.9),
-                ("left in order", 0.9),
+                ("left gracefully", 0.9),
                 ("recovered", 0.9),
             ],
             ..Requires::NOTHING
@@ -172,7 +172,7 @@ const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("slow replica", 0.05),
     ("gossip pause", 0.05),
     ("clock step", 0.05),
-    ("crash for good", 0.05),
+    ("permanent crash", 0.05),
     ("restart in the same slot", 0.05),
     ("replacement", 0.05),
     ("rolling replacement", 0.05),
@@ -182,12 +182,12 @@ const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("a newcomer is blocked", 0.3),
     ("recovered", 0.2),
     ("converged", 0.2),
-    ("parked", 0.4),
-    ("parked and admitted", 0.2),
-    ("edge guard", 0.05),
+    ("queued", 0.4),
+    ("queued and admitted", 0.2),
+    ("boundary guard", 0.05),
     ("refused", 0.5),
     ("late settlement", 0.2),
-    ("left in order", 0.05),
+    ("left gracefully", 0.05),
 ];
 
 /// Moves a plan to the turmoil layer and applies the settings that always hold in production.

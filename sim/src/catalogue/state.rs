@@ -16,7 +16,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: 200,
         twice_every: 10,
         draw: restart,
-        requires: Requires { sometimes: &[("all die", 0.9), ("went on with what was left", 0.9)], ..Requires::NOTHING },
+        requires: Requires {
+            sometimes: &[("all die", 0.9), ("resumed from persisted state", 0.9)],
+            ..Requires::NOTHING
+        },
     },
     Scenario {
         name: "swarm-state",
@@ -24,7 +27,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         most_seeds: u64::MAX,
         twice_every: 4,
         draw: storm,
-        requires: Requires { uncovered: true, sometimes: &[("went on with what was left", 0.5)], ..Requires::NOTHING },
+        requires: Requires {
+            uncovered: true,
+            sometimes: &[("resumed from persisted state", 0.5)],
+            ..Requires::NOTHING
+        },
     },
 ];
 

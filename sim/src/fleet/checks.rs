@@ -270,7 +270,7 @@ impl World {
         let steady = self.is_steady();
         let missing = self.is_anybody_missing();
         if missing {
-            self.reach("somebody unproven is missing");
+            self.reach("unconfirmed death");
         }
         if steady && !missing {
             self.reach("recovered");

@@ -77,7 +77,7 @@ impl World {
             Poll::Ready(answer) => self.answered(replica, ticket, request, at, answer),
             Poll::Pending => {
                 process.parked.insert(ticket, waiting);
-                self.reach("parked");
+                self.reach("queued");
                 if let Some(after) = request.leaves_after {
                     self.queue.push(at + after, Event::GoAway { replica, ticket });
                 }
@@ -118,7 +118,7 @@ impl World {
                 match waiting.poll() {
                     Poll::Ready(answer) => {
                         if answer.is_ok() {
-                            self.reach("parked and admitted");
+                            self.reach("queued and admitted");
                         }
                         self.answered(replica, ticket, waiting.request, waiting.since, answer);
                     }
@@ -136,7 +136,7 @@ impl World {
         let Some(process) = &mut self.replicas[replica].process else { return };
         if process.parked.remove(&ticket).is_some() {
             self.trace.note(&[8, replica as u64, ticket]);
-            self.reach("a caller left while parked");
+            self.reach("a caller left while queued");
             self.flush(replica);
         }
     }
@@ -168,7 +168,7 @@ impl World {
         self.line(Some(replica), || format!("admits request {} for {}", request.number, request.reserved()));
         self.oracle.admitted(self.at, replica, ticket, &request, reserved_ms);
         if self.oracle.charged_windows(reserved_ms).len() > self.plan.quotas.len() {
-            self.reach("edge guard");
+            self.reach("boundary guard");
         }
         if request.end != End::Cancelled {
             permit.start();

@@ -40,7 +40,7 @@ impl World {
                 self.links.splits.push((ways, salt));
                 let window = self.plan.window();
                 if (self.plan.phase + self.at) / window < (self.plan.phase + scheduled.until) / window {
-                    self.reach("split during a roll");
+                    self.reach("split across a window boundary");
                 }
                 self.measure_cut();
             }

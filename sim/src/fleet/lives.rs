@@ -209,7 +209,7 @@ impl World {
         self.note_lives();
         let has_parked = self.replicas[replica].process.as_ref().is_some_and(|process| !process.parked.is_empty());
         if has_parked || self.has_parked_callers(replica) {
-            self.reach("parked while the pod left");
+            self.reach("queued while the pod left");
         }
         self.trace.note(&[6, replica as u64]);
         self.line(Some(replica), || "begins to leave".to_owned());
@@ -232,7 +232,7 @@ impl World {
             };
         if done || self.at >= since + self.plan.drain {
             self.replicas[replica].left_in_order = done;
-            self.reach(if done { "left in order" } else { "cut off while it left" });
+            self.reach(if done { "left gracefully" } else { "cut off while it left" });
             self.die(replica);
         }
     }

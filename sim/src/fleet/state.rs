@@ -48,7 +48,7 @@ impl World {
             went_on |= left > 0;
         }
         if went_on {
-            self.reach("went on with what was left");
+            self.reach("resumed from persisted state");
         }
         limiter.with_ledger(|ledger, now| ledger.keep(saved, BOOT, Box::new(pages), now));
     }

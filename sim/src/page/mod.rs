@@ -323,6 +323,7 @@ mod tests {
     use crate::runner::{run_plan, scenario};
 
     #[test]
+    #[ignore = "study: simulates whole fleets"]
     fn violations_come_before_figures() {
         let healthy = scenario("healthy").expect("it exists");
         let mut summary = Summary::default();

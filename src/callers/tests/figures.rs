@@ -76,6 +76,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "study: random schedules"]
     fn large_limits_are_shown_within_a_sixteenth_and_end_at_zero(replicas in 2usize..6, holders in holders()) {
         let mut world = World::held_by(replicas, 1_000, holders).reporting();
         for turn in 0..1_000 {

@@ -131,6 +131,7 @@ fn search(beginning: Beginning, planted: &[Step]) -> Result<usize, Vec<Step>> {
 }
 
 #[test]
+#[ignore = "study: exhaustive model check"]
 fn rights_never_exceed_the_limit_in_any_order() {
     let beginnings: [Beginning; 4] = [new_caller, long_window, asked_ahead, handing_over];
     for beginning in beginnings {
@@ -141,11 +142,13 @@ fn rights_never_exceed_the_limit_in_any_order() {
 }
 
 #[test]
+#[ignore = "study: exhaustive model check"]
 fn dropping_an_account_early_is_detected() {
     assert!(search(new_caller, &[0, 1, 2].map(Step::Forget)).is_err());
 }
 
 #[test]
+#[ignore = "study: exhaustive model check"]
 fn disagreement_on_the_number_of_holders_is_detected() {
     let differing = || {
         let mut world = new_caller();

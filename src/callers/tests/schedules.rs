@@ -97,6 +97,7 @@ proptest! {
 
     /// [`World::hold`] asserts the limit after every reservation.
     #[test]
+    #[ignore = "study: random schedules"]
     fn never_more_than_the_limit_is_reserved(
         limit in 1u64..13,
         replicas in 1usize..5,

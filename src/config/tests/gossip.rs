@@ -74,8 +74,8 @@ fn api_server_discovery_requires_kubernetes() {
     assert!(read(&alone.replace("insecure: true, ", "")).unwrap_err().to_string().contains("gossip.key_file"));
     for (from, to, told) in [
         ("quotum-headless:7946", "10.0.0.1:7946", "cannot be combined with a static list"),
-        ("app=quotum", "quotum", "`quotum` is no label selector"),
-        ("app=quotum", "app=quotum, b=c", "is no label selector"),
+        ("app=quotum", "quotum", "found no label selector in `quotum`"),
+        ("app=quotum", "app=quotum, b=c", "found no label selector"),
     ] {
         let problems = read(&name.replace(from, to)).unwrap_err().to_string();
         assert!(problems.contains("gossip.pods") && problems.contains(told), "{problems}");

@@ -130,7 +130,7 @@ async fn discovery_fallback_is_shown_with_time_and_reason() {
     }
     let fallback = get("/status").await.json()["discovery_fallback"].take();
     assert_eq!(fallback["since_unix_ms"], 1_700_000_010_000_u64);
-    assert!(fallback["why"].as_str().unwrap().contains("the API server gives no answer"), "{fallback}");
+    assert!(fallback["why"].as_str().unwrap().contains("the request to the API server failed"), "{fallback}");
     assert!(fallback["resolve"].as_str().unwrap().contains(&nobody.to_string()), "{fallback}");
     assert!(get("/metrics").await.text.contains("quotum_discovery_fallback 1"));
     assert!(get("/readyz").await.text.contains("first exchange"), "the fallback itself does not block readiness");

@@ -118,7 +118,10 @@ async fn rejection_names_the_callers_limit_but_not_its_key() {
     assert_eq!((refused.status.as_u16(), refused.header("x-ratelimit-limit-requests")), (429, Some("1")));
     assert_eq!(refused.header("x-quotum-limit"), Some("requests=1;window=60s;each=key"));
     let error = refused.error();
-    assert!(error["message"].as_str().unwrap().contains("(each key) on requests per 60s: Limit 1, Used 1"), "{error}");
+    assert!(
+        error["message"].as_str().unwrap().contains("(limit for each key) on requests per 60s: Limit 1, Used 1"),
+        "{error}"
+    );
     assert!(!refused.text.contains("alice") && !refused.text.contains(ALICE));
     let [keys] = &bench.telemetry.callers().list()[..] else { panic!("expected exactly one per-caller limit") };
     assert_eq!((keys.each.as_str(), keys.busiest[0].who.as_str()), ("key", "2bd806c9 (alice)"));

@@ -32,10 +32,10 @@ impl World {
     /// Records coverage for a replica's outgoing messages and applies the planted bug to them.
     pub(super) fn outgoing(&mut self, replica: usize, mut transmits: Vec<Transmit>) -> Vec<Transmit> {
         if transmits.iter().any(|transmit| matches!(&transmit.message, Message::Row(row) if !row.given.is_empty())) {
-            self.reach("rights given");
+            self.reach("rights transferred");
         }
         if self.reserved.note_handoffs(self.replicas[replica].id, &transmits) {
-            self.reach("an heir receives callers");
+            self.reach("handoff of callers");
         }
         let Some(canary) = self.boundary.canary else { return transmits };
         let me = self.replicas[replica].id;

@@ -241,9 +241,9 @@ impl World {
                 self.last_change = self.at;
                 self.note_lives();
                 self.reach(match proof {
-                    Proof::Told => "gone: told",
-                    Proof::SameSlot => "gone: same slot",
-                    Proof::Absent => "gone: absent",
+                    Proof::Told => "death reported by a peer",
+                    Proof::SameSlot => "death confirmed by restart",
+                    Proof::Absent => "death confirmed by absence",
                     _ => "death confirmed by forget",
                 });
             }

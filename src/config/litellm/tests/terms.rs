@@ -49,9 +49,9 @@ fn provider_setting_selects_the_counting_profile() {
 fn invalid_settings_are_errors() {
     for (terms, told) in [
         ("{ kinds: sliding }", "kinds: is no term"),
-        ("{ mode: strict, beta: 0.1 }", "beta: belongs into its mode; write mode: { elastic: { beta: 0.05 } }"),
+        ("{ mode: strict, beta: 0.1 }", "beta: belongs into its mode. Write mode: { elastic: { beta: 0.05 } }"),
         ("{ mode: elastic, beta: 0.1 }", "beta: belongs into its mode"),
-        ("sliding", "quotum: has no terms; write { kind: sliding }"),
+        ("sliding", "quotum: has no terms: expected a map of settings"),
         ("[{ kind: sliding }]", "quotum: has no terms"),
         ("{ kind: true }", "kind"),
         ("{ mode: true }", "mode"),
