@@ -1,8 +1,7 @@
-//! The one background runtime of a process, and how Python waits for what runs on it.
+//! The process-wide background runtime, and blocking and asyncio waits for its tasks.
 //!
-//! Knows threads, event loops and forks. Must not know what is waited for. The invariants it
-//! keeps: there is no thread before the first use, and none is believed to have survived a
-//! fork; what a waiter no longer wants is dropped, and so gives itself back.
+//! Invariants: no thread starts before first use, and a forked child starts its own runtime. A result that has lost its
+//! waiter is dropped, which refunds any reservation in it.
 
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
@@ -18,16 +17,16 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::prelude::*;
 
-/// How long a waiting thread goes without looking for Ctrl-C.
+/// How often a blocked thread checks for Ctrl-C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(100);
 
-/// How long the tasks of a process that ends may take to notice.
+/// How long background tasks get to stop at process exit.
 const STOP_WITHIN: Duration = Duration::from_millis(200);
 
-/// The runtime, and the process that started it: its threads exist in no other.
+/// The runtime and the id of the process that started it. Its threads do not survive a fork.
 static RUNTIME: Mutex<Option<(u32, Runtime)>> = Mutex::new(None);
 
-/// Returns the runtime, started if it does not run in this process.
+/// Returns this process's runtime, starting it if needed.
 pub(crate) fn runtime() -> PyResult<Handle> {
     let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
     let pid = std::process::id();
@@ -38,9 +37,10 @@ pub(crate) fn runtime() -> PyResult<Handle> {
     }
     let mut builder = Builder::new_multi_thread();
     let started = builder.worker_threads(1).thread_name("quotum").enable_all().build();
-    let started = started.map_err(|error| PyRuntimeError::new_err(format!("quotum's background thread: {error}")))?;
+    let started = started
+        .map_err(|error| PyRuntimeError::new_err(format!("cannot start quotum's background thread: {error}")))?;
     let handle = started.handle().clone();
-    // The runtime of a parent process has no threads here to be joined.
+    // Leak a runtime inherited from the parent: dropping it would join threads that do not exist here.
     std::mem::forget(runtime.replace((pid, started)));
     Ok(handle)
 }
@@ -65,7 +65,7 @@ pub(crate) fn start_log() {
     });
 }
 
-/// Ends the runtime, for a process that ends: nothing calls into Python after it.
+/// Shuts the runtime down at process exit, so that no task calls into Python afterwards.
 #[pyfunction]
 pub(crate) fn stop() {
     let runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -75,7 +75,7 @@ pub(crate) fn stop() {
     }
 }
 
-/// Waits for a future without holding the interpreter; Ctrl-C ends the waiting.
+/// Blocks on a future with the GIL released. Ctrl-C cancels the future.
 pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output = T> + Send + 'static) -> PyResult<T> {
     let runtime = runtime()?;
     let task = runtime.spawn(future);
@@ -86,15 +86,17 @@ pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output
         let looked = py.detach(|| runtime.block_on(async { tokio::time::timeout(SIGNALS_EVERY, &mut result).await }));
         match looked {
             Ok(Ok(Ok(value))) => return Ok(value),
-            Ok(_) => return Err(PyRuntimeError::new_err("quotum's background task ended by itself; nothing is held")),
+            Ok(_) => {
+                return Err(PyRuntimeError::new_err("quotum's background task ended unexpectedly. Nothing is reserved"));
+            }
             Err(_) => py.check_signals().inspect_err(|_| abort.abort())?,
         }
     }
 }
 
-/// Returns an asyncio future of the running event loop for what runs in the background.
+/// Runs `future` in the background and returns an asyncio future for its result on the running event loop.
 ///
-/// Cancelled, it delivers nothing, and what would have been delivered is dropped.
+/// If the asyncio future is cancelled, the result is dropped.
 pub(crate) fn awaitable<'py, T>(
     py: Python<'py>,
     future: impl Future<Output = PyResult<T>> + Send + 'static,
@@ -121,13 +123,12 @@ where
     let shared = waiting.clone().unbind();
     runtime()?.spawn(async move {
         let result = future.await;
-        // An interpreter that ends has nobody who waits.
+        // Attaching fails if the interpreter is shutting down. The result is then dropped.
         Python::try_attach(|py| {
             let result: Converted = Box::new(move |py| convert(py, result));
             let result = Arc::new(Mutex::new(Some(result)));
             let delivery = Delivery { waiting: shared, result: result.clone() };
-            // A loop that is closed has nobody who waits, either. One that is being closed may keep what it is given,
-            // and never call it.
+            // A closing loop may accept the callback and never run it, so drop the result here if the loop is closed.
             let _ = event_loop.call_method1(py, "call_soon_threadsafe", (delivery,));
             let is_closed = event_loop.call_method0(py, "is_closed").and_then(|is_closed| is_closed.extract(py));
             if is_closed.unwrap_or(true) {
@@ -138,7 +139,7 @@ where
     Ok(waiting)
 }
 
-/// Returns an asyncio future that is done.
+/// Returns an already completed asyncio future.
 pub(crate) fn ready<'py, T>(py: Python<'py>, result: PyResult<T>) -> PyResult<Bound<'py, PyAny>>
 where
     T: IntoPyObject<'py>,
@@ -163,10 +164,10 @@ fn convert<'py, T: IntoPyObject<'py>>(py: Python<'py>, result: PyResult<T>) -> P
     Ok(object.into_any().unbind())
 }
 
-/// Makes the Python object of a result, once it is certain that somebody wants it.
+/// Deferred conversion of a result to a Python object. It runs only if the asyncio future was not cancelled.
 type Converted = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
-/// What the event loop calls when something is done.
+/// The event loop callback that completes an asyncio future with a background result.
 #[pyclass(frozen)]
 struct Delivery {
     waiting: Py<PyAny>,
@@ -179,7 +180,7 @@ fn taken(result: &Mutex<Option<Converted>>) -> Option<Converted> {
 
 #[pymethods]
 impl Delivery {
-    /// A loop that nobody closes holds this, and this a future of that loop: Python's collector must see both.
+    /// Lets Python's garbage collector break the cycle loop -> callback -> future -> loop if the loop is never closed.
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.waiting)
     }

@@ -12,7 +12,7 @@ use crate::process::{PerProcess, lock};
 use crate::quota::Standing;
 use crate::request::{Place, Request};
 
-/// The limits that each of some callers has.
+/// A per-caller limit: the quotas that apply separately to each caller.
 #[pyclass(name = "Callers", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Callers {
@@ -67,7 +67,7 @@ impl Callers {
 
 #[pymethods]
 impl Caller {
-    /// Reserves if this replica's own rights cover it; never waits.
+    /// Reserves from this pod's local quota. Never waits.
     #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
     fn try_acquire(
         &self,
@@ -80,7 +80,7 @@ impl Caller {
         self.request(true)?.acquire(py, claim(tokens, input_tokens, output_tokens, requests)?, false)
     }
 
-    /// Reserves, and waits for the replica that holds this caller's rights.
+    /// Reserves, waiting if quota has to be fetched from the pod that holds this caller's.
     #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None, requests = 1))]
     fn acquire(
         &self,
@@ -106,7 +106,7 @@ impl Caller {
         self.request(true)?.acquire_async(py, claim(tokens, input_tokens, output_tokens, requests)?)
     }
 
-    /// Returns where each of the caller's limits stands in the running window.
+    /// Returns the status of each of the caller's quotas in the current window.
     fn standing(&self, py: Python<'_>) -> PyResult<Vec<Standing>> {
         self.request(false)?.standings(py)
     }

@@ -1,4 +1,4 @@
-//! Conversion of a refusal to `quotum.Denied`. `retry_after` is `None` exactly if the request can never be admitted.
+//! Conversion of a rejection to `quotum.Denied`. `retry_after` is `None` exactly if the request can never be admitted.
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -6,7 +6,7 @@ use pyo3::types::PyDict;
 
 use crate::pod::Refusal;
 
-/// Returns the exception for a refusal. It can be called from any thread.
+/// Returns the exception for a rejection. It can be called from any thread.
 pub(crate) fn denied(refusal: Refusal) -> PyErr {
     let build = |py: Python<'_>| -> PyResult<PyErr> {
         let attributes = PyDict::new(py);
@@ -22,5 +22,5 @@ pub(crate) fn denied(refusal: Refusal) -> PyErr {
             .map(PyErr::from_value)
     };
     let error = Python::try_attach(|py| build(py).unwrap_or_else(|error| error));
-    error.unwrap_or_else(|| PyRuntimeError::new_err("the interpreter has ended"))
+    error.unwrap_or_else(|| PyRuntimeError::new_err("the Python interpreter has shut down"))
 }

@@ -30,7 +30,7 @@ type Reserving = Pin<Box<dyn Future<Output = PyResult<Exchange>> + Send>>;
 #[derive(Debug)]
 pub(crate) struct Gate {
     pub(crate) limiter: Py<Limiter>,
-    /// Without it, a request's model is the id of its deployment.
+    /// The deployment to charge. If `None`, the request's model is used as the deployment id.
     pub(crate) deployment: Option<String>,
     pub(crate) class: Option<String>,
     pub(crate) reserve: Reserve,
@@ -108,7 +108,7 @@ impl Gate {
     }
 }
 
-/// Most decisions need no waiting, and so no switch to the background thread.
+/// Polls on the calling thread. Most decisions complete immediately and avoid a switch to the background thread.
 fn poll_once(py: Python<'_>, reserving: &mut Reserving) -> PyResult<Poll<PyResult<Exchange>>> {
     let runtime = background::runtime()?;
     Ok(py.detach(|| {
@@ -146,7 +146,7 @@ pub(crate) struct Exchange {
     /// The Unix time after which the request could arrive in a window that it is not charged to.
     #[pyo3(get)]
     until: f64,
-    /// Locked only by a thread that has released the interpreter.
+    /// Locked only with the GIL released.
     state: Mutex<State>,
 }
 
@@ -187,7 +187,7 @@ impl Drop for State {
 
 #[pymethods]
 impl Exchange {
-    /// Returns the body to send instead of the client's, if that does not ask for the usage of its stream.
+    /// Returns a replacement request body that enables usage reporting, if the client's streaming request does not.
     fn body_with_usage<'py>(&self, py: Python<'py>) -> Option<Bound<'py, PyBytes>> {
         self.call.hide_usage.then(|| PyBytes::new(py, &self.call.body))
     }
@@ -210,7 +210,7 @@ impl Exchange {
         });
     }
 
-    /// Reads a piece of the body, and returns what the client gets of it.
+    /// Reads a chunk of the response body, and returns the bytes to pass to the client.
     fn read<'py>(&self, py: Python<'py>, piece: &[u8]) -> Bound<'py, PyBytes> {
         let piece = Bytes::copy_from_slice(piece);
         PyBytes::new(py, &py.detach(|| lock(&self.state).read(|reader| reader.read(piece))))
@@ -221,7 +221,7 @@ impl Exchange {
         PyBytes::new(py, &py.detach(|| lock(&self.state).read(Reader::end)))
     }
 
-    /// Settles with what is known by now, unless it is settled already.
+    /// Settles with the usage seen so far, unless already settled.
     fn close(&self, py: Python<'_>) {
         py.detach(|| lock(&self.state).close());
     }

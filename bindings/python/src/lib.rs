@@ -1,8 +1,7 @@
-//! Quotum for Python: the limiter, and what stands behind LiteLLM's callback.
+//! Python bindings for quotum: the `Limiter` class and the native side of the LiteLLM callback.
 //!
-//! Knows how Python's objects and waiting map to the library's. Must not know how a limit
-//! decides. The invariant it keeps: the interpreter is never held while anything waits, and
-//! nothing runs in the background before the first use, so a process may fork until then.
+//! Invariants: the GIL is never held while waiting. No background thread starts before first use, so a process may
+//! safely fork until then.
 
 mod background;
 mod callers;

@@ -35,14 +35,14 @@ pub(crate) const LIMITS: [(&str, Unit); 4] =
 /// The names of limits per calendar day.
 const DAILY_LIMITS: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)];
 
-/// A longer `wait` asks for requests to be queued, which only a limiter that has joined does.
+/// A `wait` above this enables request queueing, which works only after `join()`.
 const QUEUES_ABOVE: Duration = Duration::from_millis(250);
 
 /// One limiter for all deployments of a process.
 #[pyclass(name = "Limiter", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Limiter {
-    /// Locked only by a thread that holds the interpreter, so never during a fork.
+    /// Locked only with the GIL held, so never during a fork.
     state: Mutex<State>,
 }
 
@@ -64,14 +64,14 @@ struct Joined {
     member: PerProcess<Arc<Member>>,
 }
 
-/// The way to the limiter that decides.
+/// The location of the limiter that makes admission decisions.
 pub(crate) enum Route {
     /// It is in this process. The id changes when the limiter is replaced.
     Local(quotum::Limiter, u64),
     Remote(Arc<Member>),
 }
 
-/// The place that reserves for a wrapped client.
+/// The location where a wrapped client's requests are reserved.
 pub(crate) enum Metering {
     Local(quotum::Limiter, Arc<Deployments>),
     /// The pod's owner, which may be this process.
@@ -92,8 +92,8 @@ impl State {
     fn check_process(&self) -> PyResult<()> {
         match &self.local {
             Some(local) if self.has_reserved && local.get().is_none() => Err(PyRuntimeError::new_err(format!(
-                "this limiter was first used in process {}, which its rights belong to. Call join() before the first \
-                 reservation to share it between processes",
+                "this limiter was first used in process {}, and only that process can spend its quota. Call \
+                 join() before the first reservation to share it between processes",
                 local.pid()
             ))),
             _ => Ok(()),
@@ -118,7 +118,7 @@ fn build(limits: &Limits) -> PyResult<quotum::Limiter> {
 }
 
 impl Limiter {
-    /// Returns where to decide, and whether there are other pods. `reserves` is false for a query.
+    /// Returns the route to the limiter, and whether there are other pods. `reserves` is false for read-only queries.
     pub(crate) fn route(&self, reserves: bool) -> PyResult<(Route, bool)> {
         let state = &mut *lock(&self.state);
         if let Some(joined) = &mut state.joined {
@@ -180,7 +180,7 @@ impl Limiter {
             Route::Remote(member) => {
                 let limits = &lock(&self.state).limits;
                 if !limits.deployments.contains_key(deployment) {
-                    // For the same error as in the owner.
+                    // Raises the same unknown-deployment error as the owner would.
                     handle(&build(limits)?)?;
                 }
                 Place::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
@@ -195,14 +195,14 @@ impl Limiter {
         let state = lock(&self.state);
         state.check_process()?;
         match &state.joined {
-            // It was joined before a fork, and this child follows at its first use.
+            // The parent joined before the fork. This child connects on first use.
             Some(joined) if joined.member.get().is_none() && joined.membership.settings.has_successor() => {
                 return Ok(None);
             }
             Some(_) if !settings.has_successor() => return Ok(None),
             Some(joined) if joined.membership.settings.has_successor() => {
                 return Err(PyRuntimeError::new_err(
-                    "this limiter has joined already, and a limiter joins once; make another one to join again",
+                    "this limiter has joined already and cannot join twice. Create a new Limiter to join again",
                 ));
             }
             // Without peers, a new limiter would only forget what this one has counted.
@@ -214,7 +214,7 @@ impl Limiter {
         Ok(Some(Joined { membership, member }))
     }
 
-    /// Starts to leave, if this process has anything to pass on.
+    /// Starts to leave. Returns `None` if this process has no quota to hand off or persist.
     fn leaving(&self, timeout: Duration) -> Option<impl Future<Output = bool> + use<>> {
         let state = lock(&self.state);
         let joined = state.joined.as_ref().filter(|joined| joined.membership.settings.has_successor())?;
@@ -245,7 +245,7 @@ impl Limiter {
                 Deployment { quotas, mode, wait, edge, classes: classes.clone(), guarantees: guarantees.clone() },
             );
         }
-        // Only to report wrong input now.
+        // Build a throwaway limiter so that invalid arguments raise here.
         build(&limits)?;
         Ok(Self {
             state: Mutex::new(State {
@@ -258,7 +258,7 @@ impl Limiter {
         })
     }
 
-    /// Reserves if this replica's own rights cover it; never waits.
+    /// Reserves from this pod's local quota. Never waits.
     #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, priority = None))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn try_acquire(
@@ -278,7 +278,7 @@ impl Limiter {
         )
     }
 
-    /// Reserves, and waits a few milliseconds for rights from peers.
+    /// Reserves, waiting up to `wait` for quota from peers if the local quota is too small.
     #[pyo3(signature = (deployment, tokens = None, *, input_tokens = None, output_tokens = None, requests = 1, priority = None))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn acquire(
@@ -337,7 +337,7 @@ impl Limiter {
         slf.py().import("quotum._wrap")?.call_method1("wrap", (client, gate, stream_options))
     }
 
-    /// Returns the template with this name: each of its callers has these limits, over all replicas.
+    /// Returns the per-caller limit named `each`. Its limits apply to each caller separately, across all pods.
     #[pyo3(signature = (each, limits, *, at_most = None))]
     fn callers(
         slf: &Bound<'_, Self>,
@@ -350,7 +350,7 @@ impl Limiter {
         let member = state.joined.as_ref().and_then(|joined| joined.member.get());
         let running = member.and_then(|member| member.owned()).map(|(limiter, _)| limiter);
         let running = running.or_else(|| state.local.as_ref()?.get().cloned());
-        // Where no limiter runs, an empty one validates the template.
+        // If no limiter is running, validate the per-caller limit against an empty one.
         let limiter = running.map_or_else(|| build(&Limits::default()), Ok)?;
         template.find(&limiter).map_err(PyValueError::new_err)?;
         if state.limits.add_template(&template)
@@ -361,7 +361,7 @@ impl Limiter {
         Ok(Callers::new(slf.clone().unbind(), template))
     }
 
-    /// Returns where each quota of a deployment stands in the running window.
+    /// Returns the status of each quota of a deployment in the current window.
     fn standing(&self, py: Python<'_>, deployment: &str) -> PyResult<Vec<Standing>> {
         self.request(deployment, None, false)?.standings(py)
     }
@@ -371,13 +371,13 @@ impl Limiter {
         self.standing(py, deployment)
     }
 
-    /// Returns the ids of all deployments, in order.
+    /// Returns the sorted ids of all deployments.
     #[getter]
     pub(crate) fn deployments(&self) -> Vec<String> {
         lock(&self.state).limits.deployments.keys().cloned().collect()
     }
 
-    /// Returns whether this replica may take traffic: it is alone, or knows its peers.
+    /// Returns whether this pod is ready for traffic: it runs alone or has discovered its peers.
     #[getter]
     fn ready(&self, py: Python<'_>) -> PyResult<bool> {
         match self.route(false)?.0 {
@@ -386,7 +386,7 @@ impl Limiter {
         }
     }
 
-    /// Joins the fleet. What is not passed is taken from the environment, else the default.
+    /// Joins the fleet. Omitted arguments fall back to environment variables, then to defaults.
     #[pyo3(signature = (
         *, seeds = None, listen = None, advertise = None, cluster = None, node = None, key_file = None,
         insecure = false, interval = None, patience = None, on_silence = None, first_window = None,
@@ -439,8 +439,7 @@ impl Limiter {
         Ok(())
     }
 
-    /// Leaves the fleet: hands the rights over to peers. Returns whether all of them had
-    /// answered in time.
+    /// Leaves the fleet and transfers unused quota to peers. Returns whether all peers replied in time.
     #[pyo3(signature = (timeout = 10.0))]
     fn leave(&self, py: Python<'_>, timeout: f64) -> PyResult<bool> {
         self.leaving(seconds("timeout", timeout)?).map_or(Ok(true), |left| background::wait(py, left))
@@ -468,7 +467,7 @@ impl Limiter {
 
     #[pyo3(signature = (*_error))]
     fn __aexit__<'py>(&self, py: Python<'py>, _error: &Bound<'_, pyo3::types::PyTuple>) -> PyResult<Bound<'py, PyAny>> {
-        // Awaited, it must not be true: that would swallow what went wrong inside.
+        // The awaited value must be falsy, or Python would suppress an exception raised in the `async with` block.
         let Some(left) = self.leaving(LEAVE_WITHIN) else { return background::ready(py, Ok(())) };
         background::awaitable(py, async move {
             left.await;
@@ -489,11 +488,12 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
             let (_, unit) =
                 LIMITS.into_iter().chain(DAILY_LIMITS).find(|(limit, _)| *limit == name).ok_or_else(|| {
                     PyValueError::new_err(format!(
-                        "{name:?} of {id:?} is not a limit; use tpm, rpm, itpm, otpm, tpd, rpd, or Quotas"
+                        "{name:?} of {id:?} is not a limit. Use tpm, rpm, itpm, otpm, tpd, rpd, or a list of \
+                         Quota objects"
                     ))
                 })?;
             let quota = if DAILY_LIMITS.iter().any(|(limit, _)| *limit == name) {
-                // As in LiteLLM, all of it can be used from the start of the day.
+                // As in LiteLLM, the whole daily quota is available from the start of the day.
                 let quota = quotum::Quota::new(unit, amount.extract()?, WindowLength::DAY.duration());
                 quota.and_then(|quota| quota.at_once().of_kind(WindowKind::Day { zone: Zone::UTC }))
             } else {
@@ -505,7 +505,9 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
         return Ok(quotas);
     }
     if written.is_instance_of::<PyString>() {
-        return Err(PyTypeError::new_err(format!("the limits of {id:?} are text; write {{\"tpm\": 100_000}}")));
+        return Err(PyTypeError::new_err(format!(
+            "the limits of {id:?} must not be a string. Use a dict such as {{\"tpm\": 100_000}}"
+        )));
     }
     if let Ok(quota) = written.cast::<Quota>() {
         return Ok(vec![*quota.get()]);
@@ -514,9 +516,9 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
     quotas.collect()
 }
 
-/// Returns the mode that Python wrote: `"strict"`, `"observe"` or `{"elastic": 0.05}`.
+/// Parses the `mode` argument: `"strict"`, `"observe"` or `{"elastic": 0.05}`.
 fn mode_of(written: &Bound<'_, PyAny>) -> PyResult<Mode> {
-    let wrong = || PyValueError::new_err("mode is \"strict\", \"observe\" or {\"elastic\": 0.05}");
+    let wrong = || PyValueError::new_err("invalid mode. Use \"strict\", \"observe\" or {\"elastic\": 0.05}");
     if let Ok(name) = written.extract::<String>() {
         return match name.as_str() {
             "strict" => Ok(Mode::Strict),

@@ -1,8 +1,7 @@
-//! A reservation in Python's hands.
+//! Python's `Permit`.
 //!
-//! Knows how `with` and garbage collection treat it. Must not know how it was decided. The
-//! invariant it keeps: unlike in Rust, what is forgotten stays charged, because Python says
-//! at no certain time that something was dropped, and a request may long have been sent.
+//! Invariant: unlike in Rust, a permit that is dropped unsettled always stays charged. Garbage collection runs at an
+//! unpredictable time, and the request may have been sent long before.
 
 use std::sync::Mutex;
 
@@ -15,7 +14,7 @@ use crate::pod::Remote;
 use crate::pod::direct::{End, Held};
 use crate::process::{PerProcess, lock};
 
-/// A reservation: settle it with what was used, or refund it. Unsettled it stays charged.
+/// A reservation. Settle it with the actual usage, or refund it. An unsettled permit stays charged.
 #[pyclass(name = "Permit", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Permit {
@@ -77,13 +76,13 @@ impl<'py> IntoPyObject<'py> for Reserved {
 impl Permit {
     fn take(&self) -> PyResult<PerProcess<Reservation>> {
         let permit = lock(&self.held).take();
-        permit.ok_or_else(|| PyRuntimeError::new_err("this permit is settled already; nothing was changed"))
+        permit.ok_or_else(|| PyRuntimeError::new_err("this permit is settled already. The call had no effect"))
     }
 
     fn end(&self, py: Python<'_>, end: End) -> PyResult<()> {
         // A forked child has only a copy. The parent still holds the reservation.
         if let Some(reservation) = self.take()?.into_inner() {
-            // The ledger's lock may be held by a thread that wants the interpreter.
+            // Release the GIL, because the thread that holds the ledger's lock may be waiting for it.
             py.detach(|| reservation.end(end));
         }
         Ok(())
@@ -92,7 +91,7 @@ impl Permit {
 
 #[pymethods]
 impl Permit {
-    /// Replaces the estimate by what was used.
+    /// Replaces the estimate with the actual usage.
     #[pyo3(signature = (tokens = None, *, input_tokens = None, output_tokens = None))]
     fn settle(
         &self,
@@ -106,7 +105,7 @@ impl Permit {
         self.end(py, End::Settle(actual.into()))
     }
 
-    /// Gives everything back: the request never reached the upstream.
+    /// Refunds the whole reservation. Use it if the request never reached the upstream.
     fn refund(&self, py: Python<'_>) -> PyResult<()> {
         self.end(py, End::Refund)
     }
@@ -135,7 +134,7 @@ impl Permit {
         slf
     }
 
-    /// What was not settled stays charged: the request may have reached the upstream.
+    /// Leaves an unsettled permit charged, because the request may have reached the upstream.
     #[pyo3(signature = (*_error))]
     fn __exit__(&self, _error: &Bound<'_, pyo3::types::PyTuple>) {
         drop(self.take());
@@ -157,7 +156,7 @@ impl Permit {
     }
 }
 
-/// Returns the claim of these amounts.
+/// Builds a claim from Python's keyword arguments.
 pub(crate) fn claim(
     tokens: Option<u64>,
     input_tokens: Option<u64>,
@@ -167,7 +166,7 @@ pub(crate) fn claim(
     let claim = match (tokens, input_tokens, output_tokens) {
         (None, None, None) => {
             return Err(pyo3::exceptions::PyTypeError::new_err(
-                "say how many tokens: tokens=, or input_tokens= and output_tokens=",
+                "missing token count. Pass tokens=, or input_tokens= and output_tokens=",
             ));
         }
         (Some(tokens), None, None) => Claim::tokens(tokens),

@@ -1,8 +1,6 @@
-//! Quotas and standings as Python sees them.
+//! Python's `Quota` and `Standing`. Durations are in seconds.
 //!
-//! Knows their names and units in Python: seconds, not milliseconds. Must not know limiters.
-//! The invariant it keeps: what the library would refuse is a ValueError here, when it is
-//! written, and not later.
+//! Invariant: a quota that the library would reject raises `ValueError` when it is constructed.
 
 use std::time::Duration;
 
@@ -150,23 +148,23 @@ pub(crate) fn kind_of(kind: &str, parts: Option<u8>, burst: Option<u64>) -> Resu
         ("sliding", Some(parts), None) => Ok(WindowKind::Sliding { parts }),
         ("bucket", None, Some(burst)) => match burst.try_into() {
             Ok(burst) => Ok(WindowKind::Bucket { burst }),
-            Err(_) => Err("a burst of 0 lets nothing through".to_owned()),
+            Err(_) => Err("a burst of 0 would reject every request. Use a positive burst".to_owned()),
         },
-        ("bucket", _, None) => Err("a bucket needs its size: burst=5000".to_owned()),
-        ("fixed" | "sliding" | "bucket", ..) => {
-            Err(format!("parts belong to sliding windows and a burst to buckets, not to {kind:?}"))
-        }
+        ("bucket", _, None) => Err("a bucket needs its size. Add an argument such as burst=5000".to_owned()),
+        ("fixed" | "sliding" | "bucket", ..) => Err(format!(
+            "invalid argument for kind={kind:?}. Use parts only with \"sliding\", and burst only with \"bucket\""
+        )),
         _ => Err(format!("{kind:?} is not a kind of window; use \"fixed\", \"sliding\", or \"bucket\" with burst=")),
     }
 }
 
-/// Returns a duration that Python wrote in seconds.
+/// Converts the argument `name` from seconds to a duration.
 pub(crate) fn seconds(name: &str, value: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(value)
         .map_err(|_| PyValueError::new_err(format!("{name}={value} is not a number of seconds")))
 }
 
-/// Where one quota stands in the running window, as this replica knows it.
+/// The status of one quota in the current window, as seen by this pod.
 #[pyclass(name = "Standing", module = "quotum", frozen)]
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Standing {

@@ -13,7 +13,7 @@ use crate::pod::Member;
 use crate::pod::direct::{Call, Source, Target};
 use crate::quota::Standing;
 
-/// The place where a limit is kept.
+/// The location of a limit: in this process, or at the pod's owner.
 pub(crate) enum Place {
     Local(Source),
     Remote(Arc<Member>, Target),

@@ -85,7 +85,7 @@ impl Settings {
         self.config.seeds == Seeds::Alone
     }
 
-    /// Returns whether there is anything to pass on at the end: rights to other pods, or to the next process.
+    /// Returns whether remaining quota is passed on at exit, either to other pods or to the restarted process.
     pub(crate) fn has_successor(&self) -> bool {
         !self.is_alone() || self.state_dir.is_some()
     }

@@ -107,21 +107,21 @@ class CallerLimits:
     def __init__(self) -> None:
         self._logged: set[str] = set()
 
-    async def find(self, who: Any, request: Mapping[str, Any], call_type: str, falls_back: bool) -> Limits:
+    async def find(self, auth: Any, request: Mapping[str, Any], call_type: str, falls_back: bool) -> Limits:
         """Returns the limits to enforce for a request, grouped by how they count tokens."""
         model = str(request.get("model") or "")
-        self._log_unseen(who, call_type)
+        self._log_unseen(auth, call_type)
         if call_type == "acreate_batch":
             self._per_pod("the caller limits of batches, including tpd_limit and batch_enqueued_token_limit")
             return {}
-        descriptors = await _private.caller_limits(who, request, call_type)
+        descriptors = await _private.caller_limits(auth, request, call_type)
         if not model:
             # Such a request reaches no deployment, so nothing would settle its reservation.
             if descriptors:
                 self._per_pod("the caller limits of requests that name no model")
             return {}
         if descriptors is None:
-            payers = _callers.payers(who, model)
+            payers = _callers.payers(auth, model)
             return {Counting(_private.token_rate_limit_type()): payers} if payers else {}
         if falls_back and _private.limits_fallbacks():
             self._per_pod("a caller's per-model limits on the model that a request falls back to")
@@ -129,23 +129,23 @@ class CallerLimits:
             self._per_pod("per-model limits that borrow idle capacity (borrow_idle_capacity)")
         limits: Limits = {}
         for descriptor in descriptors:
-            found = self._limit(descriptor, who, model)
+            found = self._limit(descriptor, auth, model)
             if found is not None:
                 _add(limits.setdefault(found[0], []), found[1])
         return limits
 
-    def _log_unseen(self, who: Any, call_type: str) -> None:
+    def _log_unseen(self, auth: Any, call_type: str) -> None:
         """Logs the limits for which LiteLLM's limiter returns no descriptor."""
         if call_type in _CHECKED_LATER:
             self._per_pod(_CHECKED_LATER[call_type])
-        if _private.limits_sessions(who):
+        if _private.limits_sessions(auth):
             self._per_pod("the limits of sessions (max_iterations, max_budget_per_session)")
         for function, what in _WITHOUT_A_HOOK.items():
             # Whether they are ever used is unknown, so they are no reason for a warning.
             if _private.limiter_has(function):
                 self._per_pod(what, logging.INFO)
 
-    def _limit(self, descriptor: Mapping[str, Any], who: Any, model: str) -> tuple[Counting, Payer] | None:
+    def _limit(self, descriptor: Mapping[str, Any], auth: Any, model: str) -> tuple[Counting, Payer] | None:
         kind, amounts = str(descriptor["key"]), descriptor.get("rate_limit") or {}
         if amounts.get("max_parallel_requests") is not None:
             self._per_pod("max_parallel_requests")
@@ -161,7 +161,7 @@ class CallerLimits:
             self._per_pod(f"limits with a window of {seconds} s")
             return None
         each, field = scope
-        values = _split(str(descriptor["value"]), who, field)
+        values = _split(str(descriptor["value"]), auth, field)
         shown = [_callers.shown_key(values[0]), *values[1:]] if field == "api_key" else values
         payer = Payer(each=f"{each} ({one_way})" if one_way else each, values=values, shown=" x ".join(shown))
         if tpm:
@@ -170,7 +170,7 @@ class CallerLimits:
             payer["rpm"] = rpm
         if seconds != _MINUTE:
             payer["seconds"] = seconds
-        cached = kind == "model_per_team" and _private.counts_cached_tokens(who, model, values[-1])
+        cached = kind == "model_per_team" and _private.counts_cached_tokens(auth, model, values[-1])
         return Counting(one_way or _private.token_rate_limit_type(), cached), payer
 
     def _per_pod(self, what: str, level: int = logging.WARNING) -> None:
@@ -179,9 +179,9 @@ class CallerLimits:
             _log.log(level, "Not shared between pods: %s. Without Redis, LiteLLM counts this separately on each pod.", what)
 
 
-def _split(value: str, who: Any, field: str | None) -> list[str]:
+def _split(value: str, auth: Any, field: str | None) -> list[str]:
     """Splits a descriptor's value, such as `team:model`. Ids and model names may contain colons themselves."""
-    first = f"{getattr(who, field, None)}:" if field else None
+    first = f"{getattr(auth, field, None)}:" if field else None
     return [first[:-1], value[len(first) :]] if first and value.startswith(first) else [value]
 
 
@@ -208,7 +208,7 @@ class Payment:
         self.has_failed = False
 
     async def reserve(self) -> None:
-        """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one has no room."""
+        """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one is exhausted."""
         if self.has_failed:
             end(self._pod, self.held, "rejected")
             self.held, self.has_failed = (), False

@@ -1,7 +1,6 @@
-"""Who asks LiteLLM's proxy, and which limits they have.
+"""Caller identities and limits, read from LiteLLM's authentication object.
 
-Knows where LiteLLM keeps the limits of keys, users, teams and others. Must not know how a limit is held. What a version
-does not have is no limit there.
+Covers keys, users, teams and other scopes. A field that the installed LiteLLM version lacks means no limit.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ __all__ = ["Payer", "amount_of", "asker", "payers", "priorities", "shown_key"]
 
 
 class Payer(TypedDict, total=False):
-    """Somebody with limits, as the pod is told of it."""
+    """A caller and its limits, in the form that `Pod.pay` takes."""
 
     each: str
     values: list[str]
@@ -30,34 +29,34 @@ class Payer(TypedDict, total=False):
     counts: str
 
 
-class _Kind(NamedTuple):
-    """A kind of callers: its name here, what one of them is known by, and where its limits stand."""
+class _Scope(NamedTuple):
+    """A caller scope: its name in quotum, the fields that identify a caller, and the fields that hold its limits."""
 
     each: str
-    known_by: tuple[str, ...]
-    # Before `tpm_limit` and `rpm_limit`.
+    id_fields: tuple[str, ...]
+    # The prefix of the fields `tpm_limit` and `rpm_limit`.
     prefix: str
-    # Where the limits of single models stand.
+    # The metadata field that holds per-model limits.
     metadata: str | None
 
 
-_KINDS = (
-    _Kind("key", ("api_key",), "", "metadata"),
-    _Kind("user", ("user_id",), "user_", None),
-    _Kind("team", ("team_id",), "team_", "team_metadata"),
-    _Kind("team member", ("team_id", "user_id"), "team_member_", None),
-    _Kind("end user", ("end_user_id",), "end_user_", None),
-    _Kind("project", ("project_id",), "project_", "project_metadata"),
-    _Kind("organization", ("org_id",), "organization_", "organization_metadata"),
+_SCOPES = (
+    _Scope("key", ("api_key",), "", "metadata"),
+    _Scope("user", ("user_id",), "user_", None),
+    _Scope("team", ("team_id",), "team_", "team_metadata"),
+    _Scope("team member", ("team_id", "user_id"), "team_member_", None),
+    _Scope("end user", ("end_user_id",), "end_user_", None),
+    _Scope("project", ("project_id",), "project_", "project_metadata"),
+    _Scope("organization", ("org_id",), "organization_", "organization_metadata"),
 )
 
-# Such a limit holds only while a model fails: LiteLLM alone knows when.
-_ONLY_SOMETIMES = "dynamic"
+# A dynamic limit applies only while a model is failing. Only LiteLLM knows when that is, so it is not shared.
+_DYNAMIC = "dynamic"
 
 
-def payers(who: Any, model: str) -> list[Payer]:
-    """Returns the basic limits in a key's own fields. It is the substitute for a LiteLLM whose limiter cannot be asked."""
-    found = {payer["each"]: payer for kind in _KINDS for payer in _of_kind(kind, who, model)}
+def payers(auth: Any, model: str) -> list[Payer]:
+    """Returns the basic limits in a key's own fields. This is the fallback if LiteLLM's limiter cannot be queried."""
+    found = {payer["each"]: payer for kind in _SCOPES for payer in _of_kind(kind, auth, model)}
     # A key's own limit for a model replaces its team's.
     own, team = found.get("key and model", Payer()), found.get("team and model", Payer())
     if "tpm" in own:
@@ -67,11 +66,11 @@ def payers(who: Any, model: str) -> list[Payer]:
     return [payer for payer in found.values() if "tpm" in payer or "rpm" in payer]
 
 
-def asker(who: Any) -> tuple[str | None, str | None]:
-    """Returns the priority of who asks, its team's or else its key's, and its team or key itself."""
-    places = (getattr(who, "team_metadata", None) or {}, getattr(who, "metadata", None) or {})
+def asker(auth: Any) -> tuple[str | None, str | None]:
+    """Returns the caller's priority and id. Each comes from the team if set, and otherwise from the API key."""
+    places = (getattr(auth, "team_metadata", None) or {}, getattr(auth, "metadata", None) or {})
     named = next((place["priority"] for place in places if place.get("priority") is not None), None)
-    one = getattr(who, "team_id", None) or getattr(who, "api_key", None)
+    one = getattr(auth, "team_id", None) or getattr(auth, "api_key", None)
     return None if named is None else str(named), None if one is None else str(one)
 
 
@@ -82,14 +81,14 @@ def priorities() -> dict[str, Any]:
     return {"priority_reservation": reserved, "priority_reservation_settings": {"default_priority": default}}
 
 
-def _of_kind(kind: _Kind, who: Any, model: str) -> Iterator[Payer]:
-    values = [str(getattr(who, name, None) or "") for name in kind.known_by]
+def _of_kind(kind: _Scope, auth: Any, model: str) -> Iterator[Payer]:
+    values = [str(getattr(auth, name, None) or "") for name in kind.id_fields]
     if not all(values):
         return
-    metadata = (getattr(who, kind.metadata, None) if kind.metadata else None) or {}
-    sometimes = {limit for limit in ("tpm", "rpm") if metadata.get(f"{limit}_limit_type") == _ONLY_SOMETIMES}
-    own = {limit: getattr(who, f"{kind.prefix}{limit}_limit", None) for limit in ("tpm", "rpm") if limit not in sometimes}
-    of_models = {limit: metadata.get(f"model_{limit}_limit") for limit in ("tpm", "rpm") if limit not in sometimes}
+    metadata = (getattr(auth, kind.metadata, None) if kind.metadata else None) or {}
+    dynamic = {limit for limit in ("tpm", "rpm") if metadata.get(f"{limit}_limit_type") == _DYNAMIC}
+    own = {limit: getattr(auth, f"{kind.prefix}{limit}_limit", None) for limit in ("tpm", "rpm") if limit not in dynamic}
+    of_models = {limit: metadata.get(f"model_{limit}_limit") for limit in ("tpm", "rpm") if limit not in dynamic}
     of_model = {limit: models.get(model) for limit, models in of_models.items() if isinstance(models, Mapping)}
     for each, named, limits in ((kind.each, values, own), (f"{kind.each} and model", [*values, model], of_model)):
         tpm, rpm = amount_of(limits.get("tpm")), amount_of(limits.get("rpm"))
@@ -102,9 +101,9 @@ def _of_kind(kind: _Kind, who: Any, model: str) -> Iterator[Payer]:
             yield payer
 
 
-def _shown(kind: _Kind, values: list[str]) -> str:
+def _shown(kind: _Scope, values: list[str]) -> str:
     """Returns a name that does not reveal a key."""
-    if kind.known_by != ("api_key",):
+    if kind.id_fields != ("api_key",):
         return " x ".join(values)
     return shown_key(values[0])
 
@@ -116,7 +115,7 @@ def shown_key(key: str) -> str:
 
 
 def amount_of(written: Any) -> int | None:
-    """Returns a limit; None where there is none, or one of 0, which LiteLLM refuses by itself."""
+    """Parses a limit. Returns None if it is missing, invalid or 0. LiteLLM enforces a limit of 0 itself."""
     try:
         return int(written) if written is not None and int(written) > 0 else None
     except (TypeError, ValueError, OverflowError):

@@ -1,8 +1,9 @@
-"""All that quotum uses of LiteLLM beside its hooks, and what it does where a version has it no more.
+"""Compatibility layer for the LiteLLM internals that quotum uses in addition to the public hooks.
 
-Knows which versions have which member. Must not know what is limited. A question has its ways, the newest first, and an
-answer for when none of them works: that costs accuracy, and never refuses a request nor lets one pass unlimited.
-`try_all` asks all of them of the real router when the proxy starts; what is lost stands in the log, once each.
+Each accessor tries one implementation per LiteLLM version, newest first, and uses a fallback if all of them fail.
+`try_all` calls the accessors on the real router at startup, so that each degradation is logged early, and only once.
+
+Invariant: a fallback may reduce accuracy, but never rejects a request or lets one bypass its limits.
 """
 
 from __future__ import annotations
@@ -51,19 +52,19 @@ __all__ = [
 
 _log = logging.getLogger("quotum")
 
-_Answer = TypeVar("_Answer")
+_Result = TypeVar("_Result")
 
 
-class _Question(Generic[_Answer]):
-    """What is asked of LiteLLM, in the ways of its versions."""
+class _Question(Generic[_Result]):
+    """Reads a LiteLLM internal by trying `ways` in order. If all fail, it logs `consequence` once and calls `otherwise`."""
 
-    def __init__(self, lost: str, otherwise: Callable[..., _Answer], *ways: Callable[..., _Answer]) -> None:
-        self.lost = lost
+    def __init__(self, consequence: str, otherwise: Callable[..., _Result], *ways: Callable[..., _Result]) -> None:
+        self.consequence = consequence
         self.otherwise = otherwise
         self.ways = ways
         self.is_said = False
 
-    def __call__(self, *about: Any) -> _Answer:
+    def __call__(self, *about: Any) -> _Result:
         errors = []
         for way in self.ways:
             try:
@@ -72,36 +73,41 @@ class _Question(Generic[_Answer]):
                 errors.append(f"{type(error).__name__}: {error}")
         return self.give_up(errors, *about)
 
-    def give_up(self, errors: Sequence[str], *about: Any) -> _Answer:
-        """Logs once what is lost, and returns the substitute."""
+    def give_up(self, errors: Sequence[str], *about: Any) -> _Result:
+        """Logs the consequence once, and returns the fallback value."""
         if not self.is_said:
             self.is_said = True
             version = importlib.metadata.version("litellm")
-            _log.warning("LiteLLM %s is not as quotum knows it: %s (%s)", version, self.lost, "; ".join(errors))
+            _log.warning(
+                "An internal API of LiteLLM %s is not as quotum knows it. As a result, %s. Cause: %s",
+                version,
+                self.consequence,
+                "; ".join(errors),
+            )
         return self.otherwise(*about)
 
 
-def _of_the_proxy() -> Any:
+def _proxy_router() -> Any:
     from litellm.proxy import proxy_server
 
     return proxy_server.llm_router
 
 
 router = _Question(
-    "limits are known from each deployment's first request on, and not before",
+    "each deployment's limits are loaded at its first request instead of at startup",
     lambda: None,
-    _of_the_proxy,
+    _proxy_router,
 )
 
 deployments = _Question(
-    "limits are known from each deployment's first request on, and not before",
+    "each deployment's limits are loaded at its first request instead of at startup",
     lambda router: [],
     lambda router: list(router.registry().all()),  # 1.109 and later
     lambda router: list(router.model_list or ()),
 )
 
 deployment = _Question(
-    "of a request that names its deployment, limits are read from the call",
+    "a request that names a deployment uses the limits in the call's parameters instead of the router's",
     lambda router, number: None,
     lambda router, number: router.registry().deployment_dict(number),  # 1.109 and later
     lambda router, number: router.get_model_info(number),
@@ -113,9 +119,9 @@ def _filters(settings: Any, plugins: object, request: Mapping[str, Any]) -> bool
     return bool(settings.enable_pre_call_checks or tags or plugins)
 
 
-# Whether LiteLLM may drop deployments that our filter has left.
+# Whether LiteLLM may filter out more deployments after quotum's filter has run.
 filters_later = _Question(
-    "it reserves after LiteLLM's pick, and a request waits only for a model that has one deployment",
+    "quotum reserves after LiteLLM selects a deployment, and queues requests only for models with one deployment",
     lambda router, request: True,
     lambda router, request: _filters(router.settings(), router.registry().plugins("routing"), request),  # 1.109 and later
     lambda router, request: _filters(router, getattr(router, "routing_plugins", None), request),
@@ -145,31 +151,31 @@ def _by_context(router: Any, model: str, request: Mapping[str, Any]) -> bool:
     return bool(strategy == "simple-shuffle") and not filters_later(router, request)
 
 
-# Whether nothing but a weighted shuffle comes between our filter and LiteLLM's pick.
+# Whether LiteLLM selects by a plain weighted shuffle among the deployments that quotum's filter returns.
 picks_by_weight = _Question(
-    "it reserves after LiteLLM's pick, and a race that is lost there cools a deployment down for 5 s",
+    "quotum reserves after LiteLLM selects a deployment, and a rejection at that point puts it in cooldown for 5 s",
     lambda router, model, request: False,
     _by_settings,  # 1.109 and later
     _by_context,  # up to 1.108
 )
 
 
-def _falls_back(of_the_router: Any, request: Mapping[str, Any]) -> bool:
+def _falls_back(router_fallbacks: Any, request: Mapping[str, Any]) -> bool:
     from litellm.router_utils.fallback_event_handlers import get_fallback_model_group
 
     if request.get("disable_fallbacks"):
         return False
     if request.get("fallbacks"):
         return True
-    of_the_key = request.get("router_settings_override")
-    fallbacks = (of_the_key.get("fallbacks") if isinstance(of_the_key, Mapping) else None) or of_the_router
+    key_settings = request.get("router_settings_override")
+    fallbacks = (key_settings.get("fallbacks") if isinstance(key_settings, Mapping) else None) or router_fallbacks
     model = str(request.get("model"))
     return bool(fallbacks) and any(other != model for other in get_fallback_model_group(fallbacks, model)[0] or ())
 
 
-# Whether LiteLLM asks another model if that of a request refuses it.
+# Whether LiteLLM falls back to another model if the requested model rejects the request.
 falls_back = _Question(
-    "no request waits for answers to end",
+    "requests are not queued to wait for refunds from requests in flight",
     lambda router, request: True,
     lambda router, request: _falls_back(router.settings().fallbacks, request),  # 1.109 and later
     lambda router, request: _falls_back(router.fallbacks, request),
@@ -195,8 +201,8 @@ def _may_serve(router: Any, settings: Any, resolve: Callable[[str], Any], reques
     from litellm.router_utils.fallback_event_handlers import get_fallback_model_group
 
     kinds = () if request.get("disable_fallbacks") else ("fallbacks", "context_window_fallbacks", "content_policy_fallbacks")
-    of_the_key = request.get("router_settings_override") or {}
-    rules = [request.get(kind) or of_the_key.get(kind) or getattr(settings, kind, None) or [] for kind in kinds]
+    key_settings = request.get("router_settings_override") or {}
+    rules = [request.get(kind) or key_settings.get(kind) or getattr(settings, kind, None) or [] for kind in kinds]
     # A request may list its fallbacks as names, or as objects with a model.
     listed = [one for rule in rules for one in rule if isinstance(one, str) or isinstance(one.get("model"), str)]
     rules = [[one for one in rule if one not in listed] for rule in rules]
@@ -225,20 +231,20 @@ may_serve = _Question(
 
 
 class Steering(NamedTuple):
-    """What the router notes in a request about the deployments that it may pick."""
+    """The routing constraints that LiteLLM's router stores in a request."""
 
-    # Ids that no attempt of this request may have any more.
+    # Deployment ids that no further attempt of this request may use.
     excluded: Collection[str]
-    # Ids that have failed: asked again where nobody else is left.
+    # Deployment ids that have failed. They are retried only if no other deployment is left.
     failed: Collection[str]
-    # The one `order` that this attempt may have; None: the lowest first.
+    # The `order` that this attempt must use. None means lowest first.
     order: float | None
-    # Of each model name the weights of its ids, as the caller's key or team has them.
+    # Deployment weights by model name and id, as set on the caller's key or team.
     weights: Mapping[str, Mapping[str, float]]
 
 
 def steering(request: Mapping[str, Any]) -> Steering:
-    """Reads the router's notes. One that is missing steers nothing, as in most requests."""
+    """Reads the routing constraints. Most requests have none, and a missing field constrains nothing."""
     return Steering(
         excluded=request.get("_excluded_deployment_ids") or (),
         failed=request.get("_retry_skipped_deployment_ids") or (),
@@ -247,27 +253,29 @@ def steering(request: Mapping[str, Any]) -> Steering:
     )
 
 
-def _notes(*names: str) -> None:
-    # LiteLLM takes its own notes out of what clients send, and has a list for that.
+def _require_fields(*names: str) -> None:
+    # LiteLLM lists its internal request fields in order to strip them from client input. Check against that list.
     from litellm.proxy import litellm_pre_call_utils
 
     missing = set(names) - set(litellm_pre_call_utils._UNTRUSTED_ROOT_CONTROL_FIELDS)
     if missing:
-        raise LookupError(f"no request has {', '.join(sorted(missing))}")
+        raise LookupError(f"missing internal request fields: {', '.join(sorted(missing))}")
 
 
-def _notes_without_ids(router: Any) -> None:
+def _require_fields_without_ids(router: Any) -> None:
     if hasattr(router, "registry"):
-        raise LookupError("that list had no ids up to 1.108 only")
-    _notes("_router_weights", "_target_order")
+        raise LookupError("the internal request fields for deployment ids are required after 1.108")
+    _require_fields("_router_weights", "_target_order")
 
 
-# Whether the router still notes what `steering` reads: in a request, a note that is gone looks like one that is not needed.
+# Checks that LiteLLM still has the fields that `steering` reads. In a request, a removed field looks like an unset one.
 _has_notes = _Question(
-    "a retry may be sent to the deployment that has just failed, and weights of a key or a team are not followed",
+    "a retry may be sent to the deployment that has just failed, and routing weights of keys and teams are ignored",
     lambda router: None,
-    lambda router: _notes("_excluded_deployment_ids", "_retry_skipped_deployment_ids", "_router_weights", "_target_order"),
-    _notes_without_ids,  # up to 1.108
+    lambda router: _require_fields(
+        "_excluded_deployment_ids", "_retry_skipped_deployment_ids", "_router_weights", "_target_order"
+    ),
+    _require_fields_without_ids,  # up to 1.108
 )
 
 
@@ -286,17 +294,17 @@ _no_descriptors = _Question(
 )
 
 
-async def caller_limits(who: Any, request: Mapping[str, Any], call_type: str) -> Sequence[Mapping[str, Any]] | None:
-    """Returns the descriptors of the limits that LiteLLM applies to a request, or None if it cannot be asked.
+async def caller_limits(auth: Any, request: Mapping[str, Any], call_type: str) -> Sequence[Mapping[str, Any]] | None:
+    """Returns the descriptors of the limits that LiteLLM applies to a request, or None if its limiter cannot be queried.
 
     Building them does not change LiteLLM's counters.
     """
     try:
         limiter, module = _limiter()
         if hasattr(module, "run_scoped"):  # 1.112 and later
-            built = await module.run_scoped(limiter, who, request, {"kind": "request"}, {"kind": "build"}, call_type=call_type)
+            built = await module.run_scoped(limiter, auth, request, {"kind": "request"}, {"kind": "build"}, call_type=call_type)
             return list(built.descriptors)
-        return list(await limiter._build_request_rate_limit_descriptors(who, request, call_type))
+        return list(await limiter._build_request_rate_limit_descriptors(auth, request, call_type))
     except Exception as error:
         # The message is left out, because it may quote the caller's key.
         _no_descriptors.give_up([type(error).__name__])
@@ -311,18 +319,18 @@ token_rate_limit_type: _Question[str] = _Question(
 )
 
 
-def _counts_cached_tokens(who: Any, requested: str, group: str) -> bool:
+def _counts_cached_tokens(auth: Any, requested: str, group: str) -> bool:
     from litellm.proxy.auth import auth_utils
 
     read = getattr(auth_utils, "team_models_counting_cached_tokens", None)  # Older versions do not have the setting.
-    models = read(who.team_metadata) if read else {}
+    models = read(auth.team_metadata) if read else {}
     return bool(models.get(requested, models.get(group)))
 
 
 # Whether a team's limit for a model counts prompt tokens that came from the provider's cache.
 counts_cached_tokens = _Question(
     "model_tpm_limit_counts_cached_tokens is enforced by each pod separately",
-    lambda who, requested, group: False,
+    lambda auth, requested, group: False,
     _counts_cached_tokens,
 )
 
@@ -338,13 +346,13 @@ def limiter_has(function: str) -> bool:
     return hasattr(sys.modules.get("litellm.proxy.hooks.parallel_request_limiter_v3"), function)
 
 
-def _limits_sessions(who: Any) -> bool:
+def _limits_sessions(auth: Any) -> bool:
     of_agent: Mapping[str, Any] = {}
-    if agent_id := getattr(who, "agent_id", None):
+    if agent_id := getattr(auth, "agent_id", None):
         from litellm.proxy.agent_endpoints.agent_registry import global_agent_registry
 
         of_agent = getattr(global_agent_registry.get_agent_by_id(agent_id=agent_id), "litellm_params", None) or {}
-    of_key = getattr(who, "metadata", None) or {}
+    of_key = getattr(auth, "metadata", None) or {}
     limits = (of_key.get("max_iterations"), of_agent.get("max_iterations"), of_agent.get("max_budget_per_session"))
     return any(limit is not None for limit in limits)
 
@@ -352,20 +360,20 @@ def _limits_sessions(who: Any) -> bool:
 # Whether a caller's key or agent limits the requests or the cost of a session.
 limits_sessions = _Question(
     "the log does not mention that each pod enforces the limits of sessions separately",
-    lambda who: False,
+    lambda auth: False,
     _limits_sessions,
 )
 
 
 def carry(request: Mapping[str, Any], name: str, value: Any) -> None:
-    """Gives a request something for its success event, which runs later and in another task."""
+    """Attaches a value to a request for its success event, which runs later and in another task."""
     logged = request.get("litellm_logging_obj")
     if logged is not None:
         logged.model_call_details[name] = value
 
 
 def carried(event: Mapping[str, Any], name: str) -> Any:
-    """Returns what the request of a success event was given; None if nothing was, or it got lost."""
+    """Returns the value that `carry` attached to this event's request, or None if there is none."""
     return event.get(name)
 
 
@@ -382,22 +390,22 @@ def has_hung_up(event: Mapping[str, Any]) -> bool:
 
 
 def is_from_cache(response: Any) -> bool:
-    """Whether LiteLLM's cache gave an answer, and no deployment."""
+    """Whether the response came from LiteLLM's cache instead of a deployment."""
     return bool((getattr(response, "_hidden_params", None) or {}).get("cache_hit"))
 
 
-# What a header is called that says something of a provider's limits. LiteLLM puts `llm_provider-` before most.
-_TELLS = re.compile(
+# Matches the names of providers' rate limit headers. LiteLLM prefixes most of them with `llm_provider-`.
+_RATE_LIMIT_HEADER = re.compile(
     r"^(?:llm_provider-)?((?:x|anthropic)-ratelimit-.*|azure-openai-deployment-utilization|x-ms-is-spilled-over)$"
 )
 
 
-def told(answer: Any) -> dict[str, str]:
-    """Returns what an answer, or an exception, says of the provider's limits; nothing if its headers are not noted."""
-    headers = (getattr(answer, "_hidden_params", None) or {}).get("additional_headers")
+def told(result: Any) -> dict[str, str]:
+    """Returns the provider's rate limit headers from a response or an exception. Empty if LiteLLM recorded none."""
+    headers = (getattr(result, "_hidden_params", None) or {}).get("additional_headers")
     if headers is None:
-        response = getattr(answer, "response", None)
-        headers = getattr(answer, "litellm_response_headers", None) or getattr(response, "headers", None)
+        response = getattr(result, "response", None)
+        headers = getattr(result, "litellm_response_headers", None) or getattr(response, "headers", None)
     return _limit_headers(headers) if isinstance(headers, Mapping) else {}
 
 
@@ -409,34 +417,34 @@ def told_in_event(logged: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _limit_headers(headers: Mapping[Any, Any]) -> dict[str, str]:
-    found = ((_TELLS.match(str(name).lower()), value) for name, value in headers.items())
+    found = ((_RATE_LIMIT_HEADER.match(str(name).lower()), value) for name, value in headers.items())
     return {name[1]: str(value) for name, value in found if name}
 
 
 def route(request: Mapping[str, Any]) -> str:
-    """Returns the path at which the proxy was asked; empty if it is not noted, as in calls without a proxy."""
+    """Returns the request's URL path at the proxy. Empty if none was recorded, as in calls without a proxy."""
     notes = (request.get(metadata) for metadata in ("litellm_metadata", "metadata"))
     paths = (note.get("user_api_key_request_route") for note in notes if isinstance(note, Mapping))
     return next((str(path) for path in paths if path), "")
 
 
 def end_in_order() -> None:
-    """Lets uvicorn return after its graceful shutdown, so that what is to be done at exit is done.
+    """Lets uvicorn return after its graceful shutdown, so that exit handlers run.
 
-    It raises the signal that ended it once more instead, to the default handler: the process dies of SIGTERM,
-    and neither leaves nor hands over its rights.
+    Otherwise uvicorn raises SIGTERM again with the default handler, which kills the process before it can leave the
+    fleet and transfer its quota.
     """
     if hasattr(CustomLogger, "async_close_proxy") or threading.current_thread() is not threading.main_thread():
-        return  # 1.112 and later say when they end.
+        return  # 1.112 and later call a shutdown hook.
     handler = outer = signal.getsignal(signal.SIGTERM)
     if inspect.isfunction(outer):
-        # 1.108 to 1.111 put a function of their own around uvicorn's.
+        # 1.108 to 1.111 wrap uvicorn's handler in their own function.
         handler = inspect.getclosurevars(outer).nonlocals.get("previous")
     let_uvicorn_return(handler)
 
 
 def try_all(router: Any) -> None:
-    """Asks every question of a router that has deployments, so that the log says at the start what is lost."""
+    """Calls the router accessors, if the router has deployments, so that incompatibilities are logged at startup."""
     first = next(iter(deployments(router)), None)
     if first is None:
         return

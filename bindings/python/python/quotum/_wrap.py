@@ -151,7 +151,7 @@ class _Attempt:
         exchange.set_sent(True)
 
     def take(self) -> Exchange:
-        """Gives up the reservation. The connection pool keeps this object alive, even if the response is dropped."""
+        """Moves the reservation out. The connection pool keeps this object alive, even if the response is dropped."""
         exchange = self.exchange
         del self.exchange
         return exchange
@@ -276,8 +276,8 @@ class _Body:
 class _SyncBody(_Body):
     def __iter__(self) -> Iterator[bytes]:
         try:
-            for piece in self._response.iter_bytes():
-                yield self._exchange.read(piece)
+            for chunk in self._response.iter_bytes():
+                yield self._exchange.read(chunk)
             yield self._exchange.end()
         finally:
             self._exchange.close()
@@ -291,8 +291,8 @@ class _SyncBody(_Body):
 class _AsyncBody(_Body):
     async def __aiter__(self) -> AsyncIterator[bytes]:
         try:
-            async for piece in self._response.aiter_bytes():
-                yield self._exchange.read(piece)
+            async for chunk in self._response.aiter_bytes():
+                yield self._exchange.read(chunk)
             yield self._exchange.end()
         finally:
             self._exchange.close()

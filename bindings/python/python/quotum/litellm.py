@@ -115,7 +115,7 @@ class Callback(CustomLogger):
         self._is_declared = False
         where = os.environ.get("QUOTUM_CALLERS") or "fleet"
         if where not in ("fleet", "pod"):
-            raise ValueError(f"QUOTUM_CALLERS: {where!r}: limits of keys, users and teams are held by the `fleet`, or by each `pod` alone")
+            raise ValueError(f"QUOTUM_CALLERS: {where!r} is not valid. Use `fleet` to share key, user and team limits across pods, or `pod` to enforce them on each pod separately.")
         self._holds_callers = where == "fleet"
         self._caller_limits = _caller_limits.CallerLimits()
         # What is said once.
@@ -174,7 +174,7 @@ class Callback(CustomLogger):
             wrong = str(error)
             self._look_again = time.monotonic() + _LOOK_AGAIN
             if wrong != self._wrong:
-                _log.error("no limited deployment is served until this is mended: %s", wrong)
+                _log.error("Invalid limit configuration: %s. Requests to deployments with limits are rejected until this is mended.", wrong)
         self._limits.update(limits)
         self._wrong = wrong
         self._is_declared = True
@@ -286,7 +286,7 @@ class Callback(CustomLogger):
                 raise self._broken(model, error) from error
             if not self._is_passed_on:
                 self._is_passed_on = True
-                _log.warning("limits are held behind LiteLLM's pick, where a refusal costs a cooldown: %s", error, exc_info=error)
+                _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced after selection instead, so a rejection puts the deployment in cooldown.", error, exc_info=error)
             # The hook before the call asks nothing of LiteLLM's router. It reserves, or refuses.
             return healthy_deployments
 
@@ -437,7 +437,7 @@ class Callback(CustomLogger):
         if isinstance(error, litellm.RateLimitError):
             return error
         if self._wrong is None:
-            _log.error("a request is refused: %s", error, exc_info=error)
+            _log.error("Rejected a request because its limits could not be checked: %s", error, exc_info=error)
         return _refusal(model, Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0))
 
     # --- after the call: settle
@@ -454,7 +454,7 @@ class Callback(CustomLogger):
             self._callers_used(_held(_paying.get()), usage)
         except Exception:
             # It stays open, and the success event settles it.
-            _log.exception("an answer's usage cannot be read")
+            _log.exception("Cannot read the token usage of a response.")
 
     async def async_log_success_event(self, kwargs: Any, response_obj: Any, start_time: Any, end_time: Any) -> None:
         number, logged = _private.carried(kwargs, _STASH), kwargs.get("standard_logging_object") or {}
@@ -463,7 +463,7 @@ class Callback(CustomLogger):
             is_limited = _is_limited(self._limits.get(name or "", ()))
             if is_limited and not self._is_unlimited and not logged.get("cache_hit"):
                 self._is_unlimited = True
-                _log.error("a request of the kind %s reached %s unlimited: LiteLLM asked nobody before it", logged.get("call_type"), name)
+                _log.error("A request of type %s reached deployment %s without a limit check, because LiteLLM called no hook before sending it.", logged.get("call_type"), name)
         try:
             if number is not None and (logged.get("cache_hit") or kwargs.get("cache_hit")):
                 self.pod.ended(number, "unsent")
@@ -483,7 +483,7 @@ class Callback(CustomLogger):
                 has_generated = _caller_limits.generates_text(logged.get("call_type")) and not is_cached
                 _caller_limits.end(self.pod, paying, "unreported" if has_generated else "rejected")
         except Exception:
-            _log.exception("an answer's usage cannot be read; what was reserved for it stays charged")
+            _log.exception("Cannot read the token usage of a response. Its full reservation stays charged.")
 
     def _learns(self, attempt: _Attempt) -> bool:
         """Whether the deployment names its provider."""
@@ -563,7 +563,7 @@ class _Metrics:
             return list(text_string_to_metric_families(self.pod.metrics()))
         except Exception as error:
             # LiteLLM's own metrics must not fail for ours.
-            _log.warning("no metrics of quotum: %s", error)
+            _log.warning("Cannot collect quotum's metrics: %s", error)
             return []
 
 
@@ -614,7 +614,7 @@ def _seconds(name: str, reset: Any) -> int:
     """Returns how long after midnight UTC a day begins, from `HH:MM`."""
     hours, _, minutes = str(reset).partition(":")
     if not (hours.isdecimal() and minutes.isdecimal() and int(hours) < 24 and int(minutes) < 60):
-        raise ValueError(f"deployment {json.dumps(name)}: daily_reset_time: {reset!r} is not a time in UTC; write it like '08:00'")
+        raise ValueError(f"deployment {json.dumps(name)}: daily_reset_time: {reset!r} is not a time in UTC. Use the format '08:00'.")
     return int(hours) * 3_600 + int(minutes) * 60
 
 

@@ -1,8 +1,6 @@
-//! The admin endpoints of a pod, on a port of their own if one is configured.
+//! The pod's admin endpoints, the same as those of `quotum serve`, on a separate port if one is configured.
 //!
-//! Knows what the worker that owns the pod's rights can tell beside what every pod shows. Must not know the endpoints: they
-//! are those of `quotum serve`. The invariant it keeps: they are open only while this worker owns the rights, so that the next
-//! owner can have the port.
+//! Invariant: only the owner (the worker that runs the pod's limiter) listens, so the next owner can bind the port.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,8 +16,7 @@ use tokio::time::sleep;
 use super::book::Book;
 use super::{AGAIN, AGAIN_WRONG, Shared};
 
-/// How often the port is asked for before it is said that it cannot be had: an owner before
-/// may not be quite gone.
+/// Failed attempts to bind the port before an error is logged. The previous owner may still be exiting.
 const TRIES: u32 = 40;
 
 /// The worker that owns a pod's rights, as the admin endpoints see it.
@@ -39,7 +36,7 @@ impl Owner {
     }
 
     pub(super) fn status(&self) -> String {
-        serde_json::to_string(&admin::status(self)).expect("it has text keys alone")
+        serde_json::to_string(&admin::status(self)).expect("the status has only string keys")
     }
 }
 
@@ -72,7 +69,7 @@ pub(super) async fn serve(at: SocketAddr, owner: Owner) {
             Err(error) => {
                 tries += 1;
                 if tries == TRIES {
-                    eprintln!("quotum: QUOTUM_ADMIN_LISTEN: cannot listen at {at}: {error}; it is tried again");
+                    eprintln!("quotum: QUOTUM_ADMIN_LISTEN: cannot listen at {at}: {error}. Retrying");
                 }
                 sleep(if tries < TRIES { AGAIN } else { AGAIN_WRONG }).await;
             }
@@ -81,7 +78,7 @@ pub(super) async fn serve(at: SocketAddr, owner: Owner) {
     let owner = Arc::new(owner);
     let router = admin::router(owner.clone()).into_make_service_with_connect_info::<SocketAddr>();
     tokio::select! {
-        // It ends with the runtime.
+        // Runs until the runtime shuts down.
         _ = axum::serve(listener, router) => {}
         () = admin::keep_history(owner) => {}
     }

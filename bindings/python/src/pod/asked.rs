@@ -1,4 +1,4 @@
-//! LiteLLM's deployments as candidates of the shared selector, and the request behind a reservation.
+//! Adapters from LiteLLM's deployments and requests to the shared selector, and the context stored with a reservation.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl selector::Candidate for Candidate<'_> {
     }
 }
 
-/// Where a reservation was made, and for what.
+/// The deployment and request of a reservation, stored so that it can be renewed and settled.
 #[derive(Clone, Debug)]
 pub(super) struct Asked {
     pub(super) deployment: Arc<Deployment>,
@@ -46,8 +46,9 @@ impl Asked {
         Self { deployment, handle, call: request.call(), prompts: request.prompts, claim, caller }
     }
 
-    /// Returns until when a request may leave whose reservation was made `at`, in Unix seconds: as long as it is charged
-    /// in every window that it can arrive in. A bucket sets an edge aside, which is halved between this and the arrival.
+    /// Returns the send deadline, in Unix seconds, for a reservation made at `at`. A request sent by then is charged to
+    /// every window in which it can arrive. For a token bucket, half of the boundary guard (`edge`) is for sending and
+    /// half for transit.
     pub(super) fn until(&self, at: Timestamp) -> f64 {
         let handle = &self.deployment.handle;
         let edge = handle.policy().edge;
@@ -63,7 +64,7 @@ impl Asked {
         self.handle.probe(claim).map(Permit::into_owned)
     }
 
-    /// Reserves, and waits for peers' rights.
+    /// Reserves, waiting for rights from peers if needed.
     pub(super) async fn soon(&self) -> Result<Permit<'static>, Denied> {
         self.handle.acquire(self.claim).tentative().await.map(Permit::into_owned)
     }
@@ -80,7 +81,7 @@ impl Request {
         Call { model: String::new(), prompt, cap, choices, body: bytes::Bytes::new(), hide_usage: false }
     }
 
-    /// Returns the request as the selector takes it. `call` is [`Request::call`].
+    /// Converts to the selector's request type. `call` is the result of [`Request::call`].
     pub(super) fn for_selector<'a>(&'a self, call: &'a Call) -> selector::Request<'a> {
         let (class, caller) = (self.class.as_deref(), self.caller.as_deref().map(str::as_bytes));
         selector::Request { call, prompts: &self.prompts, class, caller, sender: 0, gateway_headers: None }

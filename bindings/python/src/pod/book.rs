@@ -1,9 +1,9 @@
-//! The reservations of a pod, in the worker that owns its rights.
+//! The pod's table of open reservations, kept by the owner (the worker that runs the pod's limiter).
 //!
-//! Knows which deployment takes a request, and what becomes of a reservation by its outcome:
-//! the library's own rules (docs/algorithm.md section 4). Must not know sockets or Python. The
-//! invariant it keeps: a reservation that nobody settles, because its worker died or forgot
-//! it, stays charged.
+//! It selects a deployment for each request and settles by the request's outcome, following docs/algorithm.md section
+//! 4.
+//!
+//! Invariant: a reservation that is never settled, for example because its worker died, stays charged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -23,22 +23,22 @@ use super::asked::{Asked, Candidate};
 use super::direct::{Limits, Permits};
 use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
 
-/// How long a reservation is kept for a settlement: longer than any request takes.
+/// How long an unsettled reservation stays in the table. Longer than any request takes.
 const KEEP: Duration = Duration::from_secs(3_600);
 
-/// What is told of a request whose worker ended while it waited.
-const GONE: &str = "the worker that asked is gone";
+/// The error for a request whose worker exited while it was queued.
+const GONE: &str = "the requesting worker has exited";
 
-/// More tokens than an answer can have: a mistake, as in the library's own reading.
+/// Reported token counts above this are treated as invalid, as in the library's usage parser.
 const MAX_TOKENS: u64 = 1 << 28;
 
-/// The reservations that are open, and where new ones are made.
+/// The pod's limiter and its open reservations.
 #[derive(Debug)]
 pub(crate) struct Book {
     /// Random, and not zero.
     id: u64,
     permits: Permits,
-    /// The stand-in for every deployment without limits. It is in a limiter of its own, which nobody else sees.
+    /// Placeholder for all deployments without limits. It has a private limiter, so peers and metrics never see it.
     unlimited: Arc<Deployment>,
     served: RwLock<Served>,
     open: Mutex<AllOpen>,
@@ -46,11 +46,12 @@ pub(crate) struct Book {
     late: AtomicU64,
     observer: Arc<dyn Observer>,
     slots: Arc<Slots>,
-    /// Until when no caller is served, in Unix milliseconds: an earlier owner may have spent what they have.
+    /// Per-caller reservations are rejected until this time (Unix ms), because a dead owner may have spent the callers'
+    /// quota.
     no_callers_before: AtomicU64,
 }
 
-/// What is open, and who may have something open.
+/// The open reservations and the connected workers.
 #[derive(Debug, Default)]
 struct AllOpen {
     reservations: BTreeMap<u64, Open>,
@@ -66,23 +67,24 @@ struct Served {
 #[derive(Debug)]
 struct Open {
     charge: Charge,
-    /// `None`: in the limits of its caller.
+    /// `None` for a reservation against per-caller limits.
     asked: Option<Asked>,
-    /// What the fleet had used, if its answer is to be asked what the provider has left.
+    /// The fleet's usage at reservation time, if the provider's limit is to be learned from the response headers.
     mark: Option<Mark>,
     worker: u64,
     since: Instant,
 }
 
 impl Book {
-    /// Returns an empty book of LiteLLM's deployments.
+    /// Creates an empty book for LiteLLM's deployments.
     ///
     /// # Errors
-    /// Says which deployment cannot be limited as it is declared.
+    /// If a deployment's limits are invalid. The message names the deployment.
     pub(crate) fn new(builder: Builder, declared: &[Declared], observer: Arc<dyn Observer>) -> Result<Self, String> {
         let builder = declared.iter().try_fold(builder, |builder, one| one.add_to(builder))?;
         let limiter = builder.build().map_err(|error| error.to_string())?;
-        // So that the running minute is known when this pod joins. Which callers have limits is known once they ask.
+        // Register a per-minute caller limit now, so that its current window is known when this pod joins. The real
+        // per-caller limits only arrive with requests.
         let minute = [quotum::Quota::requests(1).per_minute()];
         limiter.callers("key", minute).map_err(|error| error.to_string())?;
         let book = Self::empty(limiter, observer)?;
@@ -102,7 +104,7 @@ impl Book {
 
     fn empty(limiter: Limiter, observer: Arc<dyn Observer>) -> Result<Self, String> {
         let served = Served { limiter, deployments: BTreeMap::new() };
-        // No number of an earlier owner's may mean a reservation of this one.
+        // Start ids at a random value, so that an id issued by a previous owner matches no reservation here.
         let first = getrandom::u64().map_err(|error| error.to_string())? >> 12;
         let all_open = AllOpen { workers: BTreeSet::from([OWN]), ..AllOpen::default() };
         let open = Mutex::new(all_open);
@@ -149,15 +151,15 @@ impl Book {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that there is a worker, which may reserve from now on.
+    /// Registers a connected worker, which allows it to reserve.
     pub(crate) fn enter(&self, worker: u64) {
         self.all_open().workers.insert(worker);
     }
 
-    /// Takes these deployments in, and what has changed of those it has.
+    /// Adds these deployments, or updates those that already exist.
     ///
     /// # Errors
-    /// Says which deployment cannot be limited as it is declared; nothing has changed.
+    /// If a deployment's limits are invalid. The message names the deployment, and nothing is changed.
     pub(crate) fn declare(&self, declared: &[Declared]) -> Result<(), String> {
         let mut served = self.served.write().unwrap_or_else(PoisonError::into_inner);
         let mut all: BTreeMap<&str, &Declared> =
@@ -186,8 +188,8 @@ impl Book {
         request.levels.iter().map(|level| level.iter().map(&candidate).collect()).collect()
     }
 
-    /// Charges all that can be spent now: an earlier owner, of which nothing is known but that
-    /// it is dead, may have spent it.
+    /// Charges all currently spendable quota, because the previous owner died without saving state and may have spent
+    /// it.
     pub(crate) fn forfeit(&self) {
         let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
@@ -197,7 +199,7 @@ impl Book {
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);
     }
 
-    /// Reserves at the first deployment that takes the request.
+    /// Reserves at the first deployment that admits the request.
     pub(crate) async fn reserve(&self, request: Request, worker: u64) -> Reply {
         let (levels, call) = (self.candidates(&request), request.call());
         let is_sole_option = request.waits && levels.iter().flatten().count() == 1;
@@ -226,11 +228,11 @@ impl Book {
         }
     }
 
-    /// Returns the refusal that all callers get after [`Book::forfeit`], until the minute ends.
+    /// Returns the rejection that all callers get after [`Book::forfeit`], until the minute ends.
     pub(super) fn callers_barred(&self) -> Option<Refusal> {
         let until = Some(self.no_callers_before.load(Ordering::Relaxed)).filter(|until| *until > 0)?;
         let barred = until.saturating_sub(self.limiter().now().unix_ms());
-        let why = "the worker that owned this pod's rights has died, and what callers had used is unknown";
+        let why = "caller usage for this minute is unknown, because the worker that ran this pod's limiter has died";
         (barred > 0).then(|| Refusal::barred(why, Duration::from_millis(barred)))
     }
 
@@ -269,7 +271,7 @@ impl Book {
         }
     }
 
-    /// Returns which deployments would take the request now. One that will wait is not refused if none does.
+    /// Returns the deployments that would admit the request now. If there are none, rejects it unless it may be queued.
     pub(crate) async fn room(&self, request: Request) -> Reply {
         let (levels, call) = (self.candidates(&request), request.call());
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None);
@@ -286,8 +288,8 @@ impl Book {
         if is_full && !request.waits { refusal(selector.rejection()) } else { Reply::Room(room) }
     }
 
-    /// Keeps a reservation until it is settled, and returns its number; `None` if its worker ended while its request
-    /// waited. Dropped, the reservation gives itself back.
+    /// Stores a reservation until it is settled, and returns its id. If the worker exited while the request was queued,
+    /// refunds the reservation and returns `None`.
     fn opened(&self, charge: Charge, asked: Option<Asked>, worker: u64) -> Option<u64> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mark = asked.as_ref().and_then(|asked| asked.deployment.profile.mark(&asked.handle));
@@ -307,9 +309,9 @@ impl Book {
         Some(id)
     }
 
-    /// Moves a reservation to the window that its request arrives in, because it leaves only
-    /// now. Nobody can hold it back any more: where that window has no room, what the request
-    /// uses is charged there once it is known, as what it uses beyond a reservation is.
+    /// Moves a reservation to the current window, because its request is being sent after its deadline. The request
+    /// cannot be stopped at this point. If the window is full, its usage is charged there at settlement, like any usage
+    /// above a reservation.
     pub(crate) async fn late(&self, id: u64) {
         let found = self.all_open().reservations.get(&id).and_then(|open| open.asked.clone());
         let Some(asked) = found else { return };
@@ -318,18 +320,19 @@ impl Book {
             Ok(permit) => Ok(permit),
             Err(_) => asked.soon().await,
         };
-        // Of nothing there would be nothing to settle.
+        // Fall back to a minimal claim, because an empty one would leave nothing to settle.
         let least = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
         let Ok(permit) = permit.or_else(|_| asked.now(least)) else { return };
         let charge = asked.charge(permit, &self.observer);
         let mut open = self.all_open();
-        // Settled meanwhile, it stays as it was; dropped, either gives itself back.
+        // If the reservation was settled meanwhile, the new charge is dropped; otherwise the old one is. Dropping
+        // refunds it.
         let before = open.reservations.get_mut(&id).map(|open| mem::replace(&mut open.charge, charge));
         drop(open);
         drop(before);
     }
 
-    /// Learns from an answer what its provider lets through now.
+    /// Learns the provider's current limits from a response's rate limit headers.
     pub(crate) fn told(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
         let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.asked.clone()?, open.mark)));
         let Some((asked, mark)) = found else { return };
@@ -342,8 +345,7 @@ impl Book {
         }
     }
 
-    /// Settles a reservation; of one that is settled, or was made by an earlier owner, nothing
-    /// changes.
+    /// Settles a reservation. Does nothing if it is already settled or was made by a previous owner.
     pub(crate) fn settle(&self, id: u64, outcome: Outcome) {
         let open = self.all_open().reservations.remove(&id);
         let Some(Open { mut charge, .. }) = open else { return };
@@ -373,7 +375,7 @@ impl Book {
         }
     }
 
-    /// Leaves charged what a worker had open that is gone; what it still waits for is not reserved.
+    /// Unregisters a disconnected worker. Its open reservations stay charged, and its queued requests reserve nothing.
     pub(crate) fn abandon(&self, worker: u64) {
         let mut open = self.all_open();
         open.workers.remove(&worker);
@@ -384,7 +386,7 @@ impl Book {
         gone.into_iter().for_each(|open| keep(open.charge));
     }
 
-    /// Returns how many requests left later than their reservation covered.
+    /// Returns how many requests were sent after their reservation's deadline.
     pub(crate) fn late_ones(&self) -> u64 {
         self.late.load(Ordering::Relaxed)
     }
@@ -399,9 +401,8 @@ fn keep(mut charge: Charge) {
     charge.start();
 }
 
-/// Charges what stands as spendable, unit by unit, and says whether anything was charged. What
-/// stands may be more than is there, near a window's end, or less, before anybody has touched
-/// it: so this is asked again until nothing is left.
+/// Charges each quota's spendable amount, and returns whether anything was charged. The reported amount can be too high
+/// near a window's end and too low before the window's first use, so call this until it returns false.
 fn charge_what_stands(handle: &Handle) -> bool {
     let mut charged = false;
     for standing in handle.standings() {
@@ -433,15 +434,15 @@ pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Rep
     match rejection {
         Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
         // Candidates here are always available.
-        _ => Reply::Wrong("no deployment was named".to_owned()),
+        _ => Reply::Wrong("the request names no deployment".to_owned()),
     }
 }
 
 impl Payer {
-    /// Returns who it is, as the limiter knows it.
+    /// Looks this caller up in the limiter.
     ///
     /// # Errors
-    /// Says which limit cannot be kept.
+    /// If one of its limits is invalid.
     fn find(&self, limiter: &Limiter, slots: &Arc<Slots>) -> Result<parts::Payer, String> {
         let wrong = |why: &dyn std::fmt::Display| format!("the limits of each {}: {why}", self.each);
         let written = [(Unit::Tokens, self.tpm), (Unit::Requests, self.rpm)].into_iter();
@@ -464,7 +465,7 @@ mod tests {
     use super::*;
 
     fn declared(terms: Value) -> Declared {
-        // So slow that no slice of a bucket ends while this runs: one takes two hours.
+        // A low rate makes a bucket slice last two hours, so none ends during the test.
         let amount = Some(100);
         Declared {
             id: "gpt".into(),
@@ -478,12 +479,12 @@ mod tests {
     }
 
     #[test]
-    fn a_deployment_counts_as_its_provider_does() {
+    fn provider_profile_sets_window_kinds() {
         let of = |provider: &str| declared(json!({ "provider": provider }));
         let kinds = |declared: Declared| -> Vec<WindowKind> {
             declared
                 .quotas(&declared.read_terms().unwrap())
-                .expect("they can be kept")
+                .expect("the quotas are valid")
                 .into_iter()
                 .map(|quota| quota.kind())
                 .collect()
@@ -493,22 +494,22 @@ mod tests {
         assert_eq!((&azure[..4], &azure[4..]), (&kinds(declared(Value::Null))[..], &kinds(of("openai"))[..]));
         let bedrock = of("bedrock");
         assert_eq!(bedrock.read_terms().unwrap().metering(Default::default()).cached_input, Some(Portion::ZERO));
-        let unknown = Book::new(Limiter::builder(), &[of("acme")], Arc::new(()))
-            .map(drop)
-            .expect_err("there is no such provider");
+        let unknown =
+            Book::new(Limiter::builder(), &[of("acme")], Arc::new(())).map(drop).expect_err("the provider is unknown");
         assert!(unknown.contains("deployment \"gpt\": provider: `acme` is not one of: none, openai,"), "{unknown}");
     }
 
     #[test]
-    fn all_that_an_earlier_owner_may_have_spent_is_charged_whatever_the_kind() {
+    fn forfeit_charges_all_quota_for_every_window_kind() {
         let bucket = json!({ "kind": "bucket", "burst": 100_000 });
         let elastic = json!({ "kind": "bucket", "burst": 100_000, "mode": { "elastic": { "beta": 0.1 } } });
         let sliding = json!({ "kind": "sliding" });
         for terms in [bucket, elastic, sliding, Value::Null] {
-            let book = Book::new(Limiter::builder(), &[declared(terms.clone())], Arc::new(())).expect("it can be kept");
+            let book =
+                Book::new(Limiter::builder(), &[declared(terms.clone())], Arc::new(())).expect("the limits are valid");
             book.forfeit();
             let handle = book.limiter().handle("gpt").expect("it was declared");
-            // A window of a minute may have ended meanwhile, and the next one is the new owner's.
+            // Skip quotas whose minute has ended since the forfeit: the new owner may spend the next window.
             let standings = handle.standings().into_iter();
             let left: Vec<_> = standings.filter(|standing| standing.used > 0).collect();
             assert!(left.len() == 4 || terms["burst"].is_null(), "{left:?}");

@@ -1,4 +1,4 @@
-//! A deployment that LiteLLM declares, as the limiter takes it. `quotum::pod::terms` reads its terms.
+//! Conversion of a LiteLLM deployment to limiter settings. `quotum::pod::terms` parses its `model_info.quotum`.
 //!
 //! Every error names the deployment and the field.
 
@@ -70,12 +70,12 @@ impl Declared {
         Ok(quotas)
     }
 
-    /// Returns the quotas per day. All of a day's may be used at its start, as in LiteLLM.
+    /// Returns the daily quotas. As in LiteLLM, the whole amount is available from the start of the day.
     fn daily(&self) -> impl Iterator<Item = Result<Quota, String>> + '_ {
         let amounts = [("tpd", Unit::Tokens, self.tpd), ("rpd", Unit::Requests, self.rpd)];
         amounts.into_iter().filter_map(|(name, unit, amount)| Some((name, unit, amount?))).map(
             |(name, unit, amount)| {
-                // Where a day begins at 08:00 UTC, clocks are eight hours behind.
+                // A day that begins at 08:00 UTC corresponds to the offset UTC-8.
                 let zone =
                     Zone::offset(-self.day_begins).map_err(|error| self.wrong(format!("daily_reset_time: {error}")))?;
                 let quota = Quota::new(unit, amount, WindowLength::DAY.duration());

@@ -22,7 +22,7 @@ use crate::quota::{Quota, Standing};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Limits {
     pub(crate) deployments: BTreeMap<String, Deployment>,
-    /// One for each name and set of windows. A replica must know their windows before it joins.
+    /// The per-caller limits, one for each name and set of windows. A replica must know their windows before it joins.
     pub(crate) templates: Vec<Template>,
 }
 
@@ -71,7 +71,7 @@ impl Limits {
         self.templates.iter().try_for_each(|template| template.find(limiter).map(drop))
     }
 
-    /// Adds a template, unless one differs from it only in its amounts. Returns whether it was added.
+    /// Adds a per-caller limit, unless an existing one differs only in its amounts. Returns whether it was added.
     pub(crate) fn add_template(&mut self, template: &Template) -> bool {
         let shape = |Quota { quota }: &Quota| (quota.unit(), quota.window(), quota.kind());
         let is_same = |known: &Template| {
@@ -213,14 +213,14 @@ impl From<Amounts> for Claim {
     }
 }
 
-/// The end of a reservation.
+/// The outcome that closes a reservation.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum End {
     Settle(Amounts),
-    /// What a wrapped client has read of its response.
+    /// The usage that a wrapped client read from its response.
     Read(Receipt),
     Refund,
-    /// It stays charged as reserved.
+    /// The full reservation stays charged.
     Keep,
 }
 

@@ -1,8 +1,7 @@
-//! The owner's side of the pod's socket.
+//! The server side of the pod's Unix socket, run by the owner (the worker that runs the pod's limiter).
 //!
-//! Knows who may come in and that each is answered on its own line. Must not know what is
-//! asked. The invariant it keeps: only processes of this user are heard, and what a worker
-//! that is gone had open is settled as the book says.
+//! Invariants: only processes of the same user are accepted. When a worker disconnects, its open reservations stay
+//! charged.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +17,7 @@ use super::direct::Call;
 use super::message::{Ask, Numbered, Reply};
 use super::{AGAIN, Shared};
 
-/// Answers of one worker that may wait to be written before it is heard again.
+/// Maximum number of unwritten replies per worker. A full queue applies backpressure to its requests.
 const UNWRITTEN: usize = 1_024;
 
 /// Returns whether a process of the same user is at the other end.
@@ -34,7 +33,7 @@ pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Ar
         let stream = loop {
             match listener.accept().await {
                 Ok((stream, _)) => break stream,
-                // Out of open files: that passes.
+                // Probably out of file descriptors, which is temporary.
                 Err(_) => tokio::time::sleep(AGAIN).await,
             }
         };
@@ -61,8 +60,8 @@ async fn hear(
     let mut waiting = JoinSet::new();
     while let Ok(Some(line)) = lines.next_line().await {
         while waiting.try_join_next().is_some() {}
-        // What cannot be understood comes from another version: that worker must not believe
-        // that it was heard.
+        // An unparsable message comes from another version. Disconnect, so that the worker does not assume it was
+        // handled.
         let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<Ask>>(&line) else { break };
         let may_wait = matches!(
             body,
@@ -77,13 +76,13 @@ async fn hear(
         let replies = replies.clone();
         let answer = async move {
             let body = shared.answer(&book, body, worker).await;
-            // An error is a worker that is gone.
+            // Sending fails only if the worker has disconnected.
             let _ = replies.send(Numbered { number, body }).await;
         };
         if may_wait {
             waiting.spawn(answer);
         } else {
-            // In order: what is declared before a reservation is known when that is decided.
+            // Handle these in order, so that a declaration takes effect before the reservations sent after it.
             answer.await;
         }
     }

@@ -1,8 +1,7 @@
-//! A worker's side of the pod's socket.
+//! The client side of the pod's Unix socket, which matches the owner's replies to a worker's requests.
 //!
-//! Knows which answer belongs to which question. Must not know what is asked. The invariants
-//! it keeps: a question is answered or known to be lost, and one that is lost was asked of an
-//! owner that is gone; what an answer grants that nobody reads is given back.
+//! Invariants: every request gets a reply, or fails because the owner is gone. A reservation in a reply that is never
+//! read is refunded.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::message::{Ask, Numbered, Refusal, Reply};
 
-/// The way to the owner. Cheap to clone.
+/// A connection to the owner. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     asks: mpsc::UnboundedSender<Numbered<Ask>>,
@@ -22,15 +21,15 @@ pub(super) struct Link {
     next: Arc<AtomicU64>,
 }
 
-/// Who waits for which answer; `None` once the owner is gone.
+/// Reply channels of pending requests, by request number. `None` once the owner has disconnected.
 type Waiting = Option<BTreeMap<u64, oneshot::Sender<Answer>>>;
 
-/// An answer on its way to who asked, who may have stopped waiting: dropped unread, it gives back what it grants.
+/// A reply in transit to its requester. If it is dropped unread, any reservation in it is refunded.
 #[derive(Debug)]
 struct Answer {
     number: u64,
     reply: Option<Reply>,
-    /// Does not keep the way to the owner open.
+    /// Weak, so that it does not keep the connection open.
     asks: mpsc::WeakUnboundedSender<Numbered<Ask>>,
 }
 
@@ -43,10 +42,10 @@ impl Drop for Answer {
     }
 }
 
-/// Questions that may wait for an answer: an owner that is stopped must not fill the memory.
+/// Maximum number of pending requests. It bounds memory use while the owner process is paused.
 const UNANSWERED: usize = 10_000;
 
-/// Returns the way to the owner, and a future that is ready when it is gone.
+/// Returns a link to the owner, and a future that completes when the owner disconnects.
 pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
     let (asks, mut unwritten) = mpsc::unbounded_channel::<Numbered<Ask>>();
     let link = Link { asks, waiting: Arc::new(Mutex::new(Some(BTreeMap::new()))), next: Arc::default() };
@@ -66,28 +65,28 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
             let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<Reply>>(&line) else { break };
             let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(waiter) = waiting.as_mut().and_then(|waiting| waiting.remove(&number)) {
-                // A caller that does not wait any more has dropped its end.
+                // Sending fails if the requester has stopped waiting.
                 let _ = waiter.send(Answer { number, reply: Some(body), asks: asks.clone() });
             }
         }
         writing.abort();
-        // With their ends dropped, those who wait know.
+        // Dropping the reply channels fails all pending requests.
         waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
     });
     (link, async move { drop(reading.await) })
 }
 
 impl Link {
-    /// Asks the owner; `None` if it is gone.
+    /// Sends a request and waits for the reply. Returns `None` if the owner has disconnected.
     pub(super) async fn ask(&self, ask: Ask) -> Option<Reply> {
         let (waiter, reply) = oneshot::channel();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             let waiting = waiting.as_mut()?;
-            // Those that gave up stay until they are answered, too.
+            // Cancelled requests also count until their reply arrives.
             if waiting.len() >= UNANSWERED {
-                return Some(Reply::Refused(Refusal::unowned("the worker that owns them does not answer")));
+                return Some(Reply::Refused(Refusal::unowned("the worker that runs the limiter is not responding")));
             }
             waiting.insert(number, waiter);
         }
@@ -95,10 +94,10 @@ impl Link {
         reply.await.ok()?.reply.take()
     }
 
-    /// Tells the owner something whose answer nobody waits for.
+    /// Sends a request without waiting for the reply.
     pub(super) fn tell(&self, ask: Ask) {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        // An error is an owner that is gone, and with it what it was to be told of.
+        // Sending fails only if the owner is gone, along with the state that this message would update.
         let _ = self.asks.send(Numbered { number, body: ask });
     }
 }

@@ -21,7 +21,7 @@ use crate::settings::Settings;
 /// How long a limiter that is dropped, or used in `with`, may take to leave.
 pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long `join()` waits for an owner, which may itself wait 30 s for the headless name to resolve.
+/// How long `join()` waits for an owner, which may itself wait 30 s for the headless Service to resolve.
 const JOIN_WITHIN: Duration = Duration::from_secs(45);
 
 /// How many limiters this process has joined with each identity.
@@ -41,10 +41,11 @@ impl Membership {
         let fleet = fleet_identity(&settings.config);
         let identity = match (settings.is_alone(), &settings.state_dir) {
             (false, _) if settings.config.listen.port() != 0 => fleet,
-            // With any free port, each limiter is a pod of its own.
+            // With port 0 (any free port), each limiter is a separate pod.
             (false, _) => numbered(&format!("{fleet}\0process {}", std::process::id())),
             (true, Some(state_dir)) => format!("{fleet}\0{state_dir:?}"),
-            // No setting names the pod. The workers of one server have the same parent and the same limits.
+            // No setting identifies the pod, so group the workers that have the same parent process and the same
+            // limits.
             (true, None) => {
                 let deployments = serde_json::to_string(&limits.deployments).unwrap_or_default();
                 numbered(&format!("{fleet}\0parent {}\0{deployments}", std::os::unix::process::parent_id()))
@@ -54,7 +55,7 @@ impl Membership {
     }
 }
 
-/// Keeps the limiters of one process apart: the second one of each worker shares only with the others' second.
+/// Appends a per-process sequence number, so that a worker's nth limiter shares quota only with the other workers' nth.
 fn numbered(identity: &str) -> String {
     let mut joined = lock(&JOINED);
     let count = joined.entry(LimitId::of(identity).bits()).or_default();
@@ -86,7 +87,8 @@ impl Member {
                 Some(Err(Failure::Setting(why))) => Err(PyValueError::new_err(why)),
                 Some(Err(Failure::System(why))) => Err(PyOSError::new_err(why)),
                 None => Err(PyOSError::new_err(
-                    "the worker that owns this pod's rights does not respond. Stop it, and any process that it forked",
+                    "the worker that runs this pod's limiter is not responding. Stop it, and any process that it \
+                     forked",
                 )),
             }
         }
@@ -95,7 +97,7 @@ impl Member {
     /// Returns the limiter and a nonzero id of it, if this worker is the owner.
     pub(crate) fn owned(&self) -> Option<(Limiter, u64)> {
         let Seat::Owner(book) = self.shared.seat() else { return None };
-        // While callers are barred, requests take the path that checks this.
+        // While callers are blocked after a forfeit, use the message path, which enforces the block.
         book.callers_barred().is_none().then(|| (book.limiter(), book.id()))
     }
 
@@ -180,6 +182,6 @@ fn unexpected(reply: Reply) -> PyErr {
     PyRuntimeError::new_err(match reply {
         Reply::Wrong(why) => why,
         Reply::Refused(refusal) => refusal.message,
-        other => format!("unexpected reply from the worker that owns this pod's rights: {other:?}"),
+        other => format!("unexpected reply from the worker that runs this pod's limiter: {other:?}"),
     })
 }

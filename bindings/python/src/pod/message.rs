@@ -1,8 +1,6 @@
-//! What the workers of a pod tell the one that owns its rights.
+//! The protocol between a pod's workers and the owner (the worker that runs its limiter): one JSON object per line.
 //!
-//! Knows the messages and how they are written: one JSON object a line. Must not know sockets
-//! or limits. The invariant it keeps: what is asked of the owner over the socket and what is
-//! asked within its process are the same.
+//! Invariant: the owner's own requests use the same messages as those that arrive over the socket.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +13,7 @@ use serde_json::Value;
 use super::direct::{Call, End};
 use crate::quota::Standing;
 
-/// A deployment and its limits, as LiteLLM has them.
+/// A deployment and its limits, as configured in LiteLLM.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Declared {
     pub(crate) id: String,
@@ -36,10 +34,10 @@ pub(crate) struct Declared {
     /// When a day begins, in seconds after midnight UTC.
     #[serde(default)]
     pub(crate) day_begins: i32,
-    /// OpenAI's name of its model; empty where that is not known to be one.
+    /// The OpenAI model name, or empty if the model is not known to be OpenAI's.
     #[serde(default)]
     pub(crate) model: String,
-    /// Its `base_model` and its `model`, as they are written.
+    /// Its `base_model` and `model`, as configured.
     #[serde(default)]
     pub(crate) model_ids: Vec<String>,
     /// Whether a deployment with the same limit has paired buckets. [`declared`] sets it.
@@ -51,7 +49,7 @@ pub(crate) struct Declared {
     /// The tokenizer of its prompts. [`declared`] sets it.
     #[serde(default)]
     pub(crate) tokenizer: Tokenizer,
-    /// The longest that a request waits here. [`declared`] sets it.
+    /// The longest time that a request is queued for this deployment. [`declared`] sets it.
     #[serde(default)]
     pub(crate) burst_wait: Duration,
     /// LiteLLM's `priority_reservation` and `priority_reservation_settings`, under these names.
@@ -62,10 +60,10 @@ pub(crate) struct Declared {
     pub(crate) terms: Value,
 }
 
-/// Reads a JSON list of deployments.
+/// Parses a JSON list of deployments.
 ///
 /// # Errors
-/// Says which deployment is not written as one.
+/// If an entry is malformed. The message names the deployment.
 pub(crate) fn declared(deployments: &str) -> Result<Vec<Declared>, String> {
     let written: Vec<Value> = serde_json::from_str(deployments).map_err(|error| error.to_string())?;
     let read = |written: Value| {
@@ -112,33 +110,32 @@ impl Mode {
     }
 }
 
-/// One request, as far as it decides what is reserved, and who may take it.
+/// The parts of a request that determine how much to reserve and at which deployment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Request {
-    /// Deployments in the order in which they are asked; a later level is asked once an
-    /// earlier one has no room.
+    /// Candidate deployments in priority levels. A level is tried only if all earlier levels are out of capacity.
     pub(crate) levels: Vec<Vec<String>>,
     pub(crate) prompts: Prompts,
-    /// The largest output of one choice, if the request names one.
+    /// The request's `max_tokens` per choice, if set.
     pub(crate) cap: Option<u64>,
     pub(crate) choices: u64,
-    /// The class of who asks, if that is known.
+    /// The caller's class, if known.
     #[serde(default)]
     pub(crate) class: Option<String>,
-    /// What tells it from the others of its class.
+    /// Identifies the caller within its class.
     #[serde(default)]
     pub(crate) caller: Option<String>,
-    /// Whether it waits for answers to end if no deployment has room.
+    /// Whether to queue for refunds from in-flight requests if no deployment has capacity.
     #[serde(default)]
     pub(crate) waits: bool,
 }
 
-/// Who asks, and the limits of each like it, per minute.
+/// A caller to be charged, and its limits (per minute by default).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Payer {
-    /// Of what each has these limits: `key`, `team and model`.
+    /// The scope of the limits, such as `key` or `team and model`.
     pub(crate) each: String,
-    /// Which one it is.
+    /// The values that identify the caller in that scope.
     pub(crate) values: Vec<String>,
     /// The name that operators are shown.
     pub(crate) shown: String,
@@ -164,49 +161,49 @@ pub(crate) enum Counts {
     Output,
 }
 
-/// What became of a request.
+/// The outcome of a request, which determines how its reservation is settled.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
-    /// It used this.
+    /// The response reported this usage.
     Used { prompt: u64, cached: u64, completion: u64, total: u64 },
-    /// It was answered, and nobody says with how many tokens.
+    /// The response reported no usage.
     Unreported,
-    /// The same, for a response with this many bytes of text.
+    /// The response reported no usage, and had this many bytes of text.
     UnreportedText { bytes: u64 },
-    /// The upstream would not work on it.
+    /// The upstream rejected the request without processing it.
     Rejected,
-    /// It failed when the upstream may have worked on it.
+    /// The request failed, and the upstream may have processed it.
     Failed,
-    /// It never left.
+    /// The request was never sent.
     Unsent,
-    /// Its client hung up, and the upstream may generate the whole output.
+    /// The client disconnected, and the upstream may still generate the whole output.
     Abandoned,
 }
 
-/// What a worker wants.
+/// A request from a worker to the owner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Ask {
-    /// These are the deployments it knows; those of before stay.
+    /// Adds or updates these deployments. Previously declared ones are kept.
     Declare(Vec<Declared>),
     Reserve(Request),
-    /// Reserve in the limits of who asks, or in none of them.
+    /// Reserves against all of these per-caller limits, or none.
     Pay {
         request: Request,
         payers: Vec<Payer>,
     },
-    /// Which of these deployments have room now.
+    /// Queries which of the request's deployments have capacity now.
     Room(Request),
     Settle {
         id: u64,
         outcome: Outcome,
     },
-    /// It leaves only now: later than its reservation covers.
+    /// Reports that a request is being sent after its reservation's deadline.
     Late {
         id: u64,
     },
-    /// What its answer says of the provider's limits. `refusal`: its text, if it was refused for want of room.
+    /// Reports a response's rate limit headers. `refusal` is the error text if the provider rate-limited the request.
     Told {
         id: u64,
         headers: BTreeMap<String, String>,
@@ -219,18 +216,18 @@ pub(crate) enum Ask {
     Direct(Call),
 }
 
-/// What it is told.
+/// The owner's reply to a worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
-    /// Reserved at this deployment, for a request that leaves until then (Unix time in
-    /// seconds). Id 0: it has no limit.
+    /// Reserved at this deployment. The request must be sent by `until` (Unix seconds). Id 0 means that the deployment
+    /// has no limit.
     Granted {
         id: u64,
         deployment: String,
         until: f64,
     },
-    /// Reserved in the limits of who asks.
+    /// Reserved against per-caller limits.
     Paid {
         id: u64,
     },
@@ -247,12 +244,12 @@ pub(crate) enum Reply {
     Room(Vec<String>),
     Text(String),
     Done,
-    /// What was asked cannot be done, and why.
+    /// The request failed with this error message.
     Wrong(String),
 }
 
 impl Reply {
-    /// Returns what gives back what this grants, if it grants anything.
+    /// Returns the request that refunds this reply's reservation, if it has one.
     pub(crate) fn undone(&self) -> Option<Ask> {
         match *self {
             Self::Granted { id, .. } | Self::Paid { id } if id != 0 => {
@@ -264,13 +261,13 @@ impl Reply {
     }
 }
 
-/// Why nobody takes a request.
+/// The reason why a request was rejected.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Refusal {
     pub(crate) deployment: String,
     pub(crate) message: String,
     pub(crate) reason: String,
-    /// Seconds; `None` is never.
+    /// In seconds. `None` if the request can never be admitted.
     pub(crate) retry_after: Option<f64>,
     pub(crate) limit: String,
     pub(crate) unit: String,
@@ -290,22 +287,22 @@ impl Refusal {
         }
     }
 
-    /// A limit of who asks refuses. The caller itself is not named.
+    /// A rejection by a per-caller limit. It does not identify the caller.
     pub(crate) fn of_caller(refused: &quotum::CallerDenied) -> Self {
         let named = Self::of(&format!("each {}", refused.template), &refused.denied);
         Self { message: refused.to_string(), ..named }
     }
 
-    /// Nobody knows what is left, for so long.
+    /// A rejection for the duration `wait`, during which the remaining quota is unknown.
     pub(crate) fn barred(why: &str, wait: Duration) -> Self {
         Self { message: why.to_owned(), retry_after: Some(wait.as_secs_f64()), ..Self::unowned("") }
     }
 
-    /// The worker that owns this pod's rights cannot be asked: it fails closed.
+    /// A rejection because the owner is unreachable: the limiter fails closed.
     pub(crate) fn unowned(why: &str) -> Self {
         Self {
             deployment: String::new(),
-            message: format!("this pod cannot reach its limits now ({why}); try again in a second"),
+            message: format!("this pod cannot check its limits ({why}). Try again in a second"),
             reason: "unreachable".to_owned(),
             retry_after: Some(1.0),
             limit: String::new(),
@@ -315,7 +312,7 @@ impl Refusal {
     }
 }
 
-/// A message and the number that its answer carries, too.
+/// A message with a sequence number. A reply carries the number of its request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Numbered<T> {
     pub(crate) number: u64,
@@ -325,7 +322,7 @@ pub(crate) struct Numbered<T> {
 impl<T: Serialize> Numbered<T> {
     /// Returns the message as a line.
     pub(crate) fn line(&self) -> String {
-        // Only maps with keys that are no text cannot be written, and there are none.
+        // Serialization fails only for maps with non-string keys, and messages have none.
         let mut line = serde_json::to_string(self).unwrap_or_default();
         line.push('\n');
         line

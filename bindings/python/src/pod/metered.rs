@@ -25,7 +25,7 @@ pub(crate) struct Estimate {
     pub(crate) request: Request,
 }
 
-/// One deployment, once for each way in which its clients count. All of them have the same limits.
+/// One entry per metering configuration that clients use for a deployment. All entries share the same limits.
 type Variants = Vec<(Metering, Arc<Deployment>)>;
 
 /// The deployments of wrapped clients, which learn from the responses of all workers.

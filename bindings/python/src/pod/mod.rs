@@ -1,10 +1,11 @@
-//! A pod: one replica, however many workers it has.
+//! Coordination of a pod's worker processes, which together act as one replica.
 //!
-//! Knows who owns the pod's rights and how the other workers reach the owner. Must not know
-//! Python or LiteLLM. The invariant it keeps: the owner is the process that holds the pod's name among
-//! the machine's abstract sockets. The system gives it to one process at a time and takes it
-//! back when that process ends, however it ends; so the next one to get the name knows that the owner
-//! before is dead, and joins the fleet at its exclusive slot.
+//! One worker, the owner, runs the limiter and holds the pod's rights. The others, its guests, reserve through a Unix
+//! socket.
+//!
+//! Invariant: the owner is the process that has bound the pod's abstract socket name. The kernel grants the name to one
+//! process at a time and releases it however that process exits. The next owner therefore knows that the previous one
+//! is dead, and can join the fleet at its exclusive slot.
 
 mod admin;
 mod asked;
@@ -55,64 +56,63 @@ pub(crate) use self::member::{LEAVE_WITHIN, Member, Membership, Remote, not_rese
 pub(crate) use self::message::{Mode, Refusal, Reply, Request};
 pub(crate) use self::python::Pod;
 
-/// How long a request waits for an owner: one that dies is followed within this.
+/// How long a request waits for an owner. A dead owner is replaced within this time.
 const OWNER_WITHIN: Duration = Duration::from_millis(1_500);
 
-/// How long an owner that lives may take to answer, beside what its limits may wait for
-/// peers: none does, but one that is stopped, or a machine that has no memory left.
+/// Timeout for the owner's reply, on top of any time spent waiting for peers. It expires only if the owner is paused or
+/// the machine is out of memory.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// For how long whatever keeps the gossip port from the owner is taken for what the system
-/// still closes of the owner before, and not for another program.
+/// How long a busy gossip port is attributed to the previous owner's exit rather than to another program.
 const PORT_WITHIN: Duration = Duration::from_secs(1);
 
-/// How soon a worker looks again when neither owning nor reaching the owner worked.
+/// Retry delay when a worker could neither become the owner nor connect to it.
 const AGAIN: Duration = Duration::from_millis(25);
 
-/// How soon it looks again when something is wrong that waiting may not mend.
+/// Retry delay after an error that may need an operator.
 const AGAIN_WRONG: Duration = Duration::from_secs(1);
 
 /// How long leaving may delay the end of a process.
 const EXIT_WITHIN: Duration = Duration::from_secs(5);
 
-/// The reason for refusals after `leave()`.
+/// The reason for rejections after `leave()`.
 const LEFT: &str = "this worker has left its pod";
 
 /// The worker number of the owner's own requests.
 const OWN: u64 = 0;
 
-/// Where this process stands in its pod.
+/// This worker's role in its pod.
 #[derive(Clone, Debug)]
 enum Seat {
-    /// Neither owner nor linked to one, and why.
+    /// Neither the owner nor connected to it, for this reason.
     Standing(Arc<str>),
     Owner(Arc<Book>),
     Guest(Link),
 }
 
-/// What the pod's task and its callers share.
+/// State shared between the pod's background task and its callers.
 #[derive(Debug)]
 struct Shared {
     seat: watch::Sender<Seat>,
     declared: Mutex<Vec<Declared>>,
-    /// The limits of a `Limiter`. With them `declared`, which is LiteLLM's, stays empty.
+    /// The limits of a Python `Limiter`. If set, `declared` (LiteLLM's deployments) stays empty.
     direct: Option<Mutex<Limits>>,
     settings: Settings,
     /// A hash of what identifies the pod on this machine.
     identity: u64,
     cluster: Mutex<Option<Arc<Cluster>>>,
     telemetry: Arc<Telemetry>,
-    /// How many other workers reach the owner, if this is it.
+    /// The number of connected guests, if this worker is the owner.
     workers: AtomicUsize,
-    /// The result of the first attempt to take a seat.
+    /// The result of the first attempt to become the owner or a guest.
     first: watch::Sender<Option<Result<(), Failure>>>,
-    /// Set to make this worker leave, with the time that it may take.
+    /// Set to make this worker leave. The value is the timeout.
     stop: watch::Sender<Option<Duration>>,
     /// Set when it has left: whether the peers responded in time.
     left: watch::Sender<Option<bool>>,
 }
 
-/// The workers that were started, each with its process. Locked only by a thread that holds the interpreter.
+/// The started workers, each with its process id. Locked only with the GIL held.
 static STARTED: Mutex<Vec<(u32, Weak<Shared>)>> = Mutex::new(Vec::new());
 
 /// Makes every limiter of this process leave its pod, and waits for that.
@@ -127,7 +127,7 @@ pub(crate) fn leave_all(py: Python<'_>) -> PyResult<()> {
 impl Shared {
     fn new(settings: Settings, identity: &str, direct: Option<Limits>) -> Arc<Self> {
         Arc::new(Self {
-            seat: watch::Sender::new(Seat::Standing("it has just started".into())),
+            seat: watch::Sender::new(Seat::Standing("the worker is still starting".into())),
             declared: Mutex::default(),
             direct: direct.map(Mutex::new),
             settings,
@@ -141,7 +141,7 @@ impl Shared {
         })
     }
 
-    /// Starts the task that takes a seat.
+    /// Starts the background task that makes this worker the owner or a guest.
     fn start(self: &Arc<Self>, server: Option<Server>) -> PyResult<()> {
         background::start_log();
         background::runtime()?.spawn(self.clone().run(server));
@@ -165,7 +165,7 @@ impl Shared {
         }
     }
 
-    /// Runs a future. Returns `None` if this worker is to leave before it is ready.
+    /// Runs a future. Returns `None` if a stop is requested before it completes.
     async fn until_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let mut stop = self.stop.subscribe();
         tokio::select! {
@@ -183,12 +183,12 @@ impl Shared {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns what the prompts of any deployment are counted with.
+    /// Returns the tokenizer of each declared deployment.
     fn tokenizers(&self) -> Vec<Tokenizer> {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|one| one.tokenizer).collect()
     }
 
-    /// Asks the owner; waits a moment for one.
+    /// Sends a request to the owner, waiting briefly if there is no owner yet.
     async fn ask(self: &Arc<Self>, ask: Ask) -> Reply {
         let deadline = Instant::now() + OWNER_WITHIN;
         let mut seats = self.seat.subscribe();
@@ -198,8 +198,10 @@ impl Shared {
                 Seat::Owner(book) => return self.known(self.answer(&book, ask, OWN).await),
                 Seat::Guest(link) => match timeout(self.patience(&ask), link.ask(ask.clone())).await {
                     Ok(Some(reply)) => return self.known(reply),
-                    Ok(None) => "the worker that owns them is gone".into(),
-                    Err(_) => return Reply::Refused(Refusal::unowned("the worker that owns them does not answer")),
+                    Ok(None) => "the worker that ran the limiter has exited".into(),
+                    Err(_) => {
+                        return Reply::Refused(Refusal::unowned("the worker that runs the limiter is not responding"));
+                    }
                 },
                 Seat::Standing(why) => why,
             };
@@ -209,7 +211,7 @@ impl Shared {
         }
     }
 
-    /// Returns how long an answer is waited for: a decision may wait at each of its deployments.
+    /// Returns the reply timeout for a request, allowing for a wait at each candidate deployment.
     fn patience(&self, ask: &Ask) -> Duration {
         if let Some(limits) = &self.direct {
             return ANSWER_WITHIN.saturating_add(lock(limits).longest_wait());
@@ -222,18 +224,18 @@ impl Shared {
         (ANSWER_WITHIN + fetches).saturating_add(longest)
     }
 
-    /// Lets no request pass for a deployment that has limits here, and none at the owner: what
-    /// it was told of them it could not take.
+    /// Turns an unlimited grant into an error if this worker has limits for the deployment. That happens when the owner
+    /// rejected their declaration, and the request must not pass unlimited.
     fn known(&self, reply: Reply) -> Reply {
         let Reply::Granted { id: 0, deployment, .. } = &reply else { return reply };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         if !declared.iter().any(|one| one.id == *deployment) {
             return reply;
         }
-        Reply::Wrong(format!("the worker that owns this pod's rights could not take in the limits of {deployment:?}"))
+        Reply::Wrong(format!("the worker that runs this pod's limiter could not take in the limits of {deployment:?}"))
     }
 
-    /// Answers as the owner.
+    /// Handles a request as the owner.
     async fn answer(self: &Arc<Self>, book: &Arc<Book>, ask: Ask, worker: u64) -> Reply {
         match ask {
             Ask::Reserve(request) => book.reserve(request, worker).await,
@@ -291,7 +293,7 @@ impl Shared {
         self.report_first(Ok(()));
     }
 
-    /// Records the result of the first attempt to take a seat. Returns whether this was the first.
+    /// Records the result of an attempt to become the owner or a guest, if it is the first. Returns whether it was.
     fn report_first(&self, result: Result<(), Failure>) -> bool {
         self.first.send_if_modified(|first| first.is_none() && first.replace(result).is_none())
     }
@@ -301,7 +303,7 @@ impl Shared {
         format!("quotum-{}-{:016x}", rustix::process::getuid().as_raw(), self.identity)
     }
 
-    /// Takes and loses seats until this worker leaves.
+    /// Acts as the owner or a guest, taking over when the owner exits, until this worker leaves.
     async fn run(self: Arc<Self>, server: Option<Server>) {
         let wants_scratch = self.direct.is_some() && self.settings.state_dir.is_none();
         let scratch = wants_scratch.then(|| Scratch::open(self.identity, server.as_ref())).flatten();
@@ -313,7 +315,9 @@ impl Shared {
             let outcome = match listen(&self.name()) {
                 Ok(listener) => self.own(listener, state_dir, &mut history).await.map(|left| in_time = left),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => self.visit(&mut history).await,
-                Err(error) => Err(Trouble::Lasting(Failure::System(format!("the pod's local socket: {error}")))),
+                Err(error) => {
+                    Err(Trouble::Lasting(Failure::System(format!("cannot bind the pod's local socket: {error}"))))
+                }
             };
             let pause = match outcome {
                 Ok(()) => continue,
@@ -324,7 +328,7 @@ impl Shared {
                 Err(Trouble::Lasting(failure)) => {
                     let why = failure.message().to_owned();
                     self.stand(&why);
-                    // `join()` raises the first one.
+                    // `join()` raises the first failure, so it need not be logged.
                     let is_raised = self.report_first(Err(failure)) && self.direct.is_some();
                     if !is_raised && logged != why {
                         eprintln!("quotum: {why}");
@@ -335,7 +339,7 @@ impl Shared {
             };
             self.until_stopped(sleep(pause)).await;
         }
-        // A replica that has left its fleet refuses by itself, and can still report its standings.
+        // A replica that has left its fleet rejects requests by itself, and can still report its quota status.
         if self.settings.is_alone() || !matches!(self.seat(), Seat::Owner(_)) {
             self.stand(LEFT);
         }
@@ -414,15 +418,18 @@ impl Shared {
 
     /// Reserves through the owner. Returns when it is gone, or this worker leaves.
     async fn visit(self: &Arc<Self>, history: &mut History) -> Result<(), Trouble> {
-        // Connecting to a local socket does not wait, but for an owner whose queue is full.
+        // Connecting to a local socket blocks only if the owner's accept queue is full.
         let stream = std_unix::SocketAddr::from_abstract_name(self.name()).and_then(|address| {
             let stream = std_unix::UnixStream::connect_addr(&address)?;
             stream.set_nonblocking(true)?;
             UnixStream::from_std(stream)
         });
-        let stream = stream.map_err(|error| Trouble::Passing(format!("the worker that owns them: {error}")))?;
+        let stream = stream.map_err(|error| {
+            Trouble::Passing(format!("cannot connect to the worker that runs the limiter: {error}"))
+        })?;
         if !door::is_ours(&stream) {
-            let why = "another user's process has the name of this pod's local socket; end it, or set QUOTUM_NODE";
+            let why =
+                "another user's process has bound this pod's local socket name. Stop that process, or set QUOTUM_NODE";
             return Err(Trouble::Lasting(Failure::System(why.to_owned())));
         }
         let (link, gone) = link::open(stream);
@@ -434,7 +441,7 @@ impl Shared {
             None => return Ok(()),
             Some(Ok(Some(Reply::Done))) => {}
             Some(Ok(Some(Reply::Wrong(why)))) => return Err(Trouble::Lasting(Failure::Setting(why))),
-            Some(_) => return Err(Trouble::Passing("the worker that owns them does not answer".to_owned())),
+            Some(_) => return Err(Trouble::Passing("the worker that runs the limiter is not responding".to_owned())),
         }
         *history = History { was_guest: true, blocked_since: None };
         self.sit(Seat::Guest(link.clone()));
@@ -442,12 +449,12 @@ impl Shared {
             // Requests are handled in order, so the reply shows that all settlements have arrived.
             let _ = timeout(PORT_WITHIN, link.ask(Ask::Ready)).await;
         }
-        self.stand("the worker that owned them is gone");
+        self.stand("the worker that ran the limiter has exited");
         Ok(())
     }
 }
 
-/// Earlier attempts of this worker to take a seat.
+/// This worker's earlier attempts to become the owner or a guest.
 #[derive(Debug, Default)]
 struct History {
     was_guest: bool,
@@ -456,7 +463,7 @@ struct History {
 }
 
 impl History {
-    /// Treats a failure as passing while the system may still be closing the previous owner's files.
+    /// Treats a failure as transient while the kernel may still be closing the previous owner's files.
     fn blocked(&mut self, failure: Failure) -> Trouble {
         if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < PORT_WITHIN {
             return Trouble::Passing(failure.message().to_owned());
@@ -465,10 +472,10 @@ impl History {
     }
 }
 
-/// Why a seat was not taken.
+/// The reason why a worker became neither the owner nor a guest.
 #[derive(Debug)]
 enum Trouble {
-    /// It is expected to pass by itself.
+    /// Expected to resolve by itself.
     Passing(String),
     /// It needs an operator.
     Lasting(Failure),
@@ -487,7 +494,7 @@ impl Failure {
     }
 }
 
-/// Returns what identifies a pod: another fleet, node or address is another pod.
+/// Returns the pod's identity. A different cluster name, node name or address means a different pod.
 fn fleet_identity(config: &ClusterConfig) -> String {
     let ClusterConfig { cluster, node, listen, advertise, .. } = config;
     format!("{cluster}\0{node}\0{listen}\0{advertise:?}")
@@ -518,6 +525,6 @@ async fn join(
 
 fn report(what: &'static str, applied: Result<(), FileError>) {
     if let Err(error) = applied {
-        eprintln!("quotum: the {what} changed and cannot be used, the old one is in force: {error}");
+        eprintln!("quotum: the changed {what} cannot be used: {error}. The previous version stays in effect");
     }
 }

@@ -1,7 +1,6 @@
-//! The pod as LiteLLM's callback sees it.
+//! Python's `Pod`, the native interface of the LiteLLM callback.
 //!
-//! Knows how Python's requests and outcomes are written. Must not know LiteLLM. The invariant
-//! it keeps: a decision that needs no waiting is made in the caller's thread, at once.
+//! Invariant: a decision that needs no waiting is made immediately on the calling thread.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -26,7 +25,7 @@ use crate::denied::denied;
 use crate::process::lock;
 use crate::settings::{self, Passed, Settings};
 
-/// This process's part in its pod.
+/// This worker's handle to its pod's limiter.
 #[pyclass(name = "Pod", module = "quotum", frozen)]
 #[derive(Debug)]
 pub(crate) struct Pod {
@@ -37,7 +36,7 @@ pub(crate) struct Pod {
 
 #[pymethods]
 impl Pod {
-    /// Reads the environment; nothing starts.
+    /// Reads settings from the environment. Starts no background work.
     #[new]
     fn new() -> PyResult<Self> {
         let settings = Settings::read(&Passed::default()).map_err(PyValueError::new_err)?;
@@ -45,7 +44,7 @@ impl Pod {
         Ok(Self { shared: Shared::new(settings, &identity, None), started: Mutex::default() })
     }
 
-    /// Says which deployments there are: a JSON list. The first time, takes a seat.
+    /// Declares the deployments, given as a JSON list. The first call starts this worker as the owner or a guest.
     fn declare(&self, deployments: &str) -> PyResult<()> {
         let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
         let shared = &self.shared;
@@ -60,20 +59,22 @@ impl Pod {
             Some(of) if of == pid => match shared.seat() {
                 Seat::Owner(book) => return book.declare(&declared).map_err(PyValueError::new_err),
                 Seat::Guest(link) => {
-                    // Nobody waits for the owner's answer.
+                    // Validate locally, because the owner's reply is not awaited.
                     validate()?;
                     link.tell(Ask::Declare(declared));
                 }
-                // It will be declared with all of them once there is an owner.
+                // The deployments are sent once there is an owner.
                 Seat::Standing(_) => {}
             },
             Some(of) => {
-                return Err(PyRuntimeError::new_err(format!("this pod was started in process {of}, before a fork")));
+                return Err(PyRuntimeError::new_err(format!(
+                    "this Pod was started in process {of} and cannot be used after a fork. Create it in each worker"
+                )));
             }
             None => {
                 validate()?;
                 let runtime = background::runtime()?;
-                // Reading a table takes longer than a request should wait.
+                // Preload the tokenizers, because loading a vocabulary is too slow for the request path.
                 shared
                     .tokenizers()
                     .into_iter()
@@ -85,12 +86,13 @@ impl Pod {
         Ok(())
     }
 
-    /// Reserves at the first of these deployments with room: `(id, deployment, until)`,
-    /// awaited; a request that leaves after `until` (Unix time) has to be reserved again.
-    /// `priority`: the class of who asks, among those that share a limit; `caller`: who it is in that class. `waits`: whether it
-    /// waits for answers to end if none has room. Raises Denied.
+    /// Reserves at the first of these deployments that has capacity. Returns an awaitable of `(id, deployment, until)`,
+    /// or raises `Denied`. A request that is not sent by `until` (Unix time) must be reserved again.
+    ///
+    /// `priority` is the caller's class, and `caller` identifies it within that class. With `waits`, the request queues
+    /// for refunds from in-flight requests if no deployment has capacity.
     #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false))]
-    #[expect(clippy::too_many_arguments, reason = "Python's")]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn reserve<'py>(
         &self,
         py: Python<'py>,
@@ -106,8 +108,8 @@ impl Pod {
         })
     }
 
-    /// Reserves in the limits of who asks, a JSON list, or in none of them: the number of the reservation, awaited.
-    /// `deployments` are those that may serve the request. Raises Denied.
+    /// Reserves against all of the per-caller limits in `payers` (a JSON list), or none. Returns an awaitable of the
+    /// reservation id, or raises `Denied`. `deployments` are those that may serve the request.
     #[pyo3(signature = (payers, api, body, deployments = None))]
     fn pay<'py>(
         &self,
@@ -122,9 +124,10 @@ impl Pod {
         self.asked(py, Vec::from_iter(deployments), api, body, move |request| Ask::Pay { request, payers })
     }
 
-    /// Returns which of these deployments have room, awaited. Raises Denied if none has, unless the request `waits`.
+    /// Returns an awaitable of the deployments that have capacity. Raises `Denied` if there are none, unless `waits` is
+    /// set.
     #[pyo3(signature = (levels, api, body, priority = None, caller = None, waits = false))]
-    #[expect(clippy::too_many_arguments, reason = "Python's")]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn room<'py>(
         &self,
         py: Python<'py>,
@@ -140,14 +143,14 @@ impl Pod {
         })
     }
 
-    /// Settles a reservation with what was used.
+    /// Settles a reservation with the actual usage.
     #[pyo3(signature = (id, prompt, completion, total, cached = 0))]
     fn used(&self, id: u64, prompt: u64, completion: u64, total: u64, cached: u64) {
         self.settle(id, Outcome::Used { prompt, cached, completion, total });
     }
 
-    /// Settles a reservation with the `usage` of an answer, in the form of any provider. Returns whether that says anything; if
-    /// not, the reservation stays open.
+    /// Settles a reservation with a response's `usage`, in any provider's format. Returns false, and leaves the
+    /// reservation open, if the response reports no usage.
     fn answered(&self, id: u64, answer: &str) -> bool {
         let Some((prompt, cached, completion, total)) = Self::usage(answer) else { return false };
         self.used(id, prompt, completion, total, cached);
@@ -167,7 +170,7 @@ impl Pod {
         self.settle(id, Outcome::UnreportedText { bytes: OpenAiChat.text_bytes(response.as_bytes()) });
     }
 
-    /// Settles a reservation otherwise: `unreported`, `rejected`, `failed`, `unsent` or `abandoned`.
+    /// Settles a reservation without usage. `how` is `unreported`, `rejected`, `failed`, `unsent` or `abandoned`.
     fn ended(&self, id: u64, how: &str) -> PyResult<()> {
         let outcome = match how {
             "unreported" => Outcome::Unreported,
@@ -175,14 +178,14 @@ impl Pod {
             "failed" => Outcome::Failed,
             "unsent" => Outcome::Unsent,
             "abandoned" => Outcome::Abandoned,
-            _ => return Err(PyValueError::new_err(format!("{how:?} is no outcome"))),
+            _ => return Err(PyValueError::new_err(format!("unknown outcome {how:?}"))),
         };
         self.settle(id, outcome);
         Ok(())
     }
 
-    /// Says what an answer's headers say of the provider's limits, before it is settled. `refusal`: the text of a refusal for want of
-    /// room.
+    /// Reports a response's rate limit headers. Call it before settling. `refusal` is the error text if the provider
+    /// rate-limited the request.
     #[pyo3(signature = (id, headers, refusal = None))]
     fn told(&self, id: u64, headers: BTreeMap<String, String>, refusal: Option<String>) {
         match self.shared.seat() {
@@ -192,29 +195,28 @@ impl Pod {
         }
     }
 
-    /// Charges a reservation where its request arrives that leaves only now, after `until`,
-    /// and cannot be held back any more.
+    /// Moves a reservation to the current window, for a request that is being sent after `until` and cannot be stopped.
     fn late(&self, id: u64) -> PyResult<()> {
         match self.shared.seat() {
             Seat::Owner(book) => drop(background::runtime()?.spawn(async move { book.late(id).await })),
             Seat::Guest(link) => link.tell(Ask::Late { id }),
-            // As with a settlement.
+            // The owner is gone, and the reservation stays charged.
             Seat::Standing(_) => {}
         }
         Ok(())
     }
 
-    /// Returns this pod's standing as JSON, whichever worker owns it.
+    /// Returns the pod's status as JSON. Works in any worker.
     fn status(&self, py: Python<'_>) -> PyResult<String> {
         self.text(py, Ask::Status)
     }
 
-    /// Returns this pod's metrics as OpenMetrics text, whichever worker owns it.
+    /// Returns the pod's metrics as OpenMetrics text. Works in any worker.
     fn metrics(&self, py: Python<'_>) -> PyResult<String> {
         self.text(py, Ask::Metrics)
     }
 
-    /// Hands the rights over to peers, if this worker owns them, and gives the seat up.
+    /// Leaves the pod. If this worker is the owner, it transfers unused quota to peers.
     #[pyo3(signature = (timeout = 5.0))]
     fn leave(&self, py: Python<'_>, timeout: f64) -> PyResult<()> {
         if *lock(&self.started) == Some(std::process::id()) {
@@ -224,7 +226,7 @@ impl Pod {
         Ok(())
     }
 
-    /// What this worker is in its pod: `owner`, `guest` or `standing`.
+    /// This worker's role in its pod: `owner`, `guest` or `standing` (not connected).
     #[getter]
     fn seat(&self) -> &'static str {
         match self.shared.seat() {
@@ -271,7 +273,9 @@ impl Pod {
         match background::wait(py, async move { shared.ask(ask).await })? {
             Reply::Text(text) => Ok(text),
             Reply::Refused(refusal) => Err(PyRuntimeError::new_err(refusal.message)),
-            other => Err(PyRuntimeError::new_err(format!("{other:?} is no answer to that"))),
+            other => Err(PyRuntimeError::new_err(format!(
+                "unexpected reply from the worker that runs this pod's limiter: {other:?}"
+            ))),
         }
     }
 }
@@ -280,12 +284,12 @@ fn settle(shared: &Shared, id: u64, outcome: Outcome) {
     match shared.seat() {
         Seat::Owner(book) => book.settle(id, outcome),
         Seat::Guest(link) => link.tell(Ask::Settle { id, outcome }),
-        // The owner is gone, and what was reserved there stays charged.
+        // The owner is gone, and the reservation stays charged.
         Seat::Standing(_) => {}
     }
 }
 
-/// What a reply is in Python.
+/// A successful reply, converted for Python.
 #[derive(IntoPyObject)]
 enum Answer {
     Granted(Granted),
@@ -293,11 +297,11 @@ enum Answer {
     Room(Vec<String>),
 }
 
-/// A reservation on its way to who asked for it: `(id, deployment, until)`. Dropped before it is
-/// one of Python's objects, because nobody waits for it any more, it gives itself back.
+/// A reservation in transit to Python as `(id, deployment, until)`. It is refunded if it is dropped before the
+/// conversion, which happens when the awaiting task was cancelled.
 struct Granted {
     shared: Arc<Shared>,
-    /// Zero: there is none, or somebody has it.
+    /// Zero if there is no reservation, or if Python has taken it over.
     id: u64,
     deployment: String,
     until: f64,
@@ -323,7 +327,7 @@ impl<'py> IntoPyObject<'py> for Granted {
     }
 }
 
-/// A reservation in a caller's limits on its way to who asked for it.
+/// A per-caller reservation in transit to Python.
 struct Paid(Granted);
 
 impl<'py> IntoPyObject<'py> for Paid {
@@ -350,7 +354,9 @@ fn answer(shared: &Arc<Shared>, reply: Reply) -> PyResult<Answer> {
         Reply::Room(room) => Ok(Answer::Room(room)),
         Reply::Refused(refusal) => Err(denied(refusal)),
         Reply::Wrong(why) => Err(PyRuntimeError::new_err(why)),
-        other => Err(PyRuntimeError::new_err(format!("{other:?} is no answer to that"))),
+        other => Err(PyRuntimeError::new_err(format!(
+            "unexpected reply from the worker that runs this pod's limiter: {other:?}"
+        ))),
     }
 }
 
@@ -364,11 +370,11 @@ fn dialect(api: &str) -> Arc<dyn Dialect> {
     }
 }
 
-/// Returns what a request asks for. What is no request of its API counts with all its bytes:
-/// LiteLLM will refuse it, or knows more than this reading.
+/// Estimates a request from its body. A body that is invalid for its API counts one token per byte: LiteLLM either
+/// rejects it or supports a format that this parser does not.
 ///
 /// # Errors
-/// If it is no JSON: then nobody knows which cap it names.
+/// If the body is not JSON, because its `max_tokens` is then unknown.
 async fn request(
     levels: Vec<Vec<String>>,
     dialect: &Arc<dyn Dialect>,
@@ -378,14 +384,16 @@ async fn request(
     let (prompts, cap, choices) = match dialect.read(body.clone()) {
         Ok((call, prompt)) => (Prompts::count(dialect, (&call, prompt), wanted).await, call.cap, call.choices),
         Err(_) => {
-            let cap = cap(&body).map_err(|error| format!("the request is no JSON: {error}"))?;
+            let cap = cap(&body).map_err(|error| {
+                format!("cannot estimate the request, because its body contains no JSON document: {error}")
+            })?;
             (Prompts::found([body.len() as u64; 3]), cap, 1)
         }
     };
     Ok(Request { levels, prompts, cap, choices, ..Request::default() })
 }
 
-/// Returns the largest cap that a request of no known shape names, for all choices.
+/// Returns the largest output token limit in a request of unknown format, multiplied by the number of choices.
 fn cap(body: &[u8]) -> serde_json::Result<Option<u64>> {
     let body: serde_json::Value = serde_json::from_slice(body)?;
     let caps = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
