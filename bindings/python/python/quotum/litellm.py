@@ -463,7 +463,7 @@ class Callback(CustomLogger):
             is_limited = _is_limited(self._limits.get(name or "", ()))
             if is_limited and not self._is_unlimited and not logged.get("cache_hit"):
                 self._is_unlimited = True
-                _log.error("A request of type %s reached deployment %s without a limit check, because LiteLLM called no hook before sending it.", logged.get("call_type"), name)
+                _log.error("A request of type %s reached %s unlimited (without a limit check), because LiteLLM called no hook before sending it.", logged.get("call_type"), name)
         try:
             if number is not None and (logged.get("cache_hit") or kwargs.get("cache_hit")):
                 self.pod.ended(number, "unsent")
