@@ -286,7 +286,7 @@ class Callback(CustomLogger):
                 raise self._broken(model, error) from error
             if not self._is_passed_on:
                 self._is_passed_on = True
-                _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced after selection instead, so a rejection puts the deployment in cooldown.", error, exc_info=error)
+                _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced afterwards (behind LiteLLM's pick), so a rejection puts the deployment in cooldown.", error, exc_info=error)
             # The hook before the call asks nothing of LiteLLM's router. It reserves, or refuses.
             return healthy_deployments
 
