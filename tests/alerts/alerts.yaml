@@ -1,5 +1,5 @@
-# Each alert fires on what it names, and on nothing else that is usual: for `promtool test rules`, as tests/alerts/run
-# calls it. `rules.yaml` is what the PrometheusRule of deploy/ holds.
+# Unit tests for `promtool test rules`: each alert fires in its own situation, and not during normal operation.
+# tests/alerts/run extracts `rules.yaml` from the PrometheusRule in deploy/ and runs them.
 rule_files: [rules.yaml]
 evaluation_interval: 15s
 tests:
@@ -7,7 +7,7 @@ tests:
     interval: 15s
     input_series:
       - { series: 'quotum_peers{namespace="prod",pod="a",reachable="true"}', values: "2x240" }
-      # A pod is replaced: for two minutes somebody is silent.
+      # A pod is replaced, so one peer is unreachable for two minutes.
       - { series: 'quotum_peers{namespace="prod",pod="a",reachable="false"}', values: "0x60 1x8 0x171" }
       - { series: 'quotum_roster_blocked{namespace="prod",pod="a",replica="10.0.0.9:7946"}', values: "_x60 1x4 stale _x174" }
       - { series: 'quotum_clock_skew_seconds{namespace="prod",pod="a",peer="b"}', values: "0.003x240" }
@@ -21,11 +21,11 @@ tests:
       - { series: 'quotum_admitted_total{namespace="prod",pod="a",deployment="gpt",unit="requests",window="60s"}', values: "0+60x240" }
       - { series: 'quotum_refused_total{namespace="prod",pod="a",deployment="gpt",reason="exhausted"}', values: "0+240x240" }
       - { series: 'quotum_uncovered_total{namespace="prod",pod="a",deployment="gpt",unit="tokens",window="60s"}', values: "0x240" }
-      # An upstream has a bad minute, and callers ask what it refuses.
+      # An upstream fails briefly, and callers send requests that it rejects with client errors.
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="gpt",outcome="ok"}', values: "0+60x240" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="gpt",outcome="server_error"}', values: "0x60 0+70x4 280x175" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="gpt",outcome="client_error"}', values: "0+90x240" }
-      # Frames for the process before this one at its address.
+      # Frames addressed to the previous process at this pod's address.
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="receiver"}', values: "0+30x240" }
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="key"}', values: "0x240" }
     promql_expr_test:
@@ -85,31 +85,31 @@ tests:
   - name: refusals while most of the budget is left, of deployments with and without a limit on requests
     interval: 15s
     input_series:
-      # Cut off: half of the budget is out of reach.
+      # A partitioned pod cannot reach half of the quota.
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="cut",unit="tokens",window="60s"}', values: "100000x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="cut",unit="tokens",window="60s"}', values: "50000x80" }
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="cut",unit="requests",window="60s"}', values: "600x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="cut",unit="requests",window="60s"}', values: "300x80" }
       - { series: 'quotum_admitted_total{namespace="prod",pod="a",deployment="cut",unit="requests",window="60s"}', values: "0+75x80" }
       - { series: 'quotum_refused_total{namespace="prod",pod="a",deployment="cut",reason="exhausted"}', values: "0+15x80" }
-      # The same where tokens alone are limited.
+      # The same for a deployment that only has a token limit.
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="tokens",unit="tokens",window="60s"}', values: "100000x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="tokens",unit="tokens",window="60s"}', values: "50000x80" }
       - { series: 'quotum_admitted_total{namespace="prod",pod="a",deployment="tokens",unit="tokens",window="60s"}', values: "0+12500x80" }
       - { series: 'quotum_refused_total{namespace="prod",pod="a",deployment="tokens",reason="unreachable"}', values: "0+15x80" }
-      # Requests that no window could ever hold are the callers' own.
+      # Requests that are larger than the whole limit are the caller's error.
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="large",unit="tokens",window="60s"}', values: "100000x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="large",unit="tokens",window="60s"}', values: "1000x80" }
       - { series: 'quotum_admitted_total{namespace="prod",pod="a",deployment="large",unit="tokens",window="60s"}', values: "0+250x80" }
       - { series: 'quotum_refused_total{namespace="prod",pod="a",deployment="large",reason="too_large"}', values: "0+15x80" }
-      # Its tokens are left, and its requests are used up: refused by right.
+      # Tokens remain, but the request quota is used up, so the rejections are correct.
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="busy",unit="tokens",window="60s"}', values: "100000x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="busy",unit="tokens",window="60s"}', values: "1000x80" }
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="busy",unit="requests",window="60s"}', values: "600x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="busy",unit="requests",window="60s"}', values: "600x80" }
       - { series: 'quotum_admitted_total{namespace="prod",pod="a",deployment="busy",unit="requests",window="60s"}', values: "0+150x80" }
       - { series: 'quotum_refused_total{namespace="prod",pod="a",deployment="busy",reason="exhausted"}', values: "0+150x80" }
-      # One in a hundred: not worth waking anybody.
+      # A rejection rate of 1% is too low for an alert.
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="few",unit="requests",window="60s"}', values: "600x80" }
       - { series: 'quotum_used{namespace="prod",pod="a",deployment="few",unit="requests",window="60s"}', values: "300x80" }
       - { series: 'quotum_admitted_total{namespace="prod",pod="a",deployment="few",unit="requests",window="60s"}', values: "0+100x80" }
@@ -127,7 +127,7 @@ tests:
     input_series:
       - { series: 'quotum_uncovered_total{namespace="prod",pod="a",deployment="gpt",unit="tokens",window="60s"}', values: "0x20 120x80" }
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="gpt",unit="tokens",window="60s"}', values: "1000x100" }
-      # What is expected of requests that are large beside their limit.
+      # This much overshoot is expected when requests are large relative to the limit.
       - { series: 'quotum_uncovered_total{namespace="prod",pod="a",deployment="small",unit="tokens",window="60s"}', values: "0x20 80x80" }
       - { series: 'quotum_limit{namespace="prod",pod="a",deployment="small",unit="tokens",window="60s"}', values: "1000x100" }
     promql_expr_test:
@@ -142,10 +142,10 @@ tests:
     input_series:
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="key"}', values: "0+15x80" }
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="b",reason="old"}', values: "0+15x80" }
-      # A scan of ports, and what was meant for an earlier process.
+      # A port scan, and frames addressed to an earlier process.
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="foreign"}', values: "0+15x80" }
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="receiver"}', values: "0+15x80" }
-      # A few that were damaged.
+      # A few corrupted frames.
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="seal"}', values: "0x40 3x40" }
     promql_expr_test:
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: [] }
@@ -172,11 +172,11 @@ tests:
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="down",outcome="ok"}', values: "0+15x20 300x60" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="down",outcome="server_error"}', values: "_x20 1+12x60" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="b",deployment="down",outcome="timeout"}', values: "_x20 1+3x60" }
-      # Nobody gets through, so it is tried every 30 s.
+      # Every request fails, so the upstream is only probed every 30 s.
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="gone",outcome="unreachable"}', values: "1 1 2 2 3 3 4 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 12 12 13 13 14 14 15 15 16 16 17 17 18 18 19 19 20 20 21 21 22 22 23 23 24 24 25 25 26 26 27 27 28 28 29 29 30 30 31 31 32 32 33 33 34 34 35 35 36 36 37 37 38 38 39 39 40 40" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="full",outcome="throttled"}', values: "0+15x80" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="once",outcome="cut"}', values: "0x20 1x60" }
-      # A third fails: not good, and not down.
+      # A third of the requests fail: the upstream is degraded but not down.
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="third",outcome="ok"}', values: "0+10x80" }
       - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="third",outcome="server_error"}', values: "0+5x80" }
     promql_expr_test:

@@ -1,7 +1,6 @@
-"""Pods that answer as Envoy's rate limit service, real Envoys that ask them, and the upstream behind these.
+"""Test fixtures: quotum pods that run as Envoy's rate limit service, real Envoys that call them, and an upstream.
 
-Knows how each is started, asked and ended. Must not know what is tested. The invariant it keeps: all of it talks to
-loopback, and what it started is gone when it ends.
+Invariant: all traffic stays on loopback, and no process outlives its fixture.
 """
 
 from __future__ import annotations
@@ -28,20 +27,20 @@ descriptors:
 
 
 def free_port(kind: socket.SocketKind) -> int:
-    """Returns a port that nobody has just now."""
+    """Returns a port that is currently unused."""
     with socket.socket(socket.AF_INET, kind) as one:
         one.bind(("127.0.0.1", 0))
         return int(one.getsockname()[1])
 
 
 class Pod:
-    """One `quotum serve` without a proxy of its own."""
+    """One `quotum serve` process with its HTTP proxy disabled."""
 
     def __init__(self, folder: Path, number: int, gossip: list[int]) -> None:
         self.folder = folder
         self.number = number
         self.gossip = gossip
-        # The same after a restart, as Envoy knows them.
+        # The addresses stay the same after a restart, because Envoy's configuration lists them.
         self.ports = [free_port(socket.SOCK_STREAM) for _ in range(2)]
         self.start()
 
@@ -73,28 +72,28 @@ class Pod:
     def get(self, port: str, path: str) -> tuple[int, str]:
         host = http.client.HTTPConnection(port, timeout=10)
         host.request("GET", path)
-        answer = host.getresponse()
-        told = answer.status, answer.read().decode()
+        response = host.getresponse()
+        result = response.status, response.read().decode()
         host.close()
-        return told
+        return result
 
-    def asks(self, key: str, value: str, hits: int) -> bool:
-        """Asks as a gateway without gRPC does; says whether the request may pass."""
-        asked = {"domain": "llm", "descriptors": [{"entries": [{"key": key, "value": value}], "hitsAddend": hits}]}
+    def admits(self, key: str, value: str, hits: int) -> bool:
+        """Calls the JSON endpoint, as a gateway without gRPC does. Returns whether the request is admitted."""
+        request_body = {"domain": "llm", "descriptors": [{"entries": [{"key": key, "value": value}], "hitsAddend": hits}]}
         host = http.client.HTTPConnection(self.http, timeout=10)
-        host.request("POST", "/json", json.dumps(asked))
-        answer = host.getresponse()
-        answer.read()
+        host.request("POST", "/json", json.dumps(request_body))
+        response = host.getresponse()
+        response.read()
         host.close()
-        return answer.status == 200
+        return response.status == 200
 
-    def told(self, domain: str, hits: int) -> int:
-        """Returns how often it was asked for so many hits, or refused: a charge that does not fit counts as refused."""
+    def charge_count(self, domain: str, hits: int) -> int:
+        """Returns how many charges of `hits` the pod has received. A charge over the limit is counted as a rejection."""
         kinds = json.loads(self.get(self.admin, "/status")[1])["callers"]
         return sum(kind["requests"] // hits + kind["refused"] for kind in kinds if kind["each"] == domain)
 
     def replace(self) -> None:
-        """Lets it leave in order, and starts another one in its place."""
+        """Shuts the pod down gracefully and starts a replacement."""
         self.process.terminate()
         self.process.wait(60)
         if self.process.stdout:
@@ -104,8 +103,8 @@ class Pod:
     def is_healthy(self) -> bool:
         return self.get(self.http, "/healthcheck")[0] == 200
 
-    def stand_still(self, so: bool) -> None:
-        self.process.send_signal(signal.SIGSTOP if so else signal.SIGCONT)
+    def set_paused(self, paused: bool) -> None:
+        self.process.send_signal(signal.SIGSTOP if paused else signal.SIGCONT)
 
     def kill(self) -> None:
         self.process.kill()
@@ -115,7 +114,7 @@ class Pod:
 
 
 class Upstream(ThreadingHTTPServer):
-    """Counts what it is sent, and tells what a request used, as it was told in the request."""
+    """Counts the requests that it receives, and reports the usage that each request specifies."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -146,7 +145,7 @@ class Answering(BaseHTTPRequestHandler):
 
 
 class Envoy:
-    """A real Envoy, which asks all pods in turn."""
+    """A real Envoy that calls the pods round-robin."""
 
     def __init__(self, folder: Path, name: str, pods: list[Pod], upstream: int) -> None:
         self.port = free_port(socket.SOCK_STREAM)
@@ -232,7 +231,7 @@ class Envoy:
             "healthy_threshold": 1,
             "grpc_health_check": {"service_name": "ratelimit"},
         }
-        asked = [int(pod.grpc.rsplit(":", 1)[1]) for pod in pods]
+        grpc_ports = [int(pod.grpc.rsplit(":", 1)[1]) for pod in pods]
         return {
             "static_resources": {
                 "listeners": [
@@ -252,7 +251,7 @@ class Envoy:
                 ],
                 "clusters": [
                     cluster("upstream", [upstream]),
-                    cluster("rls", asked, typed_extension_protocol_options=http2, health_checks=[check]),
+                    cluster("rls", grpc_ports, typed_extension_protocol_options=http2, health_checks=[check]),
                 ],
             }
         }
@@ -271,9 +270,9 @@ class Client:
     def ask(self, path: str, tenant: str, **headers: int) -> int:
         named = {f"x-{name}": str(value) for name, value in headers.items()}
         self.connection.request("GET", path, headers={"x-tenant": tenant, **named})
-        answer = self.connection.getresponse()
-        answer.read()
-        return answer.status
+        response = self.connection.getresponse()
+        response.read()
+        return response.status
 
     def __enter__(self) -> Client:
         return self

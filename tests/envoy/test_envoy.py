@@ -1,4 +1,4 @@
-"""Real Envoys before three pods hold one limit over all of them."""
+"""Tests that three pods enforce one shared limit for real Envoys."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ LIMIT = 100
 BUDGET = 1_000
 
 
-def wait_until(is_so: Callable[[], bool], what: str) -> None:
+def wait_until(condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + 60
-    while not is_so():
+    while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(what)
         time.sleep(0.05)
 
 
 def enter_a_minute(seconds: int) -> None:
-    """Waits for the next minute if fewer seconds than these are left: a count must not go over its end.
+    """Waits for the next minute if fewer than `seconds` remain, so that a test's count stays in one window.
 
-    Pods read a clock that is up to 4 ms behind, so the first moment of a minute may still be the one before to them.
+    Also skips the start of a minute, because the pods' clock can lag by up to 4 ms.
     """
-    wait_until(lambda: 0.1 < time.time() % 60 < 60 - seconds, "a minute never begins")
+    wait_until(lambda: 0.1 < time.time() % 60 < 60 - seconds, "the next minute did not start")
 
 
 class WithPods(unittest.TestCase):
@@ -51,11 +51,11 @@ class WithPods(unittest.TestCase):
 
 class Replaced(WithPods):
     def offer(self, tenant: str, hits: int) -> int:
-        """Asks so often at all pods in turn, and returns how often it passed."""
-        return sum(self.pods[turn % 3].asks("hourly", tenant, 1) for turn in range(hits))
+        """Sends `hits` requests to the pods in turn, and returns how many were admitted."""
+        return sum(self.pods[turn % 3].admits("hourly", tenant, 1) for turn in range(hits))
 
-    def test_limits_an_hour_outlive_every_pod(self) -> None:
-        wait_until(lambda: time.time() % 3600 < 3540, "an hour never begins")
+    def test_hourly_limits_survive_replacing_every_pod(self) -> None:
+        wait_until(lambda: time.time() % 3600 < 3540, "the next hour did not start")
         tenants = [f"t{number}" for number in range(10)]
         self.assertEqual([self.offer(tenant, 60) for tenant in tenants], [60] * 10)
         for pod in self.pods:
@@ -65,7 +65,9 @@ class Replaced(WithPods):
         self.assertLessEqual(max(rest), 40)
         new = [self.offer(f"new{number}", 110) for number in range(10)]
         self.assertLessEqual(max(new), 100)
-        print(f"after all pods were replaced: {sum(rest) / 400:.2f} of the rest, {sum(new) / 1000:.2f} of new limits")
+        print(
+            f"after all pods were replaced: {sum(rest) / 400:.2f} of the remaining quota, {sum(new) / 1000:.2f} of new limits"
+        )
         self.assertGreaterEqual(sum(rest), 0.95 * 400, rest)
         self.assertGreaterEqual(sum(new), 0.95 * 1_000, new)
 
@@ -79,9 +81,9 @@ class Envoys(WithPods):
         self.envoys = [Envoy(self.path, f"envoy-{name}", self.pods, self.upstream.server_port) for name in "ab"]
         for envoy in self.envoys:
             self.addCleanup(envoy.end)
-        wait_until(lambda: all(self.answers(envoy) for envoy in self.envoys), "the Envoys do not answer")
+        wait_until(lambda: all(self.responds(envoy) for envoy in self.envoys), "the Envoys do not respond")
 
-    def answers(self, envoy: Envoy) -> bool:
+    def responds(self, envoy: Envoy) -> bool:
         try:
             with Client(envoy) as client:
                 return client.ask("/", "nobody") == 200
@@ -89,7 +91,7 @@ class Envoys(WithPods):
             return False
 
     def offer(self, tenants: list[str], times: int, path: str = "/") -> Counter[int]:
-        """Asks so often for each tenant, through both Envoys at once; returns how often each status came."""
+        """Sends `times` requests per tenant through both Envoys concurrently. Returns the count of each status."""
         statuses: Counter[int] = Counter()
 
         def ask(envoy: Envoy, part: int) -> None:
@@ -104,7 +106,7 @@ class Envoys(WithPods):
             thread.join()
         return statuses
 
-    def test_one_limit_holds_over_all_pods_also_when_one_dies(self) -> None:
+    def test_the_limit_is_enforced_across_pods_when_one_dies(self) -> None:
         enter_a_minute(40)
         tenants = [f"t{number}" for number in range(TENANTS)]
         statuses = self.offer(tenants, 5 * LIMIT)
@@ -116,62 +118,67 @@ class Envoys(WithPods):
         self.pods[0].kill()
         late = [f"late{number}" for number in range(5)]
         killed = time.monotonic()
-        wait_until(lambda: set(self.offer(late, 4)) <= {200, 429} or time.monotonic() > killed + 3, "never ends")
+        wait_until(
+            lambda: set(self.offer(late, 4)) <= {200, 429} or time.monotonic() > killed + 3, "the wait after the kill timed out"
+        )
         statuses = self.offer(late, 2 * LIMIT)
-        self.assertLessEqual(set(statuses), {200, 429}, "3 s after the death every request is answered")
+        self.assertLessEqual(set(statuses), {200, 429}, "requests still fail 3 s after the pod was killed")
         self.assertLessEqual(max(self.upstream.seen[tenant] for tenant in tenants + late), LIMIT)
         new = [f"new{number}" for number in range(10)]
         self.offer(new, 5 * LIMIT)
         used = [self.upstream.seen[tenant] for tenant in new]
         self.assertLessEqual(max(used), LIMIT)
-        print(f"after a death new tenants got {sum(used) / LIMIT / len(new):.2f} of their limits")
+        print(f"after a pod was killed, new tenants got {sum(used) / LIMIT / len(new):.2f} of their limits")
         self.assertGreaterEqual(sum(used), 0.3 * LIMIT * len(new), used)
 
-    def test_one_hour_with_every_fault(self) -> None:
-        """A pod is killed and replaced, and another one stands still and goes on."""
-        wait_until(lambda: time.time() % 3600 < 3500, "an hour never begins")
+    def test_hourly_limits_are_enforced_under_faults(self) -> None:
+        """One pod is killed and replaced, and another is paused and resumed."""
+        wait_until(lambda: time.time() % 3600 < 3500, "the next hour did not start")
         tenants = [f"t{number}" for number in range(10)]
         self.offer(tenants, LIMIT // 2, "/hourly")
 
-        def new(fault: str, least: float) -> None:
-            fallen = time.monotonic()
-            wait_until(lambda: bool(self.offer(["probe"], 4)) and time.monotonic() > fallen + 3, "never ends")
+        def new(fault: str, minimum: float) -> None:
+            fault_time = time.monotonic()
+            wait_until(
+                lambda: bool(self.offer(["probe"], 4)) and time.monotonic() > fault_time + 3,
+                "the wait after the fault timed out",
+            )
             names = [f"{fault}, {number}" for number in range(20)]
             statuses = self.offer(names, 2 * LIMIT, "/hourly")
-            self.assertLessEqual(set(statuses), {200, 429}, f"3 s after this every request is answered: {fault}")
+            self.assertLessEqual(set(statuses), {200, 429}, f"requests still fail 3 s after the fault: {fault}")
             used = sum(self.upstream.seen[name] for name in names) / LIMIT / len(names)
             print(f"{fault}: new tenants got {used:.2f} of their limits")
-            self.assertGreaterEqual(used, least)
+            self.assertGreaterEqual(used, minimum)
 
         self.pods[0].kill()
         new("one is dead", 0.6)
         self.pods[0].start()
         wait_until(self.pods[0].is_healthy, "a new pod is not ready")
-        self.pods[1].stand_still(True)
+        self.pods[1].set_paused(True)
         new("one is new, and one stands still", 0.3)
-        self.pods[1].stand_still(False)
+        self.pods[1].set_paused(False)
         new("all go on", 0.6)
         self.offer(tenants, LIMIT, "/hourly")
         self.assertLessEqual(max(self.upstream.seen.values()), LIMIT)
 
-    def test_estimates_are_given_back_and_late_charges_stop_everybody(self) -> None:
+    def test_estimates_are_refunded_and_late_charges_apply_on_all_pods(self) -> None:
         enter_a_minute(20)
         clients = [self.enterContext(Client(envoy)) for envoy in self.envoys]
-        asked = [clients[turn % 2].ask("/estimated", "e", estimate=100, unused=90) for turn in range(120)]
-        passed = asked.count(200)
+        statuses = [clients[turn % 2].ask("/estimated", "e", estimate=100, unused=90) for turn in range(120)]
+        passed = statuses.count(200)
         print(f"reserved 100, used 10, of {BUDGET}: {passed} requests")
         self.assertTrue(82 <= passed <= 91, passed)
-        asked = []
+        statuses = []
 
-        def every_charge_came() -> bool:
-            """Envoy tells what an answer used after the client has it."""
-            return sum(pod.told("llm", 300) for pod in self.pods) >= len(asked)
+        def all_charges_arrived() -> bool:
+            """Envoy reports a response's usage only after the client has received the response."""
+            return sum(pod.charge_count("llm", 300) for pod in self.pods) >= len(statuses)
 
         for turn in range(12):
-            asked.append(clients[turn % 2].ask("/told", "s", used=300))
-            wait_until(every_charge_came, "a charge never comes")
-        # What one pod owes may still be on its way to the one that has the rest.
-        self.assertIn(asked, [[200] * passed + [429] * (12 - passed) for passed in (4, 5)])
+            statuses.append(clients[turn % 2].ask("/told", "s", used=300))
+            wait_until(all_charges_arrived, "a charge did not arrive")
+        # One pod's debt may not yet have reached the pod that holds the remaining quota.
+        self.assertIn(statuses, [[200] * passed + [429] * (12 - passed) for passed in (4, 5)])
 
 
 if __name__ == "__main__":

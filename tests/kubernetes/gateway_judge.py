@@ -105,7 +105,7 @@ class GatewayJudge:
         report(self.namespace.name, f"{title} ({took:.0f} s): {verdict}; {responses} snapshots sent{''.join(lines)}")
 
     def finish(self) -> None:
-        """Judges every window. A run proves nothing unless each kind of limit was nearly reached."""
+        """Checks every window. A run proves nothing unless each kind of limit was nearly reached."""
         self._title = "all windows"
         counts: collections.Counter[tuple[str, str, str, int]] = collections.Counter()
         peaks: dict[tuple[str, str], dict[int, float]] = {(name, route): {} for name in LISTENERS for route in ROUTES}

@@ -1,4 +1,4 @@
-"""Verdicts, from the upstream's count of each window."""
+"""Pass and fail checks, based on the upstream's request count in each window."""
 
 import collections
 import contextlib

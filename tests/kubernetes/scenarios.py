@@ -154,9 +154,9 @@ def reused_address(fleet: Fleet, judge: Judge) -> None:
 
 
 def crash_loop(fleet: Proxy, judge: Judge) -> None:
-    """A container is killed while the configuration has a mistake, so it cannot start again."""
+    """A container is killed while the configuration is invalid, so it cannot start again."""
     namespace = fleet.namespace
-    with judge.step("a mistake in the configuration"):
+    with judge.step("an invalid configuration"):
         fleet.upgrade(config=fleet.config().replace("amount:", "amuont:"))
         namespace.refresh_volumes()
         dead, alive, _ = namespace.pods()

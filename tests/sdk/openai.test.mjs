@@ -1,7 +1,6 @@
-// The official OpenAI SDK for Node against a pod whose addresses are in the environment.
+// Tests of the official OpenAI SDK for Node, against a pod whose addresses are in the environment.
 //
-// Knows what the SDK promises its users. Must not know how quotum keeps it. The invariant
-// it keeps: what the pod charged is what the stub says was used.
+// The pod must charge the usage that the stub recorded.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -14,7 +13,7 @@ const messages = [{ role: "user", content: "How many words are in a word?" }];
 const parameters = { type: "object", properties: { text: { type: "string" } }, required: ["text"] };
 const tool = { name: "count_words", description: "Counts words.", parameters };
 
-// Returns a client that remembers every answer's status and headers in `seen`.
+// Returns a client that records every response's status and headers in `seen`.
 function make(options = {}) {
   const seen = [];
   const noted = async (url, request) => {
@@ -33,7 +32,7 @@ async function until(look, what) {
   for (;;) {
     const seen = await look();
     if (seen) return seen;
-    assert.ok(Date.now() < end, `waited in vain for ${what}`);
+    assert.ok(Date.now() < end, `timed out waiting for ${what}`);
     await new Promise((resolve) => setTimeout(resolve, 10));
   }
 }
@@ -56,11 +55,11 @@ async function actual(id) {
   return record.prompt_tokens + record.completion_tokens;
 }
 
-// What `ask` does is charged with what it used.
-async function charging(ask) {
+// Calls `send`, and checks that its request is charged its actual usage.
+async function charging(send) {
   const id = randomUUID();
   const before = await charged();
-  const answer = await ask({ headers: { "x-stub-id": id } });
+  const answer = await send({ headers: { "x-stub-id": id } });
   assert.equal((await charged()) - before, await actual(id));
   return answer;
 }
@@ -79,21 +78,21 @@ test("chat", async () => {
   assert.equal(choices[0].message.content.trim().split(" ").length, usage.completion_tokens);
 });
 
-test("a chat in a stream hides the usage nobody asked for", async () => {
+test("a streaming chat omits usage that the client did not request", async () => {
   const asked = { model: "wide", messages, stream: true };
   const chunks = await charging(async (options) => all(await client.chat.completions.create(asked, options)));
   assert.ok(chunks.every((chunk) => chunk.choices.length === 1 && !chunk.usage));
   assert.equal(chunks.at(-1).choices[0].finish_reason, "stop");
 });
 
-test("a chat in a stream with usage", async () => {
+test("a streaming chat with usage", async () => {
   const asked = { model: "wide", messages, stream: true, stream_options: { include_usage: true } };
   const chunks = await charging(async (options) => all(await client.chat.completions.create(asked, options)));
   assert.deepEqual(chunks.at(-1).choices, []);
   assert.ok(chunks.at(-1).usage.total_tokens > 0);
 });
 
-test("tools in a chat, whole and in a stream", async () => {
+test("chat tool calls, non-streaming and streaming", async () => {
   const asked = { model: "wide", messages, tools: [{ type: "function", function: tool }] };
   const whole = await charging((options) => client.chat.completions.create(asked, options));
   const streamed = await charging((options) => client.chat.completions.stream(asked, options).finalChatCompletion());
@@ -105,7 +104,7 @@ test("tools in a chat, whole and in a stream", async () => {
   }
 });
 
-test("responses, whole and in a stream, in words and with tools", async () => {
+test("responses, non-streaming and streaming, with text and with tools", async () => {
   for (const tools of [[], [{ type: "function", strict: false, ...tool }]]) {
     const asked = { model: "wide", input: messages, tools };
     const whole = await charging((options) => client.responses.create(asked, options));
@@ -123,7 +122,7 @@ test("embeddings", async () => {
   assert.deepEqual(data.map(({ embedding }) => [...embedding]), [[0.5, -0.5], [0.5, -0.5]]);
 });
 
-test("completions, whole and in a stream", async () => {
+test("completions, non-streaming and streaming", async () => {
   const asked = { model: "wide", prompt: "Count", max_tokens: 20 };
   await charging((options) => client.completions.create(asked, options));
   const stream = { ...asked, stream: true };
@@ -135,16 +134,16 @@ test("models", async () => {
   assert.deepEqual((await all(client.models.list())).map((model) => model.id), ["paced", "small", "wide"]);
 });
 
-// Returns the error of an ask, and the client that got it.
+// Sends a request that must fail, and returns the error and the number of attempts.
 async function refused(kind, asked, { options = {}, headers = {} } = {}) {
   const client = make(options);
   const failed = client.chat.completions.create({ model: "wide", messages, ...asked }, { headers });
-  const error = await failed.then(() => assert.fail("it was answered"), (error) => error);
+  const error = await failed.then(() => assert.fail("the request succeeded"), (error) => error);
   assert.ok(error instanceof kind, `${error}`);
   return { error, attempts: client.seen.length };
 }
 
-test("errors that the caller has to mend", async () => {
+test("client errors", async () => {
   const { error } = await refused(OpenAI.BadRequestError, { max_tokens: "many" });
   assert.equal(error.param, "max_tokens");
   const wrong = await refused(OpenAI.AuthenticationError, {}, { options: { apiKey: "sk-wrong" } });
@@ -153,24 +152,24 @@ test("errors that the caller has to mend", async () => {
   assert.equal(unknown.error.code, "model_not_found");
 });
 
-test("what never fits is not tried again", async () => {
+test("a request larger than the limit is not retried", async () => {
   const { error, attempts } = await refused(OpenAI.RateLimitError, { model: "small", max_tokens: 2_000 });
   assert.deepEqual([error.type, error.code, attempts], ["tokens", "rate_limit_exceeded", 1]);
   assert.match(error.message, /Request too large/);
 });
 
-test("an upstream that fails is tried again by the SDK", async () => {
+test("the SDK retries after an upstream failure", async () => {
   const failing = { options: { maxRetries: 1 }, headers: { "x-stub-fault": "500" } };
   assert.equal((await refused(OpenAI.InternalServerError, {}, failing)).attempts, 2);
 });
 
-test("a stream that is cut throws", async () => {
+test("a truncated stream throws", async () => {
   const headers = { "x-stub-fault": "cut", "x-stub-completion-tokens": "80" };
   const stream = await client.chat.completions.create({ model: "wide", messages, stream: true }, { headers });
   await assert.rejects(all(stream), (error) => error instanceof OpenAI.APIError && error.code === "upstream_cut");
 });
 
-test("a stream that is aborted is settled with what came", async () => {
+test("an aborted stream is charged for the output so far", async () => {
   const id = randomUUID();
   const before = await charged();
   const headers = { "x-stub-id": id, "x-stub-completion-tokens": "800", "x-stub-body-ms": "4000" };
@@ -191,12 +190,12 @@ test("a stream that is aborted is settled with what came", async () => {
   assert.ok((await actual(id)) <= settled && settled < reserved - 800, `${settled} of ${reserved}`);
 });
 
-test("the SDK comes back when it was told to", async () => {
+test("the SDK retries after the time in retry-after-ms", async () => {
   const id = randomUUID();
   const headers = { "x-stub-id": id };
   let statuses;
   let refused = [];
-  // A second request may just fall into the next window: then nothing is refused.
+  // The second request may fall into the next window, in which case nothing is rejected.
   for (let round = 0; round < 5 && !refused.length; round += 1) {
     const client = make({ maxRetries: 3 });
     for (let i = 0; i < 2; i += 1) await client.chat.completions.create({ model: "paced", messages }, { headers });
@@ -206,7 +205,7 @@ test("the SDK comes back when it was told to", async () => {
   assert.deepEqual(statuses.slice(-2), [429, 200]);
   const [first, ...early] = refused.map(({ headers }) => Number(headers.get("retry-after-ms")));
   assert.ok(first <= Number(SHORT_MS));
-  // Clocks are a few milliseconds apart: who comes too early is told by how little.
+  // Clocks differ by a few milliseconds, so a retry may arrive early. It then gets a very short retry-after-ms.
   assert.ok(early.every((left) => left <= 20), `${early}`);
   const windows = (await records(id)).map((record) => Math.floor(record.arrived_unix_ms / Number(SHORT_MS)));
   assert.equal(new Set(windows).size, windows.length);

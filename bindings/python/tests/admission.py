@@ -176,7 +176,7 @@ def through_callback(config: dict[str, Any], requests: list[dict[str, Any]], ups
         async def send_all() -> None:
             for request in requests:
                 await asyncio.wait_for(asyncio.create_task(send(request)), TIMEOUT)
-                # Settles what has no usage, which happens in a background event.
+                # Lets the background event run that settles requests without usage.
                 await asyncio.wait_for(GLOBAL_LOGGING_WORKER.flush(), TIMEOUT)
 
         try:

@@ -1,4 +1,4 @@
-"""What LiteLLM would ask of providers: nothing leaves the process."""
+"""Interception of the HTTP requests that LiteLLM sends to providers. No request leaves the process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from unittest import mock
 
 import httpx
 
-# Nothing is asked of the network when LiteLLM is imported.
+# Otherwise LiteLLM downloads files when it is imported.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 os.environ["LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS"] = "True"
 
@@ -19,7 +19,7 @@ import litellm as litellm
 
 @contextmanager
 def asked() -> Iterator[list[httpx.Request]]:
-    """Collects the requests that LiteLLM makes meanwhile, each answered with 418."""
+    """Records the requests that LiteLLM sends inside the block, and responds to each with 418."""
     requests: list[httpx.Request] = []
 
     def answer(request: httpx.Request) -> httpx.Response:
@@ -35,7 +35,7 @@ def asked() -> Iterator[list[httpx.Request]]:
     with (
         mock.patch.object(httpx.AsyncClient, "send", send),
         mock.patch.object(httpx.Client, "send", lambda _, request, **__: answer(request)),
-        # Providers that look for credentials on the machine that they run on.
+        # Some providers open their own connections to look for the machine's credentials.
         mock.patch.object(socket.socket, "connect", refuse),
         mock.patch.object(socket, "getaddrinfo", refuse),
         mock.patch.object(litellm, "disable_aiohttp_transport", True),

@@ -36,7 +36,7 @@ from litellm.proxy.hooks import parallel_request_limiter_v3 as v3
 import quotum.litellm
 from machine import until
 
-# The counter that quotum must use for each of LiteLLM's. Those of released versions must not change.
+# The quotum counter that corresponds to each LiteLLM counter. Released names must not change.
 NAMES = {
     "api_key": "key",
     "user": "user",
@@ -63,7 +63,7 @@ NAMES = {
 ALIASES = {"nickname": "gpt", "other:nickname": "ft:gpt"}
 MODELS = ["gpt", "ft:gpt", "usual", "claude", *ALIASES]
 
-# What a limit is and what it has counted, by counter and unit: ("team", "red", "tokens") -> (1000, 17)
+# Each limit's amount and usage, by counter and unit: ("team", "red", "tokens") -> (1000, 17)
 Counted = dict[tuple[str, str, str], tuple[int, float]]
 
 

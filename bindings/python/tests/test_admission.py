@@ -20,7 +20,7 @@ class Case:
     outcomes: list = field(default_factory=lambda: ["a"])
     # By default one small request for each outcome.
     requests: list | None = None
-    # Text that both sides have in their message, if the config is invalid.
+    # For an invalid config: text that the errors of both the proxy and the callback must contain.
     problem: str = ""
     # Text in the description of the limits.
     shows: str = ""
@@ -147,7 +147,7 @@ PRIORITIES = [
     ),
 ]
 
-# It has room for one request of 1,500 tokens at a time, and for the next within a second.
+# The limit admits one request of 1,500 tokens at a time, and the next one within a second.
 REFILLING = {"kind": "bucket", "burst": 3_000, "edge": 0, "reserve": "bound"}
 BOUND = {"reserve": "bound"}
 ZEROS = [entry(name, order=1, **{name: 0}) for name in ["tpm", "rpm", "itpm", "otpm", "tpd", "rpd"]]
@@ -242,7 +242,7 @@ def test_the_proxy_and_the_callback_agree(case, upstream, tmp_path):
     assert case.charged is None or proxy.charged == case.charged
 
 
-def test_the_callback_reports_terms_that_have_no_limit_to_apply_to(upstream, caplog):
+def test_the_callback_reports_settings_of_a_deployment_without_a_limit(upstream, caplog):
     entries = [entry("a", {"kind": "rolling"}, api_base=f"http://127.0.0.1:{upstream.server_port}/a/v1")]
     config = {"model_list": entries, "litellm_settings": {}, "router_settings": {}, "environment_variables": {}}
     assert through_callback(config, [SMALL] * 2, upstream).outcomes == ["a", "a"]

@@ -1,6 +1,6 @@
-"""What users rely on is still there: `tests/contract/python.txt` against the installed package.
+"""Compatibility check of the installed package against `tests/contract/python.txt`.
 
-A line may be added, and none is ever removed or changed. A new parameter needs a default.
+Lines may be added to that file, but never removed or changed. A new parameter needs a default.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import quotum
 
-os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # Before it is imported: it would ask the internet.
+os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # Otherwise importing LiteLLM downloads its price list.
 
 import quotum.litellm
 
@@ -22,11 +22,11 @@ def signature(of: object) -> str:
     found = inspect.signature(of)  # type: ignore[arg-type]
     bare = [parameter.replace(annotation=inspect.Parameter.empty) for parameter in found.parameters.values()]
     text = str(found.replace(parameters=bare, return_annotation=inspect.Signature.empty))
-    return "" if text == "()" else text  # A class that only the package makes.
+    return "" if text == "()" else text  # A class without a public constructor.
 
 
 def names() -> dict[str, str]:
-    """Every public name with its signature, as far as it has one."""
+    """Returns every public name, with its signature if it has one."""
     assert quotum.litellm.handler
     assert quotum.__version__
     found = {"litellm.handler": "", "__version__": ""}
@@ -49,7 +49,7 @@ def parsed(text: str) -> inspect.Signature:
 
 
 def takes(old: str, new: str) -> bool:
-    """Whether every call that the old signature allows still means the same."""
+    """Returns whether every call that is valid for the old signature has the same meaning with the new one."""
     if not old:
         return True
     before, now = list(parsed(old).parameters.values()), list(parsed(new).parameters.values())
@@ -62,7 +62,7 @@ def takes(old: str, new: str) -> bool:
     )
 
 
-def test_every_name_that_users_were_given_is_there_and_takes_what_it_took() -> None:
+def test_released_names_and_signatures_are_still_supported() -> None:
     known = names()
     if os.environ.get("QUOTUM_CONTRACT") == "add":
         lines = set(CONTRACT.read_text().splitlines()) if CONTRACT.exists() else set()
@@ -73,12 +73,12 @@ def test_every_name_that_users_were_given_is_there_and_takes_what_it_took() -> N
     assert len(promised) > 40
     for line in promised:
         name, _, rest = line.partition("(")
-        assert name in known, f"users rely on quotum.{name}, and it is gone: put it back"
+        assert name in known, f"The released name quotum.{name} is missing. Restore it."
         old = f"({rest}" if rest else ""
-        assert takes(old, known[name]), f"users call quotum.{line}, and now it is {name}{known[name]}: take that, too"
+        assert takes(old, known[name]), f"quotum.{line} changed to {name}{known[name]}. Keep accepting the old calls."
 
 
-def test_a_changed_signature_is_seen() -> None:
+def test_a_changed_signature_is_detected() -> None:
     assert takes("(a, b=1, *, c=None)", "(a, b=1, *, d=2, c=None)")
     assert takes("(a, b=1, *, c=None)", "(a, b=1, e=0, *, c=None)")
     for changed in ["(a, *, c=None)", "(a, b=2, *, c=None)", "(b=1, a=0, *, c=None)", "(a, b=1, *, c=None, d)"]:

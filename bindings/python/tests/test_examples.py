@@ -1,8 +1,8 @@
-"""LiteLLM's configuration files as `quotum serve` reads them, beside what LiteLLM itself asks for each entry.
+"""Comparison of the URLs that `quotum serve` and LiteLLM use for each entry of a LiteLLM config file.
 
-pytest tries the examples in LiteLLM's own wheel. `python test_examples.py FILE...` prints the same of other files: how
-many entries are served, why the others are not, and which go elsewhere than with LiteLLM. Both need QUOTUM, the built
-command, and are best run where no network is.
+pytest checks the example files in LiteLLM's wheel. `python test_examples.py FILE...` prints a report for other files: how
+many entries are served, why the others are skipped, and which use a different URL than in LiteLLM. Both need QUOTUM, the
+path of the built binary, and are best run without network access.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ from asked import asked, litellm
 
 EXAMPLES = sorted((Path(litellm.__file__).parent / "proxy/example_config_yaml").glob("*.yaml"))
 
-# A deployment as `check-config` prints it; those of the copy that is read have their number as id.
+# A deployment line of `check-config`. `read` checks a copy of the file in which each entry's id is `entry-INDEX`.
 DEPLOYMENT = re.compile(r"^  .+?: (?P<base>https?://\S*)(?: \((?P<provider>\S+)\))?.* \[entry-(?P<number>\d+)\]$", re.M)
 SKIPPED = re.compile(r"model_list\[(\d+)\] \((?:[^:]*: )?((?:[^()]|\([^()]*\))*)\)")
 
-# What LiteLLM asks at their own APIs is asked at the same provider's for OpenAI's here.
+# LiteLLM uses the native API of these providers, while quotum uses their OpenAI-compatible API.
 TRANSLATED = {"ollama", "ollama_chat", "gemini", "cohere", "cohere_chat", "bedrock", "vertex_ai"}
 
 
 @dataclass
-class Reading:
-    """What becomes of one file's entries."""
+class Comparison:
+    """The result of the comparison for one config file."""
 
     entries: int = 0
     served: int = 0
     skipped: list[str] = field(default_factory=list)
-    # Asked at another host than with LiteLLM, or at that host below another path.
+    # Entries that quotum sends to a different host than LiteLLM does, or to a different path on the same host.
     elsewhere: list[str] = field(default_factory=list)
     other_path: list[str] = field(default_factory=list)
-    # LiteLLM itself asks nobody.
-    unasked: list[str] = field(default_factory=list)
+    # Entries for which LiteLLM sends no request.
+    no_request: list[str] = field(default_factory=list)
     refused: str = ""
 
 
 def usual_environment(text: str) -> dict[str, str]:
-    """Returns something usable for every variable that a file names, and the keys of the providers in it."""
+    """Returns plausible values for the environment variables that a file references, and API keys for its providers."""
     found = {"OPENAI_API_KEY": "k-openai", "ANTHROPIC_API_KEY": "k-anthropic", "AWS_BEARER_TOKEN_BEDROCK": "k-aws"}
     found |= {f"{name.upper()}_API_KEY": f"k-{name}" for name in re.findall(r"""model: *["']?([a-z_]+)/""", text)}
     found["CLOUDFLARE_ACCOUNT_ID"] = "account"
@@ -79,7 +79,7 @@ def check(path: Path, env: dict[str, str]) -> subprocess.CompletedProcess[str]:
 
 
 async def sent(entry: dict[str, Any], config: dict[str, Any]) -> str | None:
-    """Returns the address that LiteLLM asks for an entry, if it asks any."""
+    """Returns the URL to which LiteLLM sends a request for this entry, or None if it sends none."""
     params = {name: value for name, value in entry["litellm_params"].items() if value is not None}
     mode = (entry.get("model_info") or {}).get("mode") or ""
     settings = config.get("router_settings") or {}
@@ -96,7 +96,7 @@ async def sent(entry: dict[str, Any], config: dict[str, Any]) -> str | None:
                 await router.aimage_generation(model=model, prompt="x")
             else:
                 await router.acompletion(model=model, messages=[{"role": "user", "content": "x"}])
-        except Exception:  # the answer is none
+        except Exception:  # Every request fails, and only its URL matters.
             pass
     return next((str(request.url) for request in requests if request.method == "POST"), None)
 
@@ -110,26 +110,26 @@ def is_same_host(theirs: str, ours: str, provider: str) -> bool:
 
 def is_same_path(theirs: str, ours: str, provider: str) -> bool:
     path = urlsplit(theirs).path
-    # Callers of newer models are answered by way of `/responses` there.
+    # LiteLLM sends chat requests for newer models to `/responses`.
     return provider in TRANSLATED or path.endswith("/responses") or path.startswith(urlsplit(ours).path.rstrip("/"))
 
 
-def read(path: Path) -> Reading:
-    """Returns what becomes of a file's entries."""
+def read(path: Path) -> Comparison:
+    """Compares quotum with LiteLLM for every entry of a file."""
     text = path.read_text(encoding="utf-8-sig")
     env = usual_environment(text)
     try:
         config = yaml.safe_load(text) or {}
     except yaml.YAMLError:
-        return Reading(refused="LiteLLM does not read it")
+        return Comparison(refused="invalid YAML")
     models = config.get("model_list") or []
     run = check(path, env)
-    found = Reading(entries=len(models), skipped=[why for _, why in SKIPPED.findall(run.stdout + run.stderr)])
+    found = Comparison(entries=len(models), skipped=[why for _, why in SKIPPED.findall(run.stdout + run.stderr)])
     if run.returncode:
         found.refused = " ".join(run.stderr.split())
         if "quotum: { without: [" not in found.refused:
             return found
-        # It is refused for what protects its callers; its entries are compared as if they needed none.
+        # quotum rejects files with guardrails or custom authentication. Waive those so that the entries can be compared.
         config["quotum"] = {"without": ["guardrails", "custom_auth"]}
     for number, entry in enumerate(models):
         entry["model_info"] = {**(entry.get("model_info") or {}), "id": f"entry-{number}"}
@@ -150,7 +150,7 @@ def read(path: Path) -> Reading:
             ours, provider = deployment["base"], deployment["provider"] or ""
             line = f"{entry['model_name']}: {ours}, with LiteLLM {theirs}"
             if theirs is None:
-                found.unasked.append(line)
+                found.no_request.append(line)
             elif not is_same_host(theirs, ours, provider):
                 found.elsewhere.append(line)
             elif not is_same_path(theirs, ours, provider):
@@ -159,19 +159,19 @@ def read(path: Path) -> Reading:
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
-def test_every_entry_is_served_as_litellm_would_or_named(path: Path) -> None:
+def test_every_entry_uses_litellms_url_or_is_reported_as_skipped(path: Path) -> None:
     found = read(path)
-    assert not found.elsewhere + found.other_path + found.unasked
+    assert not found.elsewhere + found.other_path + found.no_request
     assert found.refused or found.served + len(found.skipped) == found.entries
 
 
 def main(paths: list[Path]) -> None:
-    """Prints what becomes of each file, and the sums."""
+    """Prints the result for each file, and the totals."""
     found = {path: read(path) for path in paths}
     for path, one in found.items():
-        state = "refused" if one.refused else "in part" if one.skipped else "whole"
+        state = "rejected" if one.refused else "partial" if one.skipped else "complete"
         print(f"{state}  {path.name}: {one.served} of {one.entries}", one.refused[:300])
-        for what, lines in [("OTHER HOST", one.elsewhere), ("other path", one.other_path), ("unasked", one.unasked)]:
+        for what, lines in [("OTHER HOST", one.elsewhere), ("other path", one.other_path), ("no request", one.no_request)]:
             print("".join(f"    {what}: {line}\n" for line in lines), end="")
     reasons = Counter(re.sub("`[^`]*`", "`...`", why) for one in found.values() for why in one.skipped)
     for why, count in reasons.most_common():
@@ -179,7 +179,7 @@ def main(paths: list[Path]) -> None:
     served, entries = sum(one.served for one in found.values()), sum(one.entries for one in found.values())
     whole = sum(not one.refused and not one.skipped for one in found.values())
     elsewhere = sum(len(one.elsewhere) for one in found.values())
-    print(f"{whole} of {len(found)} files whole; {served} of {entries} entries served, {elsewhere} at another host")
+    print(f"{whole} of {len(found)} files fully served; {served} of {entries} entries served, {elsewhere} at another host")
 
 
 if __name__ == "__main__":

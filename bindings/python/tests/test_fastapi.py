@@ -1,4 +1,4 @@
-"""The FastAPI example, as it stands."""
+"""Test of the unmodified FastAPI example."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "examples"))
 from fastapi_app import app
 
 
-def test_it_answers_until_the_limit_is_used_up_and_says_when_to_come_back(monkeypatch):
+def test_requests_over_the_limit_are_rejected_with_a_retry_time(monkeypatch):
     monkeypatch.delenv("QUOTUM_SEEDS", raising=False)
     with TestClient(app) as client:
         answers = [client.post("/ask", json={"question": "What is a token?"}) for _ in range(12)]
     statuses = [answer.status_code for answer in answers]
-    # 204 tokens each of 1,000, and what is reserved must fit: four in a minute, which may end in between.
+    # Each request reserves 204 of the 1,000 tokens, so four fit in a minute. A new minute may start during the test.
     assert statuses[:3] == [200] * 3 and statuses.count(200) <= 8
     assert answers[0].json()["tokens"] == 204
     refused = next(answer for answer in answers if answer.status_code == 429)

@@ -81,7 +81,7 @@ def test_a_reload_applies_fallbacks_and_aliases(upstream, tmp_path):
         ({"limits": [{"unit": "requests", "amount": 1, "window": "1s"}]}, "unlimited: contradicts `limits`"),
     ],
 )
-def test_a_mistake_is_named(fields, message, tmp_path):
+def test_an_invalid_setting_is_reported(fields, message, tmp_path):
     others = [deployment("b", aliases=["bee"], fallbacks=["c"]), deployment("c"), deployment("d")]
     code, output = check_config(tmp_path, {"deployments": [*others, deployment("a") | fields]})
     assert code == 64 and f"deployments[3].{message}" in output, output
@@ -129,7 +129,7 @@ def test_a_variable_can_refer_to_another(tmp_path):
     assert "b: http://127.0.0.1:1/found" in output and "variable C, which is not set" in output
 
 
-def test_a_model_with_mode_responses_is_named(tmp_path):
+def test_a_model_with_mode_responses_is_reported(tmp_path):
     config = {"model_list": [entry("deep", "o", "http://127.0.0.1:1") | {"model_info": {"mode": "responses"}}]}
     assert "/v1/responses alone, and that are not translated here: deep" in check_config(tmp_path, config)[1]
 

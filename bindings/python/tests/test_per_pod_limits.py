@@ -55,7 +55,7 @@ def ask_three_times(callback, who=None, call_type="acompletion", **request):
 
 
 def logged(caplog, level=logging.WARNING):
-    """Returns the limits that were named at a level. Any other message is returned whole."""
+    """Returns the limits that were logged at this level. Any other message is returned in full."""
     messages = [record.getMessage() for record in caplog.records if (record.name, record.levelno) == ("quotum", level)]
     return [re.sub(r"^Not shared between pods: (.*)\. Without Redis.*", r"\1", message) for message in messages]
 
@@ -73,14 +73,14 @@ def logged(caplog, level=logging.WARNING):
         ("max_iterations", {"who": {"metadata": {"max_iterations": 5}}}),
     ],
 )
-def test_a_limit_that_stays_per_pod_is_named_once(callback, caplog, name, request_):
+def test_a_per_pod_limit_is_logged_once(callback, caplog, name, request_):
     ask_three_times(callback, **request_)
     [what] = logged(caplog)
     assert name in what and what in LISTED
 
 
 @pytest.mark.parametrize("limit", ["max_iterations", "max_budget_per_session"])
-def test_an_agents_session_limit_is_named_once(callback, caplog, monkeypatch, limit):
+def test_an_agents_session_limit_is_logged_once(callback, caplog, monkeypatch, limit):
     agent = SimpleNamespace(litellm_params={limit: 5})
     monkeypatch.setattr(type(global_agent_registry), "get_agent_by_id", lambda _, agent_id: agent)
     monkeypatch.setattr(quotum._private, "caller_limits", lambda *_: asyncio.sleep(0, []))
@@ -89,7 +89,7 @@ def test_an_agents_session_limit_is_named_once(callback, caplog, monkeypatch, li
     assert limit in what and what in LISTED
 
 
-def test_borrowing_is_named_once(callback, caplog, monkeypatch):
+def test_borrowing_is_logged_once(callback, caplog, monkeypatch):
     settings = type(litellm.priority_reservation_settings)(model_limit_borrowing_config={"borrow_idle_capacity": ["team"]})
     monkeypatch.setattr(litellm, "priority_reservation_settings", settings)
     ask_three_times(callback)
@@ -97,14 +97,14 @@ def test_borrowing_is_named_once(callback, caplog, monkeypatch):
     assert "borrow_idle_capacity" in what and what in LISTED
 
 
-def test_a_long_window_is_named_once(callback, caplog, monkeypatch):
+def test_a_long_window_is_logged_once(callback, caplog, monkeypatch):
     descriptor = {"key": "api_key", "value": "k", "rate_limit": {"requests_per_unit": 5, "window_size": 172_800}}
     monkeypatch.setattr(quotum._private, "caller_limits", lambda *_: asyncio.sleep(0, [descriptor]))
     ask_three_times(callback)
     assert logged(caplog) == ["limits with a window of 172800 s"] and "limits with a window of" in LISTED
 
 
-def test_a_ptu_share_is_named_once(callback, caplog, monkeypatch):
+def test_a_ptu_share_is_logged_once(callback, caplog, monkeypatch):
     from litellm.proxy.hooks.parallel_request_limiter_v3_native import PTU_TEAM_DESCRIPTOR_KEY
 
     descriptor = {"key": PTU_TEAM_DESCRIPTOR_KEY, "value": "red:gpt", "rate_limit": {"tokens_per_unit": 5}}
@@ -114,7 +114,7 @@ def test_a_ptu_share_is_named_once(callback, caplog, monkeypatch):
     assert PTU_TEAM_DESCRIPTOR_KEY in what and what in LISTED
 
 
-def test_shared_limits_cause_no_warning_and_those_without_a_hook_are_named_once(callback, caplog):
+def test_shared_limits_cause_no_warning_and_those_without_a_hook_are_logged_once(callback, caplog):
     ask_three_times(callback, {"rpm_limit": 100, "tpm_limit": 100_000, "team_id": "red", "team_rpm_limit": 100})
     assert logged(caplog) == []
     counts, uploads = logged(caplog, logging.INFO)

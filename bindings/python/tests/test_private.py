@@ -1,4 +1,4 @@
-"""What the callback uses of LiteLLM beside its hooks, asked of LiteLLM's real router."""
+"""Tests of the private LiteLLM APIs that the callback uses, against LiteLLM's real router."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-# Nothing is asked of the network when LiteLLM is imported.
+# Otherwise LiteLLM downloads its price list when it is imported.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 
 import litellm
@@ -33,7 +33,7 @@ def nothing_is_lost(caplog):
     assert "is not as quotum knows it" not in caplog.text
 
 
-def test_deployments_are_those_of_the_router():
+def test_deployments_match_the_router():
     asked = router()
     assert [one["model_info"]["id"] for one in _private.deployments(asked)] == ["a", "b"]
     assert _private.deployment(asked, "b")["litellm_params"]["weight"] == 0
@@ -57,7 +57,7 @@ GROUP = {"group_name": "group", "models": ["gpt"]}
         ({"routing_groups": [{**GROUP, "routing_strategy": "simple-shuffle"}], "routing_strategy": "least-busy"}, {}, True),
     ],
 )
-def test_what_comes_between_the_filter_and_the_pick_is_known(settings, request_kwargs, by_weight):
+def test_routing_steps_after_the_filter_are_detected(settings, request_kwargs, by_weight):
     asked = router(**settings)
     for model in ("gpt", "alias"):
         assert _private.picks_by_weight(asked, model, request_kwargs) is by_weight
@@ -78,12 +78,12 @@ def test_what_comes_between_the_filter_and_the_pick_is_known(settings, request_k
         ({}, {"router_settings_override": "wrong"}, False),
     ],
 )
-def test_it_is_known_whether_a_request_has_fallbacks(settings: Any, asked: Any, falls_back: bool) -> None:
+def test_fallbacks_of_a_request_are_detected(settings: Any, asked: Any, falls_back: bool) -> None:
     assert _private.falls_back(router(**settings), {"model": "gpt", **asked}) is falls_back
 
 
-class Refuses(BaseHTTPRequestHandler):
-    """An upstream that takes no key."""
+class UnauthorizedUpstream(BaseHTTPRequestHandler):
+    """An upstream that rejects every request with 401."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["content-length"]))
@@ -95,8 +95,8 @@ class Refuses(BaseHTTPRequestHandler):
         pass
 
 
-class Notes(CustomLogger):
-    """Keeps what the router noted in each attempt."""
+class AttemptRecorder(CustomLogger):
+    """Records the router's routing state for each attempt."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -114,21 +114,21 @@ class Notes(CustomLogger):
         return healthy_deployments
 
 
-def test_a_retry_names_the_deployment_that_refused(monkeypatch):
-    with ThreadingHTTPServer(("127.0.0.1", 0), Refuses) as upstream:
+def test_a_retry_names_the_deployment_that_failed(monkeypatch):
+    with ThreadingHTTPServer(("127.0.0.1", 0), UnauthorizedUpstream) as upstream:
         threading.Thread(target=upstream.serve_forever, daemon=True).start()
-        notes = Notes()
-        monkeypatch.setattr(litellm, "callbacks", [notes])
+        recorder = AttemptRecorder()
+        monkeypatch.setattr(litellm, "callbacks", [recorder])
         asked = router(base=f"http://127.0.0.1:{upstream.server_port}", num_retries=1)
         with pytest.raises(litellm.AuthenticationError):
             asyncio.run(asked.acompletion(model="gpt", messages=[{"role": "user", "content": "Hi"}]))
         upstream.shutdown()
-    first, second = notes.attempts
+    first, second = recorder.attempts
     assert not first.failed and not first.excluded and first.order is None
     assert set(second.failed) in ({"a"}, {"b"})
 
 
-def test_the_proxys_start_misses_nothing_of_a_router():
+def test_the_startup_check_finds_every_private_api():
     _private.try_all(router())
 
 

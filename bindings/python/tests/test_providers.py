@@ -1,4 +1,4 @@
-"""The table of providers that `quotum serve` reads LiteLLM's files with, beside what LiteLLM itself asks."""
+"""Checks the provider table that `quotum serve` uses for LiteLLM config files against the requests that LiteLLM sends."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from asked import asked, litellm
 
 PINNED = (Path(__file__).parent / "requirements.txt").read_text().split()
 if f"litellm=={version('litellm')}" not in PINNED:
-    pytest.skip("the table is that of the newest version that is pinned", allow_module_level=True)
+    pytest.skip("the table describes the newest pinned LiteLLM version", allow_module_level=True)
 
 TABLE = Path(__file__).parents[3] / "src/config/litellm/providers.txt"
 
-# Each has a way of its own: src/config/litellm/endpoint.rs.
+# Providers that src/config/litellm/endpoint.rs handles individually.
 FORMS = {"azure", "azure_text", "azure_ai", "bedrock"}
 
-# Another API than OpenAI's and Anthropic's, another way to sign in, or no models at all: their entries are not served.
+# Unsupported providers. They use an API other than OpenAI's or Anthropic's, authenticate differently, or have no models.
 OTHERS = set(
     [
         "a2a",
@@ -109,12 +109,12 @@ OTHERS = set(
     ]
 )
 
-# LiteLLM speaks their own API; quotum asks the same provider for OpenAI's.
+# LiteLLM uses the native API of these providers, while quotum uses their OpenAI-compatible API.
 TRANSLATED = {"ollama", "ollama_chat", "gemini", "cohere", "cohere_chat"}
 
 
 def rows() -> dict[str, tuple[str, dict[str, str]]]:
-    """Returns address and columns by provider."""
+    """Returns each provider's base URL and remaining columns."""
     lines = [line.split() for line in TABLE.read_text().splitlines() if line and not line.startswith("#")]
     return {name: (base, dict(word.split("=", 1) for word in words)) for name, base, *words in lines}
 
@@ -126,15 +126,15 @@ def known() -> set[str]:
     return {str(getattr(name, "value", name)) for name in litellm.provider_list} | set(JSONProviderRegistry._providers)
 
 
-def test_every_provider_is_known_here() -> None:
+def test_every_provider_is_classified() -> None:
     unknown = known() - rows().keys() - FORMS - OTHERS
-    assert not unknown, f"see which API they speak, and add them to {TABLE.name} or to OTHERS: {sorted(unknown)}"
+    assert not unknown, f"Check which API these providers use, and add them to {TABLE.name} or to OTHERS: {sorted(unknown)}"
 
 
 @pytest.mark.parametrize("name", [name for name, (base, _) in rows().items() if base != "-"])
-def test_litellm_asks_where_the_table_says(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_litellm_sends_requests_to_the_url_in_the_table(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if name not in known():
-        pytest.skip("younger than this LiteLLM")
+        pytest.skip("this LiteLLM version does not have the provider yet")
     base, columns = rows()[name]
     for variable in columns["key"].split(",") + columns.get("base", "").split(","):
         monkeypatch.delenv(variable, raising=False) if variable else None

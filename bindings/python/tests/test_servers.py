@@ -1,4 +1,4 @@
-"""One program under real uvicorn and gunicorn servers: the workers share the limit, and the pod leaves in order."""
+"""One program under real uvicorn and gunicorn servers: the workers share the limit, and the pod leaves gracefully."""
 
 from __future__ import annotations
 
@@ -160,12 +160,12 @@ def test_workers_share_the_limit(serve, one_pod, name):
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_sigterm_hands_the_rights_to_another_pod(serve, peer, name):
+def test_sigterm_transfers_the_quota_to_another_pod(serve, peer, name):
     limiter, environment = peer
     server = serve(*SERVERS[name], **environment)
     server.wait_for_workers(2 if name in SEVERAL else 1)
     assert server.admitted("/spend/100", 10) == 10
-    # This moves the remaining rights to the server.
+    # This moves the remaining quota to the server.
     until(lambda: server.admitted("/borrow/9000", 1))
     server.terminate()
     until(lambda: can_spend(limiter, 9_000), 10)
@@ -181,7 +181,7 @@ def test_another_worker_continues_when_the_owner_is_killed(serve, one_pod, name)
     os.kill(killed, signal.SIGKILL)
     until(lambda: server.owner() != killed)
     server.wait_for_workers(1)
-    # A crash loses at most an eighth of what was left.
+    # A crash loses at most 12.5% of the remaining quota.
     assert 70 <= server.admitted("/spend/100", 120) <= 80
 
 
@@ -242,7 +242,7 @@ def test_a_killed_server_continues_from_its_state_directory(serve, one_pod, name
     assert 35 <= server.admitted("/spend/100", 100) <= 40
 
 
-def test_without_a_state_directory_the_next_server_starts_anew(serve):
+def test_without_a_state_directory_a_restart_resets_usage(serve):
     environment = {**gossip(*addresses(1)), "QUOTUM_NODE": uuid.uuid4().hex}
     for _ in range(2):
         server = serve(*SEVERAL["gunicorn"], **environment)

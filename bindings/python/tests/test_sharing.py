@@ -1,4 +1,4 @@
-"""Limiters that have joined, between plain processes: which ones share, and what a worker that is not the owner can do."""
+"""Tests of joined limiters in plain processes: which ones share limits, and how workers reserve through the owner."""
 
 from __future__ import annotations
 
@@ -134,10 +134,10 @@ def scratch_of(process):
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_without_a_state_directory_the_next_run_starts_anew(killed):
+def test_without_a_state_directory_a_restart_resets_usage(killed):
     for is_last in (False, True):
         with subprocess.Popen([sys.executable, "-c", SCRIPT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:
-            assert script.stdout.readline(), "it was refused"
+            assert script.stdout.readline(), "the request was rejected"
             scratch = scratch_of(script)
             if killed and not is_last:
                 script.kill()
@@ -152,7 +152,7 @@ def test_a_script_without_a_handler_leaves_and_still_dies_of_sigterm(tmp_path, m
         script.terminate()
         assert script.wait(30) == -signal.SIGTERM
     with joined() as limiter:
-        # After a kill, a part would be lost.
+        # SIGKILL would have lost part of the quota.
         limiter.acquire("gpt", 990)
         with pytest.raises(Denied):
             limiter.acquire("gpt", 1)
@@ -169,7 +169,7 @@ def test_join_reports_what_it_cannot_open(tmp_path):
 
 
 @pytest.mark.parametrize("variable", ["QUOTUM_FIRST_WINDOW", "QUOTUM_ABSENT_FOR", "QUOTUM_ON_SILENCE", "QUOTUM_PATIENCE"])
-def test_a_wrong_variable_is_named(variable, monkeypatch):
+def test_an_invalid_variable_is_reported(variable, monkeypatch):
     monkeypatch.setenv(variable, "later")
     with pytest.raises(ValueError, match=f"{variable}.*later"):
         joined()

@@ -48,7 +48,7 @@ def test_async_with_reserves_and_ends_the_permit(build):
         assert permit.settled
         with pytest.raises(Denied):
             async with limiter.acquire_async("gpt", 500):
-                pytest.fail("it does not fit")
+                pytest.fail("a request over the limit was admitted")
         alice = limiter.callers("user", Quota("tokens", 100, 600.0)).caller("alice")
         async with alice.acquire_async(50) as permit:
             permit.settle(5)
@@ -90,7 +90,7 @@ def test_at_once_releases_a_long_window_at_its_start(build):
         ({"kind": "daily"}, '"day"'),
     ],
 )
-def test_a_wrong_day_is_named(settings, text):
+def test_invalid_day_settings_are_reported(settings, text):
     with pytest.raises(ValueError, match=text):
         Quota("tokens", 100_000, **settings)
 
@@ -124,7 +124,7 @@ def test_a_class_cannot_take_the_share_of_another(wrapped):
         limiter.acquire("gpt", 1, priority="bulk")
 
 
-def test_a_guaranteed_share_is_there_in_the_first_window():
+def test_a_guaranteed_share_is_available_in_the_first_window():
     quota = Quota("requests", 100, 100 * 86_400, at_once=True)
     limiter = Limiter({"gpt": quota}, classes={"prod": {"weight": 9, "guaranteed": "40%"}, "batch": 1})
     for priority, count in [("batch", 60), ("prod", 40)]:
@@ -143,7 +143,7 @@ def test_a_guaranteed_share_is_there_in_the_first_window():
         ({"a": {"guaranteed": "60%"}, "b": {"guaranteed": "60%"}}, "add up to 120%"),
     ],
 )
-def test_a_wrong_guarantee_is_named(classes, text):
+def test_an_invalid_guarantee_is_reported(classes, text):
     with pytest.raises(ValueError, match=text):
         Limiter({"gpt": {"tpm": 1_000}}, classes=classes)
 

@@ -99,7 +99,7 @@ USAGE = {"usage": {"prompt_tokens": 7, "completion_tokens": 5, "total_tokens": 1
 def test_openai_is_charged_what_the_upstream_counted(limiter, upstream):
     client = limiter.wrap(upstream.client(openai.OpenAI))
     assert client.chat.completions.create(**ASK).usage.completion_tokens == 20
-    # The usage that only quotum asked for is not passed on.
+    # The usage chunk that quotum requested for itself is not passed to the caller.
     assert all(chunk.choices for chunk in client.chat.completions.create(**ASK, stream=True))
     *_, last = client.chat.completions.create(**ASK, stream=True, stream_options={"include_usage": True})
     assert last.usage.completion_tokens == 20
@@ -280,7 +280,7 @@ def test_a_model_without_limits_is_not_sent_unless_a_deployment_is_named(upstrea
 
 def test_the_client_keeps_its_type_and_settings_and_the_original_is_unchanged(upstream):
     limiter, seen = new_limiter(), []
-    # The stub stands in for a forward proxy, so the request arrives only if the setting is kept.
+    # The stub acts as a forward proxy, so the request arrives only if the setting is kept.
     http = httpx2.Client(proxy=f"http://{upstream.stub.address}", event_hooks={"request": [seen.append]}, headers={"x-a": "b"})
     original = upstream.client(openai.OpenAI, base_url="http://provider.invalid/v1", http_client=http, timeout=17.0)
     client = limiter.wrap(original)
@@ -339,7 +339,7 @@ def test_with_a_wait_a_burst_is_served_as_responses_end(upstream):
 
 
 class Clock:
-    """The wrapper's clock, which a request hook moves on as a wait for a connection would."""
+    """A fake clock for the wrapper. A request hook advances it to simulate waiting for a connection."""
 
     ahead = 0.0
 
@@ -396,7 +396,7 @@ def test_a_wait_without_join_is_reported(upstream, capfd):
     assert capfd.readouterr().err.count("`wait` is not used by this limiter. Call join()") == 1
 
 
-def test_wrong_arguments_are_named(upstream):
+def test_invalid_arguments_are_reported(upstream):
     limiter, client = new_limiter(), upstream.client(openai.OpenAI)
     for error, text, arguments, keywords in [
         (TypeError, "openai or anthropic", (object(),), {}),

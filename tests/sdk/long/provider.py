@@ -1,7 +1,6 @@
-"""What providers do that the stub does not: the other side of `test_habits.py`.
+"""A mock provider for `test_habits.py`, with provider behaviour that quotum's stub lacks.
 
-Knows a few endpoints, each as its provider has it. Must not know quotum. The invariant it keeps: what it says an answer
-used is written down here.
+It is independent of quotum. The usage that it reports is defined by the constants below.
 """
 
 from __future__ import annotations
@@ -12,10 +11,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any
 
-# Longer than the minute after which proxies commonly give up.
+# Longer than the 60 s timeout that is common in proxies.
 SLOW_SECONDS = 70
 
-# What every answer says it used, and what pictures do.
+# The tokens reported for an ordinary response, and for an image response.
 USED = 20
 USED_BY_PICTURE = 6_258
 
@@ -39,7 +38,7 @@ class Asked(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Says nothing: the checks do."""
+        """Disables request logging."""
 
     def answer(self, body: dict[str, Any], status: int = 200) -> None:
         self.send(json.dumps(body).encode(), "application/json", status)
@@ -96,7 +95,7 @@ class Asked(BaseHTTPRequestHandler):
             answer = {**about, "object": "chat.completion", "choices": [choice], "usage": CHAT_USAGE}
             return self.answer(answer)
         if "stream_options" in asked:
-            # As Mistral says it.
+            # Mistral's error response.
             wrong = {"type": "extra_forbidden", "loc": ["body", "stream_options"]}
             return self.answer({"object": "error", "message": {"detail": [wrong]}}, 422)
         choice = {"index": 0, "delta": {"content": "word"}, "finish_reason": "stop"}
@@ -105,7 +104,7 @@ class Asked(BaseHTTPRequestHandler):
 
 
 def start() -> tuple[ThreadingHTTPServer, str]:
-    """Returns a provider on a free port, which ends with `shutdown`, and its address."""
+    """Starts a provider on a free port, and returns the server and its address. Stop it with `shutdown`."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Asked)
     Thread(target=server.serve_forever, daemon=True).start()
     return server, f"http://127.0.0.1:{server.server_port}"

@@ -1,7 +1,6 @@
-"""Coding agents against a pod whose limit is the one that the README begins with.
+"""Tests of coding agents against a pod with the limit of the README's first example.
 
-Knows how each is told where to ask. Must not know what it asks. The invariant it keeps: an agent works, and what it used is
-charged, under a limit of a fifth of what its requests are allowed to use.
+Each agent must work and be charged its actual usage, although the limit is only 20% of what its requests may use.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class Agents(unittest.TestCase):
         self.home = Path(folder.name)
 
     def run_agent(self, *command: str, **environment: str) -> None:
-        """Runs an agent once, in a home of its own, and checks its answer and what that was charged."""
+        """Runs an agent once in its own home directory, and checks its output and the tokens charged."""
         program, *arguments = command
         home = {"HOME": str(self.home), "PATH": os.environ["PATH"], "DO_NOT_TRACK": "1"}
         ran = subprocess.run(

@@ -1,7 +1,7 @@
-"""Frameworks that are built on the official SDKs, against a pod and the stub.
+"""Tests of frameworks built on the official SDKs, against a pod and the stub.
 
-Knows how their users ask. Must not know how quotum answers. The invariant it keeps: each gets an answer, whole and in a
-stream where it has both, and the pod charges what the stub says was used.
+Each framework must get a response, both non-streaming and streaming where it supports both. The pod must charge the usage
+that the stub recorded.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pod import CONFIG, CREDENTIAL, Pod, until
 
 QUESTION = "How many words?"
 
-# LlamaIndex asks for nothing but OpenAI's models.
+# LlamaIndex only accepts OpenAI's model names.
 KNOWN = """
   - { id: known, model: gpt-4o, upstream: "STUB/v1", edge: 0ms, limits: [{ unit: tokens, amount: 1000000, window: 60s }] }
 """
@@ -32,14 +32,14 @@ class Frameworks(unittest.TestCase):
         self.charged = {deployment: self.pod.charged(deployment) for deployment in ("wide", "known")}
 
     def check(self, answered: object, deployment: str = "wide") -> None:
-        """Checks that there is an answer, and that all that was asked since the test began was charged as used."""
+        """Checks the response, and that every request since the start of the test was charged its actual usage."""
         self.assertIn("word", str(answered))
 
         def ended() -> list[dict[str, int]] | None:
             records = self.pod.records()[self.seen :]
             return records if all(record["completion_tokens"] is not None for record in records) else None
 
-        records = until(ended, "the end of all answers")
+        records = until(ended, "all responses to finish")
         used = sum(record["prompt_tokens"] + record["completion_tokens"] for record in records)
         self.assertEqual(self.pod.charged(deployment) - self.charged[deployment], used)
 

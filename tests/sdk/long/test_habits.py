@@ -1,6 +1,6 @@
-"""What clients expect of any provider and proxies often break, each as its SDK asks for it.
+"""Tests of provider behaviour that clients rely on and proxies often break, using the requests that the SDKs send.
 
-Knows the habit. Must not know how quotum bears it. The invariant it keeps: the pod charges what the provider says was used.
+The pod must charge the usage that the provider reports.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ deployments:
 
 
 class WithProvider(unittest.TestCase):
-    """Checks of one pod before a provider, which they share."""
+    """Base class for tests that share one pod in front of the mock provider."""
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -63,14 +63,14 @@ class Habits(WithProvider):
             self.assertEqual(self.anthropic.messages.count_tokens(model="wide", messages=MESSAGES).input_tokens, 7)
             self.assertEqual(self.openai.responses.input_tokens.count(model="wide", input="x").input_tokens, 7)
 
-    def test_a_provider_need_not_know_stream_options(self) -> None:
+    def test_a_provider_without_stream_options_works(self) -> None:
         for _ in range(2):
             with self.charging(provider.USED):
                 stream = self.openai.chat.completions.create(model="wide", messages=MESSAGES, stream=True)
                 text = "".join(chunk.choices[0].delta.content or "" for chunk in stream)
             self.assertEqual(text, "word")
 
-    def test_a_response_in_the_background_is_fetched_cancelled_and_deleted(self) -> None:
+    def test_a_background_response_can_be_fetched_cancelled_and_deleted(self) -> None:
         responses = self.openai.responses
         kept = responses.create(model="wide", input="x", background=True)
         self.assertEqual(kept.status, "queued")
@@ -79,19 +79,19 @@ class Habits(WithProvider):
         self.assertEqual(responses.input_items.list(kept.id).data, [])
         responses.delete(kept.id)
 
-    def test_pictures_of_any_size_are_charged(self) -> None:
+    def test_images_of_any_size_are_charged(self) -> None:
         with self.charging(provider.USED_BY_PICTURE):
             events = list(self.openai.images.generate(model="wide", prompt="x", stream=True))
         self.assertEqual(len(events[0].b64_json), len(provider.PICTURE))
         with self.charging(provider.USED_BY_PICTURE):
             self.assertEqual(len(self.openai.images.generate(model="wide", prompt="x").data or []), 5)
 
-    def test_a_base_may_lack_its_version(self) -> None:
+    def test_the_base_url_may_omit_v1(self) -> None:
         client = openai.OpenAI(base_url=self.pod.proxy, api_key=CREDENTIAL, max_retries=0)
         answer = client.chat.completions.create(model="wide", messages=MESSAGES)
         self.assertEqual(answer.choices[0].message.content, "word")
 
-    def test_forms_are_read_as_dotnet_writes_them(self) -> None:
+    def test_dotnet_multipart_forms_are_parsed(self) -> None:
         heads = ("name=model", 'name="model"')
         for head, parameter in ((head, parameter) for head in heads for parameter in ("boundary", "Boundary")):
             model = f"--a-b\r\nContent-Disposition: form-data; {head}\r\n\r\nwide\r\n"
@@ -100,12 +100,12 @@ class Habits(WithProvider):
             answer = self.raw("POST", "/v1/audio/transcriptions", headers, (model + sound).encode())
             self.assertEqual(answer.status, 200, answer.read())
 
-    def test_a_page_that_is_allowed_may_ask(self) -> None:
+    def test_cors_preflight_succeeds_for_an_allowed_origin(self) -> None:
         asks = {"origin": "http://localhost:3000", "access-control-request-method": "POST"}
         answer = self.raw("OPTIONS", "/v1/chat/completions", asks)
         self.assertEqual((answer.status, answer.headers["access-control-allow-methods"]), (200, "POST"))
 
-    def test_azures_classes(self) -> None:
+    def test_azure_clients(self) -> None:
         for place in ({"azure_endpoint": self.pod.proxy}, {"base_url": self.pod.proxy + "/v1"}):
             client = openai.AzureOpenAI(api_key=CREDENTIAL, api_version="2024-10-21", max_retries=0, **place)
             answer = client.chat.completions.create(model="wide", messages=MESSAGES)
@@ -118,7 +118,7 @@ class Habits(WithProvider):
 
 
 class Patience(WithProvider):
-    def test_an_answer_may_take_longer_than_a_minute(self) -> None:
+    def test_a_response_may_take_longer_than_a_minute(self) -> None:
         with self.charging(provider.USED, "slow"):
             answer = self.openai.chat.completions.create(model="slow", messages=MESSAGES)
         self.assertEqual(answer.choices[0].message.content, "word")

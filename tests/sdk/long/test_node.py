@@ -1,4 +1,4 @@
-"""Runs the checks of the frameworks for Node against a pod, as one of the checks."""
+"""Runs the Node framework tests against a pod, as one unittest case."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pod import CREDENTIAL, Pod
 
 
 class Node(unittest.TestCase):
-    def test_the_frameworks_for_node(self) -> None:
+    def test_node_frameworks(self) -> None:
         pod = Pod(os.environ["QUOTUM"])
         self.addCleanup(pod.end)
         environment = os.environ | {"PROXY": pod.proxy, "CREDENTIAL": CREDENTIAL}

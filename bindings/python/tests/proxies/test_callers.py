@@ -1,4 +1,4 @@
-"""The limits of LiteLLM's keys and teams over two proxies without Redis."""
+"""LiteLLM's key and team limits, enforced across two proxies without Redis."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from fleet import Fleet, config, deployment
 from machine import in_a_window_with, starting, until
 
-# Sets what LiteLLM's database would: the limits of each key, and those of its team. `sk-red-alice` is of the team red.
+# Replaces LiteLLM's database: sets the limits of each key and of its team. `sk-red-alice` belongs to the team red.
 AUTH = """
 from litellm.proxy._types import UserAPIKeyAuth
 
@@ -44,23 +44,23 @@ def fleet():
             fleet.close()
 
 
-def asked(fleet: Fleet, key: str, requests: int, **more: object) -> Counter[int]:
-    """Asks the pods in turn, and returns how many answers had which status."""
+def send_requests(fleet: Fleet, key: str, requests: int, **more: object) -> Counter[int]:
+    """Sends requests to the pods in turn, and returns the number of responses with each status."""
     body = {"model": "gpt", "messages": [{"role": "user", "content": "Hello."}], "max_tokens": 5, **more}
     pods = (fleet.pods[number % 2] for number in range(requests))
     return Counter(pod.post("/v1/chat/completions", body, authorization=f"Bearer {key}").status_code for pod in pods)
 
 
-def test_the_limits_of_a_key_and_its_team_hold_over_all_pods(fleet):
+def test_key_and_team_limits_are_enforced_across_pods(fleet):
     in_a_window_with(50.0)
-    assert asked(fleet, "sk-red-alice", 16) == {200: 10, 429: 6}
-    assert asked(fleet, "sk-red-bob", 8) == {200: 5, 429: 3}
+    assert send_requests(fleet, "sk-red-alice", 16) == {200: 10, 429: 6}
+    assert send_requests(fleet, "sk-red-bob", 8) == {200: 5, 429: 3}
 
 
-def test_a_callers_tokens_are_charged_as_they_are_used(fleet):
+def test_a_caller_is_charged_its_actual_usage(fleet):
     in_a_window_with(50.0)
-    # Each may answer with 1,500 tokens, and uses a few.
-    assert asked(fleet, "sk-blue-carol", 6, max_tokens=1_500) == {200: 6}
+    # Each request allows 1,500 output tokens but uses only a few.
+    assert send_requests(fleet, "sk-blue-carol", 6, max_tokens=1_500) == {200: 6}
     refused = fleet.pods[0].post(
         "/v1/chat/completions",
         {"model": "gpt", "messages": [{"role": "user", "content": "word " * 4_000}]},
@@ -70,19 +70,19 @@ def test_a_callers_tokens_are_charged_as_they_are_used(fleet):
     assert "each key" in refused.text and "carol" not in refused.text
 
 
-# Its bound is above the key's 2,000 tokens, and its estimate is half of them.
+# The request's upper bound exceeds the key's limit of 2,000 tokens. Its estimate is half of that limit.
 LONG = {"model": "gpt", "messages": [{"role": "user", "content": "word " * 600}], "max_tokens": 100}
 
 
 @pytest.mark.parametrize(("model", "status"), [("gpt", 200), ("strict", 429), ("backed", 429)])
-def test_a_caller_reserves_its_bound_if_a_deployment_or_fallback_asks_for_that(fleet, model, status):
+def test_a_caller_reserves_the_upper_bound_if_a_deployment_or_fallback_requires_it(fleet, model, status):
     response = fleet.pods[0].post("/v1/chat/completions", {**LONG, "model": model}, authorization=f"Bearer sk-{model}-dave")
     assert response.status_code == status, response.text
     assert ("reserve: bound" in response.text) == (status == 429)
 
 
 @pytest.mark.parametrize("how", ["in_a_stream", "before_a_stream", "timeout"])
-def test_output_that_is_not_reported_costs_the_caller_its_bound(fleet, how):
+def test_unreported_output_is_charged_at_the_upper_bound(fleet, how):
     pod, key = fleet.pods[0], {"authorization": f"Bearer sk-{how}-erin"}
     url = f"{pod.url}/v1/chat/completions"
     if how == "timeout":

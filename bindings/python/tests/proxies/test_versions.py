@@ -1,6 +1,7 @@
-"""Three proxies of each other version of LiteLLM that we support, and one limit, for one minute.
+"""A one-minute test of a shared limit with three proxies, for each other supported LiteLLM version.
 
-`LITELLM_VERSIONS` names an environment for each, separated by colons; `run` makes them. All minutes are the same one.
+`LITELLM_VERSIONS` lists one virtual environment per version, separated by colons. `run` creates them. All versions are
+measured during the same minute.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ VERSIONS = [Path(version) for version in os.environ.get("LITELLM_VERSIONS", "").
 
 @pytest.fixture(scope="module")
 def ran():
-    """Of every version: admitted / limit, the clients' answers, and what the proxies wrote."""
+    """Returns, for each version, the ratio of admitted tokens to the limit, the responses, and the proxies' logs."""
 
     def written(base):
         return config(deployment(base, number="one", name="openai/gpt-4o", tpm=LIMIT))
@@ -51,11 +52,11 @@ def ran():
 
 
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
-def test_this_version_holds_the_limit_too_and_nothing_is_lost(ran, version):
+def test_the_limit_is_enforced_and_fully_used(ran, version):
     admitted, answers, log = ran[version]
     print(f"{version.name}: admitted / limit {admitted:.3f}, {answers.statuses}")
     assert set(answers.statuses) == {200, 429}
     assert answers.without_retry_after == 0
     assert 0.95 <= admitted <= 1.0
-    # What is private of LiteLLM is there, each in one of the ways that we know.
+    # This warning would mean that a private LiteLLM API has a form that the callback does not support.
     assert "is not as quotum knows it" not in log
