@@ -1,10 +1,10 @@
-//! What the rooms promise and no lint can see: imports, sizes, names.
+//! Architecture rules that no lint checks: imports between modules, file sizes and item names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What the pure rooms may import besides the standard library (docs: ARCHITECTURE.md, the rooms).
+/// The modules without I/O, and what each may import besides the standard library (see ARCHITECTURE.md).
 const PURE: [(&str, &[&str]); 4] = [
     ("src/quota", &["crate::quota::", "thiserror::"]),
     ("src/wallet", &["crate::wallet::", "crate::quota::"]),
@@ -12,7 +12,7 @@ const PURE: [(&str, &[&str]); 4] = [
     ("src/callers", &["crate::callers::", "crate::ledger::", "crate::wallet::", "crate::quota::"]),
 ];
 
-/// The machines that the ledger consists of, and the module of each.
+/// The ledger's component state machines, each with its module.
 const MACHINES: [(&str, &str); 10] = [
     ("Actors", "peers::index"),
     ("Configured", "peers::config"),
@@ -26,7 +26,8 @@ const MACHINES: [(&str, &str); 10] = [
     ("Waiting", "queue"),
 ];
 
-/// The rooms, each after all that it may import. `command` is a crate of its own and imports the library.
+/// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
+/// imports the library.
 const ROOMS: [&str; 14] = [
     "quota",
     "wallet",
@@ -44,19 +45,19 @@ const ROOMS: [&str; 14] = [
     "command",
 ];
 
-/// The most lines of a file without its tests.
+/// Maximum number of lines in a file, excluding its tests.
 const LINES: usize = 600;
 
-/// The lines behind which a file has its tests, if they are a module in it.
+/// Attributes that mark the start of a file's inline test module.
 const TESTS: [&str; 2] = ["#[cfg(test)]", "#[cfg(all(test, feature = \"tokenizer\"))]"];
 
-/// Words too vague to name anything.
+/// Words that are too vague to use in item names.
 const EMPTY_WORDS: [&str; 8] = ["manager", "helper", "helpers", "util", "utils", "handler", "data", "info"];
 
-/// Names that others chose.
+/// Exceptions for names that an external API dictates, each with its reason.
 const NOT_OURS: [(&str, &str); 2] = [("Data", "http_body's associated type"), ("data", "the field of an SSE event")];
 
-/// A file and its lines of code: without comments, without its test module.
+/// A source file without its test module. `code` also leaves out comment lines.
 struct Source {
     path: String,
     all_lines: usize,
@@ -70,7 +71,8 @@ fn sources(folder: &str) -> Vec<Source> {
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).expect("the folder can be read") {
             let path = entry.expect("the entry can be read").path();
-            let name = path.strip_prefix(root).expect("it is below").to_string_lossy().replace('\\', "/");
+            let name =
+                path.strip_prefix(root).expect("the path is under the crate root").to_string_lossy().replace('\\', "/");
             let is_test = name.ends_with("tests.rs") || name.contains("/tests/");
             if path.is_dir() {
                 folders.push(path);
@@ -84,11 +86,11 @@ fn sources(folder: &str) -> Vec<Source> {
             }
         }
     }
-    assert!(!found.is_empty(), "nothing in {folder}: has it moved?");
+    assert!(!found.is_empty(), "no sources in {folder}: has it moved?");
     found
 }
 
-/// Says of every offending line where it is.
+/// Returns every line of code in `folder` that matches the predicate, prefixed with its file's path.
 fn offenders(folder: &str, is_wrong: impl Fn(&Source, &str) -> bool) -> Vec<String> {
     let of = |source: Source| {
         let wrong: Vec<String> = source.code.iter().filter(|line| is_wrong(&source, line)).cloned().collect();
@@ -98,7 +100,7 @@ fn offenders(folder: &str, is_wrong: impl Fn(&Source, &str) -> bool) -> Vec<Stri
 }
 
 #[test]
-fn pure_rooms_import_nothing_that_acts() {
+fn pure_modules_import_no_io() {
     for (room, others) in PURE {
         let wrong = offenders(room, |_, line| {
             let is_pure = |path: &str| {
@@ -106,12 +108,12 @@ fn pure_rooms_import_nothing_that_acts() {
             };
             import(line).is_some_and(|(_, path)| !is_pure(path))
         });
-        assert_eq!(wrong, Vec::<String>::new(), "{room} is pure");
+        assert_eq!(wrong, Vec::<String>::new(), "{room} may import only what PURE lists");
     }
 }
 
 #[test]
-fn the_ledgers_machines_do_not_see_one_another() {
+fn ledger_components_do_not_import_each_other() {
     let modules = Modules::read();
     for (machine, room) in MACHINES {
         let path: Vec<String> = ["ledger"].into_iter().chain(room.split("::")).map(str::to_owned).collect();
@@ -120,7 +122,7 @@ fn the_ledgers_machines_do_not_see_one_another() {
         for (name, file) in files {
             let others = MACHINES.iter().map(|(other, _)| *other).chain(["Ledger"]).filter(|other| *other != machine);
             let seen: Vec<&str> = others.filter(|other| file.needed.contains(*other)).collect();
-            assert_eq!(seen, Vec::<&str>::new(), "{name:?}: only the ledger brings machines together");
+            assert_eq!(seen, Vec::<&str>::new(), "{name:?}: only Ledger may combine components");
         }
     }
 }
@@ -133,54 +135,54 @@ fn ledger_operations_are_in_ops() {
 }
 
 #[test]
-fn rooms_import_only_those_below_them() {
+fn modules_import_only_lower_layers() {
     let modules = Modules::read();
     let floor = |module: &[String]| module.first().map(|room| ROOMS.iter().position(|known| room == known));
     let mut wrong = Vec::new();
     for (module, file) in &modules.0 {
-        let Some(own) = floor(module) else { continue }; // The root only passes on what the rooms have.
-        assert!(own.is_some(), "{module:?} is in no room that has a floor");
+        let Some(own) = floor(module) else { continue }; // The crate root only re-exports.
+        assert!(own.is_some(), "{module:?} is not in a listed layer");
         let above = file.needed.iter().map(|name| modules.home(&file.imports[name]));
         let above = above.filter(|home| floor(home).is_some_and(|floor| floor > own));
-        wrong.extend(above.map(|home| format!("{} needs {}", module.join("::"), home.join("::"))));
+        wrong.extend(above.map(|home| format!("{} imports {}", module.join("::"), home.join("::"))));
     }
     assert_eq!(wrong, Vec::<String>::new());
 }
 
 #[test]
-fn no_two_files_need_one_another() {
+fn files_have_no_import_cycles() {
     let modules = Modules::read();
     let needed: BTreeMap<_, _> = modules.0.keys().map(|module| (module, modules.needed_by(module))).collect();
     let circles = needed.iter().flat_map(|(module, others)| {
         let others = others.iter().filter(|other| *other != *module && needed[other].contains(*module));
         others.map(|other| format!("{} and {}", module.join("::"), other.join("::")))
     });
-    assert_eq!(circles.collect::<Vec<_>>(), Vec::<String>::new(), "one of them is to be read first");
+    assert_eq!(circles.collect::<Vec<_>>(), Vec::<String>::new(), "these files depend on each other");
 }
 
 #[test]
-fn the_layer_knows_no_socket_and_no_server() {
+fn layer_imports_no_networking_or_server_code() {
     let wrong = offenders("src/layer", |_, line| {
         ["tokio::net", "axum", "hyper::", "crate::cluster", "crate::server", "crate::config"]
             .iter()
             .any(|name| line.contains(name))
     });
-    assert_eq!(wrong, Vec::<String>::new(), "what serves or sends stands outside of it");
+    assert_eq!(wrong, Vec::<String>::new(), "src/layer must not depend on code that serves or sends requests");
 }
 
 #[test]
-fn the_stub_knows_nothing_of_quotum() {
+fn stub_imports_nothing_from_quotum() {
     let wrong = offenders("src/stub", |_, line| line.contains("crate::"));
-    assert_eq!(wrong, Vec::<String>::new(), "its count judges quotum, so it shares no code with it");
+    assert_eq!(wrong, Vec::<String>::new(), "the stub is the test oracle, so it must share no code with quotum");
 }
 
 #[test]
-fn only_one_file_names_chitchat() {
+fn only_one_file_uses_chitchat() {
     let wrong = offenders("src", |source, line| {
         source.path != "src/cluster/anti_entropy.rs"
             && (line.contains("chitchat::") || line.starts_with("use chitchat"))
     });
-    assert_eq!(wrong, Vec::<String>::new(), "its public types change with every release (docs/decisions/0001)");
+    assert_eq!(wrong, Vec::<String>::new(), "chitchat's public types change with every release (docs/decisions/0001)");
 }
 
 #[test]
@@ -190,14 +192,14 @@ fn metrics_are_named_in_one_file() {
 }
 
 #[test]
-fn files_can_be_read_in_one_sitting() {
+fn files_are_within_the_line_limit() {
     for source in sources("src") {
-        assert!(source.all_lines <= LINES, "{} has {} lines of {LINES}", source.path, source.all_lines);
+        assert!(source.all_lines <= LINES, "{} has {} lines, but the limit is {LINES}", source.path, source.all_lines);
     }
 }
 
 #[test]
-fn names_say_something() {
+fn item_names_are_not_vague() {
     const KINDS: [&str; 8] = ["struct", "enum", "trait", "type", "fn", "mod", "const", "static"];
     let wrong = offenders("src", |_, line| {
         let words: Vec<&str> = words(line).collect();
@@ -225,22 +227,22 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 
-/// Returns what the first line of a `use` statement names, and whether the file passes it on.
+/// If `line` starts a `use` statement, returns whether it is a re-export, and the text after `use`.
 fn import(line: &str) -> Option<(bool, &str)> {
     let (before, path) = line.split_once("use ")?;
     (before.is_empty() || before.starts_with("pub")).then_some((!before.is_empty(), path))
 }
 
-/// The files of the library as modules, by their names from the root of the crate.
+/// The crate's modules, keyed by their path from the crate root.
 struct Modules(BTreeMap<Vec<String>, Module>);
 
-/// What one file imports.
+/// The imports of one file.
 #[derive(Default)]
 struct Module {
-    /// The paths that its `use` statements name, by the name that each has in the file.
+    /// The full path of each import, keyed by its local name.
     imports: BTreeMap<String, Vec<String>>,
-    /// The names that the file needs itself, and does not only pass on by `pub use`. A path that stands in the middle of
-    /// the code is a name, too.
+    /// The imported names that the file uses itself, as opposed to only re-exporting them. Includes `crate::` and
+    /// `super::` paths written inline.
     needed: BTreeSet<String>,
 }
 
@@ -256,7 +258,7 @@ impl Modules {
         Self(modules.collect())
     }
 
-    /// Returns all modules that this one needs, directly or because others need them.
+    /// Returns all modules that this one depends on, directly or transitively.
     fn needed_by(&self, module: &[String]) -> BTreeSet<Vec<String>> {
         let (mut found, mut left) = (BTreeSet::new(), vec![module.to_vec()]);
         while let Some(next) = left.pop() {
@@ -267,9 +269,12 @@ impl Modules {
         found
     }
 
-    /// Returns the module in which something is defined, even if others pass it on.
+    /// Returns the module that defines the item at `path`, following re-exports.
     fn home(&self, path: &[String]) -> Vec<String> {
-        let end = (0..=path.len()).rev().find(|end| self.0.contains_key(&path[..*end])).expect("the root is there");
+        let end = (0..=path.len())
+            .rev()
+            .find(|end| self.0.contains_key(&path[..*end]))
+            .expect("the crate root matches every path");
         let (module, rest) = path.split_at(end);
         match rest.first().and_then(|name| self.0[module].imports.get(name)) {
             Some(from) if from != path => self.home(&[from, &rest[1..]].concat()),
@@ -285,7 +290,7 @@ impl Module {
         while let Some(line) = lines.next() {
             let Some((is_passed_on, tree)) = import(line) else {
                 code.extend(words(line));
-                // Who may see something, as in `pub(in crate::ledger)`, is no import.
+                // A visibility such as `pub(in crate::ledger)` is not an import.
                 let line = line.replace("(in crate", "");
                 for path in line.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c)) {
                     if path.starts_with("crate::") || path.starts_with("super::") {
@@ -297,7 +302,7 @@ impl Module {
             };
             let mut tree = tree.to_owned();
             while !tree.ends_with(';') {
-                tree.push_str(lines.next().expect("a statement has an end"));
+                tree.push_str(lines.next().expect("a use statement ends with a semicolon"));
             }
             for path in paths(tree.trim_end_matches(';')) {
                 let (path, known_as) =
@@ -315,7 +320,7 @@ impl Module {
     }
 }
 
-/// Returns each path of a `use` tree: those of `a::{b, c::d}` are `a::b` and `a::c::d`.
+/// Expands a `use` tree: `a::{b, c::d}` becomes `a::b` and `a::c::d`.
 fn paths(tree: &str) -> Vec<String> {
     let Some((before, inside)) = tree.split_once('{') else { return vec![tree.trim().to_owned()] };
     let mut depth = 0;
@@ -327,7 +332,7 @@ fn paths(tree: &str) -> Vec<String> {
     parts.map(|path| format!("{}{path}", before.trim())).collect()
 }
 
-/// Returns a path as it is seen from the root of the crate.
+/// Resolves a path written in `module` to a path from the crate root.
 fn from_root(module: &[String], path: &str) -> Vec<String> {
     let mut path: Vec<&str> = path.split("::").filter(|part| *part != "self").collect();
     let ups = path.iter().take_while(|part| **part == "super").count();

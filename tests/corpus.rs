@@ -1,5 +1,5 @@
-//! What the fuzzer found worth keeping, replayed, and changed a little at random: no decoder of
-//! anything from outside panics, hangs or believes what cannot be.
+//! Replay of the fuzz corpus, plus random mutations of it. No decoder of external input may panic, hang or accept
+//! impossible values.
 
 #![cfg(all(feature = "server", feature = "kube"))]
 #![allow(missing_docs)]
@@ -14,18 +14,18 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 #[path = "../fuzz/src/decoders.rs"]
 mod decoders;
 
-/// How many changed inputs each target is given.
+/// Number of mutated inputs per fuzz target.
 const CHANGED: u32 = 2_000;
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
     let mut paths: Vec<_> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    assert!(paths.len() >= 10, "{} has hardly anything in it", folder.display());
+    assert!(paths.len() >= 10, "{} has fewer than 10 inputs", folder.display());
     paths.iter().map(|path| fs::read(path).unwrap()).collect()
 }
 
-/// One change, as a fuzzer makes them.
+/// A fuzzer-style mutation of an input.
 #[derive(Clone, Debug)]
 enum Change {
     Set(prop::sample::Index, u8),
@@ -82,32 +82,32 @@ fn attack(target: &str, decode: fn(&[u8])) {
 }
 
 #[test]
-fn any_datagram_is_opened_or_counted() {
+fn any_datagram_is_decrypted_or_counted() {
     attack("frame", decoders::frame);
 }
 
 #[test]
-fn any_fragments_are_put_together_or_dropped() {
+fn any_fragments_are_reassembled_or_dropped() {
     attack("fragment", decoders::fragment);
 }
 
 #[test]
-fn any_messages_of_a_key_holder_are_read_or_refused() {
+fn any_authenticated_message_is_decoded_or_rejected() {
     attack("row", decoders::row);
 }
 
 #[test]
-fn any_config_file_is_understood_or_refused() {
+fn any_config_file_is_parsed_or_rejected() {
     attack("config", decoders::config);
 }
 
 #[test]
-fn any_word_of_an_api_server_is_a_listing_or_a_proof_or_nothing() {
+fn any_api_server_response_is_parsed_or_ignored() {
     attack("kube", decoders::kube);
 }
 
 #[test]
-fn any_name_of_a_model_is_one_that_its_caller_said_or_none() {
+fn any_parsed_model_name_comes_from_the_request() {
     attack("model", decoders::model);
 }
 
@@ -117,16 +117,16 @@ fn any_form_names_a_model_or_none() {
 }
 
 #[test]
-fn any_answer_of_an_upstream_is_understood_or_not_believed() {
+fn any_reported_usage_is_parsed_or_distrusted() {
     attack("usage", decoders::usage);
 }
 
 #[test]
-fn any_state_of_an_earlier_process_gives_a_limit_at_most() {
+fn any_persisted_state_grants_at_most_the_limit() {
     attack("state", decoders::state);
 }
 
 #[test]
-fn whatever_a_provider_says_of_its_limit_no_more_than_the_configured_one_is_used() {
+fn provider_limit_never_raises_the_configured_limit() {
     attack("provider", decoders::provider);
 }

@@ -1,4 +1,4 @@
-//! The limiter as middleware, as users of other services meet it.
+//! Tests of the limiter as tower middleware, through the public API.
 
 #![cfg(feature = "server")]
 #![allow(missing_docs)]
@@ -23,14 +23,14 @@ use tower::{Layer, Service, ServiceExt};
 mod axum_layer;
 
 const LIMIT: u64 = 1_000;
-/// Does not end in the middle of a test.
+/// Long enough not to end during a test.
 const WINDOW: Duration = Duration::from_secs(100 * 86_400);
 const CHAT: &str = r#"{"model":"m","max_tokens":100,"messages":[{"role":"user","content":"hello"}]}"#;
 const STREAM: &str = r#"{"model":"m","max_tokens":100,"stream":true,"messages":[{"role":"user","content":"hello"}]}"#;
-/// Bytes of the texts, 8 tokens for the message and 3 for the prompt.
+/// The prompt's upper bound: the bytes of "user" and "hello", plus 8 tokens per message and 3 per prompt.
 const PROMPT: u64 = 4 + 5 + 8 + 3;
 
-/// A service that notes what reaches it and answers with pieces of one body.
+/// A mock service that counts its requests and responds with a fixed body, in chunks.
 #[derive(Clone)]
 struct Model {
     answer: &'static [&'static str],
@@ -55,7 +55,7 @@ impl Service<Request<Body>> for Model {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         self.asked.fetch_add(1, Ordering::Relaxed);
-        let length = request.headers().get(header::CONTENT_LENGTH).expect("the length of what was read");
+        let length = request.headers().get(header::CONTENT_LENGTH).expect("the layer should set content-length");
         assert_ne!(length, "0");
         let pieces = self.answer.iter().map(|piece| Ok::<_, Infallible>(Bytes::from_static(piece.as_bytes())));
         let mut response = Response::new(Body::from_stream(tokio_stream::iter(pieces)));
@@ -69,7 +69,7 @@ fn handle() -> Handle {
     limiter.handle("d").unwrap()
 }
 
-/// Returns a layer whose reservations can be told by the request alone.
+/// Returns a layer whose reservations depend only on the request, not on earlier usage.
 fn bound(dialect: impl Dialect, handle: Handle) -> LimitLayer {
     LimitLayer::new(dialect, handle).metering(Metering { reserve: Reserve::Bound, ..Metering::default() })
 }
@@ -101,7 +101,7 @@ const EVENTS: [&str; 4] = [
 ];
 
 #[tokio::test]
-async fn an_answer_is_charged_with_what_it_says_it_used() {
+async fn response_is_charged_its_reported_usage() {
     let (handle, model) = (handle(), Model::new("application/json", &WHOLE));
     let limit = bound(OpenAiChat, handle.clone());
     let (status, headers, body) = ask(&limit, &model, CHAT).await;
@@ -113,7 +113,7 @@ async fn an_answer_is_charged_with_what_it_says_it_used() {
 }
 
 #[tokio::test]
-async fn a_stream_is_asked_for_its_usage_and_the_caller_does_not_see_it() {
+async fn stream_usage_is_requested_and_hidden_from_the_caller() {
     let (handle, model) = (handle(), Model::new("text/event-stream", &EVENTS));
     let (_, _, body) = ask(&bound(OpenAiChat, handle.clone()), &model, STREAM).await;
     assert_eq!(text(body).await, [EVENTS[0], EVENTS[1], EVENTS[3]].concat());
@@ -121,7 +121,7 @@ async fn a_stream_is_asked_for_its_usage_and_the_caller_does_not_see_it() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_dropped_costs_what_came() {
+async fn dropped_stream_is_charged_for_what_arrived() {
     let (handle, model) = (handle(), Model::new("text/event-stream", &EVENTS));
     let (_, _, mut body) = ask(&bound(OpenAiChat, handle.clone()), &model, STREAM).await;
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), EVENTS[0]);
@@ -130,14 +130,14 @@ async fn a_stream_that_is_dropped_costs_what_came() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_dropped_whole_keeps_its_reservation() {
+async fn dropped_non_streaming_response_keeps_its_reservation() {
     let (handle, model) = (handle(), Model::new("application/json", &WHOLE));
     drop(ask(&bound(OpenAiChat, handle.clone()), &model, CHAT).await);
     assert_eq!(used(&handle), PROMPT + 100);
 }
 
 #[tokio::test]
-async fn what_is_refused_does_not_reach_the_service() {
+async fn rejected_requests_do_not_reach_the_service() {
     let large = r#"{"model":"m","max_tokens":2000,"messages":[{"role":"user","content":"hello"}]}"#;
     let (handle, model) = (handle(), Model::new("application/json", &WHOLE));
     let limit = bound(OpenAiChat, handle.clone());
@@ -154,7 +154,7 @@ async fn what_is_refused_does_not_reach_the_service() {
     assert_eq!((used(&handle), model.asked.load(Ordering::Relaxed)), (0, 0));
 }
 
-/// An API of somebody else's: bytes in, lines out, and the use in the last one.
+/// A custom API whose response is lines of text, with the number of completion tokens in the last line.
 #[derive(Clone, Copy, Debug)]
 struct Lines;
 
@@ -187,7 +187,7 @@ impl Dialect for Lines {
 }
 
 #[tokio::test]
-async fn an_api_of_ones_own_is_metered_by_three_functions() {
+async fn custom_dialect_is_metered() {
     let (handle, model) = (handle(), Model::new("text/plain", &["one\ntwo\n", "17"]));
     let (_, _, body) = ask(&bound(Lines, handle.clone()), &model, "count").await;
     assert_eq!(used(&handle), 5 + 50);

@@ -1,5 +1,4 @@
-//! The life of a fleet: newcomers, crashes, rolling replacements, a wrong configuration and
-//! a partition, with whole replicas over real loopback UDP.
+//! Fleet lifecycle tests over loopback UDP: joins, crashes, rolling replacements, mismatched limits and a partition.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,7 +9,7 @@ use quotum::{Claim, Quota};
 use crate::loopback::{Fleet, LIMIT, bound};
 
 #[tokio::test]
-async fn a_newcomer_serves_with_its_peers_rights_and_has_its_share_of_the_next_window() {
+async fn new_pod_serves_with_transferred_rights_and_gets_a_share_of_the_next_window() {
     let (mut fleet, mut followers) = Fleet::named(2, 1).await;
     fleet.serve(0, 100).await;
     fleet.serve(1, 50).await;
@@ -24,32 +23,32 @@ async fn a_newcomer_serves_with_its_peers_rights_and_has_its_share_of_the_next_w
 
     fleet.next_window().await;
     fleet.until_all_have_a_share().await;
-    // Apart from the others it has a third of the limit, and they have the rest.
+    // Partitioned from the others, the new pod can spend a third of the limit, and they can spend the rest.
     fleet.cut(&[2]);
     assert_eq!(fleet.spend(&[2]).await, LIMIT / 3);
     assert_eq!(fleet.spend(&[0, 1]).await, LIMIT / 3 * 2);
 }
 
 #[tokio::test]
-async fn a_dropped_cluster_says_no_goodbye() {
+async fn dropped_cluster_does_not_announce_its_departure() {
     let mut fleet = Fleet::listed(2).await;
     let id = fleet.pods[1].cluster.me();
     fleet.kill(1).await;
-    fleet.until("its silence is noticed", || !fleet.pods[0].reaches(id)).await;
+    fleet.until("the killed pod is unreachable", || !fleet.pods[0].reaches(id)).await;
     let dead = fleet.pods[0].peers().into_iter().find(|peer| peer.id == id);
-    assert_eq!(dead.expect("it still counts").gone, None);
+    assert_eq!(dead.expect("the killed pod should still be a member").gone, None);
 }
 
 #[tokio::test]
-async fn what_requests_in_flight_refund_while_a_pod_drains_is_handed_over_too() {
+async fn refunds_during_a_drain_are_handed_over() {
     let mut fleet = Fleet::listed(2).await;
     let handle = fleet.pods[0].limiter.handle("model").unwrap();
     let permit = handle.try_acquire(Claim::tokens(200)).unwrap();
     fleet.pods[0].cluster.hand_over().await;
     let left = || fleet.pods[1].limiter.handle("model").unwrap().standings()[0].spendable;
-    // The other one has touched nothing of this window yet.
+    // The second pod has not used this window yet, so make it open the window.
     assert!(fleet.pods[1].limiter.handle("model").unwrap().try_acquire(Claim::tokens(1)).is_ok());
-    fleet.until("all that is not in flight is handed over", || left() >= LIMIT - 201).await;
+    fleet.until("all unreserved rights are handed over", || left() >= LIMIT - 201).await;
     permit.settle(50);
     fleet.until("the refund is handed over", || left() >= LIMIT - 51).await;
     drop(fleet.leave(0).await);
@@ -57,12 +56,12 @@ async fn what_requests_in_flight_refund_while_a_pod_drains_is_handed_over_too() 
 }
 
 #[tokio::test]
-async fn after_kill_9_a_new_process_in_the_slot_serves_at_once_and_the_fleet_loses_one_window() {
+async fn pod_restarted_after_a_kill_serves_immediately_and_only_one_window_loses_quota() {
     let mut fleet = Fleet::listed(3).await;
     fleet.serve(2, 100).await;
     fleet.serve(0, 100).await;
     let slot = fleet.kill(2).await;
-    // Two thirds of its share have died with it. The others do not notice.
+    // The unspent two thirds of its share are lost. The other pods keep serving.
     for _ in 0..5 {
         fleet.serve(0, 10).await;
         fleet.serve(1, 10).await;
@@ -70,7 +69,7 @@ async fn after_kill_9_a_new_process_in_the_slot_serves_at_once_and_the_fleet_los
     fleet.start_ready(slot).await;
     fleet.serve(2, 50).await;
     fleet.spend_all().await;
-    assert_eq!(fleet.used(), LIMIT - 200, "the dead run used 100 of its share of 300");
+    assert_eq!(fleet.used(), LIMIT - 200, "the killed replica's unspent 200 tokens should be lost");
     for _ in 0..2 {
         fleet.next_window().await;
         fleet.until_all_have_a_share().await;
@@ -80,13 +79,13 @@ async fn after_kill_9_a_new_process_in_the_slot_serves_at_once_and_the_fleet_los
 }
 
 #[tokio::test]
-async fn every_pod_killed_and_replaced_in_one_window_neither_starves_nor_goes_over() {
+async fn killing_and_replacing_every_pod_neither_starves_nor_overshoots() {
     let mut fleet = Fleet::listed(3).await;
     for alive_of_the_first in [2, 1, 0] {
         let slot = fleet.kill(0).await;
         fleet.start_ready(slot).await;
         if alive_of_the_first > 0 {
-            // They have rights, and the newcomer gets some of them.
+            // The surviving original pods still have rights and transfer some to the new pod.
             fleet.serve(0, 20).await;
             fleet.serve(2, 20).await;
         }
@@ -99,7 +98,7 @@ async fn every_pod_killed_and_replaced_in_one_window_neither_starves_nor_goes_ov
 }
 
 #[tokio::test]
-async fn a_crash_without_a_proof_costs_its_own_share_until_it_is_forgotten() {
+async fn unconfirmed_crash_costs_its_share_until_the_pod_is_forgotten() {
     let mut fleet = Fleet::listed(3).await;
     let dead = fleet.pods[2].cluster.me();
     let port = fleet.kill(2).await;
@@ -107,7 +106,7 @@ async fn a_crash_without_a_proof_costs_its_own_share_until_it_is_forgotten() {
     fleet.spend_all().await;
     assert_eq!(fleet.used(), LIMIT / 3 * 2);
     fleet.pods[0].limiter.forget(&dead.to_string()).unwrap();
-    fleet.until("the other has heard of it", || fleet.pods[1].peers().len() == 1).await;
+    fleet.until("the second pod has also forgotten the dead one", || fleet.pods[1].peers().len() == 1).await;
     fleet.next_window().await;
     fleet.spend_all().await;
     assert_eq!(fleet.used(), LIMIT);
@@ -115,9 +114,9 @@ async fn a_crash_without_a_proof_costs_its_own_share_until_it_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_rolling_replacement_in_the_same_slots_spends_every_window_to_the_full() {
+async fn rolling_replacement_at_the_same_addresses_loses_no_quota() {
     let mut fleet = Fleet::listed(3).await;
-    // All three in one window, then one in each of three windows.
+    // Replace all three pods within one window, then one pod per window for three windows.
     for (windows, pods) in [(1, 3), (3, 1)] {
         for _ in 0..windows {
             for _ in 0..pods {
@@ -141,7 +140,7 @@ async fn a_rolling_replacement_in_the_same_slots_spends_every_window_to_the_full
 }
 
 #[tokio::test]
-async fn a_rolling_replacement_at_new_addresses_spends_every_window_to_the_full() {
+async fn rolling_replacement_at_new_addresses_loses_no_quota() {
     let (mut fleet, followers) = Fleet::named(3, 3).await;
     for follower in followers {
         for pod in 0..3 {
@@ -161,7 +160,7 @@ async fn a_rolling_replacement_at_new_addresses_spends_every_window_to_the_full(
 }
 
 #[tokio::test]
-async fn a_peer_with_another_limit_is_named_and_the_sum_stays_at_or_below_the_larger() {
+async fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
     let sockets: Vec<_> = (0..3).map(|_| bound((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).collect();
     let seeds = Seeds::Static(sockets.iter().map(|socket| socket.local_addr().unwrap()).collect());
     let mut fleet = Fleet::new(seeds);
@@ -177,13 +176,13 @@ async fn a_peer_with_another_limit_is_named_and_the_sum_stays_at_or_below_the_la
         let expected = others.iter().map(|(other, quota)| (fleet.pods[*other].cluster.me(), *quota));
         let expected: BTreeSet<_> = expected.collect();
         fleet
-            .until("the mismatch is named", || {
+            .until("the mismatch is reported", || {
                 let mismatches = fleet.pods[pod].limiter.status().limits.remove(0).mismatches;
                 mismatches.iter().map(|other| (other.peer, other.theirs)).collect::<BTreeSet<_>>() == expected
             })
             .await;
     }
-    // Each spends shares of its own version only.
+    // Each pod spends only shares of the limit that it has configured itself.
     fleet.spend_all().await;
     assert_eq!(fleet.used(), LIMIT / 9 + LIMIT / 3 * 2);
     fleet.next_window().await;
@@ -192,19 +191,21 @@ async fn a_peer_with_another_limit_is_named_and_the_sum_stays_at_or_below_the_la
 }
 
 #[tokio::test]
-async fn a_partition_costs_no_token_over_and_heals() {
+async fn partition_causes_no_overshoot_and_heals() {
     let mut fleet = Fleet::listed(4).await;
     let all: Vec<_> = fleet.pods.iter().map(|pod| pod.cluster.me()).collect();
     fleet.cut(&[0, 1]);
-    fleet.until("both sides notice", || !fleet.pods[0].reaches(all[2]) && !fleet.pods[3].reaches(all[1])).await;
-    // Each side has its half, however its pods divide it.
+    fleet
+        .until("both sides detect the partition", || !fleet.pods[0].reaches(all[2]) && !fleet.pods[3].reaches(all[1]))
+        .await;
+    // Each side owns half of the limit, and a single pod can spend its side's whole half.
     assert_eq!(fleet.spend(&[0]).await, LIMIT / 2);
     fleet.serve(2, 100).await;
     fleet.cut(&[]);
     fleet.until_all_hear_one_another().await;
     assert_eq!(fleet.spend(&[1]).await, LIMIT / 2 - 100);
 
-    // Through the start of a window, with one side idle before it heals.
+    // This partition spans a window boundary, and pod 3 is idle. Its share is usable once the partition heals.
     fleet.cut(&[0, 1, 2]);
     fleet.next_window().await;
     assert_eq!(fleet.spend(&[0, 1, 2]).await, LIMIT / 4 * 3);

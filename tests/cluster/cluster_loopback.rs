@@ -1,5 +1,5 @@
-//! Whole replicas over real loopback UDP: they find one another, hold one limit together,
-//! share rights, leave, and are not impressed by what strangers send.
+//! Gossip tests over loopback UDP: discovery, shared limits, transfers of rights, graceful departure and rejection of
+//! unauthenticated datagrams.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,11 +20,10 @@ use quotum::{Caller, Callers, Claim, Clock, Limiter, Policy, Quota, Timestamp};
 
 const LIMIT: u64 = 900;
 
-/// Far more than anything here takes: it bounds a failure, it asserts nothing.
+/// Generous timeout that only keeps a failing test from hanging.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Loopback, with a port that is bound before its number is told to anybody, and names that
-/// resolve to what the test says.
+/// Loopback network with a pre-bound socket, so that its port cannot be taken. Every DNS lookup returns `names`.
 #[derive(Debug)]
 struct TestNet {
     socket: Mutex<Option<UdpSocket>>,
@@ -33,7 +32,7 @@ struct TestNet {
     sent: Sent,
 }
 
-/// How many frames of which wire version a pod has sent to which address.
+/// Number of frames that a pod has sent, by destination and wire version.
 type Sent = Arc<Mutex<BTreeMap<(SocketAddr, u8), usize>>>;
 
 impl TestNet {
@@ -42,7 +41,7 @@ impl TestNet {
     }
 }
 
-/// A socket whose receiving side can be broken, and whose sending side is looked at.
+/// A socket that counts the frames it sends, and fails to receive once `broken` is set.
 #[derive(Debug)]
 struct TestSocket {
     inner: UdpDatagrams,
@@ -74,7 +73,7 @@ impl Datagrams for TestSocket {
     }
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        // Behind the magic number, which has three bytes.
+        // The wire version follows the 3-byte magic number.
         *self.sent.lock().unwrap().entry((to, datagram[3])).or_default() += 1;
         self.inner.send_to(datagram, to).await
     }
@@ -95,7 +94,7 @@ impl Datagrams for TestSocket {
 }
 
 fn limiter() -> Limiter {
-    // An hour, so that no window ends while a test runs; twice in a million runs one does.
+    // The window is an hour long so that it does not end during a test (except in two runs per million).
     let policy = Policy { wait: Duration::from_millis(500), ..Policy::default() };
     let quotas = [Quota::tokens(LIMIT).per(Duration::from_secs(3_600)).at_once()];
     Limiter::builder().deployment_with("model", quotas, policy).build().unwrap()
@@ -117,7 +116,7 @@ fn config(seeds: Seeds, listen: SocketAddr, node: usize) -> ClusterConfig {
     }
 }
 
-/// Starts replicas that list one another.
+/// Starts replicas that have each other as static seeds, and waits until each has its share.
 async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
     let sockets: Vec<_> = (0..size).map(|_| bound(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
@@ -147,15 +146,15 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(done) => done,
-        Err(_) => panic!("it never came that {what}"),
+        Err(_) => panic!("timed out waiting until {what}"),
     }
 }
 
-/// Takes permits of 10 until the replica refuses; returns how many tokens.
+/// Acquires 10 tokens at a time until the replica rejects a request. Returns the number of tokens spent.
 async fn spend_all(limiter: &Limiter) -> u64 {
     let handle = limiter.handle("model").unwrap();
     let mut spent = 0;
-    while let Ok(mut permit) = within("a decision is reached", handle.acquire(Claim::tokens(10))).await {
+    while let Ok(mut permit) = within("the request is admitted or rejected", handle.acquire(Claim::tokens(10))).await {
         permit.start();
         permit.settle(10);
         spent += 10;
@@ -164,20 +163,20 @@ async fn spend_all(limiter: &Limiter) -> u64 {
 }
 
 #[tokio::test]
-async fn two_replicas_hold_one_limit_and_one_can_spend_it_all() {
+async fn one_of_two_replicas_can_spend_the_whole_limit() {
     let fleet = fleet(2).await;
-    // The first has half of it, the rest comes from the second.
+    // The first replica owns half of the limit and gets the rest from the second.
     assert_eq!(spend_all(&fleet[0].0).await, LIMIT);
     assert_eq!(spend_all(&fleet[1].0).await, 0);
 }
 
 #[tokio::test]
-async fn three_replicas_at_once_never_go_over_and_leave_nothing() {
+async fn concurrent_replicas_use_the_limit_without_overshoot() {
     let fleet = fleet(3).await;
     let (a, b, c) = tokio::join!(spend_all(&fleet[0].0), spend_all(&fleet[1].0), spend_all(&fleet[2].0));
     let mut spent = a + b + c;
     assert!(spent <= LIMIT, "{spent}");
-    // Who was refused while rights were under way tries again.
+    // Retry, because a replica may have rejected a request while a transfer of rights was in flight.
     for (limiter, _) in &fleet {
         spent += spend_all(limiter).await;
     }
@@ -186,12 +185,12 @@ async fn three_replicas_at_once_never_go_over_and_leave_nothing() {
 }
 
 #[tokio::test]
-async fn a_headless_name_is_enough_to_find_one_another() {
+async fn replicas_discover_each_other_through_a_headless_service() {
     let (socket, first) = bound([127, 0, 0, 1]);
     let port = first.port();
     let mut sockets = vec![(socket, first)];
     for last in 2..=3 {
-        // Another address of loopback: the port is free there unless the machine is very busy.
+        // The same port is free on other loopback addresses unless the machine is very busy.
         let socket = UdpSocket::bind((Ipv4Addr::new(127, 0, 0, last), port)).unwrap();
         let addr = socket.local_addr().unwrap();
         sockets.push((socket, addr));
@@ -214,7 +213,7 @@ async fn a_headless_name_is_enough_to_find_one_another() {
 async fn the_failure_detector_sees_every_other_replica() {
     let fleet = fleet(3).await;
     for (_, cluster) in &fleet {
-        until("two others are seen alive", || cluster.stats().peers == 2).await;
+        until("two peers are detected as alive", || cluster.stats().peers == 2).await;
         let stats = cluster.stats();
         assert!(stats.healthy && stats.frames_received > 0 && stats.bytes_sent > 0);
         assert_eq!(stats.membership_restarts, 0);
@@ -224,7 +223,7 @@ async fn the_failure_detector_sees_every_other_replica() {
 }
 
 #[tokio::test]
-async fn pods_of_two_releases_hold_one_limit_and_nobody_is_sent_what_it_cannot_read() {
+async fn mixed_wire_versions_share_a_limit_and_peers_get_only_versions_they_support() {
     let sockets: Vec<_> = (0..3).map(|_| bound(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let (mut fleet, mut sent) = (Vec::new(), Vec::new());
@@ -243,9 +242,9 @@ async fn pods_of_two_releases_hold_one_limit_and_nobody_is_sent_what_it_cannot_r
         sent[from].lock().unwrap().get(&(addrs[to], version)).copied().unwrap_or_default()
     };
     for (from, to) in [(1, 2), (2, 1)] {
-        until("they find out that both read the newest version", || frames(from, to, WIRE_VERSION) > 0).await;
+        until("the two newer pods switch to the newest version", || frames(from, to, WIRE_VERSION) > 0).await;
     }
-    // The one of the release before has its part of it all.
+    // The pod with the old wire version also gets rights from its peers.
     let mut spent = spend_all(&fleet[0].0).await;
     assert!(spent > LIMIT / 3, "{spent}");
     for (limiter, _) in &fleet {
@@ -254,7 +253,7 @@ async fn pods_of_two_releases_hold_one_limit_and_nobody_is_sent_what_it_cannot_r
     assert!(spent > LIMIT * 9 / 10 && spent <= LIMIT, "{spent}");
     for other in [1, 2] {
         let before = [frames(0, other, OLDEST_WIRE_VERSION), frames(other, 0, OLDEST_WIRE_VERSION)];
-        until("both go on in the oldest version", || {
+        until("both pods keep sending the oldest version", || {
             frames(0, other, OLDEST_WIRE_VERSION) > before[0] + 8
                 && frames(other, 0, OLDEST_WIRE_VERSION) > before[1] + 8
         })
@@ -267,7 +266,7 @@ async fn pods_of_two_releases_hold_one_limit_and_nobody_is_sent_what_it_cannot_r
     }
 }
 
-/// The system's clock, set so that a minute begins now: none ends while a test runs.
+/// A clock that runs in real time from the start of a minute, so that no window ends during a test.
 #[derive(Clone, Copy)]
 struct FullMinute(SystemTime);
 
@@ -278,7 +277,7 @@ impl Clock for FullMinute {
     }
 }
 
-/// Starts replicas of these wire versions, each with a caller that has a limit of its own.
+/// Starts one replica for each wire version, all with the same per-user limit.
 async fn callers(versions: &[u8]) -> Vec<(Callers, Cluster)> {
     let clock = FullMinute(SystemTime::now());
     let sockets: Vec<_> = versions.iter().map(|_| bound(Ipv4Addr::LOCALHOST)).collect();
@@ -293,7 +292,7 @@ async fn callers(versions: &[u8]) -> Vec<(Callers, Cluster)> {
     fleet
 }
 
-/// Takes permits of 10 at all replicas, in turn, until the caller's limit is used up; returns what each admitted.
+/// Acquires 10 tokens from each replica in turn until Alice's limit is used up. Returns the tokens admitted by each.
 async fn spend_as_alice(fleet: &[(Callers, Cluster)]) -> Vec<u64> {
     let fleet: Vec<Caller> = fleet.iter().map(|(users, _)| users.caller(["alice"])).collect();
     let mut spent = vec![0; fleet.len()];
@@ -316,10 +315,10 @@ async fn spend_as_alice(fleet: &[(Callers, Cluster)]) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_caller_has_one_limit_at_all_replicas() {
+async fn caller_limit_is_shared_across_replicas() {
     let fleet = callers(&[WIRE_VERSION; 3]).await;
     for (users, _) in &fleet {
-        // At first nobody knows who can be asked.
+        // Warm up with another caller, because at first a replica does not know which peers it can request rights from.
         let bob = users.caller(["bob"]);
         let served = async {
             while bob.acquire(Claim::tokens(10)).await.is_err() {
@@ -333,34 +332,34 @@ async fn a_caller_has_one_limit_at_all_replicas() {
 }
 
 #[tokio::test]
-async fn a_replica_of_an_earlier_release_holds_nothing_of_a_callers_limit() {
+async fn replicas_with_old_wire_versions_get_no_share_of_a_caller_limit() {
     let spent = spend_as_alice(&callers(&[WIRE_VERSION, 2, WIRE_VERSION, 1]).await).await;
     assert_eq!((spent[1], spent[3], spent[0] + spent[2]), (0, 0, LIMIT));
 }
 
 #[tokio::test]
-async fn a_pause_that_an_upstream_asked_of_one_is_kept_by_all() {
+async fn upstream_pause_spreads_to_all_replicas() {
     let fleet = fleet(3).await;
     let paused = |replica: usize| fleet[replica].0.get("model").unwrap().paused_until();
     let end = fleet[1].0.now().plus(Duration::from_secs(300));
     fleet[1].0.get("model").unwrap().pause(end);
-    until("both others keep it", || paused(0) == Some(end) && paused(2) == Some(end)).await;
-    assert_eq!(fleet[0].0.own_pauses(), [], "what was heard is not said again");
+    until("both peers are paused", || paused(0) == Some(end) && paused(2) == Some(end)).await;
+    assert_eq!(fleet[0].0.own_pauses(), [], "a pause received from a peer should not be sent on");
 }
 
 #[tokio::test]
 async fn a_leaving_replica_hands_its_rights_over() {
     let mut fleet = fleet(2).await;
     let (_left, cluster) = fleet.remove(0);
-    within("it has left", cluster.leave()).await;
-    within("it has left already", cluster.leave()).await;
+    within("the replica has left", cluster.leave()).await;
+    within("a second leave returns", cluster.leave()).await;
     assert!(!cluster.stats().healthy);
     drop(cluster);
     assert_eq!(spend_all(&fleet[0].0).await, LIMIT);
 }
 
 #[tokio::test]
-async fn a_dropped_cluster_stops_admitting_and_then_gives_the_port_up() {
+async fn dropped_cluster_stops_admitting_and_releases_its_port() {
     let mut fleet = fleet(2).await;
     let (limiter, cluster) = fleet.remove(0);
     let addr = cluster.local_addr();
@@ -376,31 +375,32 @@ async fn a_lost_socket_stops_admission_and_is_reported() {
     let broken = Arc::clone(&net.broken);
     let limiter = limiter();
     let cluster = Cluster::join(&limiter, config(Seeds::Static(vec![addr]), addr, 0), net).await.unwrap();
-    until("it has its share", || limiter.status().has_share).await;
+    until("the replica has its share", || limiter.status().has_share).await;
     assert!(limiter.handle("model").unwrap().try_acquire(Claim::tokens(1)).is_ok());
     broken.store(true, Ordering::Relaxed);
-    // Nothing arrives, so nothing fails until the loop looks again: a stranger's datagram.
+    // The gossip loop only notices the broken socket on its next receive, so send a datagram to wake it.
     let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     stranger.send_to(b"wake up", addr).unwrap();
-    until("it stops admitting", || limiter.handle("model").unwrap().try_acquire(Claim::tokens(1)).is_err()).await;
+    until("the replica stops admitting", || limiter.handle("model").unwrap().try_acquire(Claim::tokens(1)).is_err())
+        .await;
     assert!(!cluster.stats().healthy);
 }
 
 #[tokio::test]
-async fn strangers_are_counted_and_never_answered() {
+async fn unauthenticated_datagrams_are_counted_and_get_no_reply() {
     let mut fleet = fleet(2).await;
     let (_, cluster) = fleet.remove(0);
     let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     stranger.set_nonblocking(true).unwrap();
     stranger.send_to(b"hello", cluster.local_addr()).unwrap();
     stranger.send_to(&[0; 1_201], cluster.local_addr()).unwrap();
-    // Sealed with another key, by a replica that lists ours.
+    // A replica that has ours as a seed, but uses a different gossip key.
     let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![cluster.advertise(), addr]);
     let config = ClusterConfig { keys: KeyRing::of([8; 32]), ..config(seeds.clone(), addr, 8) };
     let other = limiter();
     let wrong_key = Cluster::join(&other, config, TestNet::new(socket, Vec::new())).await.unwrap();
-    // Sealed without one.
+    // A replica without a gossip key.
     let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![cluster.advertise(), addr]);
     let config = ClusterConfig { keys: KeyRing::unkeyed(), ..self::config(seeds, addr, 9) };
@@ -409,16 +409,16 @@ async fn strangers_are_counted_and_never_answered() {
 
     let rejected = |reason: &str| cluster.stats().frames_rejected[reason];
     until("garbage is counted", || rejected("foreign") >= 1 && rejected("too_long") >= 1).await;
-    until("another key is counted", || rejected("key") >= 1).await;
-    until("no key is counted", || rejected("unsealed") >= 1).await;
+    until("the wrong key is counted", || rejected("key") >= 1).await;
+    until("the unencrypted frame is counted", || rejected("unsealed") >= 1).await;
     assert_eq!(stranger.recv_from(&mut [0; 64]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     assert_eq!(wrong_key.stats().frames_received + unkeyed.stats().frames_received, 0);
     assert!(!other.status().has_share && !another.status().has_share);
 }
 
-/// What a pod tells the world, as somebody records it who is listed and has no key.
+/// An eavesdropper that is in the seed list but has no gossip key records a frame, then replays and alters it.
 #[tokio::test]
-async fn recordings_and_forgeries_are_counted_and_never_answered() {
+async fn replayed_and_forged_frames_are_counted_and_get_no_reply() {
     let (tap, tap_addr) = bound(Ipv4Addr::LOCALHOST);
     tap.set_nonblocking(true).unwrap();
     let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
@@ -436,45 +436,45 @@ async fn recordings_and_forgeries_are_counted_and_never_answered() {
         Some((recorded[..length].to_vec(), from))
     };
     let frame = Mutex::new(Vec::new());
-    until("the tap hears the first pod", || {
+    until("a frame from the first pod is recorded", || {
         let found = std::iter::from_fn(record).find(|(_, from)| *from == addr);
         found.map(|(recorded, _)| *frame.lock().unwrap() = recorded).is_some()
     })
     .await;
     let frame = frame.into_inner().unwrap();
-    // From an address that no list names, so that whatever came back would be an answer.
+    // Send from an address outside the seed list, so that any datagram arriving there must be a reply.
     let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     stranger.set_nonblocking(true).unwrap();
     stranger.send_to(&frame, addr).unwrap();
     for forge in [frame.len() - 1, 16, 50] {
-        // The last byte is the seal's, the 17th the sender's, the 51st the time's.
+        // Flip a bit in the authentication tag (last byte), the sender id (17th byte) or the timestamp (51st byte).
         let mut forged = frame.clone();
         forged[forge] ^= 1;
         stranger.send_to(&forged, other_addr).unwrap();
     }
     stranger.send_to(&frame[..frame.len() / 2], other_addr).unwrap();
     let rejected = |pod: usize, reason: &str| fleet[pod].stats().frames_rejected[reason];
-    until("the pod knows its own frame", || rejected(0, "own") == 1).await;
-    until("forgeries and a torn frame are found", || rejected(1, "seal") + rejected(1, "truncated") == 4).await;
-    // Both have sent for a while since then, and nothing of it to the stranger.
+    until("the pod rejects its own replayed frame", || rejected(0, "own") == 1).await;
+    until("the forged and truncated frames are rejected", || rejected(1, "seal") + rejected(1, "truncated") == 4).await;
+    // Let both pods send more frames, then check that none went to the unlisted address.
     let sent = |pod: usize| fleet[pod].stats().frames_sent;
     let before = [sent(0), sent(1)];
-    until("both went on", || sent(0) > before[0] + 20 && sent(1) > before[1] + 20).await;
+    until("both pods have sent more frames", || sent(0) > before[0] + 20 && sent(1) > before[1] + 20).await;
     assert_eq!(stranger.recv_from(&mut [0; 64]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
 }
 
 #[tokio::test]
-async fn keys_are_changed_step_by_step_while_the_fleet_runs() {
+async fn gossip_key_is_rotated_without_rejected_frames() {
     let fleet = fleet(3).await;
     let key = |byte: u8| format!("{byte:02x}").repeat(32);
     let (old, new) = (key(7), key(9));
-    // Each pod takes each step on its own, in another order.
+    // Pods apply each rotation step one at a time, in a different order for each step.
     for (step, ring) in [format!("{old}\n{new}"), format!("{new}\n{old}"), new.clone()].into_iter().enumerate() {
         for pod in 0..3 {
             let (_, cluster) = &fleet[(pod + step) % 3];
             cluster.rekey(KeyRing::parse(&ring).unwrap()).unwrap();
             let received: Vec<u64> = fleet.iter().map(|(_, cluster)| cluster.stats().frames_received).collect();
-            until("everybody still hears the others", || {
+            until("every pod has received more frames", || {
                 fleet.iter().zip(&received).all(|((_, cluster), before)| cluster.stats().frames_received > before + 8)
             })
             .await;
@@ -485,16 +485,16 @@ async fn keys_are_changed_step_by_step_while_the_fleet_runs() {
         assert_eq!((rejected["key"], rejected["seal"], rejected["unsealed"]), (0, 0, 0));
         assert!(limiter.status().peers.iter().all(|peer| peer.reachable));
     }
-    // The old key opens nothing any more.
+    // After the rotation, frames encrypted with the old key are rejected.
     let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![addr, fleet[0].1.advertise()]);
     let outsider = Cluster::join(&limiter(), config(seeds, addr, 9), TestNet::new(socket, Vec::new())).await.unwrap();
-    until("the old key is refused", || fleet[0].1.stats().frames_rejected["key"] > 0).await;
-    assert!(outsider.rekey(KeyRing::unkeyed()).is_err(), "nobody is left without a key by mistake");
+    until("the old key is rejected", || fleet[0].1.stats().frames_rejected["key"] > 0).await;
+    assert!(outsider.rekey(KeyRing::unkeyed()).is_err(), "a rekey should not be able to turn encryption off");
 }
 
 #[tokio::test]
-async fn a_directory_of_ones_own_lists_fails_and_proves() {
+async fn custom_discovery_reports_errors_addresses_and_dead_peers() {
     let sockets = [bound(Ipv4Addr::LOCALHOST), bound(Ipv4Addr::LOCALHOST)];
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
@@ -512,7 +512,7 @@ async fn a_directory_of_ones_own_lists_fails_and_proves() {
             let blocked = limiter.status().blocked;
             blocked.iter().any(|blocked| blocked.why == "the platform is away" && blocked.resolve == "call it")
         };
-        until("the error is shown with what resolves it", away).await;
+        until("the status shows the error and its remedy", away).await;
         script.then(Duration::from_millis(1), Ok(Answer::listing(addrs.clone())));
     }
     for (limiter, _, script) in &fleet {
@@ -524,21 +524,21 @@ async fn a_directory_of_ones_own_lists_fails_and_proves() {
     let (limiter, _, script) = &fleet[0];
     assert!(limiter.status().peers.iter().all(|peer| peer.gone.is_none()));
     script.say(Ok(Answer::gone([Gone::Replica(dead.me())])));
-    until("the proof is believed", || limiter.status().peers.iter().all(|peer| peer.gone.is_some())).await;
+    until("the peer is confirmed dead", || limiter.status().peers.iter().all(|peer| peer.gone.is_some())).await;
 }
 
 #[tokio::test]
-async fn alone_a_replica_has_everything_at_once() {
+async fn single_replica_gets_the_whole_limit_immediately() {
     let limiter = limiter();
     let config = ClusterConfig { listen: ([127, 0, 0, 1], 0).into(), ..ClusterConfig::new(Seeds::Alone) };
     let cluster = Cluster::join(&limiter, config, UdpNet).await.unwrap();
     assert_eq!(cluster.advertise(), cluster.local_addr());
     assert_eq!(spend_all(&limiter).await, LIMIT);
-    within("it has left", cluster.leave()).await;
+    within("the replica has left", cluster.leave()).await;
 }
 
 #[tokio::test]
-async fn what_cannot_be_safe_is_refused_before_anything_runs() {
+async fn unsafe_or_invalid_config_is_rejected_on_join() {
     let limiter = limiter();
     let refused = async |config: ClusterConfig| Cluster::join(&limiter, config, UdpNet).await.unwrap_err();
     let loopback = |seeds| ClusterConfig { listen: ([127, 0, 0, 1], 0).into(), ..ClusterConfig::new(seeds) };
@@ -560,6 +560,6 @@ async fn what_cannot_be_safe_is_refused_before_anything_runs() {
     assert!(matches!(refused(nameless).await, JoinError::Node));
     let next = ClusterConfig { wire: WIRE_VERSION + 1, ..loopback(Seeds::Alone) };
     assert!(matches!(refused(next).await, JoinError::Wire(_)));
-    // After all that it is still a limiter that is alone.
+    // The failed joins leave the limiter working as a standalone one.
     assert_eq!(spend_all(&limiter).await, LIMIT);
 }

@@ -1,5 +1,5 @@
-//! Discovery on Kubernetes against a small API server that speaks the real protocol: consistent
-//! lists, watches from a version, bookmarks, versions that are too old, refusals, broken connections.
+//! Kubernetes discovery tests against a mock API server. The mock implements consistent lists, watches from a resource
+//! version, bookmarks, expired versions, permission errors and broken connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,42 +17,42 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Far more than anything here takes: it bounds a failure, it asserts nothing.
+/// Generous timeout that only keeps a failing test from hanging.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The version at which the API server starts to count.
+/// The API server's initial resource version.
 const FIRST: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Mood {
     #[default]
     Well,
-    /// The service account may not ask.
+    /// The service account may neither list nor watch pods.
     Forbids,
-    /// It may list, and not watch.
+    /// The service account may list pods, but not watch them.
     ForbidsToWatch,
-    /// A load balancer without an API server behind it.
+    /// Every request gets a 503, as from a load balancer with no API server behind it.
     Broken,
 }
 
-/// What the API server keeps, and what was asked of it.
+/// The mock API server's state, including the requests it has received.
 #[derive(Debug, Default)]
 struct Kept {
     version: u64,
     pods: BTreeMap<String, Value>,
-    /// Every event with its version.
+    /// Every watch event, with its resource version.
     events: Vec<(u64, &'static str, Value)>,
-    /// Events up to this one are forgotten.
+    /// Events up to this resource version have been compacted away.
     compacted: u64,
     mood: Mood,
-    /// Watches that began before are cut off.
+    /// Incrementing this disconnects all open watches.
     generation: u64,
-    /// Whether an old version is told by the status of the answer, or by an event.
+    /// Whether an expired resource version is reported as HTTP 410 instead of as an `ERROR` event.
     gone_by_status: bool,
     requests: Vec<String>,
 }
 
-/// An API server for pods of one namespace.
+/// A mock API server for the pods of one namespace.
 #[derive(Clone)]
 struct ApiServer {
     kept: Arc<Mutex<Kept>>,
@@ -70,7 +70,7 @@ impl ApiServer {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let server = server.clone();
-                // A caller that hung up is no failure of the API server's.
+                // Ignore errors, which only mean that the client disconnected.
                 tokio::spawn(async move { server.serve(stream).await.ok() });
             }
         });
@@ -105,7 +105,7 @@ impl ApiServer {
         self.kept.lock().unwrap().requests.iter().filter(|request| request.contains(containing)).count()
     }
 
-    /// Serves one request, as `connection: close`.
+    /// Serves one request and closes the connection.
     async fn serve(&self, mut stream: TcpStream) -> io::Result<()> {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
@@ -129,7 +129,10 @@ impl ApiServer {
             Mood::Well | Mood::Forbids | Mood::ForbidsToWatch => {}
         }
         if query.get("watch") != Some(&"1") {
-            assert!(!query.contains_key("resourceVersion"), "a list of what is remembered is not consistent");
+            assert!(
+                !query.contains_key("resourceVersion"),
+                "a list with a resourceVersion may be served from a stale cache"
+            );
             let list = self.change(|kept| {
                 json!({
                     "kind": "PodList", "apiVersion": "v1",
@@ -140,7 +143,10 @@ impl ApiServer {
             return answer(&mut stream, "200 OK", &list).await;
         }
         assert_eq!(query["allowWatchBookmarks"], "true");
-        assert!(query["timeoutSeconds"].parse::<u64>().unwrap() <= 30, "an answer must not be older than that");
+        assert!(
+            query["timeoutSeconds"].parse::<u64>().unwrap() <= 30,
+            "a longer watch would allow results more than 30 s old"
+        );
         self.watch(stream, query["resourceVersion"].parse().unwrap()).await
     }
 
@@ -165,14 +171,14 @@ impl ApiServer {
                 (events, kept.version, kept.generation)
             };
             if current != generation {
-                return Ok(()); // In the middle of a chunked answer.
+                return Ok(()); // Disconnect in the middle of the chunked response.
             }
             for (at, what, object) in events {
                 chunk(&mut stream, &json!({"type": what, "object": object})).await?;
                 version = at;
             }
             if now > version {
-                // Something happened to pods that the selector leaves out.
+                // The version advanced because of pods that the selector does not match.
                 let object = json!({"kind": "Pod", "metadata": {"resourceVersion": now.to_string()}});
                 chunk(&mut stream, &json!({"type": "BOOKMARK", "object": object})).await?;
                 version = now;
@@ -189,7 +195,7 @@ async fn answer(stream: &mut TcpStream, status: &str, body: &Value) -> io::Resul
     stream.write_all(head.as_bytes()).await
 }
 
-/// Writes a line of a watch, torn into two chunks wherever it is.
+/// Writes one watch event, split across two HTTP chunks.
 async fn chunk(stream: &mut TcpStream, line: &Value) -> io::Result<()> {
     let line = format!("{line}\n");
     let (one, other) = line.split_at(line.len() / 2);
@@ -209,7 +215,7 @@ fn terminated(ip: &str, at: &str) -> Value {
     json!({"phase": "Failed", "podIP": ip, "containerStatuses": [{"state": {"terminated": end}, "lastState": {}}]})
 }
 
-/// The machine's network, where the headless name resolves to these.
+/// Loopback network on which the headless Service resolves to the given addresses.
 #[derive(Debug, Default)]
 struct TestNet(Vec<IpAddr>, Mutex<Option<UdpSocket>>);
 
@@ -246,7 +252,7 @@ fn kube(server: &ApiServer, port: u16, names: &[&str]) -> Arc<Kube<TestNet>> {
 }
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("it never came that {what}"))
+    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
@@ -259,7 +265,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     .await;
 }
 
-/// Asks until the answer lists these and no others, and returns it.
+/// Polls discovery until it lists exactly `ips`, and returns that result.
 async fn listing(kube: &Kube<TestNet>, ips: &[&str]) -> Answer {
     let mut expected: Vec<SocketAddr> = ips.iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946)).collect();
     expected.sort();
@@ -284,7 +290,7 @@ fn proof(ip: &str) -> Gone {
 }
 
 #[tokio::test]
-async fn pods_are_listed_then_watched_and_only_an_end_that_was_seen_is_a_proof() {
+async fn pods_are_listed_then_watched_and_only_termination_confirms_death() {
     let server = ApiServer::start().await;
     server.event("ADDED", "a", running("10.0.0.1"));
     let kube = kube(&server, 7946, &[]);
@@ -294,7 +300,7 @@ async fn pods_are_listed_then_watched_and_only_an_end_that_was_seen_is_a_proof()
     listing(&kube, &["10.0.0.1", "10.0.0.3"]).await;
     server.event("MODIFIED", "b", running("10.0.0.2"));
     listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
-    // Deleted by force, while its process may still run.
+    // A force-deleted pod may still be running, so it is not confirmed dead.
     server.event("DELETED", "c", running("10.0.0.3"));
     assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.2"]).await.gone, []);
     server.event("MODIFIED", "b", terminated("10.0.0.2", AT));
@@ -305,13 +311,13 @@ async fn pods_are_listed_then_watched_and_only_an_end_that_was_seen_is_a_proof()
 }
 
 #[tokio::test]
-async fn beside_a_native_sidecar_that_runs_on_the_end_of_the_main_container_proves_nothing() {
+async fn pod_is_not_confirmed_dead_while_a_native_sidecar_runs() {
     let server = ApiServer::start().await;
     let end = json!({"terminated": {"exitCode": 1, "reason": "Error", "finishedAt": AT}});
     let runs = json!({"state": {"running": {}}, "lastState": {}});
     let again = json!({"state": {"running": {}}, "lastState": end});
     let over = json!({"state": end, "lastState": {}});
-    // An init container with `restartPolicy: Always` is listed among those that are over before the pod runs.
+    // A native sidecar (`restartPolicy: Always`) is listed with the ordinary init containers, which have terminated.
     let pod = |main: &Value, sidecar: &Value| {
         let (main, init) = (json!([main]), json!([over, sidecar]));
         json!({"phase": "Running", "podIP": "10.0.0.1", "containerStatuses": main, "initContainerStatuses": init})
@@ -321,17 +327,17 @@ async fn beside_a_native_sidecar_that_runs_on_the_end_of_the_main_container_prov
     assert_eq!(listing(&kube, &["10.0.0.1"]).await.gone, []);
     server.event("MODIFIED", "a", pod(&again, &runs));
     server.event("ADDED", "b", running("10.0.0.2"));
-    assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.2"]).await.gone, [], "the main container was started again");
+    assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.2"]).await.gone, [], "the main container was restarted");
     server.event("MODIFIED", "a", pod(&over, &runs));
     server.event("ADDED", "c", running("10.0.0.3"));
     let answer = listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
-    assert_eq!(answer.gone, [], "sidecars are ended after the main container");
+    assert_eq!(answer.gone, [], "the sidecar is still running");
     server.event("MODIFIED", "a", pod(&over, &over));
     assert_eq!(listing(&kube, &["10.0.0.2", "10.0.0.3"]).await.gone, [proof("10.0.0.1")]);
 }
 
 #[tokio::test]
-async fn a_broken_watch_goes_on_where_it_was_and_misses_nothing() {
+async fn broken_watch_resumes_without_missing_events() {
     let server = ApiServer::start().await;
     server.event("ADDED", "a", running("10.0.0.1"));
     server.event("ADDED", "b", running("10.0.0.2"));
@@ -339,7 +345,7 @@ async fn a_broken_watch_goes_on_where_it_was_and_misses_nothing() {
     listing(&kube, &["10.0.0.1", "10.0.0.2"]).await;
     server.event("ADDED", "c", running("10.0.0.3"));
     listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
-    // It breaks, and a pod comes and goes before anybody watches again.
+    // The watch breaks, and a pod terminates and is deleted before the watch resumes.
     server.change(|kept| kept.generation += 1);
     server.event("MODIFIED", "b", terminated("10.0.0.2", AT));
     server.event("DELETED", "b", terminated("10.0.0.2", AT));
@@ -349,7 +355,7 @@ async fn a_broken_watch_goes_on_where_it_was_and_misses_nothing() {
 }
 
 #[tokio::test]
-async fn a_version_that_is_too_old_is_listed_anew_and_what_was_missed_proves_nothing() {
+async fn expired_version_causes_a_relist_and_missed_events_confirm_no_death() {
     for gone_by_status in [true, false] {
         let server = ApiServer::start().await;
         server.event("ADDED", "a", running("10.0.0.1"));
@@ -366,21 +372,25 @@ async fn a_version_that_is_too_old_is_listed_anew_and_what_was_missed_proves_not
             kept.compacted = kept.version;
             kept.generation += 1;
         });
-        assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.3"]).await.gone, [], "nobody saw it end");
+        assert_eq!(
+            listing(&kube, &["10.0.0.1", "10.0.0.3"]).await.gone,
+            [],
+            "the pod's termination was never observed"
+        );
         server.event("ADDED", "d", running("10.0.0.4"));
         listing(&kube, &["10.0.0.1", "10.0.0.3", "10.0.0.4"]).await;
     }
 }
 
 #[tokio::test]
-async fn a_bookmark_is_where_the_watch_goes_on() {
+async fn watch_resumes_from_a_bookmark() {
     let server = ApiServer::start().await;
     server.event("ADDED", "a", running("10.0.0.1"));
     let kube = kube(&server, 7946, &[]);
     listing(&kube, &["10.0.0.1"]).await;
     server.event("ADDED", "b", running("10.0.0.2"));
     listing(&kube, &["10.0.0.1", "10.0.0.2"]).await;
-    // Others' pods changed; then what was before is forgotten, and the watch breaks.
+    // Unrelated pods advance the version. Then older events are compacted and the watch breaks.
     let version = server.change(|kept| {
         kept.version += 500;
         kept.version
@@ -396,13 +406,13 @@ async fn a_bookmark_is_where_the_watch_goes_on() {
 }
 
 #[tokio::test]
-async fn without_permission_the_headless_name_goes_on_alone() {
+async fn discovery_falls_back_to_dns_when_the_api_server_fails() {
     let goes_on = async |mood| {
         let server = ApiServer::start().await;
         server.change(|kept| kept.mood = mood);
         server.event("ADDED", "a", running("10.0.0.1"));
         let kube = kube(&server, 7946, &["10.0.0.8", "10.0.0.9"]);
-        assert_eq!(kube.fallback(), None, "nothing was asked yet");
+        assert_eq!(kube.fallback(), None, "no lookup has been made yet");
         assert_eq!(listing(&kube, &["10.0.0.8", "10.0.0.9"]).await.gone, []);
         assert_eq!(kube.towards().await.unwrap().unwrap().port(), 7946);
         let fallback = kube.fallback().unwrap();
@@ -418,7 +428,7 @@ async fn without_permission_the_headless_name_goes_on_alone() {
     assert!(broken.meanwhile.contains("the headless name goes on alone"), "{broken:?}");
 }
 
-/// Asks until the API server is watched again and lists these.
+/// Polls discovery until it is watching the API server again and lists exactly `ips`.
 async fn watching(kube: &Kube<TestNet>, ips: &[&str]) {
     within("the API server is watched", async {
         while kube.fallback().is_some() {
@@ -430,7 +440,7 @@ async fn watching(kube: &Kube<TestNet>, ips: &[&str]) {
 }
 
 #[tokio::test]
-async fn an_api_server_that_goes_away_is_told_with_since_when_and_the_latest_reason() {
+async fn fallback_reports_its_start_time_and_latest_reason() {
     let server = ApiServer::start().await;
     server.event("ADDED", "a", running("10.0.0.1"));
     let kube = kube(&server, 7946, &["10.0.0.8"]);
@@ -444,7 +454,7 @@ async fn an_api_server_that_goes_away_is_told_with_since_when_and_the_latest_rea
             kept.mood = mood;
             kept.generation += 1;
         });
-        within(&format!("it falls back because of {why}"), async {
+        within(&format!("discovery falls back because of {why}"), async {
             while !kube.fallback().is_some_and(|fallback| fallback.why.contains(why)) {
                 asked += 1;
                 kube.ask(Timestamp::from_unix_ms(asked)).await.unwrap();
@@ -454,13 +464,13 @@ async fn an_api_server_that_goes_away_is_told_with_since_when_and_the_latest_rea
         (asked, kube.fallback().unwrap().since)
     };
     let (asked, since) = fell_back(Mood::Broken, "503").await;
-    assert_eq!(since, Timestamp::from_unix_ms(asked), "the question that was not answered");
-    // Who may list and not watch has not come back: one fallback, with the reason of now.
+    assert_eq!(since, Timestamp::from_unix_ms(asked), "the fallback should start at the failed lookup");
+    // Being able to list but not watch is no recovery. The same fallback continues, with an updated reason.
     assert_eq!(fell_back(Mood::ForbidsToWatch, "refuses to watch pods: 403").await.1, since);
     server.change(|kept| kept.mood = Mood::Well);
     watching(&kube, &["10.0.0.1", "10.0.0.2"]).await;
     let (asked, again) = fell_back(Mood::Broken, "503").await;
-    assert_eq!(again, Timestamp::from_unix_ms(asked), "another one");
+    assert_eq!(again, Timestamp::from_unix_ms(asked), "a new failure should start a new fallback");
 }
 
 #[tokio::test]
@@ -468,13 +478,17 @@ async fn pods_are_found_by_their_labels_alone() {
     let server = ApiServer::start().await;
     server.event("ADDED", "a", running("10.0.0.1"));
     let kube = Kube::<TestNet>::by_labels(7946, config_of(&server)).unwrap();
-    assert_eq!(kube.towards().await.unwrap(), Some(server.addr), "for a pod that must find out its own address");
+    assert_eq!(
+        kube.towards().await.unwrap(),
+        Some(server.addr),
+        "a pod finds its own address from the route to the API server"
+    );
     listing(&kube, &["10.0.0.1"]).await;
     server.change(|kept| {
         kept.mood = Mood::Broken;
         kept.generation += 1;
     });
-    let refused = within("it says that nobody answers", async {
+    let refused = within("the lookup fails", async {
         loop {
             if let Err(refused) = kube.ask(Timestamp::from_unix_ms(0)).await {
                 return refused;
@@ -485,7 +499,7 @@ async fn pods_are_found_by_their_labels_alone() {
     assert!(refused.why.contains("503") && refused.resolve.contains("API server"), "{refused}");
     assert_eq!(kube.fallback(), None);
     server.change(|kept| kept.mood = Mood::Well);
-    within("it lists again", async { while kube.ask(Timestamp::from_unix_ms(0)).await.is_err() {} }).await;
+    within("the lookup succeeds again", async { while kube.ask(Timestamp::from_unix_ms(0)).await.is_err() {} }).await;
     listing(&kube, &["10.0.0.1"]).await;
 }
 
@@ -512,9 +526,9 @@ async fn the_token_is_read_again_and_sent_to_the_api_server() {
     assert!(error.contains("/nothing/there"), "{error}");
 }
 
-/// Whole replicas on addresses of loopback, all at one port, as pods are.
+/// Runs real replicas on different loopback addresses with the same port, like pods.
 #[tokio::test]
-async fn pods_join_by_the_api_server_and_a_crashed_one_is_proven_gone() {
+async fn pods_join_through_the_api_server_and_a_crashed_pod_is_confirmed_dead() {
     let server = ApiServer::start().await;
     let first = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = first.local_addr().unwrap().port();
@@ -527,7 +541,7 @@ async fn pods_join_by_the_api_server_and_a_crashed_one_is_proven_gone() {
             .deployment("model", [Quota::tokens(900).per(Duration::from_secs(3_600)).at_once()])
             .build()
             .unwrap();
-        // The name knows nobody: what is found is found by the API server.
+        // DNS returns no addresses, so peers can only be found through the API server.
         let config = ClusterConfig {
             listen: addr,
             advertise: Some(addr),
@@ -539,8 +553,8 @@ async fn pods_join_by_the_api_server_and_a_crashed_one_is_proven_gone() {
         let net = TestNet(Vec::new(), Mutex::new(Some(socket)));
         fleet.push((limiter.clone(), Cluster::join(&limiter, config, net).await.unwrap(), addr));
         for (limiter, ..) in &fleet {
-            until("it has joined", || limiter.status().joined.is_some()).await;
-            until("it hears the others", || {
+            until("the replica has joined", || limiter.status().joined.is_some()).await;
+            until("all peers are reachable", || {
                 limiter.status().peers.iter().filter(|peer| peer.reachable).count() == fleet.len() - 1
             })
             .await;
@@ -550,17 +564,17 @@ async fn pods_join_by_the_api_server_and_a_crashed_one_is_proven_gone() {
     let (limiter, ..) = &fleet[0];
     let (id, ip) = (crashed.me(), addr.ip().to_string());
     drop(crashed);
-    // Later than its id by more than two clocks may differ.
+    // The termination time must follow the replica's start by more than the allowed clock skew.
     let at = jiff_text(id.started().unix_ms() + 3_600_000);
     assert!(limiter.status().peers.iter().all(|peer| peer.gone.is_none()));
     server.event("MODIFIED", "b", terminated(&ip, &at));
-    until("the kubelet's word is believed", || {
+    until("the crashed pod is confirmed dead", || {
         limiter.status().peers.iter().any(|peer| peer.id == id && peer.gone.is_some())
     })
     .await;
 }
 
-/// An instant as Kubernetes writes it.
+/// Formats Unix milliseconds as a Kubernetes timestamp.
 fn jiff_text(ms: u64) -> String {
     jiff::Timestamp::from_millisecond(i64::try_from(ms).unwrap()).unwrap().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }

@@ -1,7 +1,7 @@
-//! Whole replicas over loopback UDP, with a clock and wires that obey the test.
+//! Test harness for a fleet of replicas over loopback UDP, with a manual clock and network partitions.
 //!
-//! Windows last a minute and pass by moving the one clock that all replicas share. Whatever happens, the tokens that all
-//! runs of all pods used in a window are counted here, outside, and are never more than the limit.
+//! Windows last one minute, and tests advance the clock that all replicas share. The harness keeps its own count of the
+//! tokens used in each window, including by dead replicas, and asserts that it never exceeds the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -20,22 +20,21 @@ use tokio::time::{Interval, MissedTickBehavior};
 pub(crate) const LIMIT: u64 = 900;
 const WINDOW_MS: u64 = 60_000;
 
-/// Far more than anything here takes, and less than a window: it bounds a failure, it
-/// asserts nothing.
+/// Generous timeout that only keeps a failing test from hanging. It is shorter than a window.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How often pods gossip here.
+/// The gossip interval.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often a condition is looked at, and how far the clock moves in between.
+/// Polling interval for conditions. Each poll also advances the test clock by this much.
 const LOOK_MS: u64 = 5;
 
-/// A clock that shows what the test says.
+/// A clock that only advances when the test advances it.
 #[derive(Clone, Debug)]
 struct TestClock(Arc<AtomicU64>);
 
 impl TestClock {
-    /// A second into some window.
+    /// Starts one second into a window.
     fn new() -> Self {
         Self(Arc::new(AtomicU64::new(29_000_000 * WINDOW_MS + 1_000)))
     }
@@ -55,21 +54,21 @@ impl Clock for TestClock {
     }
 }
 
-/// What the network of a test does: what the headless name lists, and whom it keeps apart.
+/// Shared network state: the addresses of the headless Service, and the links that are cut.
 #[derive(Debug, Default)]
 struct Wires {
     listed: Mutex<Vec<IpAddr>>,
     cut: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
 }
 
-/// Loopback, with a port that is bound before its number is told to anybody.
+/// Loopback network with a pre-bound socket, so that its port cannot be taken.
 #[derive(Debug)]
 struct TestNet {
     socket: Mutex<Option<UdpSocket>>,
     wires: Arc<Wires>,
 }
 
-/// A socket that loses what the wires say.
+/// A socket that drops datagrams sent over a cut link.
 #[derive(Debug)]
 struct TestSocket {
     inner: UdpDatagrams,
@@ -115,7 +114,7 @@ impl Datagrams for TestSocket {
     }
 }
 
-/// One run of one pod.
+/// A running replica.
 pub(crate) struct Pod {
     pub(crate) limiter: Limiter,
     pub(crate) cluster: Cluster,
@@ -136,7 +135,7 @@ impl Pod {
     }
 }
 
-/// The pods that run, what they run on, and what all runs have used in each window.
+/// The running pods, their clock and network, and the tokens used in each window by all replicas, dead or alive.
 pub(crate) struct Fleet {
     clock: TestClock,
     wires: Arc<Wires>,
@@ -147,7 +146,7 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Pods that a list names, all started.
+    /// Starts a fleet with a static seed list.
     pub(crate) async fn listed(size: usize) -> Self {
         let sockets: Vec<_> = (0..size).map(|_| bound((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).collect();
         let seeds = Seeds::Static(sockets.iter().map(|socket| socket.local_addr().unwrap()).collect());
@@ -159,10 +158,10 @@ impl Fleet {
         fleet
     }
 
-    /// Pods behind a headless name, all started, and the sockets of others that may follow.
+    /// Starts a fleet behind a headless Service. Also returns `followers` sockets for pods that are started later.
     pub(crate) async fn named(size: usize, followers: usize) -> (Self, Vec<UdpSocket>) {
         let mut sockets = loop {
-            // One port at several addresses of loopback; somebody may have it at one of them.
+            // All pods need the same port on different loopback addresses. Retry if it is taken on any of them.
             let port = bound(address(0, 0)).unwrap().local_addr().unwrap().port();
             let sockets: Option<Vec<_>> = (0..size + followers).map(|pod| bound(address(pod, port))).collect();
             if let Some(sockets) = sockets {
@@ -187,7 +186,7 @@ impl Fleet {
         Self { clock, wires, seeds, pods: Vec::new(), used: BTreeMap::new(), limit: LIMIT }
     }
 
-    /// Adds an address to the headless name.
+    /// Adds the socket's address to the headless Service.
     pub(crate) fn list(&self, socket: &UdpSocket) {
         self.wires.listed.lock().unwrap().push(socket.local_addr().unwrap().ip());
     }
@@ -203,7 +202,7 @@ impl Fleet {
         let addr = socket.local_addr().unwrap();
         let config = ClusterConfig {
             listen: addr,
-            // The pod's name belongs to its slot.
+            // Derive the name from the address, so that a restarted pod keeps its name.
             node: format!("pod-{addr}"),
             interval: INTERVAL,
             keys: KeyRing::of([7; 32]),
@@ -214,26 +213,25 @@ impl Fleet {
         self.pods.push(Pod { limiter, cluster, addr });
     }
 
-    /// Starts a pod behind all others and waits until it may take traffic.
+    /// Starts a pod, appends it to `pods` and waits until it is ready.
     pub(crate) async fn start_ready(&mut self, socket: UdpSocket) {
         self.start(socket).await;
         let newcomer = &self.pods[self.pods.len() - 1];
-        self.until("the newcomer is ready", || newcomer.limiter.status().ready).await;
+        self.until("the new pod is ready", || newcomer.limiter.status().ready).await;
         self.until_all_hear_one_another().await;
     }
 
-    /// Ends a pod as `kill -9` does: nothing more is sent, not even a goodbye. Returns what
-    /// the operating system gives back.
+    /// Stops a pod as `kill -9` would, without notifying its peers. Returns a new socket bound to its address.
     pub(crate) async fn kill(&mut self, pod: usize) -> UdpSocket {
         let Pod { cluster, addr, .. } = self.pods.remove(pod);
         drop(cluster);
         self.until_free(addr).await
     }
 
-    /// Ends a pod in order; returns its port.
+    /// Shuts a pod down gracefully. Returns a new socket bound to its address.
     pub(crate) async fn leave(&mut self, pod: usize) -> UdpSocket {
         let Pod { cluster, addr, .. } = self.pods.remove(pod);
-        self.while_time_passes("it has left", cluster.leave()).await;
+        self.while_time_passes("the pod has left", cluster.leave()).await;
         drop(cluster);
         self.wires.listed.lock().unwrap().retain(|ip| *ip != addr.ip() || matches!(self.seeds, Seeds::Static(_)));
         self.until_free(addr).await
@@ -249,7 +247,7 @@ impl Fleet {
         free.unwrap()
     }
 
-    /// Loses everything between these pods and all others, or nothing any more.
+    /// Partitions the given pods from all others, replacing any earlier partition. An empty slice heals the network.
     pub(crate) fn cut(&self, apart: &[usize]) {
         let mut cut = self.wires.cut.lock().unwrap();
         cut.clear();
@@ -262,7 +260,7 @@ impl Fleet {
         }
     }
 
-    /// Lets the clock pass into the next window, through the time in which shares are frozen.
+    /// Advances the clock into the next window, stopping one second before it so that pods can fix its members.
     pub(crate) async fn next_window(&self) {
         let next = (self.clock.window() + 1) * WINDOW_MS;
         self.clock.pass(next - 1_000 - self.clock.now().unix_ms());
@@ -271,10 +269,10 @@ impl Fleet {
         self.until_all_hear_one_another().await;
     }
 
-    /// Nothing is known of the others' rights until they have been heard again.
+    /// Waits until all pods that are not partitioned reach each other. Until then they do not know their peers' rights.
     pub(crate) async fn until_all_hear_one_another(&self) {
         let cut = self.wires.cut.lock().unwrap().clone();
-        self.until("all that can hear one another do", || {
+        self.until("all connected pods reach each other", || {
             self.pods.iter().all(|a| {
                 let others = self.pods.iter().filter(|b| a.addr != b.addr && !cut.contains(&(a.addr, b.addr)));
                 others.into_iter().all(|b| a.reaches(b.cluster.me()))
@@ -298,7 +296,7 @@ impl Fleet {
         };
         match tokio::time::timeout(PATIENCE, met).await {
             Ok(()) => {}
-            Err(_) => panic!("it never came that {what}"),
+            Err(_) => panic!("timed out waiting until {what}"),
         }
     }
 
@@ -316,17 +314,19 @@ impl Fleet {
         };
         match tokio::time::timeout(PATIENCE, done).await {
             Ok(done) => done,
-            Err(_) => panic!("it never came that {what}"),
+            Err(_) => panic!("timed out waiting until {what}"),
         }
     }
 
-    /// Uses tokens at a pod if it admits them, and counts them.
+    /// Tries to spend `tokens` at a pod and records the usage. Returns whether the request was admitted.
     async fn take(&mut self, pod: usize, tokens: u64) -> bool {
         let window = self.clock.window();
         let handle = self.pods[pod].limiter.handle("model").unwrap();
         let acquire = handle.acquire(Claim::tokens(tokens));
-        let Ok(mut permit) = self.while_time_passes("a decision is reached", acquire).await else { return false };
-        assert_eq!(window, self.clock.window(), "a test that spends across the end of a window cannot count");
+        let Ok(mut permit) = self.while_time_passes("the request is admitted or rejected", acquire).await else {
+            return false;
+        };
+        assert_eq!(window, self.clock.window(), "the window ended during a request, so its usage cannot be attributed");
         permit.start();
         permit.settle(tokens);
         let used = self.used.entry(window).or_default();
@@ -335,7 +335,7 @@ impl Fleet {
         true
     }
 
-    /// Uses tokens at a pod that has them or gets them from its peers.
+    /// Spends `tokens` at a pod, retrying until it admits them. Panics if it never does.
     pub(crate) async fn serve(&mut self, pod: usize, tokens: u64) {
         let tries = PATIENCE.as_millis() as u64 / LOOK_MS;
         for _ in 0..tries {
@@ -343,12 +343,13 @@ impl Fleet {
                 return;
             }
         }
-        panic!("pod {pod} starves: {:?}", self.pods[pod].limiter.status());
+        panic!("pod {pod} is starved: {:?}", self.pods[pod].limiter.status());
     }
 
-    /// Uses what these pods can get, in turns, until none of them gets any more: not even when
-    /// what was under way has arrived, as rights that a busy peer gave to somebody who had
-    /// stopped waiting.
+    /// Spends tokens at these pods in turn until all of them reject requests. Returns the total spent.
+    ///
+    /// After a round of rejections it waits and retries, because a slow peer's transfer may arrive after the request
+    /// that asked for it has timed out.
     pub(crate) async fn spend(&mut self, pods: &[usize]) -> u64 {
         let mut spent = 0;
         for tokens in [30, 1] {
@@ -365,27 +366,27 @@ impl Fleet {
         spent
     }
 
-    /// Lets so many gossip intervals pass.
+    /// Waits for this many gossip intervals.
     async fn ticks(&self, ticks: u64) {
         let mut looks_left = ticks * INTERVAL.as_millis() as u64 / LOOK_MS;
         let passed = || {
             looks_left = looks_left.saturating_sub(1);
             looks_left == 0
         };
-        self.until("some intervals pass", passed).await;
+        self.until("the gossip intervals have passed", passed).await;
     }
 
     pub(crate) async fn spend_all(&mut self) -> u64 {
         self.spend(&(0..self.pods.len()).collect::<Vec<_>>()).await
     }
 
-    /// What all runs of all pods have used in the running window.
+    /// Returns the tokens used in the current window by all replicas, dead or alive.
     pub(crate) fn used(&self) -> u64 {
         self.used.get(&self.clock.window()).copied().unwrap_or_default()
     }
 }
 
-/// The address of a pod behind the headless name.
+/// Returns the loopback address of a pod behind the headless Service.
 fn address(pod: usize, port: u16) -> SocketAddr {
     (Ipv4Addr::new(127, 0, 0, u8::try_from(pod + 1).unwrap()), port).into()
 }
@@ -394,7 +395,7 @@ pub(crate) fn bound(addr: SocketAddr) -> Option<UdpSocket> {
     UdpSocket::bind(addr).ok()
 }
 
-/// Looks that are late are not made up for: the clock of a busy machine goes slower.
+/// Returns the polling timer. It does not catch up on missed ticks, so the test clock runs slower on a busy machine.
 fn looks() -> Interval {
     let mut looks = tokio::time::interval(Duration::from_millis(LOOK_MS));
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);

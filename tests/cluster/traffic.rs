@@ -1,7 +1,6 @@
-//! What a fleet sends: datagrams of a bounded size, and everything once more by chitchat.
+//! Gossip traffic tests: the datagram size limit, and chitchat's anti-entropy as a backup for direct messages.
 //!
-//! Whole replicas on a network in memory, in virtual time. A sleep here is the fleet's
-//! time, which passes as soon as nobody has anything to do.
+//! Replicas run on an in-memory network with tokio's clock paused, so a sleep ends as soon as all tasks are idle.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -37,9 +36,9 @@ type Arrival = (Vec<u8>, SocketAddr);
 #[derive(Default)]
 struct Wires {
     bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
-    /// The length of every datagram, and whether it was a part of chitchat's messages.
+    /// The length of every datagram sent, and whether it carried a chitchat message.
     sent: Vec<(usize, bool)>,
-    /// Whether the network loses everything but chitchat's messages.
+    /// Whether the network drops everything except chitchat messages.
     only_chitchat: bool,
 }
 
@@ -53,7 +52,8 @@ struct MemorySocket {
     own: SocketAddr,
     wires: Arc<Mutex<Wires>>,
     arrivals: Mutex<mpsc::UnboundedReceiver<Arrival>>,
-    /// A cluster member with another id. It can open frames without a receiver, which are chitchat's.
+    /// Decoder with the gossip key and an unused replica id. It can only decrypt frames that are not addressed to a
+    /// specific replica, which are chitchat's.
     stranger: Frames,
     clock: Virtual,
 }
@@ -90,7 +90,7 @@ impl Datagrams for MemorySocket {
         let mut wires = self.wires.lock().unwrap();
         wires.sent.push((datagram.len(), chitchats));
         if chitchats || !wires.only_chitchat {
-            // Nobody there is as if it were lost.
+            // A datagram to an unbound address is dropped.
             let _ = wires.bound.get(&to).map(|bound| bound.send((datagram.to_vec(), self.own)));
         }
         Ok(())
@@ -120,7 +120,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    /// Returns a fleet in which everybody has its share.
+    /// Starts a fleet and waits until every pod has its share.
     async fn start(pods: u8, accounts: usize) -> Self {
         let clock = Virtual(Instant::now());
         let net = MemoryNet { wires: Arc::default(), clock };
@@ -146,10 +146,10 @@ impl Fleet {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        panic!("the fleet does not join");
+        panic!("timed out waiting until every pod has its share");
     }
 
-    /// Every pod uses so much of every account.
+    /// Spends `tokens` of every deployment's limit at every pod.
     fn load(&self, tokens: u64) {
         for (limiter, _) in &self.pods {
             for account in 0..self.accounts {
@@ -159,7 +159,7 @@ impl Fleet {
         }
     }
 
-    /// Returns how many of its accounts the pod knows to have been used by all pods to `used`.
+    /// Returns the number of limits for which this pod reports a fleet-wide usage of `used`.
     fn knows(&self, pod: usize, used: u64) -> usize {
         let status = self.pods[pod].0.status();
         status.limits.iter().filter(|limit| limit.quotas[0].0.used == used).count()
@@ -167,7 +167,7 @@ impl Fleet {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_datagram_is_ever_larger_than_1200_bytes() {
+async fn datagrams_are_at_most_1200_bytes() {
     let fleet = Fleet::start(8, 120).await;
     for _ in 0..10 {
         fleet.load(10);
@@ -175,7 +175,7 @@ async fn no_datagram_is_ever_larger_than_1200_bytes() {
     }
     let sent = std::mem::take(&mut fleet.net.wires.lock().unwrap().sent);
     let largest = |chitchats: bool| sent.iter().filter(|sent| sent.1 == chitchats).map(|sent| sent.0).max();
-    // Both kinds were cut to fit, so neither was small by chance.
+    // Both kinds of traffic must fill a datagram, or the test would not exercise the size limit.
     assert_eq!(largest(true), Some(MAX_DATAGRAM));
     assert!((MAX_DATAGRAM - 80..=MAX_DATAGRAM).contains(&largest(false).unwrap()), "{:?}", largest(false));
     assert_eq!(MAX_DATAGRAM, 1_200);
@@ -185,15 +185,15 @@ async fn no_datagram_is_ever_larger_than_1200_bytes() {
     assert_eq!(chitchats, sent.iter().filter(|sent| sent.1).map(|sent| sent.0 as u64).sum::<u64>());
 }
 
-/// 1,200 rows are more than the values of a replica hold, so they have to take turns.
+/// 1,200 rows do not fit in a replica's chitchat values at once, so they are published in rotation.
 #[tokio::test(start_paused = true)]
-async fn what_no_datagram_of_ours_delivers_comes_by_chitchat_all_of_it() {
+async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
     let fleet = Fleet::start(2, 1_200).await;
     fleet.net.wires.lock().unwrap().only_chitchat = true;
     fleet.load(7);
     tokio::time::sleep(Duration::from_millis(400)).await;
-    assert_eq!(fleet.knows(0, 14), 0, "something else gets through");
-    // 94 kB of text at 100 kB/s, and as many rounds as the fullest value takes turns.
+    assert_eq!(fleet.knows(0, 14), 0, "usage arrived too early to have come through chitchat");
+    // Allow time for 94 kB of text at 100 kB/s, and for the fullest chitchat value to rotate through all its rows.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!([fleet.knows(0, 14), fleet.knows(1, 14)], [1_200, 1_200]);
 }

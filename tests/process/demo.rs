@@ -1,4 +1,4 @@
-//! The demo, small: the contract's object, the limit held, and nobody left behind.
+//! Tests of `quotum demo` at a small scale: its JSON report, limit enforcement, and cleanup of child processes.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::harness;
 
 #[test]
-fn two_small_pods_hold_one_limit_that_they_break_when_isolated() {
+fn two_pods_exceed_the_limit_only_when_isolated() {
     let output = Command::new(env!("CARGO_BIN_EXE_quotum"))
         .args(["demo", "--replicas", "2", "--limit", "12000", "--window", "2s", "--windows", "1", "--json"])
         .stdin(Stdio::null())
@@ -38,7 +38,7 @@ fn two_small_pods_hold_one_limit_that_they_break_when_isolated() {
 }
 
 #[test]
-fn a_demo_that_cannot_be_run_says_so() {
+fn invalid_demo_arguments_are_rejected() {
     for (arguments, why) in [
         (["--limit", "5"], "--limit is between 2000 and 2199023255552"),
         (["--limit", "2199023255553"], "--limit is between 2000 and 2199023255552"),
@@ -55,21 +55,21 @@ fn a_demo_that_cannot_be_run_says_so() {
 }
 
 #[test]
-fn a_result_that_cannot_be_printed_is_no_success() {
+fn demo_fails_if_its_result_cannot_be_printed() {
     let full = || fs::File::create("/dev/full").unwrap();
     let arguments = ["demo", "--replicas", "1", "--limit", "2000", "--window", "1s", "--windows", "1"];
     let mut demo = Command::new(env!("CARGO_BIN_EXE_quotum"));
     let ended = demo.args(arguments).stdin(Stdio::null()).stdout(full()).stderr(full()).status().unwrap();
-    assert_eq!(ended.code(), Some(2), "and no panic, which is 101");
+    assert_eq!(ended.code(), Some(2), "expected a failure, but not a panic (exit code 101)");
 }
 
-/// Returns the processes that have not ended and are such, by their id and their parent's.
+/// Returns the ids of the live processes that match a predicate on the process id and the parent's id.
 #[cfg(target_os = "linux")]
 fn alive(is_one: impl Fn(u32, u32) -> bool) -> Vec<u32> {
     let named = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name());
     let processes = named.filter_map(|name| name.to_str()?.parse().ok());
     let living = processes.filter(|pid| {
-        // One that has just ended has no file any more.
+        // The file is missing if the process has just exited.
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let (state, parent) = (fields.next(), fields.next().and_then(|parent| parent.parse().ok()));
@@ -80,16 +80,16 @@ fn alive(is_one: impl Fn(u32, u32) -> bool) -> Vec<u32> {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn no_child_outlives_a_demo_that_is_killed() {
+fn children_exit_when_the_demo_is_killed() {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_quotum"));
     let mut demo = demo.args(["demo", "--replicas", "2"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let own = demo.id();
     let mut children = Vec::new();
-    harness::until("the stub and both pods run", || {
+    harness::until("the stub and both pods are running", || {
         children = alive(|_, parent| parent == own);
         children.len() == 3
     });
     demo.kill().unwrap();
     demo.wait().unwrap();
-    harness::until("they have ended", || alive(|pid, _| children.contains(&pid)).is_empty());
+    harness::until("all children have exited", || alive(|pid, _| children.contains(&pid)).is_empty());
 }

@@ -1,4 +1,4 @@
-//! `quotum dev`: one address before several pods that share a limit, and nobody left behind.
+//! Tests of `quotum dev`, which runs several pods behind one address and must stop them when it exits.
 
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, TcpStream};
@@ -17,9 +17,9 @@ fn quotum(arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn pods_behind_one_address_share_a_limit_and_one_may_die() {
+fn pods_behind_one_address_survive_the_loss_of_one() {
     let folder = Folder::new();
-    // Nobody is there: what is refused was refused by a limit, and what is not says 502.
+    // The upstream's port is closed, so any request that the limit admits gets a 502.
     let file = "deployments:\n  - model: gpt\n    upstream: http://127.0.0.1:1/v1\n    reserve: bound\n    \
                 limits: [{ unit: requests, amount: 6, window: 1h }]\n";
     let file = folder.write("quotum.yaml", file);
@@ -37,7 +37,7 @@ fn pods_behind_one_address_share_a_limit_and_one_may_die() {
         let status = ask(admin, "GET", "/status", "", "");
         let status: Value = serde_json::from_str(status.split_once("\r\n\r\n").unwrap().1).unwrap();
         assert_eq!((&status["ready"], &status["has_share"]), (&true.into(), &true.into()));
-        assert_eq!(status["peers"].as_array().unwrap().len(), 1, "each knows the other");
+        assert_eq!(status["peers"].as_array().unwrap().len(), 1, "each pod should have the other as a peer");
     }
     assert!(ask(at, "POST", "/v1/chat/completions", "", BODY).starts_with("HTTP/1.1 502"));
 
@@ -47,23 +47,23 @@ fn pods_behind_one_address_share_a_limit_and_one_may_die() {
         let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         stat.rsplit(')').next().is_none_or(|fields| fields.is_empty() || fields.trim_start().starts_with('Z'))
     };
-    // Its first thread ends before those that still listen.
+    // The main thread can exit before the listening threads do, so check the port too.
     let killed = pods[0]["proxy"].as_str().unwrap().trim_start_matches("http://").trim_end_matches("/v1");
-    until("nobody listens for the killed pod", || is_gone(&first) && TcpStream::connect(killed).is_err());
+    until("the killed pod's port is closed", || is_gone(&first) && TcpStream::connect(killed).is_err());
     for _ in 0..4 {
         assert!(
             ask(at, "GET", "/v1/models", "", "").starts_with("HTTP/1.1 200"),
-            "the other one takes its connections"
+            "the surviving pod should get all connections"
         );
     }
 
     signal(&dev, "TERM");
     assert_eq!(dev.wait().unwrap().code(), Some(0));
-    assert!(is_gone(&second), "its ports are free for the next start");
+    assert!(is_gone(&second), "the remaining pod should have exited and released its ports");
 }
 
 #[test]
-fn what_cannot_be_run_says_why() {
+fn startup_errors_are_explained() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
     let folder = Folder::new();

@@ -1,4 +1,5 @@
-//! Environment variables mean the same to `quotum serve`, with or without a file, and to an embedded pod.
+//! Tests that environment variables mean the same to `quotum serve`, with or without a config file, and to an embedded
+//! pod.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ fn variables_set_how_a_pod_joins_and_override_the_file() {
 }
 
 #[test]
-fn a_wrong_value_gets_the_same_message_everywhere() {
+fn invalid_value_gets_the_same_message_everywhere() {
     for (variable, value, problem) in [
         ("QUOTUM_FIRST_WINDOW", "later", "`later` is not one of: admit, wait"),
         ("QUOTUM_ON_SILENCE", "open", "`open` is not one of: fair_share, closed"),

@@ -1,6 +1,5 @@
-//! Fleets of the `quotum` command as their operators meet them: real processes on loopback,
-//! a stub upstream that counts for itself, and what status and metrics say when pods die,
-//! strangers send, or somebody configured another limit.
+//! Tests of fleets of real `quotum` processes on loopback, with a stub upstream that counts tokens independently. They
+//! check enforcement, status and metrics when pods die, foreign datagrams arrive or pods have different limits.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,9 +13,9 @@ use crate::harness::fleet::{Fleet, LIMIT, PORT_IN_USE, Running, free_ports};
 use crate::harness::{Folder, PATIENCE, ask, send, until};
 
 #[test]
-fn three_pods_hold_one_limit_by_the_upstreams_own_count() {
+fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
     let fleet = Fleet::start(&[LIMIT; 3]);
-    // All at once first: each goes on until it has been refused.
+    // First load all pods concurrently, each until its first rejection.
     std::thread::scope(|scope| {
         for pod in &fleet.pods {
             scope.spawn(|| while pod.serves() {});
@@ -29,15 +28,15 @@ fn three_pods_hold_one_limit_by_the_upstreams_own_count() {
     let answer = fleet.pods[0].chat("");
     assert!(answer.starts_with("HTTP/1.1 429") && answer.contains("x-quotum-refused-by: quotum"), "{answer}");
     for pod in &fleet.pods {
-        // What one refused another has spent.
-        until("it knows what all have used", || {
+        // Usage gossip eventually brings every pod's total to the upstream's count.
+        until("the pod reports the fleet's total usage", || {
             pod.metric(r#"quotum_used{deployment="a",unit="tokens",window="8640000s"}"#) == count as f64
         });
     }
 }
 
 #[test]
-fn a_callers_headers_and_rejections_have_the_figures_of_the_fleet() {
+fn caller_headers_and_rejections_report_fleet_wide_usage() {
     let folder = Folder::new();
     let callers = json!({
         "callers": [{"each": "user", "limits": [{"unit": "requests", "amount": 3, "window": "1h"}]}],
@@ -47,8 +46,8 @@ fn a_callers_headers_and_rejections_have_the_figures_of_the_fleet() {
     let settings = format!("proxy: {{ callers_file: {} }}\n", folder.write("callers.yaml", &callers.to_string()));
     let fleet = Fleet::start_with(&[1_000 * LIMIT; 3], &settings);
     let mut user = 0;
-    // An hour may end, or a reply may come too late on a busy machine. Then another user tries.
-    until("three pods count down together", || {
+    // Retry with a new user if the hour ends or a peer's reply is late on a busy machine.
+    until("the remaining requests decrease across three pods", || {
         user += 1;
         let headers = format!("authorization: Bearer gateway\r\nx-user: {user}\r\n");
         let responses = [0, 1, 2, 0].map(|pod| fleet.pods[pod].chat(&headers));
@@ -58,7 +57,7 @@ fn a_callers_headers_and_rejections_have_the_figures_of_the_fleet() {
 }
 
 #[test]
-fn after_kill_9_the_others_serve_and_show_it_and_a_new_process_takes_the_slot() {
+fn killed_pod_is_reported_and_replaced_while_the_others_serve() {
     let mut fleet = Fleet::start(&[LIMIT; 3]);
     for pod in &fleet.pods {
         assert!(pod.serves());
@@ -68,9 +67,9 @@ fn after_kill_9_the_others_serve_and_show_it_and_a_new_process_takes_the_slot() 
     drop(dead);
     for pod in &fleet.pods {
         assert!(pod.serves());
-        until("its silence is seen", || pod.peer(&id)["reachable"] == false);
-        assert_eq!(pod.peer(&id)["gone_from_unix_ms"], Value::Null, "silence proves nothing");
-        until("metrics say so", || pod.metric(r#"quotum_peers{reachable="false"}"#) == 1.0);
+        until("the killed pod is unreachable", || pod.peer(&id)["reachable"] == false);
+        assert_eq!(pod.peer(&id)["gone_from_unix_ms"], Value::Null, "an unreachable pod is not confirmed dead");
+        until("the metrics show an unreachable peer", || pod.metric(r#"quotum_peers{reachable="false"}"#) == 1.0);
         assert_eq!(pod.metric(r#"quotum_peers{reachable="true"}"#), 1.0);
         let unreachable = r#"quotum_rights_unreachable{deployment="a",unit="tokens",window="8640000s"}"#;
         assert!(pod.metric(unreachable) > 0.0);
@@ -79,21 +78,21 @@ fn after_kill_9_the_others_serve_and_show_it_and_a_new_process_takes_the_slot() 
     }
     fleet.pods.push(fleet.run(2).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(2))));
     let newcomer = &fleet.pods[2];
-    until("it is ready", || ask(newcomer.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
-    until("it serves with the rights of the others", || newcomer.serves());
+    until("the new pod is ready", || ask(newcomer.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
+    until("the new pod serves with rights from its peers", || newcomer.serves());
     for pod in &fleet.pods[..2] {
-        until("the slot proves the death", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
+        until("the restart confirms that the old replica is dead", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
         assert_eq!(pod.peer(newcomer.addr("replica"))["reachable"], true);
     }
     fleet.exhaust();
     let count = fleet.upstreams_count();
-    // The dead one used 30 of its third.
+    // The killed pod's third of the limit is lost, except for the 30 tokens that it used.
     assert!(count <= LIMIT - LIMIT / 3 + 30, "{count}");
     assert!(count >= LIMIT / 2, "{count}");
 }
 
 #[test]
-fn a_fleet_that_is_killed_whole_goes_on_with_its_state() {
+fn killed_fleet_resumes_from_its_persisted_state() {
     let mut fleet = Fleet::start_with(&[LIMIT; 3], "node: { state_dir: '{state}' }\n");
     for (number, pod) in fleet.pods.iter().enumerate() {
         assert!((0..10 * (number + 1)).all(|_| pod.serves()));
@@ -105,27 +104,30 @@ fn a_fleet_that_is_killed_whole_goes_on_with_its_state() {
         fleet.pods = (0..3).map(|slot| fleet.run(slot).unwrap_or_else(|_| panic!("{}", fleet.log(slot)))).collect();
         for pod in &fleet.pods {
             fleet.until_it_reaches(pod, 2);
-            assert_eq!(pod.status()["has_share"], false, "the window is dealt");
+            assert_eq!(pod.status()["has_share"], false, "the window's shares were allocated before the restart");
             assert!(pod.serves());
         }
     }
     fleet.exhaust();
     let count = fleet.upstreams_count();
     assert!(count <= LIMIT, "{count}");
-    assert!(count >= before + (LIMIT - before) * 2 / 3, "two crashes cost an eighth of the rest each: {count}");
-    assert_eq!(fleet.run(0).err(), Some(PORT_IN_USE), "the directory has an owner");
+    assert!(
+        count >= before + (LIMIT - before) * 2 / 3,
+        "each of the two crashes should cost only an eighth of the remaining quota: {count}"
+    );
+    assert_eq!(fleet.run(0).err(), Some(PORT_IN_USE), "the state directory should be locked");
     assert!(fleet.log(0).contains("another process has it"), "{}", fleet.log(0));
 }
 
 #[test]
-fn what_strangers_send_is_counted_by_reason_and_changes_nothing() {
+fn foreign_datagrams_are_counted_by_reason_and_have_no_effect() {
     let fleet = Fleet::start(&[LIMIT; 2]);
     let target = &fleet.gossip[0];
     let stranger = UdpSocket::bind("127.0.0.1:0").unwrap();
     stranger.send_to(b"hello", target).unwrap();
     stranger.send_to(&[0x5a; 1_201], target).unwrap();
     stranger.send_to(&[], target).unwrap();
-    // Pods that list ours, one without a key and one with another.
+    // Two pods that have ours as a seed: one without a gossip key, and one with a different key.
     let outsiders: Vec<_> = ["", &"a5".repeat(32)].into_iter().map(|key| outsider(&fleet, target, key)).collect();
     let rejected = |reason| fleet.pods[0].metric(&format!(r#"quotum_frames_rejected_total{{reason="{reason}"}}"#));
     for (reason, at_least) in [("foreign", 2.0), ("too_long", 1.0), ("unsealed", 1.0), ("key", 1.0)] {
@@ -143,16 +145,16 @@ fn what_strangers_send_is_counted_by_reason_and_changes_nothing() {
         }
     }
     for outsider in &outsiders {
-        assert_eq!(outsider.status()["ready"], false, "nobody has answered it");
+        assert_eq!(outsider.status()["ready"], false, "an outsider should get no reply");
     }
     fleet.exhaust();
     let count = fleet.upstreams_count();
     assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
     let log = fleet.log(0);
-    assert!(log.contains("a frame was thrown away"), "an operator reads of it: {log}");
+    assert!(log.contains("a frame was thrown away"), "the dropped frame should be logged: {log}");
 }
 
-/// A pod that is not of the fleet but sends to it.
+/// Starts a pod outside the fleet that has `target` as a seed. An empty `key` means no gossip key.
 fn outsider(fleet: &Fleet, target: &str, key: &str) -> Running {
     let config = fleet.configure(9, LIMIT);
     let key = (!key.is_empty()).then(|| fleet.folder.write("other-key", key));
@@ -173,7 +175,7 @@ fn outsider(fleet: &Fleet, target: &str, key: &str) -> Running {
 }
 
 #[test]
-fn another_limit_for_the_same_deployment_is_named_and_the_larger_holds() {
+fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
     let fleet = Fleet::start(&[LIMIT, LIMIT, LIMIT / 2]);
     let other = fleet.pods[2].addr("replica");
     for pod in &fleet.pods {
@@ -199,7 +201,7 @@ fn another_limit_for_the_same_deployment_is_named_and_the_larger_holds() {
     assert!(count <= LIMIT, "{count}");
 }
 
-/// Starts a pod alone on loopback that looks for others there; starts over if its port is taken.
+/// Starts a single pod on `ip`, retrying if its port is taken. `seeds` builds the seed list from its address and port.
 fn lone(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Running, String) {
     loop {
         let socket = UdpSocket::bind((ip, 0)).unwrap();
@@ -216,8 +218,8 @@ fn lone(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Run
     }
 }
 
-/// What blocks a pod is in /status, in `quotum status`, in the metrics and once in the log,
-/// each with what resolves it.
+/// Asserts that the reason why a pod is blocked appears in `/status`, `quotum status`, the metrics and, exactly once,
+/// the log. All but the metrics must also give the remedy.
 fn is_shown_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: &str, resolve: &str) {
     until(&format!("{why} is in /status"), || {
         let status = pod.status();
@@ -233,13 +235,13 @@ fn is_shown_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: 
     assert!(lines.any(|line| line.contains(why) && line.contains(resolve)), "{text}");
     assert_eq!(pod.metric(&format!(r#"quotum_roster_blocked{{replica="{who}"}}"#)), 1.0);
     let said = || log().lines().filter(|line| line.contains("held up by") && line.contains(why)).count();
-    until("it is in the log", || said() > 0);
+    until("the reason is logged", || said() > 0);
     assert_eq!(said(), 1, "{}", log());
     assert!(log().lines().any(|line| line.contains("held up by") && line.contains(resolve)), "{}", log());
 }
 
 #[test]
-fn a_listed_address_that_never_answers_is_shown_everywhere() {
+fn unresponsive_seed_is_reported_everywhere() {
     let folder = Folder::new();
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let silent = silent.local_addr().unwrap().to_string();
@@ -249,13 +251,13 @@ fn a_listed_address_that_never_answers_is_shown_everywhere() {
     let admin = format!("http://{}", pod.addr("admin"));
     let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
     let forgotten = command.args(["forget", &silent, "--admin", &admin]).status().unwrap();
-    assert!(forgotten.success(), "what is told is what helps");
-    until("nothing blocks it", || pod.status()["blocked"] == json!([]));
-    until("it has joined", || pod.status()["joined_at_unix_ms"].is_u64());
+    assert!(forgotten.success(), "the suggested command should succeed");
+    until("the pod is unblocked", || pod.status()["blocked"] == json!([]));
+    until("the pod has joined", || pod.status()["joined_at_unix_ms"].is_u64());
 }
 
 #[test]
-fn a_name_that_does_not_resolve_is_shown_everywhere() {
+fn unresolvable_seed_name_is_reported_everywhere() {
     let folder = Folder::new();
     let (pod, own) = lone(&folder, "127.0.0.1", |_, port| format!("quotum.invalid:{port}"));
     let why = "quotum.invalid gives no answer";
@@ -263,7 +265,7 @@ fn a_name_that_does_not_resolve_is_shown_everywhere() {
 }
 
 #[test]
-fn a_name_without_my_own_address_is_shown_everywhere() {
+fn seed_name_without_own_address_is_reported_everywhere() {
     let folder = Folder::new();
     let (pod, own) = lone(&folder, "127.0.0.2", |_, port| format!("localhost:{port}"));
     let why = "does not list this replica's own address";
@@ -271,7 +273,7 @@ fn a_name_without_my_own_address_is_shown_everywhere() {
 }
 
 #[test]
-fn a_live_peer_that_the_static_list_lacks_is_shown_everywhere() {
+fn peer_missing_from_the_seed_list_is_reported_everywhere() {
     let fleet = Fleet::start(&[LIMIT]);
     let stranger = outsider(&fleet, &fleet.gossip[0], &"5a".repeat(32));
     let who = stranger.addr("gossip").to_owned();
@@ -280,7 +282,7 @@ fn a_live_peer_that_the_static_list_lacks_is_shown_everywhere() {
 }
 
 #[test]
-fn a_second_process_in_a_slot_is_69_and_does_not_hurt_the_first() {
+fn second_process_on_the_same_port_exits_69_without_affecting_the_first() {
     let fleet = Fleet::start(&[LIMIT; 2]);
     assert_eq!(fleet.run(0).err(), Some(PORT_IN_USE));
     assert!(fleet.log(0).contains(&fleet.gossip[0]), "{}", fleet.log(0));
@@ -296,7 +298,7 @@ fn a_second_process_in_a_slot_is_69_and_does_not_hurt_the_first() {
 }
 
 #[test]
-fn a_pod_told_to_stop_ends_its_stream_hands_over_and_says_goodbye() {
+fn sigterm_drains_streams_hands_over_rights_and_notifies_peers() {
     let mut fleet = Fleet::start(&[LIMIT; 2]);
     for pod in &fleet.pods {
         assert!(pod.serves());
@@ -309,7 +311,7 @@ fn a_pod_told_to_stop_ends_its_stream_hands_over_and_says_goodbye() {
     let lasts = "x-stub-body-ms: 1500\r\nx-stub-completion-tokens: 90\r\nx-stub-prompt-tokens: 5\r\n";
     let mut stream = send(leaver.addr("proxy"), "POST", "/v1/chat/completions", lasts, &body);
     stream.read_exact(&mut [0; 1]).unwrap();
-    until("its readiness was seen", || fleet.log(0).contains(r#""event":"ready""#));
+    until("the ready event is logged", || fleet.log(0).contains(r#""event":"ready""#));
     leaver.signal("TERM");
     let mut rest = String::new();
     stream.read_to_string(&mut rest).unwrap();
@@ -318,22 +320,22 @@ fn a_pod_told_to_stop_ends_its_stream_hands_over_and_says_goodbye() {
     let pod = &fleet.pods[0];
     for event in ["started", "joined", "ready", "draining", "left"] {
         let field = format!(r#""event":"{event}""#);
-        assert_eq!(fleet.log(0).matches(&field).count(), 1, "{event} is one line: {}", fleet.log(0));
+        assert_eq!(fleet.log(0).matches(&field).count(), 1, "{event} should be logged once: {}", fleet.log(0));
     }
-    assert!(!fleet.log(0).contains("key_rotated"), "the keys of the start are no change: {}", fleet.log(0));
-    until("the goodbye is heard", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
+    assert!(!fleet.log(0).contains("key_rotated"), "loading the initial keys is not a rotation: {}", fleet.log(0));
+    until("the peer sees the departure", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
     let gone = format!(r#""event":"peer_gone","replica":"{id}""#);
-    until("its log says so", || fleet.log(1).contains(&gone));
-    // 30 by each, 95 by the stream: the other one has all that is left.
+    until("the peer logs the departure", || fleet.log(1).contains(&gone));
+    // Each pod used 30 tokens and the stream used 95. The remaining pod owns all the rest.
     let spendable = r#"quotum_spendable{deployment="a",unit="tokens",window="8640000s"}"#;
-    until("it has every right", || pod.metric(spendable) == (LIMIT - 30 - 30 - 95) as f64);
+    until("the remaining pod owns all unspent quota", || pod.metric(spendable) == (LIMIT - 30 - 30 - 95) as f64);
     fleet.exhaust();
     let count = fleet.upstreams_count();
     assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
 }
 
 #[test]
-fn requests_that_never_come_whole_do_not_keep_a_pod_from_stopping() {
+fn incomplete_requests_do_not_block_shutdown() {
     let mut fleet = Fleet::start(&[LIMIT]);
     let mut pod = fleet.pods.remove(0);
     let beginnings: [&[u8]; 4] = [
@@ -354,13 +356,13 @@ fn requests_that_never_come_whole_do_not_keep_a_pod_from_stopping() {
 }
 
 #[test]
-fn a_full_disk_for_the_log_stops_nothing() {
+fn full_log_disk_does_not_affect_the_pod() {
     let fleet = Fleet::start(&[LIMIT]);
     let config = fleet.configure(1, LIMIT);
     let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
     command.args(["serve", "--config", &config, "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
     command.env_clear().env("RUST_LOG", "trace").stdin(Stdio::null()).stdout(Stdio::piped());
-    // Every write to it fails as on a full disk.
+    // Every write to /dev/full fails as if the disk were full.
     command.stderr(fs::File::options().write(true).open("/dev/full").unwrap());
     let mut child = command.spawn().unwrap();
     let mut line = String::new();
@@ -372,7 +374,7 @@ fn a_full_disk_for_the_log_stops_nothing() {
 }
 
 #[test]
-fn the_key_is_rotated_while_the_pods_serve_and_is_shown_nowhere() {
+fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     let fleet = Fleet::start(&[LIMIT; 3]);
     let (old, new) = ("5a".repeat(32), "c3".repeat(32));
     let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
@@ -380,16 +382,16 @@ fn the_key_is_rotated_while_the_pods_serve_and_is_shown_nowhere() {
     for (step, keys) in (1..).zip(&steps) {
         fleet.folder.write("key", keys);
         for (number, pod) in fleet.pods.iter().enumerate() {
-            // Those that were not told yet may look by themselves: any order must do.
+            // Pods that have not been signalled yet may reload the file by polling, so any order must work.
             pod.signal("HUP");
-            until("it reads the file again", || told(number) == step);
+            until("the pod has reloaded the key file", || told(number) == step);
             assert!(pod.serves());
             fleet.until_it_reaches(pod, 2);
         }
     }
     fleet.folder.write("key", "no key\n");
     fleet.pods[0].signal("HUP");
-    until("a wrong file is named", || fleet.log(0).contains("line 1 of the key file is not 64 hex digits"));
+    until("the invalid key file is reported", || fleet.log(0).contains("line 1 of the key file is not 64 hex digits"));
     fleet.until_it_reaches(&fleet.pods[0], 2);
     for (number, pod) in fleet.pods.iter().enumerate() {
         for reason in ["key", "seal", "unsealed"] {
@@ -406,20 +408,20 @@ fn the_key_is_rotated_while_the_pods_serve_and_is_shown_nowhere() {
 }
 
 #[test]
-fn a_pod_told_to_stop_lingers_for_those_who_have_not_heard_and_a_second_signal_ends_it() {
+fn pod_lingers_after_sigterm_and_exits_on_a_second_signal() {
     let mut fleet = Fleet::start_with(&[LIMIT; 2], "proxy: { linger: 1h }\n");
     let mut pod = fleet.pods.remove(0);
     assert!(pod.serves());
     pod.signal("TERM");
-    until("it wants no traffic", || ask(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 503"));
-    assert!(pod.serves(), "who has not heard of it yet is served");
+    until("the pod is not ready", || ask(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 503"));
+    assert!(pod.serves(), "the pod should keep serving while it lingers");
     assert!(ask(pod.addr("admin"), "GET", "/livez", "", "").starts_with("HTTP/1.1 200"));
     pod.signal("TERM");
     assert_eq!(pod.ended(), Some(143), "{}", fleet.log(0));
 }
 
 #[test]
-fn a_stream_longer_than_the_drain_is_cut_and_the_rights_are_handed_over() {
+fn stream_is_cut_after_the_drain_timeout_and_rights_are_handed_over() {
     let mut fleet = Fleet::start_with(&[LIMIT; 2], "proxy: { drain: 1s }\n");
     let mut leaver = fleet.pods.remove(0);
     let id = leaver.addr("replica").to_owned();
@@ -432,17 +434,17 @@ fn a_stream_longer_than_the_drain_is_cut_and_the_rights_are_handed_over() {
     assert_eq!(leaver.ended(), Some(0), "{}", fleet.log(0));
     assert!(fleet.log(0).contains("longer than proxy.drain"), "{}", fleet.log(0));
     let pod = &fleet.pods[0];
-    until("the goodbye is heard", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
+    until("the peer sees the departure", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
     let spendable = r#"quotum_spendable{deployment="a",unit="tokens",window="8640000s"}"#;
-    // What the stream had reserved stays charged; it is less than 250 tokens.
-    until("it has every other right", || pod.metric(spendable) > (LIMIT - 250) as f64);
+    // The stream's reservation, which is under 250 tokens, stays charged.
+    until("the remaining pod owns the rest of the quota", || pod.metric(spendable) > (LIMIT - 250) as f64);
 }
 
 #[test]
-fn rolling_replacement_of_every_pod_under_load_loses_at_most_a_fiftieth_and_is_never_over() {
+fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots() {
     let mut fleet = Fleet::start(&[LIMIT; 3]);
-    // A pod that leaves before it was ever asked takes no share and hands none over, while the others
-    // have counted it: its share of the running window is lost. Not mended yet.
+    // Known limitation: a pod that leaves before its first request never takes its share, so it cannot hand it over and
+    // the share is lost for the current window. Send one request to each pod to avoid that.
     for pod in &fleet.pods {
         assert!(pod.serves());
     }
@@ -453,7 +455,7 @@ fn rolling_replacement_of_every_pod_under_load_loses_at_most_a_fiftieth_and_is_n
     std::thread::scope(|scope| {
         let load = scope.spawn(|| {
             let used = "x-stub-prompt-tokens: 10\r\nx-stub-completion-tokens: 20\r\n";
-            // Slow enough that budget is left when the last pod has been replaced.
+            // The load is slow enough that quota is left after the last pod has been replaced.
             while !stop.load(Ordering::Relaxed) {
                 let all = proxies.lock().unwrap().clone();
                 for proxy in all {
@@ -463,12 +465,14 @@ fn rolling_replacement_of_every_pod_under_load_loses_at_most_a_fiftieth_and_is_n
         });
         for number in 0..3 {
             let mut old = fleet.pods.remove(0);
-            // As a service that has heard of it.
+            // Take the pod out of rotation first, as a Kubernetes Service would.
             proxies.lock().unwrap().retain(|proxy| proxy != old.addr("proxy"));
             old.signal("TERM");
             assert_eq!(old.ended(), Some(0), "{}", fleet.log(number));
             let new = fleet.run(number).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(number)));
-            until("it is ready", || ask(new.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
+            until("the new pod is ready", || {
+                ask(new.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200")
+            });
             proxies.lock().unwrap().push(new.addr("proxy").to_owned());
             fleet.pods.push(new);
         }
@@ -480,7 +484,7 @@ fn rolling_replacement_of_every_pod_under_load_loses_at_most_a_fiftieth_and_is_n
     assert!((LIMIT * 98 / 100..=LIMIT).contains(&count), "{count}");
 }
 
-/// As [`ask`], of a pod that may be going; `None` if it does not answer.
+/// Sends a chat request to a pod that may be shutting down. Returns `None` if the connection fails.
 fn ask_if_there(addr: &str, headers: &str, body: &str) -> Option<String> {
     let mut stream = TcpStream::connect(addr).ok()?;
     stream.set_read_timeout(Some(PATIENCE)).ok()?;
@@ -495,14 +499,14 @@ fn ask_if_there(addr: &str, headers: &str, body: &str) -> Option<String> {
 }
 
 #[test]
-fn a_restart_of_the_whole_fleet_waits_for_the_next_window_if_told_to() {
+fn restarted_fleet_waits_for_the_next_window_if_configured() {
     let settings = "gossip: { first_window: wait }\n";
     let mut fleet = Fleet::start(&[LIMIT; 2]);
     for pod in &fleet.pods {
         assert!(pod.serves());
     }
     let before = fleet.upstreams_count();
-    // All at once, without a word.
+    // Kill all pods at once, with no graceful shutdown.
     fleet.pods.clear();
     fleet.settings = settings.into();
     for number in 0..2 {
@@ -511,14 +515,14 @@ fn a_restart_of_the_whole_fleet_waits_for_the_next_window_if_told_to() {
         fleet.pods.push(pod);
     }
     for pod in &fleet.pods {
-        until("it has joined", || pod.status()["joined_at_unix_ms"].is_u64());
-        assert_eq!(pod.status()["has_share"], false, "nobody knows what was spent of this window");
+        until("the pod has joined", || pod.status()["joined_at_unix_ms"].is_u64());
+        assert_eq!(pod.status()["has_share"], false, "the current window's usage is unknown after the restart");
         assert!(pod.chat("").starts_with("HTTP/1.1 429"));
     }
     assert_eq!(fleet.upstreams_count(), before);
 }
 
-/// Returns whom a pod shows as having another limit, in its status and in its metrics.
+/// Returns how many peers with a different limit the pod reports in its status and in its metrics.
 fn others_named(pod: &Running) -> (usize, usize) {
     let metrics = ask(pod.addr("admin"), "GET", "/metrics", "", "");
     let shown = metrics.lines().filter(|line| line.starts_with("quotum_config_mismatch{") && line.ends_with(" 1"));
@@ -526,32 +530,32 @@ fn others_named(pod: &Running) -> (usize, usize) {
 }
 
 #[test]
-fn limits_that_differ_are_named_without_a_request_until_they_are_equal() {
+fn limit_mismatch_is_reported_without_traffic_until_it_is_fixed() {
     let fleet = Fleet::start(&[LIMIT, LIMIT, LIMIT / 2]);
     for (pod, others) in [(0, 1), (1, 1), (2, 2)] {
-        until("each names who has another one", || others_named(&fleet.pods[pod]) == (others, others));
+        until("the pod reports every mismatched peer", || others_named(&fleet.pods[pod]) == (others, others));
     }
     fleet.configure(2, LIMIT);
     fleet.pods[2].signal("HUP");
     for pod in &fleet.pods {
-        until("nobody names anybody", || others_named(pod) == (0, 0));
+        until("no mismatch is reported", || others_named(pod) == (0, 0));
     }
 }
 
 #[test]
-fn after_a_rolling_update_with_another_limit_nobody_is_named() {
+fn no_mismatch_remains_after_a_rolling_update_of_the_limit() {
     let mut fleet = Fleet::start(&[LIMIT; 3]);
     for number in 0..3 {
-        // What each has used is told to those that come.
+        // Create usage under the old limit, which is then gossiped to the new pods.
         fleet.pods.iter().for_each(|pod| drop(pod.chat("")));
         fleet.configure(number, LIMIT * 2);
         fleet.pods[number].signal("TERM");
         assert_eq!(fleet.pods[number].ended(), Some(0));
         fleet.pods[number] = fleet.run(number).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(number)));
-        until("it is ready", || fleet.pods[number].status()["ready"] == true);
+        until("the new pod is ready", || fleet.pods[number].status()["ready"] == true);
     }
     for pod in &fleet.pods {
         fleet.until_it_reaches(pod, 2);
-        until("nobody names the dead", || others_named(pod) == (0, 0));
+        until("no mismatch with a replaced pod is reported", || others_named(pod) == (0, 0));
     }
 }

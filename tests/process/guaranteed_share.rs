@@ -1,11 +1,12 @@
-//! A batch class cannot starve a quiet interactive one that has a guaranteed share: real processes on loopback.
+//! Tests that a batch class cannot starve a quiet interactive class with a guaranteed share, using real processes on
+//! loopback.
 
 use std::process::Command;
 
 use crate::harness::fleet::Running;
 use crate::harness::{Folder, until};
 
-/// The keys `alice` and `bob`.
+/// A callers file with the API keys `alice` and `bob`.
 const CALLERS: &str = "keys:
   - { sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90, labels: { class: interactive } }
   - { sha256: 81b637d8fcd2c6da6359e6963113a1170de795e4b725b84d1e0b4cfd9ec58ce9, labels: { class: batch } }
@@ -25,7 +26,7 @@ impl Setup {
         Self { stub: Running::start(&folder, "stub", &["stub", "--listen", "127.0.0.1:0"]).unwrap(), folder }
     }
 
-    /// Writes a configuration with 1,800 tokens, which are 60 requests, in a window that no test outlives.
+    /// Writes a config with a limit of 1,800 tokens (60 requests), in a window that outlasts any test.
     fn configure(&self, interactive: &str) -> String {
         let (callers, state) = (self.folder.path("callers.yaml"), self.folder.path("state"));
         let text = format!(
@@ -45,7 +46,7 @@ impl Setup {
     }
 }
 
-/// Sends up to so many requests, and returns how many were served before the first 429.
+/// Sends up to `max` requests, and returns how many were served before the first 429.
 fn served(pod: &Running, key: &str, most: usize) -> usize {
     let is_served = |_: &usize| {
         let response = pod.chat(key);
@@ -69,7 +70,7 @@ fn without_a_guarantee_batch_can_take_the_window_of_a_quiet_class() {
 }
 
 #[test]
-fn a_quiet_class_finds_its_guarantee_also_after_a_restart() {
+fn guaranteed_share_is_enforced_across_a_restart() {
     let setup = Setup::new();
     let checked = printed(&["check-config", &setup.configure("{ weight: 9, guaranteed: 50% }")]);
     assert!(checked.contains("50% guaranteed to interactive"), "{checked}");

@@ -1,4 +1,4 @@
-//! What README.md and docs/quickstart.md tell a newcomer to write and type, as it stands there.
+//! Tests that the config files and commands in README.md and docs/quickstart.md work as written.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -24,7 +24,7 @@ fn between<'a>(page: &'a str, from: &str, to: &str) -> &'a str {
 }
 
 #[test]
-fn the_files_of_the_first_pages_are_fine_as_they_are() {
+fn readme_and_quickstart_configs_are_valid() {
     for page in [README, QUICKSTART] {
         let folder = Folder::new();
         let file = folder.write("quotum.yaml", between(page, "```yaml\n", "```"));
@@ -33,7 +33,7 @@ fn the_files_of_the_first_pages_are_fine_as_they_are() {
     }
 }
 
-/// Caching changes no rate limit of OpenAI's, whose model the example has.
+/// The example uses an OpenAI model, and OpenAI counts cached tokens in full against its rate limits.
 #[test]
 fn the_example_counts_cached_tokens_in_full() {
     let example = between(CONFIGURATION, "model: gpt-4o ", "```");
@@ -41,7 +41,7 @@ fn the_example_counts_cached_tokens_in_full() {
 }
 
 #[test]
-fn the_first_request_is_answered() {
+fn readme_request_succeeds() {
     let mut pod = quotum()
         .arg("serve")
         .env("QUOTUM_PROXY_LISTEN", "127.0.0.1:0")
@@ -68,7 +68,7 @@ fn the_first_request_is_answered() {
 }
 
 #[test]
-fn an_installed_command_brings_its_manual_along() {
+fn help_prints_the_embedded_manual() {
     let help = |topic: &[&str]| quotum().arg("help").args(topic).output().unwrap();
     let commands = String::from_utf8(help(&["help"]).stdout).unwrap();
     let pages = between(&commands, "or one of: ", "\n");

@@ -1,4 +1,4 @@
-//! The metrics of envoyproxy/ratelimit, scraped from real processes on loopback.
+//! Tests of the metrics compatible with envoyproxy/ratelimit (the reference), scraped from real processes on loopback.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -125,7 +125,7 @@ fn rule_counts(text: &str, labels: &str) -> [u64; 5] {
     COUNTERS.map(|name| count(text, &format!("ratelimit_service_rate_limit_{name}{{domain=\"d\",{labels}}}")))
 }
 
-/// Returns the scrape after these requests, all within one day.
+/// Sends these requests to a new pod and returns its metrics. Retries if the daily window ends in between.
 fn scrape_after(variables: &[(&str, &str)], requests: &[(&str, u32)]) -> String {
     let day = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 86_400;
     loop {
@@ -179,7 +179,7 @@ fn labels_are_those_of_the_reference() {
     let mut overridden = descriptor(&[("own", "limit")]);
     overridden["limit"] = json!({"requestsPerUnit": 100, "unit": "MINUTE"});
     pod.post(&json!({"domain": "d", "descriptors": [overridden]}));
-    // An empty label is no label, so these are one series.
+    // An empty label is equivalent to an absent one, so both values map to the same series.
     ["dot", "dot."].iter().for_each(|value| pod.hit(&[("detailed", value)], 1));
     let text = pod.scrape();
     for labels in cases.iter().map(|(_, labels)| *labels).chain([r#"key1="own_limit""#]) {
@@ -206,7 +206,7 @@ fn the_admin_port_shows_no_values() {
 }
 
 #[test]
-fn series_from_requests_are_bounded_and_leave_room_for_rules() {
+fn request_derived_series_are_capped_without_displacing_rule_series() {
     let pod = Pod::start(&EXPORT);
     let descriptors: Vec<_> = (0..2_050).map(|n| descriptor(&[("detailed", &n.to_string())])).collect();
     pod.post(&json!({"domain": "d", "descriptors": descriptors}));

@@ -75,7 +75,8 @@ fn config(stub: &Server, proxy: &str, more: &str) -> String {
 }
 
 impl Pod {
-    /// Starts a pod with these fields in `proxy`, further sections and files. `STUB` in a file is the stub's address.
+    /// Starts a pod with extra `proxy` fields, extra config sections and extra files. `STUB` in a file is replaced by
+    /// the stub's address.
     fn start(proxy: &str, more: &str, files: &[(&str, &str)]) -> Self {
         let folder = Folder::new();
         let stub = Server::start(&folder, "stub.log", &["stub", "--listen", "127.0.0.1:0"]);
@@ -215,7 +216,7 @@ fn each_file_is_reported_until_that_file_is_valid_again() {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let (certificate, key) = (made.cert.pem(), made.signing_key.serialize_pem());
     let (callers, gossip_key) = (alice_only(), "5a".repeat(32));
-    // The name, valid contents, invalid contents, and the cause.
+    // Each entry has a file name, valid contents, invalid contents and the expected error.
     let files = [
         ("callers.yaml", &*callers, "keys: [{ sha256: SECRET }]", ":1:18: keys[0].sha256: not a SHA-256 hash"),
         ("creden\"tials", "alice", "# SECRET", " holds no credential"),
@@ -268,7 +269,7 @@ fn a_valid_configuration_and_a_valid_callers_file_do_not_clear_each_other() {
     until("the key is revoked", || pod.chat(Some("alice")) == 401);
     pod.await_rejection("quotum.yaml", "gossip.on_silence");
     assert!(!pod.admin("/status").contains("SECRET"));
-    // The new configuration is valid without the callers file, which the pod uses until it restarts.
+    // The new config has no callers file and is valid, but the pod keeps using the old callers file until it restarts.
     pod.replace("callers.yaml", "");
     pod.reload("quotum.yaml", &config(&pod.stub, "", ""));
     until("the configuration is accepted", || !pod.is_rejected("quotum.yaml"));
@@ -276,7 +277,7 @@ fn a_valid_configuration_and_a_valid_callers_file_do_not_clear_each_other() {
 }
 
 #[test]
-fn an_api_key_in_the_wrong_place_of_the_callers_file_is_not_repeated() {
+fn misplaced_api_key_in_the_callers_file_is_not_leaked() {
     let pod = Pod::start(CALLERS_FILE, "", &[("callers.yaml", &alice_only())]);
     let texts =
         ["sk_SECRET", "sk_SECRET: a", "keys: [sk_SECRET]", "keys: { sk_SECRET: a }", "keys: [{ sk_SECRET: a }]"];
@@ -311,7 +312,7 @@ fn included_files_and_token_files_are_reported() {
     pod.reload("models.yaml", &models);
     until("the configuration is accepted", || !pod.is_rejected("quotum.yaml"));
     pod.await_rejection("token", "token: No such file");
-    // A file that no deployment uses any more is no longer reported.
+    // A file's error is cleared once no deployment uses the file.
     pod.reload("quotum.yaml", &config(&pod.stub, "", ""));
     pod.await_no_rejection();
 }

@@ -68,7 +68,7 @@ impl<'a> Pod<'a> {
         response["statuses"][0]["currentLimit"]["requestsPerUnit"].as_u64()
     }
 
-    /// Reloads, and waits for a domain's new limit and for the reports of that reload.
+    /// Triggers a reload, then waits until the domain's new limit applies and the reload is logged.
     fn reload(&self, name: &str, hits: u64) {
         harness::signal(&self.child, "HUP");
         until("the new limit applies", || self.limit(name, "k=v") == Some(hits));
@@ -128,7 +128,7 @@ fn an_invalid_rule_keeps_its_last_version_and_affects_nothing_else() {
     assert!(shown.contains("config/a.yaml:7:") && shown.contains("per month") && shown.contains("keeps"), "{shown}");
     assert!(![shown, pod.admin("/status"), pod.admin("/metrics"), folder.read("log")].concat().contains("SECRET"));
 
-    // A deleted rule does not come back with its last version.
+    // Deleting a rule discards its last valid version, so a later invalid rule does not bring it back.
     write(&folder, "config/a.yaml", domain("a", 4));
     pod.reload("a", 4);
     assert_eq!((limits(&pod), pod.refused()), ([None, None], String::new()));
@@ -268,7 +268,8 @@ fn a_config_map_volume_is_loaded_once_and_swapped_atomically() {
         }
         let pod = Pod::start(&folder, &[("RUNTIME_IGNOREDOTFILES", ignores)]);
         assert_eq!([pod.limit("a", "k=v"), pod.limit("b", "k=v")], [Some(1); 2]);
-        // The keys are renamed. The old directory and the old links are still there, and the new links are not.
+        // Rename the ConfigMap's keys. Mid-update, the old directory and links still exist and the new links do not
+        // yet.
         publish(2, ["renamed.yaml", "b.yaml"]);
         pod.reload("a", 2);
         assert_eq!((pod.limit("b", "k=v"), pod.refused()), (Some(2), String::new()));
@@ -277,7 +278,7 @@ fn a_config_map_volume_is_loaded_once_and_swapped_atomically() {
 }
 
 #[test]
-fn a_missing_directory_is_named_until_it_appears() {
+fn missing_directory_is_reported_until_it_appears() {
     let folder = Folder::new();
     let variables =
         [("RUNTIME_ROOT", "absent/../root/"), ("RUNTIME_SUBDIRECTORY", "/sub"), ("RUNTIME_APPDIRECTORY", "/app")];
@@ -291,7 +292,7 @@ fn a_missing_directory_is_named_until_it_appears() {
 }
 
 #[test]
-fn what_the_reference_accepts_is_accepted() {
+fn files_accepted_by_envoy_ratelimit_are_accepted() {
     let plain = |name| domain(name, 2);
     let hour = limit("hour", 2);
     let files = [

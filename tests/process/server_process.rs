@@ -1,4 +1,4 @@
-//! The `quotum` command as its users meet it: real processes on loopback.
+//! Black-box tests of the `quotum` command, using real processes on loopback.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -20,7 +20,7 @@ fn quotum() -> Command {
     command
 }
 
-/// A process that has said where it listens, ended when it is dropped.
+/// A process that has printed its listening addresses. It is killed on drop.
 struct Running {
     child: Child,
     out: BufReader<ChildStdout>,
@@ -36,7 +36,7 @@ impl Running {
         let line = serde_json::from_str(&line).unwrap_or_else(|_| {
             let mut errors = String::new();
             child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
-            panic!("it printed {line:?} and {errors}");
+            panic!("expected a JSON line on stdout, got {line:?}; stderr: {errors}");
         });
         Self { child, out, line }
     }
@@ -49,7 +49,7 @@ impl Running {
         harness::signal(&self.child, name);
     }
 
-    /// Waits for its end; returns the code, what it printed after its line, and its log.
+    /// Waits for the process to exit. Returns its exit code, its stdout after the first line, and its log.
     fn ended(mut self) -> (Option<i32>, String, String) {
         let (mut printed, mut log) = (String::new(), String::new());
         self.out.read_to_string(&mut printed).unwrap();
@@ -65,7 +65,7 @@ impl Drop for Running {
     }
 }
 
-/// A stub and a pod before it.
+/// Starts a stub upstream and a pod in front of it.
 fn stub_and_pod(folder: &Folder, config: &str) -> (Running, Running) {
     let stub = Running::start(&["stub", "--listen", "127.0.0.1:0"]);
     let listen = "proxy: { listen: '127.0.0.1:0' }\nadmin: { listen: '127.0.0.1:0' }\n";
@@ -84,7 +84,7 @@ fn failed(output: &Output) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_pod_serves_says_where_and_drains_when_told_to_stop() {
+fn pod_prints_its_addresses_serves_and_drains_on_sigterm() {
     let folder = Folder::new();
     let (_stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
     assert!(pod.line["gossip"].is_null());
@@ -93,7 +93,7 @@ fn a_pod_serves_says_where_and_drains_when_told_to_stop() {
     assert!(ask(&admin, "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
     assert!(ask(&proxy, "POST", "/v1/chat/completions", "", &chat(false)).contains("\"usage\""));
 
-    // In flight when the signal comes: begun, and told to last.
+    // Start a slow stream, so that it is still in flight when the signal arrives.
     let slow = "x-stub-body-ms: 700\r\n";
     let mut stream = send(&proxy, "POST", "/v1/chat/completions", slow, &chat(true));
     let mut first = [0; 1];
@@ -110,8 +110,8 @@ fn a_pod_serves_says_where_and_drains_when_told_to_stop() {
 }
 
 #[test]
-#[cfg(target_os = "linux")] // Other systems allow 128 connections in a port's queue.
-fn callers_that_connect_at_once_wait_until_a_busy_process_accepts_them() {
+#[cfg(target_os = "linux")] // Other systems limit the listen backlog to 128.
+fn listen_backlog_holds_a_burst_of_connections() {
     let folder = Folder::new();
     let (stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
     for (running, port) in [(&pod, "proxy"), (&pod, "admin"), (&stub, "stub")] {
@@ -124,17 +124,17 @@ fn callers_that_connect_at_once_wait_until_a_busy_process_accepts_them() {
 }
 
 #[test]
-fn a_stream_that_the_upstream_cuts_says_so_before_it_breaks() {
+fn stream_cut_by_the_upstream_ends_with_an_error_event() {
     let folder = Folder::new();
     let (_stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
     let answer = ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", "x-stub-fault: cut\r\n", &chat(true));
     assert!(answer.contains(r#""code":"upstream_cut""#), "{answer}");
-    // Without the last, empty chunk: a client that reads no events sees that it is not whole.
+    // The final empty chunk is omitted, so that a client that does not parse events also sees the truncation.
     assert!(!answer.ends_with("0\r\n\r\n"), "{answer}");
 }
 
 #[test]
-fn a_second_signal_ends_a_pod_at_once() {
+fn second_signal_stops_a_pod_immediately() {
     for (signal, code) in [("TERM", 143), ("INT", 130)] {
         let folder = Folder::new();
         let (_stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
@@ -143,7 +143,7 @@ fn a_second_signal_ends_a_pod_at_once() {
         stream.read_exact(&mut [0; 1]).unwrap();
         let admin = pod.addr("admin");
         pod.signal("TERM");
-        // The first one has been heard once it is not ready any more.
+        // Wait until the pod is not ready, which shows that it has handled the first signal.
         while ask(&admin, "GET", "/readyz", "", "").starts_with("HTTP/1.1 200") {}
         pod.signal(signal);
         assert_eq!(pod.ended().0, Some(code));
@@ -157,7 +157,7 @@ fn without_a_config_a_stub_is_served() {
     assert!(ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", "", &body).starts_with("HTTP/1.1 200"));
 }
 
-/// Returns the lines of a log with this event; every line must have one.
+/// Returns the log lines with this `event`. Asserts that every line has an `event` and a `message`.
 fn events(log: &str, event: &str) -> Vec<Value> {
     let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let named = lines.inspect(|line| assert!(line["event"].is_string() && line["message"].is_string(), "{line}"));
@@ -165,7 +165,7 @@ fn events(log: &str, event: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_line_that_cannot_be_printed_stops_no_pod_and_stands_in_the_log() {
+fn addresses_are_logged_if_stdout_is_unwritable() {
     let listen = ["--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0", "--node", "pod-one"];
     let mut pod = quotum();
     pod.arg("serve").args(listen).env("RUST_LOG", "info,quotum=loud");
@@ -173,7 +173,7 @@ fn a_line_that_cannot_be_printed_stops_no_pod_and_stands_in_the_log() {
     let mut errors = BufReader::new(pod.stderr.take().unwrap());
     let mut log = String::new();
     while !log.contains("not_announced") {
-        assert!(errors.read_line(&mut log).unwrap() > 0, "it ended: {log}");
+        assert!(errors.read_line(&mut log).unwrap() > 0, "the pod exited early: {log}");
     }
     let told = events(&log, "not_announced").remove(0);
     assert!(told["error"].as_str().unwrap().contains("No space left"), "{told}");
@@ -189,7 +189,7 @@ fn a_line_that_cannot_be_printed_stops_no_pod_and_stands_in_the_log() {
 }
 
 #[test]
-fn a_pod_with_too_few_files_says_so_and_how_often_and_serves_who_is_let_in() {
+fn low_file_limit_is_logged_once_and_the_pod_keeps_serving() {
     let folder = Folder::new();
     let log = folder.path("log");
     let limited =
@@ -202,7 +202,7 @@ fn a_pod_with_too_few_files_says_so_and_how_often_and_serves_who_is_let_in() {
     let line: Value = serde_json::from_str(&line).unwrap();
     let proxy = line["proxy"].as_str().unwrap();
     let callers: Vec<_> = (0..80).map(|_| TcpStream::connect(proxy).unwrap()).collect();
-    until("a connection could not be accepted", || folder.read("log").contains("accept_failed"));
+    until("an accept failure is logged", || folder.read("log").contains("accept_failed"));
     drop(callers);
     assert!(ask(proxy, "GET", "/v1/models", "", "").starts_with("HTTP/1.1 200"));
     harness::signal(&pod, "KILL");
@@ -214,7 +214,7 @@ fn a_pod_with_too_few_files_says_so_and_how_often_and_serves_who_is_let_in() {
 }
 
 #[test]
-fn an_upstream_that_fails_is_said_once_and_so_is_that_it_works_again() {
+fn upstream_failure_and_recovery_are_each_logged_once() {
     let folder = Folder::new();
     let (_stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
     let proxy = pod.addr("proxy");
@@ -271,7 +271,7 @@ fn no_credential_and_no_prompt_is_logged_at_any_level() {
 }
 
 #[test]
-fn a_bad_config_is_64_with_file_line_and_field() {
+fn invalid_config_exits_64_with_file_line_and_field() {
     let folder = Folder::new();
     let file = folder.write("bad.yaml", &DEPLOYMENT.replace("STUB", "http://h").replace("100000", "-1"));
     for command in [&["check-config", &file][..], &["serve", "--config", &file]] {
@@ -288,7 +288,7 @@ fn a_bad_config_is_64_with_file_line_and_field() {
 }
 
 #[test]
-fn a_port_in_use_and_an_unreadable_key_file_are_69() {
+fn port_in_use_and_unreadable_key_file_exit_69() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
     for flags in [
@@ -314,7 +314,7 @@ fn a_port_in_use_and_an_unreadable_key_file_are_69() {
 }
 
 #[test]
-fn status_and_forget_speak_with_a_pod() {
+fn status_and_forget_commands_query_a_pod() {
     let folder = Folder::new();
     let (_stub, pod) = stub_and_pod(&folder, &format!("node: {{ name: pod-one }}\n{DEPLOYMENT}"));
     let admin = pod.addr("admin");
@@ -322,9 +322,9 @@ fn status_and_forget_speak_with_a_pod() {
         let status = quotum().args(["status", "--admin", admin]).output().unwrap();
         let text = String::from_utf8_lossy(&status.stdout).into_owned();
         assert!(status.status.success() && text.contains("100000 tokens"), "{text}");
-        assert!(text.contains("pod-one (alone) is ready"), "a pod that is alone has a name, too: {text}");
+        assert!(text.contains("pod-one (alone) is ready"), "a single pod should also show its name: {text}");
     }
-    // What cannot be printed is not there; what nobody reads any more is no mistake.
+    // A failed write to stdout is an error (except for `--help`), but a closed pipe is not.
     for arguments in [&["status", "--json", "--admin", &admin][..], &["status", "--admin", &admin], &["--help"]] {
         let full = fs::File::create("/dev/full").unwrap();
         let (code, told) = failed(&quotum().args(arguments).stdout(full).output().unwrap());
@@ -343,9 +343,9 @@ fn status_and_forget_speak_with_a_pod() {
     assert!(told.contains("not on this replica's roster"), "{told}");
 }
 
-/// Returns the only quota in a pod's status once `done` holds for the status.
+/// Polls `/status` until `done(status, quota)` is true, and returns the pod's only quota.
 fn quota_when(pod: &Running, done: impl Fn(&Value, &Value) -> bool) -> Value {
-    // So many that a pod that never gets there fails the test instead of hanging it.
+    // The loop is bounded so that a failing test does not hang.
     for _ in 0..100_000 {
         let answer = ask(&pod.addr("admin"), "GET", "/status", "", "");
         let body = answer.split_once("\r\n\r\n").unwrap().1;
@@ -356,13 +356,13 @@ fn quota_when(pod: &Running, done: impl Fn(&Value, &Value) -> bool) -> Value {
         }
         std::thread::yield_now();
     }
-    panic!("the pod never got there");
+    panic!("the pod never reached the expected status");
 }
 
 #[test]
 fn a_pod_that_leaves_hands_its_rights_over() {
     let folder = Folder::new();
-    // Bound together, so that they differ; somebody else may still take one first.
+    // Bind both ports together so that they differ. Retry if another process takes one before the pod does.
     let pods = loop {
         let sockets = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         let gossip = sockets.map(|socket| socket.local_addr().unwrap().to_string());
@@ -385,8 +385,7 @@ fn a_pod_that_leaves_hands_its_rights_over() {
     };
     for pod in &pods {
         quota_when(pod, |status, _| status["has_share"] == true);
-        // A share is taken when it is first asked for. The upstream cannot be reached, so
-        // nothing of it is spent.
+        // A pod takes its share on its first request. The upstream is unreachable, so none of the share is spent.
         let answer = ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", "", &chat(false));
         assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
         let quota = quota_when(pod, |_, quota| quota["spendable"] != 0);
@@ -399,7 +398,7 @@ fn a_pod_that_leaves_hands_its_rights_over() {
     quota_when(&second, |_, quota| quota["spendable"] == 100_000);
 }
 
-/// Says stop when it is dropped.
+/// Sets a stop flag on drop.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -414,7 +413,7 @@ fn status_of(pod: &Running) -> Value {
 }
 
 #[test]
-fn a_changed_configuration_is_read_on_hangup_and_no_request_fails() {
+fn sighup_reloads_the_config_without_failing_requests() {
     let folder = Folder::new();
     let config = DEPLOYMENT
         .replace("100000, window: 100d", "100000, window: 1s")
@@ -426,7 +425,7 @@ fn a_changed_configuration_is_read_on_hangup_and_no_request_fails() {
     let proxy = pod.addr("proxy");
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Whatever fails here, the one that asks must end.
+        // Stop the load thread even if an assertion below panics.
         let ends = Ends(&stop);
         let asked = scope.spawn(|| {
             let mut answers = 0;
@@ -438,7 +437,7 @@ fn a_changed_configuration_is_read_on_hangup_and_no_request_fails() {
             answers
         });
         let limit = |pod: &Running, place: usize| status_of(pod)["limits"][place]["quotas"][0]["limit"].clone();
-        // A limit, and a second deployment.
+        // Raise the limit and add a second deployment.
         let second = config.split_once('\n').unwrap().1.replace("id: a", "id: b").replace("model: m", "model: n");
         write(&(config.replace("100000", "200000") + &second));
         pod.signal("HUP");
@@ -446,18 +445,18 @@ fn a_changed_configuration_is_read_on_hangup_and_no_request_fails() {
         assert_eq!(status_of(&pod)["limits"][1]["limit_id"], "b");
         let answer = ask(&proxy, "POST", "/v1/chat/completions", "", &chat(false).replace("\"m\"", "\"n\""));
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        // A mistake changes nothing, and is named.
+        // An invalid config is reported and changes nothing.
         write(&config.replace("100000", "-31415"));
         pod.signal("HUP");
-        until("the mistake is shown", || !status_of(&pod)["config_refused"].is_null());
+        until("the error is reported", || !status_of(&pod)["config_refused"].is_null());
         let refused = status_of(&pod)["config_refused"].as_str().unwrap().to_owned();
         assert!(refused.contains("quotum.yaml:10:") && refused.contains("limits[0].amount"), "{refused}");
-        assert!(!refused.contains("31415"), "what stands there is for the log: {refused}");
+        assert!(!refused.contains("31415"), "the invalid value should appear only in the log: {refused}");
         assert_eq!(limit(&pod, 0), 200_000);
-        // And it is mended; what needs a restart is named.
+        // A valid config clears the error. This one has no second deployment.
         write(&config.replace("127.0.0.1:0' }\nadmin", "127.0.0.1:1' }\nadmin"));
         pod.signal("HUP");
-        until("the mistake is gone", || status_of(&pod)["config_refused"].is_null());
+        until("the error is cleared", || status_of(&pod)["config_refused"].is_null());
         until("the second deployment is gone", || status_of(&pod)["limits"].as_array().unwrap().len() == 1);
         drop(ends);
         assert!(asked.join().unwrap() > 0);
@@ -471,11 +470,11 @@ fn a_changed_configuration_is_read_on_hangup_and_no_request_fails() {
     let (code, _, log) = pod.ended();
     assert_eq!(code, Some(0), "{log}");
     assert!(log.contains("a changed") && log.contains("b added") && log.contains("b removed"), "{log}");
-    assert!(!log.contains("sk-upstream"), "no credential in a log");
+    assert!(!log.contains("sk-upstream"), "the log should not contain the API key");
 }
 
 #[test]
-fn changed_credentials_are_read_on_hangup() {
+fn sighup_reloads_credentials() {
     let folder = Folder::new();
     let credentials = folder.write("credentials", "sk-before\n");
     let stub = Running::start(&["stub", "--listen", "127.0.0.1:0"]);
@@ -493,19 +492,20 @@ fn changed_credentials_are_read_on_hangup() {
     assert_eq!((status_for("sk-before").as_str(), status_for("sk-after").as_str()), ("200", "401"));
     folder.write("credentials", "sk-after\n");
     pod.signal("HUP");
-    // The files come before the configuration, which is counted, and long before the next look at them.
+    // A reload reads the credentials before the config, so they are loaded once this counter changes. That is long
+    // before the next periodic check of the files.
     let reloads = "quotum_config_reloads_total{result=\"changed\"} 1";
-    until("the signal is heard", || ask(&pod.addr("admin"), "GET", "/metrics", "", "").contains(reloads));
+    until("the reload is counted", || ask(&pod.addr("admin"), "GET", "/metrics", "", "").contains(reloads));
     assert_eq!((status_for("sk-before").as_str(), status_for("sk-after").as_str()), ("401", "200"));
 }
 
 #[test]
-fn a_configuration_that_is_replaced_by_a_link_is_read_without_a_signal() {
+fn config_swapped_by_symlink_is_reloaded_without_a_signal() {
     let folder = Folder::new();
     let stub = Running::start(&["stub", "--listen", "127.0.0.1:0"]);
     let text = format!("proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n{DEPLOYMENT}")
         .replace("STUB", &format!("http://{}", stub.addr("stub")));
-    // As Kubernetes mounts a ConfigMap: a link to a link to a folder of its own.
+    // Mimic a Kubernetes ConfigMap mount: the file is a symlink through `..data`, which links to a versioned folder.
     let place = |name: &str, text: &str| {
         fs::create_dir(folder.path(name)).unwrap();
         fs::write(folder.path(&format!("{name}/quotum.yaml")), text).unwrap();
@@ -522,7 +522,7 @@ fn a_configuration_that_is_replaced_by_a_link_is_read_without_a_signal() {
 }
 
 #[test]
-fn a_changed_include_is_read_without_a_signal_and_so_is_what_mends_it() {
+fn included_files_are_reloaded_without_a_signal_even_after_an_error() {
     let folder = Folder::new();
     let stub = Running::start(&["stub", "--listen", "127.0.0.1:0"]);
     let models = |rpm: &str| {
@@ -531,7 +531,7 @@ fn a_changed_include_is_read_without_a_signal_and_so_is_what_mends_it() {
             "model_list: [{{ model_name: m, litellm_params: {{ model: openai/m, api_base: '{base}', rpm: {rpm} }} }}]"
         )
     };
-    // Replaced as a whole: half a file is another one.
+    // Replace files atomically, because a half-written file would be read as a different config.
     let place = |name: &str, text: &str| {
         fs::write(folder.path("new"), text).unwrap();
         fs::rename(folder.path("new"), folder.path(name)).unwrap();
@@ -543,11 +543,11 @@ fn a_changed_include_is_read_without_a_signal_and_so_is_what_mends_it() {
     let pod = Running::start(&["serve", "--config", &folder.path("quotum.yaml")]);
     let next = || status_of(&pod)["limits"][0]["switches"][0]["to"].as_str().unwrap_or_default().to_owned();
     place("models.yaml", &models("60"));
-    until("the include is seen", || next().starts_with("60 requests"));
-    // One that was not there before, with a mistake.
+    until("the changed include is loaded", || next().starts_with("60 requests"));
+    // Include a new file that has an error.
     place("more.yaml", &models("many"));
     place("litellm.yaml", "include: [more.yaml]\n");
-    until("the mistake is told", || status_of(&pod).to_string().contains("more.yaml"));
+    until("the error is reported", || status_of(&pod).to_string().contains("more.yaml"));
     place("more.yaml", &models("70"));
-    until("what mends it is seen", || next().starts_with("70 requests"));
+    until("the fixed file is loaded", || next().starts_with("70 requests"));
 }

@@ -1,5 +1,5 @@
-//! A fleet of the `quotum` command on loopback: a stub upstream that counts for itself, and pods that a
-//! static list names.
+//! A fleet of `quotum` processes on loopback: pods with a static seed list, and a stub upstream that counts tokens
+//! independently.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use super::{Folder, ask, signal, until};
 
-/// Tokens of a window that no test outlives.
+/// The token limit per window. The window is long enough to outlast any test.
 pub const LIMIT: u64 = 6_000;
 
-/// "A port is in use", as `serve` says it.
+/// The exit code of `quotum serve` when a port is in use.
 pub const PORT_IN_USE: Option<i32> = Some(69);
 
-/// A process that has said where it listens, killed when it is dropped.
+/// A process that has printed its listening addresses. It is killed on drop.
 #[derive(Debug)]
 pub struct Running {
     pub child: Child,
@@ -24,7 +24,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts the command with its log in the folder; its exit code if it does not stay.
+    /// Starts `quotum` with its log in `folder`. Returns the exit code as the error if it fails to start.
     pub fn start(folder: &Folder, name: &str, arguments: &[&str]) -> Result<Self, Option<i32>> {
         let log = fs::File::create(folder.path(&format!("{name}.log"))).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
@@ -46,12 +46,12 @@ impl Running {
         signal(&self.child, name);
     }
 
-    /// Waits for its end and returns its exit code.
+    /// Waits for the process to exit and returns its exit code.
     pub fn ended(&mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
 
-    /// Sends a request of at most 50 tokens that uses 30, and returns the answer.
+    /// Sends a chat request that reserves at most 50 tokens and uses 30. Returns the raw response.
     pub fn chat(&self, headers: &str) -> String {
         let body = json!({"model": "m", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 20});
         let used = "x-stub-prompt-tokens: 10\r\nx-stub-completion-tokens: 20\r\n";
@@ -67,7 +67,7 @@ impl Running {
         serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
     }
 
-    /// Returns the value of a metric with these labels, 0 if it is not there.
+    /// Returns the value of a metric series, or 0 if the series is absent.
     pub fn metric(&self, name_and_labels: &str) -> f64 {
         let answer = ask(self.addr("admin"), "GET", "/metrics", "", "");
         let value = answer.lines().find_map(|line| line.strip_prefix(name_and_labels)?.strip_prefix(' '));
@@ -88,20 +88,20 @@ impl Drop for Running {
     }
 }
 
-/// A stub and pods that a static list names.
+/// A stub upstream and pods with a static seed list.
 #[derive(Debug)]
 pub struct Fleet {
-    // Dropped in this order: the processes before the folder their logs are in.
+    // Fields drop in order, so the processes are killed before their log folder is removed.
     pub pods: Vec<Running>,
     pub stub: Running,
     pub gossip: Vec<String>,
-    /// What stands in every pod's configuration beside its deployment.
+    /// Extra YAML for every pod's config file. `{state}` is replaced by the pod's state directory.
     pub settings: String,
     pub folder: Folder,
 }
 
 impl Fleet {
-    /// Starts pods with these limits and waits until each has its share.
+    /// Starts one pod for each limit and waits until all have their shares.
     pub fn start(limits: &[u64]) -> Self {
         Self::start_with(limits, "")
     }
@@ -115,7 +115,7 @@ impl Fleet {
             fleet.configure(number, *limit);
         }
         while fleet.pods.len() < limits.len() {
-            // Somebody else may take a port that has just been free: then all is started over.
+            // Another process may take one of the free ports first. If so, restart all pods on new ports.
             fleet.pods.clear();
             fleet.gossip = free_ports(limits.len());
             for number in 0..limits.len() {
@@ -143,7 +143,7 @@ impl Fleet {
         self.folder.write(&format!("pod-{number}.yaml"), &text)
     }
 
-    /// Runs a pod in the slot of this number.
+    /// Starts pod `number`, with the name, config file and gossip address for that number.
     pub fn run(&self, number: usize) -> Result<Running, Option<i32>> {
         let (own, seeds, name) = (&self.gossip[number], self.gossip.join(","), format!("pod-{number}"));
         let config = self.folder.path(&format!("{name}.yaml"));
@@ -171,15 +171,15 @@ impl Fleet {
             let status = pod.status();
             status["peers"].as_array().unwrap().iter().filter(|peer| peer["reachable"] == true).count()
         };
-        until("it reaches the others", || reached() == others);
+        until("the pod reaches its peers", || reached() == others);
     }
 
-    /// Asks the pods in turns until none of them serves any more.
+    /// Sends requests to the pods in turn until all of them reject.
     pub fn exhaust(&self) {
         while self.pods.iter().filter(|pod| pod.serves()).count() > 0 {}
     }
 
-    /// The tokens that the upstream says it was asked for.
+    /// Returns the total token usage recorded by the stub upstream.
     pub fn upstreams_count(&self) -> u64 {
         let answer = ask(self.stub.addr("stub"), "GET", "/_ledger", "", "");
         let records: Vec<Value> = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
@@ -188,7 +188,7 @@ impl Fleet {
     }
 }
 
-/// Returns UDP addresses that are free now: bound all at once, so that they differ.
+/// Returns UDP addresses that are currently free. They are bound simultaneously so that they are distinct.
 pub fn free_ports(count: usize) -> Vec<String> {
     let sockets: Vec<_> = (0..count).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
     sockets.iter().map(|socket| socket.local_addr().unwrap().to_string()).collect()

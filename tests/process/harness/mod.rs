@@ -1,4 +1,4 @@
-//! What tests of real processes share: folders, requests, and waiting for what a process comes to say.
+//! Shared code for tests of real processes: temporary folders, HTTP requests, signals and polling.
 
 #![allow(unreachable_pub)]
 
@@ -12,10 +12,10 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Far more than anything here takes: it bounds a failure, it asserts nothing.
+/// Generous timeout that only keeps a failing test from hanging.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A folder of this test's own, gone when it ends.
+/// A temporary folder for one test. It is removed on drop.
 #[derive(Debug)]
 pub struct Folder(PathBuf);
 
@@ -49,23 +49,23 @@ impl Drop for Folder {
     }
 }
 
-/// Sends a process a signal.
+/// Sends the named signal to a process.
 pub fn signal(child: &Child, name: &str) {
     let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
     assert!(sent.success());
 }
 
-/// Looks again and again until it is so: what a pod learns from others, from a file or from a signal shows
-/// in what it answers and nowhere else, so there is nothing to wait on. Between two looks others run.
+/// Polls until `condition` is true, and panics after [`PATIENCE`]. Polling is needed because a pod's reaction to
+/// gossip, a file change or a signal is only visible in its responses.
 pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
-        assert!(Instant::now() < deadline, "it never came that {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::yield_now();
     }
 }
 
-/// Opens a connection and sends a request that ends with it.
+/// Opens a connection and sends one request with `connection: close`.
 pub fn send(addr: &str, method: &str, path: &str, headers: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();

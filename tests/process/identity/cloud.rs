@@ -1,4 +1,4 @@
-//! A mock of the token endpoints of AWS, Azure and Google, and of an upstream that checks what they issued.
+//! A mock of the AWS, Azure and Google token endpoints, and of an upstream that verifies the credentials they issue.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -19,7 +19,7 @@ use crate::harness::PATIENCE;
 
 pub const GOOGLE_KEY: &str = include_str!("../../../src/server/tests/service_account.pem");
 
-/// The parameters of a request for credentials, with its `path`, its `authorization` and its verified `signer`.
+/// The form parameters of a credential request, plus its `path`, its `authorization` header and its verified `signer`.
 pub type Exchange = BTreeMap<String, String>;
 
 #[derive(Default)]
@@ -28,11 +28,11 @@ pub struct State {
     /// Credentials are numbered from 1. The upstream rejects those up to this number.
     pub revoked: usize,
     pub issued: usize,
-    /// In seconds.
+    /// Lifetime of issued credentials, in seconds.
     pub lifetime: i64,
     /// Whether requests for credentials are denied.
     pub denies: bool,
-    /// How often the upstream was asked for a file that it does not have.
+    /// Number of upstream requests for the nonexistent file `missing`.
     pub lookups: usize,
 }
 
@@ -135,7 +135,7 @@ impl State {
         ]
     }
 
-    /// Responds with the credential that the request had.
+    /// Acts as the upstream, and echoes the request's credential if it is accepted.
     fn upstream(&mut self, head: &Parts, body: &str) -> (u16, String) {
         let bearer = header(head, "authorization").strip_prefix("Bearer ").map(str::to_owned);
         let rejection = if bearer.is_some() { 401 } else { 403 };
@@ -156,7 +156,7 @@ fn header<'a>(head: &'a Parts, name: &str) -> &'a str {
     head.headers.get(name).map_or("", |value| value.to_str().unwrap())
 }
 
-/// Verifies a Signature Version 4 of the request as it arrived, and returns its key and region.
+/// Verifies the request's AWS Signature Version 4, and returns its access key id and region.
 fn signer(head: &Parts, body: &str, service: &str) -> Option<String> {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let hash = |text: &str| hex(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());

@@ -62,7 +62,8 @@ fn azure(params: &str) -> String {
     )
 }
 
-/// Returns the command with no program on its path. `CLOUD` in the configuration and in variables is the mock's URL.
+/// Returns a `quotum` command whose `PATH` is only the test folder. `CLOUD` in the config and the variables is replaced
+/// by the mock's URL.
 fn quotum(cloud: &Cloud, folder: &Folder, config: &str, variables: Variables) -> Command {
     folder.write("config.yaml", &config.replace("CLOUD", &cloud.url));
     folder.write("jwt", &format!("{JWT}\n"));
@@ -103,7 +104,7 @@ impl Pod {
         ask(self.addresses[port].as_str().unwrap(), "GET", path, "", "")
     }
 
-    /// Returns the credential that the upstream accepted, or else the status.
+    /// Sends a chat request. Returns the credential that the upstream accepted, or the HTTP status code on failure.
     fn chat(&self) -> String {
         let body = r#"{"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}"#;
         let response = ask(self.addresses["proxy"].as_str().unwrap(), "POST", "/v1/chat/completions", "", body);
@@ -227,7 +228,7 @@ fn google_uses_a_key_a_login_the_metadata_server_or_gcloud() {
 
 #[test]
 fn token_requests_go_through_the_forward_proxy() {
-    // The mock is the proxy, too. The endpoints' names do not resolve.
+    // The mock also acts as the forward proxy. The endpoints' hostnames do not resolve, so a direct request would fail.
     let key = json!({"client_email": "e", "private_key": GOOGLE_KEY, "token_uri": "http://google.invalid/token"});
     let key = key.to_string();
     let proxy = [("HTTP_PROXY", "CLOUD"), ("AWS_ENDPOINT_URL_STS", "http://sts.invalid"), ("KEY", &key)];
@@ -252,7 +253,9 @@ fn credentials_are_refreshed_without_traffic_and_with_the_rotated_token() {
         pod.replace("jwt", "jwt.second");
         cloud.exchange_with(field, "jwt.second");
         cloud.state().lifetime = HOUR;
-        until("a later credential is used", || pod.chat().split(['-', ' ']).nth(1).is_some_and(|number| number != "1"));
+        until("a refreshed credential is used", || {
+            pod.chat().split(['-', ' ']).nth(1).is_some_and(|number| number != "1")
+        });
     }
 }
 
@@ -292,11 +295,11 @@ fn an_expired_credential_is_not_sent() {
     let pod = Pod::start(&cloud, &own_aws(), IRSA);
     cloud.exchange_with("RoleArn", ROLE);
     cloud.state().denies = true;
-    until("requests are refused", || pod.chat() == "502");
+    until("requests are rejected", || pod.chat() == "502");
 }
 
 #[test]
-fn a_commands_token_is_replaced_by_its_lifetime_and_after_a_401() {
+fn command_token_is_refreshed_on_expiry_and_after_a_401() {
     for (lifetime, revoked) in [(2, 0), (HOUR, 1)] {
         let cloud = Cloud::start(HOUR);
         cloud.state().revoked = revoked;
@@ -311,7 +314,7 @@ fn a_commands_token_is_replaced_by_its_lifetime_and_after_a_401() {
 }
 
 #[test]
-fn a_token_file_is_read_again_after_a_401_and_its_token_survives_the_file() {
+fn token_file_is_reread_after_a_401_and_its_token_is_kept_if_it_is_deleted() {
     let cloud = Cloud::start(HOUR);
     let pod = Pod::start(&cloud, &own("{ token_file: jwt }"), &[]);
     assert_eq!(pod.chat(), JWT);

@@ -1,4 +1,4 @@
-//! Which identity and endpoint a configuration selects. These tests only parse, and send nothing.
+//! Tests of which identity and endpoint a config selects. They only parse the config and send no requests.
 
 use quotum::config::identity::{AwsIdentity, AwsSource};
 use quotum::config::{self, Config, Flags, TokenSource};

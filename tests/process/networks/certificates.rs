@@ -104,7 +104,7 @@ fn a_self_signed_certificate_must_be_the_configured_one_and_valid() {
 }
 
 #[test]
-fn a_missing_or_rejected_client_certificate_is_named_and_costs_nothing() {
+fn missing_or_rejected_client_certificate_is_reported_and_not_charged() {
     let (folder, ca) = private_ca();
     folder.write("foreign.pem", &Authority::new("other").issue().combined());
     for (version, protocol) in [(&TLS13, "h2"), (&TLS13, "http/1.1"), (&TLS12, "http/1.1")] {
@@ -125,7 +125,7 @@ fn deployments_at_one_host_keep_their_own_tls_settings() {
     folder.write("a.pem", &a.combined());
     folder.write("b.crt", &b.certificate);
     folder.write("b.key", &b.key);
-    // This server sends nothing after the handshake.
+    // This server sends no session tickets, so the client receives nothing after the handshake.
     let tls = Tls { protocol: "http/1.1", allows_anonymous: true, sends_tickets: false, ..Tls::new(ca.issue()) };
     let base = base(Tls { clients: Some(&ca), ..tls });
     let config = config(&[
@@ -165,7 +165,7 @@ fn a_rotated_client_certificate_is_used_once_it_is_complete() {
         if !waits {
             continue;
         }
-        // Without a signal.
+        // The files are also reloaded without a signal.
         folder.write("tls.crt", &third.certificate);
         folder.write("tls.key", &third.key);
         until("the files are read again", || pod.log().matches("config_changed").count() > 1);

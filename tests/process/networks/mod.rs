@@ -19,7 +19,7 @@ const HOST: &str = "upstream.test";
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
 
-/// Returns a configuration with one deployment for each model, upstream and further fields.
+/// Returns a config with one deployment for each tuple of model, upstream URL and extra YAML fields.
 fn config(deployments: &[(&str, &str, &str)]) -> String {
     let limits = "limits: [{ unit: requests, amount: 100000, window: 1h, at_once: true }]";
     let line = |(model, upstream, more): &(&str, &str, &str)| {

@@ -4,7 +4,7 @@ use super::servers::{Authority, Proxy, Tls, upstream};
 use super::{HOST, Pod, assert_contains, check, config, header, litellm};
 use crate::harness::Folder;
 
-/// `user:s3@cret` in a URL and in a header.
+/// The credentials `user:s3@cret`, encoded for a URL and, below, for a Basic authorization header.
 const CREDENTIALS: &str = "user:s3%40cret";
 const BASIC: &str = "Basic dXNlcjpzM0BjcmV0";
 
@@ -39,7 +39,7 @@ fn https_is_tunnelled_with_http2_inside() {
 }
 
 #[test]
-fn a_token_endpoint_has_the_proxy_and_the_ca_of_its_deployment() {
+fn token_endpoint_uses_the_proxy_and_ca_of_its_deployment() {
     let (folder, ca) = (Folder::new(), Authority::new("ca"));
     folder.write("ca.pem", &ca.pem);
     let port = upstream(Some(Tls::new(ca.issue())));
@@ -87,7 +87,7 @@ fn an_https_proxy_is_verified_and_is_not_shown_the_client_certificate() {
 }
 
 #[test]
-fn a_failure_of_the_proxy_is_named_and_costs_nothing() {
+fn proxy_failure_is_reported_and_not_charged() {
     let folder = Folder::new();
     for (scheme, status, reason) in [
         ("https", "407 No", "407 Proxy Authentication Required. Check the user and password in ALL_PROXY."),
@@ -107,8 +107,8 @@ fn a_failure_of_the_proxy_is_named_and_costs_nothing() {
 }
 
 #[test]
-fn a_proxy_that_is_down_is_named() {
-    // Bound and not listening, so that nobody else can take the port.
+fn unreachable_proxy_is_reported() {
+    // Bind without listening, so that connections are refused and no other process can take the port.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let url = format!("http://{}", socket.local_addr().unwrap());
@@ -117,7 +117,7 @@ fn a_proxy_that_is_down_is_named() {
 }
 
 #[test]
-fn a_variable_that_does_not_apply_to_an_upstream_is_named() {
+fn proxy_variable_that_does_not_apply_is_reported() {
     let config = config(&[("sidecar", "http://127.0.0.1:9/v1", "")]);
     let text = check(&Folder::new(), &config, &[("HTTP_PROXY", "http://proxy.test:3128")]).1;
     assert_contains(&text, "is reached directly (loopback), so HTTP_PROXY does not apply");

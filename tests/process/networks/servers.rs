@@ -88,7 +88,7 @@ pub(crate) struct Tls<'a> {
     pub(crate) identity: Identity,
     pub(crate) protocol: &'a str,
     pub(crate) version: &'static SupportedProtocolVersion,
-    /// The issuer of the client certificates that it requests.
+    /// If set, the server requests client certificates issued by this CA.
     pub(crate) clients: Option<&'a Authority>,
     pub(crate) allows_anonymous: bool,
     pub(crate) sends_tickets: bool,
@@ -123,8 +123,8 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Listens on loopback and returns the port. `serve` gets each stream, whether it has HTTP/2, and the client's
-/// certificate.
+/// Listens on loopback and returns the port. `serve` is called with each stream, whether HTTP/2 was negotiated, and the
+/// fingerprint of the client certificate.
 fn listen<F>(tls: Option<Tls<'_>>, serve: impl Fn(Box<dyn Io>, bool, String) -> F + Clone + Send + 'static) -> u16
 where
     F: Future<Output = ()> + Send,
@@ -148,8 +148,8 @@ where
     port
 }
 
-/// Starts an upstream and returns its port. The headers of its responses describe the request, and their body
-/// also serves as that of a token endpoint.
+/// Starts an upstream and returns its port. Its `x-seen-*` response headers describe the request. The response body is
+/// also valid as a token endpoint's.
 pub(crate) fn upstream(tls: Option<Tls<'_>>) -> u16 {
     listen(tls, |io, is_http2, client| async move {
         let service = service_fn(move |request: Request<Incoming>| {
@@ -172,7 +172,7 @@ pub(crate) fn upstream(tls: Option<Tls<'_>>) -> u16 {
     })
 }
 
-/// A forward proxy that sends everything to one port on loopback, or responds with a status of its own.
+/// A forward proxy that either relays everything to one loopback port or responds with a fixed status.
 pub(crate) struct Proxy {
     pub(crate) port: u16,
     seen: Arc<Mutex<String>>,
@@ -218,7 +218,7 @@ impl Proxy {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Returns the first request of each connection, and the client's certificate.
+    /// Returns the first request headers and the client certificate's fingerprint for each connection so far.
     pub(crate) fn seen(&self) -> String {
         self.seen.lock().unwrap().clone()
     }

@@ -7,7 +7,7 @@ use super::servers::{Authority, Tls, upstream};
 use super::{HOST, Pod, Process, config, header};
 use crate::harness::{Folder, until};
 
-/// Starts tinyproxy with a password and one port for CONNECT. It has its own `/etc/hosts`, which lists [`HOST`].
+/// Starts tinyproxy with a password, allowing CONNECT only to `connect_port`. A private `/etc/hosts` resolves [`HOST`].
 fn tinyproxy(folder: &Folder, connect_port: u16) -> (Process, u16) {
     // tinyproxy cannot choose a port itself.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();

@@ -1,4 +1,4 @@
-//! The variables that change connections, as Envoy and the control plane see them.
+//! Tests of the variables that affect connections to Envoy and the control plane.
 
 use std::sync::Arc;
 

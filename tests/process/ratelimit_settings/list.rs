@@ -1,4 +1,4 @@
-//! The list of variables, compared with its sources, the program and the documentation.
+//! Checks of the list of envoyproxy/ratelimit variables against the upstream projects, the config loader and the docs.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use crate::harness::Folder;
 
 const XDS: (&str, &str) = ("CONFIG_TYPE", "GRPC_XDS_SOTW");
 
-/// Returns each variable with the word that the documentation has for it.
+/// Returns each variable with its support level, as worded in the documentation.
 fn listed() -> BTreeMap<&'static str, &'static str> {
     let mut listed = BTreeMap::new();
     for group in VARIABLES {
@@ -29,7 +29,7 @@ fn listed() -> BTreeMap<&'static str, &'static str> {
     listed
 }
 
-/// Loads the configuration of the command `ratelimit`, and returns the variables that were read too.
+/// Loads the config as the `ratelimit` command does. Also returns the names of the variables that were read.
 fn load(variables: Variables<'_>) -> (Result<Config, ConfigError>, BTreeSet<String>) {
     let (read, empty) = (RefCell::new(BTreeSet::new()), super::folder());
     let env = |name: &str| {
@@ -93,7 +93,7 @@ fn every_other_variable_is_reported_or_belongs_to_the_store() {
 }
 
 #[test]
-fn values_that_ask_for_nothing_cause_no_warning() {
+fn empty_or_disabling_values_cause_no_warning() {
     let empty: Vec<_> = listed().into_keys().filter(|name| *name != "RUNTIME_ROOT").map(|name| (name, "")).collect();
     let (code, output) = super::run("quotum", &["check-config", "quotum.yaml"], &empty);
     assert!(code == 0 && !output.contains("environment:"), "{output}");

@@ -16,7 +16,7 @@ type Variables<'a> = &'a [(&'a str, &'a str)];
 
 const SECRET: &str = "hunter2";
 
-/// Returns the command under a name, with free loopback ports and the rules in `config/` of the folder.
+/// Returns the command with `name` as `argv[0]`, free loopback ports, and rules read from the folder's `config/`.
 fn command(name: &str, folder: &Folder, arguments: &[&str], variables: Variables<'_>) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
     command.arg0(name).args(arguments).env_clear().current_dir(folder.path("")).stdin(Stdio::null());
