@@ -1,4 +1,5 @@
-//! `provider: azure` against both ways in which Azure may count, and during a rollout from pods without the bucket.
+//! Tests `provider: azure` against both ways Azure may count usage (fixed minutes or a token bucket), and during a
+//! rollout from pods without the bucket.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ const START: u64 = 1_000 * MINUTE;
 /// Times in milliseconds, and the tokens that were admitted at each.
 type Traffic = Vec<(u64, u64)>;
 
-/// Returns the quotas of an Azure deployment whose limit has these further fields.
+/// Returns the quotas of an Azure deployment whose limit has these extra fields.
 fn quotas(fields: &str) -> Vec<Quota> {
     let limits = format!("limits: [{{ unit: tokens, amount: {LIMIT}, window: 60s, {fields} }}]");
     let text = format!("deployments: [{{ model: m, upstream: 'http://h/v1', provider: azure, {limits} }}]");
@@ -38,7 +39,7 @@ fn three_pods(quotas: &[Quota]) -> Fleet {
     fleet
 }
 
-/// In each of these seconds, every pod takes all that it has and all that its peers give it.
+/// In each of these seconds, every pod spends its own rights and whatever its peers transfer to it.
 fn saturate(fleet: &mut Fleet, seconds: std::ops::Range<u64>) -> Traffic {
     let mut traffic = Traffic::new();
     for second in seconds {

@@ -1,5 +1,5 @@
-//! Whatever keeps a replica from its share is shown with what resolves it; and what a platform
-//! proves costs nobody anything.
+//! Status reports that explain why a replica has no share and how to fix it, and recovery of a share once the platform
+//! confirms that its owner is dead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ fn blocked(fleet: &Fleet, pod: usize) -> Vec<Blocked> {
     fleet.pods[pod].limiter.status().blocked
 }
 
-/// Says that of all that blocks a pod exactly one is `who`, and that `resolve` is what to do.
+/// Asserts that the pod reports exactly one blocker for `who`, and that its cause and remedy contain `why` and
+/// `resolve`.
 fn shows(fleet: &Fleet, pod: usize, who: &str, why: &str, resolve: &str) {
     let all = blocked(fleet, pod);
     let about: Vec<_> = all.iter().filter(|blocked| blocked.who == who).collect();
@@ -37,7 +38,7 @@ fn shows(fleet: &Fleet, pod: usize, who: &str, why: &str, resolve: &str) {
 }
 
 #[test]
-fn a_listed_address_that_never_answers_is_shown() {
+fn unresponsive_listed_address_is_reported() {
     let mut fleet = Fleet::new(quota(), START);
     let pod = fleet.start(0, Directory::Static, closed());
     fleet.list(pod, &[address(0), address(1)]);
@@ -50,7 +51,7 @@ fn a_listed_address_that_never_answers_is_shown() {
 }
 
 #[test]
-fn a_known_replica_that_is_silent_is_shown() {
+fn unreachable_known_replica_is_reported() {
     let mut fleet = Fleet::new(quota(), START);
     for pod in 0..2 {
         fleet.start(pod, Directory::Name, closed());
@@ -70,12 +71,12 @@ fn a_known_replica_that_is_silent_is_shown() {
 }
 
 #[test]
-fn a_peer_that_fell_silent_is_shown_until_it_is_proven_gone() {
+fn unreachable_peer_is_reported_until_confirmed_dead() {
     let mut fleet = Fleet::joined(quota(), START + 30_000, 3);
     let silent = |fleet: &Fleet| fleet.pods[0].limiter.status().silent;
     fleet.kill(1);
     fleet.run(40);
-    assert_eq!(silent(&fleet), [], "a restart is over by then");
+    assert_eq!(silent(&fleet), [], "not reported within the time that a restart takes");
     fleet.run(15);
     let dead = fleet.pods[1].id.to_string();
     let shown = silent(&fleet);
@@ -85,7 +86,7 @@ fn a_peer_that_fell_silent_is_shown_until_it_is_proven_gone() {
     assert!(shown[0].resolve.contains(&format!("quotum forget {dead}")), "{shown:?}");
     fleet.pods[0].limiter.forget(&dead).unwrap();
     assert_eq!(silent(&fleet), []);
-    // One that is heard, and does not hear.
+    // One-way partition: pod 0 receives from pod 2, but pod 2 receives nothing from pod 0.
     fleet.cut = [(0, 2)].into();
     fleet.run(60);
     let shown = silent(&fleet);
@@ -93,7 +94,7 @@ fn a_peer_that_fell_silent_is_shown_until_it_is_proven_gone() {
 }
 
 #[test]
-fn who_seals_with_another_key_is_said_to_and_not_to_be_forgotten() {
+fn peer_with_another_gossip_key_is_reported_with_advice_not_to_forget_it() {
     let mut fleet = Fleet::joined(quota(), START + 30_000, 2);
     let rejected = BTreeMap::from([(address(1), "another key"), (address(3), "another key")]);
     let stranger = fleet.start(2, Directory::Static, closed());
@@ -103,7 +104,7 @@ fn who_seals_with_another_key_is_said_to_and_not_to_be_forgotten() {
     for pod in [0, stranger] {
         let rejected = rejected.clone();
         fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_rejected(rejected, now));
-        // The next exchange has heard nothing from there.
+        // The next round rejects nothing from those addresses.
         fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_rejected(BTreeMap::new(), now));
     }
     shows(&fleet, stranger, &address(3).to_string(), "another key", "do not forget it");
@@ -112,14 +113,14 @@ fn who_seals_with_another_key_is_said_to_and_not_to_be_forgotten() {
 }
 
 #[test]
-fn who_is_declared_gone_and_lives_is_not_ready_and_better_restarted() {
+fn live_replica_declared_dead_is_unready_and_needs_a_restart() {
     let fleet = Fleet::joined(quota(), START + 30_000, 3);
     let status = |fleet: &Fleet| fleet.pods[1].limiter.status();
     assert!(status(&fleet).ready && status(&fleet).stuck().is_none());
     let id = fleet.pods[1].id.to_string();
     let teller = &fleet.pods[0];
     teller.limiter.forget(&id).unwrap();
-    // As chitchat carries it.
+    // Deliver the roster, as chitchat would.
     let roster = teller.limiter.with_ledger(|ledger, _| ledger.roster_message());
     let hear = |ledger: &mut Ledger, now| ledger.handle_message(teller.id, Message::Roster(roster), now);
     fleet.pods[1].limiter.with_ledger(hear);
@@ -129,7 +130,7 @@ fn who_is_declared_gone_and_lives_is_not_ready_and_better_restarted() {
 }
 
 #[test]
-fn a_live_peer_that_the_static_list_lacks_is_shown() {
+fn live_peer_missing_from_the_static_list_is_reported() {
     let mut fleet = Fleet::new(quota(), START);
     let pod = fleet.start(0, Directory::Static, closed());
     fleet.list(pod, &[address(0)]);
@@ -141,7 +142,7 @@ fn a_live_peer_that_the_static_list_lacks_is_shown() {
 }
 
 #[test]
-fn a_clock_off_the_median_is_shown() {
+fn clock_far_from_the_median_is_reported() {
     let mut fleet = Fleet::new(quota(), START);
     fleet.offsets = BTreeMap::from([(2, 5_000)]);
     let list = [address(0), address(1), address(2)];
@@ -158,7 +159,7 @@ fn a_clock_off_the_median_is_shown() {
 }
 
 #[test]
-fn a_fenced_replica_is_shown() {
+fn fenced_replica_is_reported() {
     let mut fleet = Fleet::new(quota(), START);
     for pod in 0..2 {
         fleet.start(pod, Directory::Name, RosterSettings::default());
@@ -175,7 +176,7 @@ fn a_fenced_replica_is_shown() {
 }
 
 #[test]
-fn errors_of_the_directory_are_shown_until_it_answers() {
+fn discovery_errors_are_reported_until_a_lookup_succeeds() {
     let mut fleet = Fleet::new(quota(), START);
     let pod = fleet.start(0, Directory::Name, closed());
     let own = address(0).to_string();
@@ -195,7 +196,7 @@ fn errors_of_the_directory_are_shown_until_it_answers() {
 }
 
 #[test]
-fn answers_without_my_own_address_are_shown() {
+fn lookup_without_own_address_is_reported() {
     let mut fleet = Fleet::new(quota(), START);
     let pod = fleet.start(0, Directory::Name, closed());
     let own = address(0).to_string();
@@ -209,7 +210,7 @@ fn answers_without_my_own_address_are_shown() {
 }
 
 #[test]
-fn too_many_members_are_shown() {
+fn too_many_members_are_reported() {
     let fleet = Fleet::joined(quota(), START, 1);
     let member = |number: usize| Member {
         id: ReplicaId::new(Timestamp::from_unix_ms(START + 1), number as u128 + 1),
@@ -229,7 +230,7 @@ fn too_many_members_are_shown() {
 }
 
 #[test]
-fn another_replica_of_the_same_node_name_is_noted_once() {
+fn duplicate_node_name_is_logged_once() {
     let fleet = Fleet::joined(quota(), START, 1);
     let from = ReplicaId::new(Timestamp::from_unix_ms(START + 1), 5);
     let slot = Slot { node: "pod-0".into(), addr: address(5), exclusive: false };
@@ -247,17 +248,17 @@ fn another_replica_of_the_same_node_name_is_noted_once() {
 }
 
 #[test]
-fn a_platform_that_proves_a_death_frees_the_share_of_the_dead() {
+fn death_confirmed_by_the_platform_frees_the_share() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 3);
     fleet.kill(2);
     let gone = [Gone::Replica(fleet.pods[2].id)];
     fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_gone(&gone, now));
     fleet.run_until(START + MINUTE + 1_000);
-    assert_eq!(fleet.drain_all(1), LIMIT, "one pod was told and told the other");
+    assert_eq!(fleet.drain_all(1), LIMIT, "the pod that was notified informs the other");
 }
 
 #[test]
-fn a_platform_speaks_of_those_at_an_address_that_started_before() {
+fn platform_report_on_an_address_covers_only_replicas_started_earlier() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 3);
     fleet.run_until(START + 20_000);
     let tell = |fleet: &Fleet, started_by: u64| {
@@ -269,7 +270,7 @@ fn a_platform_speaks_of_those_at_an_address_that_started_before() {
         let peers = fleet.pods[0].limiter.status().peers;
         peers.iter().any(|peer| peer.addr == address(2) && peer.gone.is_some())
     };
-    // Its start and this are nearer to one another than clocks may be apart.
+    // The reported time is within the allowed clock skew of the replica's start, so it proves nothing.
     tell(&fleet, START + 4_900);
     assert!(!dead(&fleet));
     tell(&fleet, START + 5_100);
@@ -277,7 +278,7 @@ fn a_platform_speaks_of_those_at_an_address_that_started_before() {
 }
 
 #[test]
-fn a_platform_that_knows_nobody_at_a_silent_address_lets_a_newcomer_join() {
+fn newcomer_joins_once_the_platform_confirms_an_address_is_vacant() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     let pod = fleet.start(0, Directory::Name, closed());
     fleet.list(pod, &[address(0), address(1)]);
@@ -286,12 +287,12 @@ fn a_platform_that_knows_nobody_at_a_silent_address_lets_a_newcomer_join() {
     let tell = |fleet: &Fleet| fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_gone(&gone, now));
     tell(&fleet);
     fleet.run(2);
-    assert_eq!(fleet.pods[pod].joined(), None, "it is listed: a later process may run there");
+    assert_eq!(fleet.pods[pod].joined(), None, "the address is still listed, so a later process may run there");
     fleet.list(pod, &[address(0)]);
     tell(&fleet);
     fleet.run(2);
     assert!(fleet.pods[pod].joined().is_some(), "{:?}", blocked(&fleet, pod));
-    assert_eq!(fleet.drain_all(1), 0, "the pod that ran there may have had this window");
+    assert_eq!(fleet.drain_all(1), 0, "the pod that ran there may have spent this window");
     fleet.run_until(START + MINUTE + 10_000);
     assert_eq!(fleet.drain_all(1), LIMIT);
 }

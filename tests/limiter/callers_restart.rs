@@ -1,4 +1,4 @@
-//! Limits of callers across restarts, reloads and rolling updates.
+//! Per-caller limits across restarts, reloads and rolling updates.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -129,7 +129,7 @@ impl Pods {
         self.send(3 * LIMIT, name, caller)
     }
 
-    /// Returns how many warnings of a recount the running pods have logged since the last call.
+    /// Returns how many "counts from zero" warnings the running pods have logged since the last call.
     fn warnings(&self) -> usize {
         (0..3).map(|slot| warnings(self.limiter(slot))).sum()
     }
@@ -141,7 +141,7 @@ fn warnings(limiter: &Limiter) -> usize {
 }
 
 #[test]
-fn a_cold_start_that_waits_serves_the_day_within_seconds() {
+fn cold_start_with_wait_serves_a_daily_limit_within_seconds() {
     let mut pods = Pods::new(FirstWindow::Wait, &[("key", day())], None);
     pods.seconds(1);
     let early = pods.request(0, "key", "alice").unwrap_err();
@@ -159,7 +159,7 @@ fn a_cold_start_that_waits_serves_the_day_within_seconds() {
 }
 
 #[test]
-fn a_day_that_a_reload_adds_is_served_at_once() {
+fn daily_limit_added_by_a_reload_is_usable_immediately() {
     for limits in [&[][..], &[("minute", minute())]] {
         let mut pods = Pods::new(FirstWindow::Admit, limits, None);
         pods.seconds(20);
@@ -170,7 +170,7 @@ fn a_day_that_a_reload_adds_is_served_at_once() {
 }
 
 #[test]
-fn a_day_that_is_added_after_a_rolling_update_leaves_the_other_day_alone() {
+fn daily_limit_added_after_a_rolling_update_does_not_affect_another() {
     let mut pods = Pods::new(FirstWindow::Admit, &[("old", day())], None);
     pods.seconds(1);
     assert_eq!(pods.send(12, "old", "alice"), 12);
@@ -182,7 +182,7 @@ fn a_day_that_is_added_after_a_rolling_update_leaves_the_other_day_alone() {
 }
 
 #[test]
-fn a_day_that_a_rolling_update_adds_is_served_in_full() {
+fn daily_limit_added_by_a_rolling_update_is_fully_usable() {
     let mut pods = Pods::new(FirstWindow::Wait, &[], None);
     pods.seconds(20);
     pods.limits.push(("key", day()));
@@ -232,7 +232,7 @@ fn a_day_is_not_recounted_while_its_last_holder_hands_off() {
     pods.seconds(20);
     pods.warnings();
     pods.leave(2);
-    // Only the goodbye arrives, for a while.
+    // For a while, only roster messages from the leaving pod are delivered.
     for _ in 0..100 {
         pods.fleet.pass(100);
         pods.fleet.tick_all();
@@ -265,7 +265,7 @@ fn after_all_pods_are_killed_the_day_counts_from_zero_and_the_minute_does_not() 
 }
 
 #[test]
-fn a_single_pod_without_deployments_does_the_same() {
+fn single_pod_restart_resets_the_day_but_not_the_minute() {
     let folder = Folder::new("single");
     let clock = ManualClock::default();
     let life = |at_ms: u64| {

@@ -1,4 +1,4 @@
-//! Clocks that are wrong: skewed, stepping, or from far in the future.
+//! Faulty clocks: skewed, stepping, or far in the future.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ fn quota() -> Quota {
     Quota::tokens(LIMIT).per_minute()
 }
 
-/// A fleet whose clocks are off by so many milliseconds each.
+/// Returns a fleet with one pod per clock offset, in milliseconds.
 fn skewed(offsets: &[i64]) -> Fleet {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     fleet.offsets = offsets.iter().copied().enumerate().collect::<BTreeMap<_, _>>();
@@ -39,7 +39,7 @@ fn clocks_within_epsilon_hold_the_limit() {
 }
 
 #[test]
-fn a_replica_off_the_median_of_its_peers_takes_no_share_and_says_so() {
+fn replica_with_a_skewed_clock_takes_no_share_and_reports_it() {
     let mut fleet = skewed(&[0, 0, 5_000]);
     fleet.run_until(START + MINUTE + 30_000);
     fleet.drain_all(1);
@@ -48,7 +48,7 @@ fn a_replica_off_the_median_of_its_peers_takes_no_share_and_says_so() {
     assert_eq!(fleet.pods[2].used(START + MINUTE), 0);
     let skew = fleet.pods[0].limiter.status().peers.iter().filter_map(|peer| peer.skew_ms).max();
     assert!(skew.is_some_and(|skew| (4_900..5_100).contains(&skew)), "peers measure it: {skew:?}");
-    // Its clock is set right.
+    // Correct the clock.
     fleet.offsets.clear();
     fleet.run_until(START + 2 * MINUTE + 30_000);
     fleet.drain_all(1);
@@ -56,7 +56,7 @@ fn a_replica_off_the_median_of_its_peers_takes_no_share_and_says_so() {
 }
 
 #[test]
-fn with_one_peer_nobody_knows_whose_clock_is_wrong() {
+fn two_pods_with_skewed_clocks_both_keep_their_shares() {
     let mut fleet = skewed(&[0, 5_000]);
     fleet.run_until(START + MINUTE + 30_000);
     fleet.drain_all(1);
@@ -84,9 +84,9 @@ fn rows_of_windows_far_ahead_are_ignored_and_counted() {
 }
 
 #[test]
-fn an_answer_from_far_in_the_future_is_ignored_counted_and_shown() {
-    // A peer whose clock is an hour ahead has frozen windows of an hour from now; its
-    // answer would keep the newcomer out until then.
+fn reply_from_the_far_future_is_ignored_counted_and_reported() {
+    // A peer whose clock is an hour ahead has already fixed the members of windows an hour from now. Accepting its
+    // reply would keep the newcomer out until then.
     let mut fleet = Fleet::new(quota(), START + 1_000);
     fleet.offsets = BTreeMap::from([(0, 3_600_000)]);
     let fast = fleet.start(0, Directory::Name, RosterSettings::default());
@@ -104,23 +104,23 @@ fn an_answer_from_far_in_the_future_is_ignored_counted_and_shown() {
 }
 
 #[test]
-fn a_clock_that_steps_back_spends_nothing_more_of_the_window_before() {
+fn backward_clock_step_does_not_reopen_the_previous_window() {
     let mut fleet = skewed(&[0]);
     fleet.run_until(START + MINUTE - 1_000);
     fleet.pods[0].try_take(1);
     fleet.run_until(START + MINUTE + 10_000);
     let spent = fleet.pods[0].used(START);
-    // Back into the window before, which still had room.
+    // Step back into the previous window, which still had capacity.
     fleet.offsets = BTreeMap::from([(0, -15_000)]);
     fleet.pass(100);
     fleet.pods[0].drain(1);
     assert_eq!(fleet.pods[0].used(START), spent);
-    assert_eq!(fleet.pods[0].used(START + MINUTE), LIMIT, "what it takes now, it takes of the window that runs");
+    assert_eq!(fleet.pods[0].used(START + MINUTE), LIMIT, "reservations are charged to the latest window");
 }
 
-/// A process that serves alone, and one reading of its clock that was a day ahead.
+/// A process without peers reads its clock once as a day ahead.
 #[test]
-fn a_reading_far_ahead_closes_a_replica_which_says_so_and_when_that_ends() {
+fn clock_jump_ahead_blocks_the_replica_and_reports_for_how_long() {
     let clock = ManualClock::default();
     clock.set(START);
     let limiter =
@@ -130,13 +130,13 @@ fn a_reading_far_ahead_closes_a_replica_which_says_so_and_when_that_ends() {
     clock.set(START + day);
     handle.try_acquire(Claim::tokens(1)).expect("fits").settle(1);
     clock.set(START);
-    // To open an earlier window again could deal its share twice.
+    // Reopening an earlier window could allocate its share twice.
     let status = limiter.status();
-    let blocked = status.blocked.iter().find(|blocked| blocked.why.contains("clock")).expect("it says so");
+    let blocked = status.blocked.iter().find(|blocked| blocked.why.contains("clock")).expect("the clock is reported");
     assert!(blocked.why.contains("86400"), "{blocked:?}");
     assert!(blocked.resolve.contains("restart"), "{blocked:?}");
     assert_eq!(status.clock_behind.as_millis() as u64, day);
-    assert!(status.stuck().is_some_and(|why| why.contains("86400 s")), "a restart is better");
+    assert!(status.stuck().is_some_and(|why| why.contains("86400 s")), "the status recommends a restart");
     handle.try_acquire(Claim::tokens(LIMIT - 1)).expect("the rest of that window").settle(LIMIT - 1);
     let denied = handle.try_acquire(Claim::tokens(1)).expect_err("nothing is left of it");
     assert!(denied.retry_after().is_some_and(|after| after.as_millis() as u64 >= day), "{denied}");
@@ -146,7 +146,7 @@ fn a_reading_far_ahead_closes_a_replica_which_says_so_and_when_that_ends() {
 }
 
 #[test]
-fn a_replica_whose_clock_was_ahead_does_not_take_its_peers_for_late() {
+fn clock_jump_ahead_does_not_distort_measured_peer_skew() {
     let mut fleet = skewed(&[0, 0, 0]);
     fleet.offsets.insert(0, 60_000);
     fleet.pods[0].clock.set(fleet.now_ms + 60_000);
@@ -160,18 +160,18 @@ fn a_replica_whose_clock_was_ahead_does_not_take_its_peers_for_late() {
 }
 
 #[test]
-fn who_hears_all_and_is_heard_by_nobody_says_so_and_keeps_its_share() {
+fn replica_whose_messages_are_lost_reports_it_and_keeps_its_share() {
     let mut fleet = skewed(&[0, 0, 0, 0]);
     fleet.run_until(START + MINUTE);
     fleet.cut.extend([(0, 1), (0, 2), (0, 3)]);
     for window in 1..4 {
         fleet.run_until(START + window * MINUTE + 50_000);
         fleet.drain_all(1);
-        assert_eq!(fleet.used(START + window * MINUTE), LIMIT, "each spends its own");
+        assert_eq!(fleet.used(START + window * MINUTE), LIMIT, "each pod spends its own share");
     }
     let status = fleet.pods[0].limiter.status();
     assert!(status.blocked.iter().all(|blocked| !blocked.why.contains("clock")), "{:?}", status.blocked);
-    let why = &status.blocked.first().expect("it says so").why;
+    let why = &status.blocked.first().expect("the problem is reported").why;
     assert!(why.contains("hears 3 peers, and none of them has heard it"), "{why}");
     assert!(status.peers.iter().all(|peer| peer.skew_ms.is_some_and(|skew| skew.abs() < 200)), "{:?}", status.peers);
     fleet.cut.clear();
@@ -180,7 +180,7 @@ fn who_hears_all_and_is_heard_by_nobody_says_so_and_keeps_its_share() {
 }
 
 #[test]
-fn a_refusal_for_a_wrong_clock_says_that_and_so_does_the_status() {
+fn clock_skew_is_reported_in_rejections_and_status() {
     let mut fleet = skewed(&[0, 0, 3_000]);
     fleet.run_until(START + MINUTE + 30_000);
     fleet.drain_all(1);
@@ -197,11 +197,11 @@ fn why_refused(handle: &quotum::Handle) -> String {
 }
 
 #[test]
-fn a_clock_at_the_very_edge_is_wrong_or_right_and_not_both_in_turn() {
+fn skew_at_the_threshold_does_not_flap() {
     let mut fleet = skewed(&[0, 0, 2_000]);
     let mut notes = 0;
     for tick in 0..600 {
-        // What is measured differs by a few milliseconds from frame to frame.
+        // The measured skew varies by a few milliseconds between frames.
         fleet.offsets.insert(2, 2_000 + [-20, 15, 0, 5][tick % 4]);
         fleet.run(1);
         let told = fleet.pods[2].limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).count());

@@ -1,5 +1,5 @@
-//! A flood of distinct names: of quotas, of replicas, of deployments. What is too much is
-//! refused and said so, and no open window is forgotten for it.
+//! Floods of distinct quotas, replicas and deployments. Entries beyond each bound are rejected and reported, and never
+//! evict an open window.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use quotum::{BuildError, Builder, Claim, Clock, Limiter, Quota};
 
 const NOON: Timestamp = Timestamp::from_unix_ms(1_800_000_000_000 + 30_000);
 
-/// What one peer says it has reserved in the window that must not be forgotten.
+/// Tokens that one peer reports as reserved in the window that must survive the flood.
 const THEIRS: u64 = 300;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ fn member(number: u128) -> Member {
     Member { id: replica(number), slot, counts: Timestamp::ZERO, gone: None, seen: 0 }
 }
 
-/// A limiter in a fleet, in whose running window this replica has spent 200, and a peer 300.
+/// Returns a limiter in a fleet. In the current window it has spent 200 tokens and a peer has spent 300.
 fn limiter() -> Limiter {
     let limiter = builder(["gpt".to_owned()]).build().unwrap();
     limiter.handle("gpt").unwrap().try_acquire(Claim::tokens(200)).unwrap().settle(200);
@@ -83,17 +83,17 @@ fn used(limiter: &Limiter) -> u64 {
     limiter.with_ledger(|ledger, now| ledger.standings("gpt", now))[0].used
 }
 
-/// The window still knows what was spent in it, and still learns.
+/// Asserts that the window still has its usage and still accepts updates.
 fn assert_nothing_was_forgotten(limiter: &Limiter) {
     assert_eq!(used(limiter), 200 + THEIRS);
     let windows = limiter.with_ledger(|ledger, _| ledger.open_windows("gpt", Unit::Tokens));
-    assert_eq!(windows.iter().map(|(_, reserved, ..)| reserved).sum::<u64>(), 200, "what was spent here");
+    assert_eq!(windows.iter().map(|(_, reserved, ..)| reserved).sum::<u64>(), 200, "local usage");
     hear(limiter, 1, Message::Row(row(1, "gpt", THEIRS + 50)));
-    assert_eq!(used(limiter), 200 + THEIRS + 50, "what a peer has said since");
+    assert_eq!(used(limiter), 200 + THEIRS + 50, "a later update from the peer is applied");
 }
 
 #[test]
-fn quotas_of_peers_are_held_up_to_a_bound_and_counted_beyond() {
+fn quotas_from_peers_are_capped_and_the_excess_is_counted() {
     let limiter = limiter();
     for number in 0..5_000 {
         hear(&limiter, 1, Message::Row(row(1, &format!("unknown-{number}"), 10)));
@@ -104,22 +104,22 @@ fn quotas_of_peers_are_held_up_to_a_bound_and_counted_beyond() {
 }
 
 #[test]
-fn replicas_are_told_apart_up_to_a_bound_and_counted_beyond() {
+fn tracked_replicas_are_capped_and_the_excess_is_counted() {
     let limiter = limiter();
-    let room = usize::from(u16::MAX) as u128 - 2; // Itself, and the peer that has spoken.
+    let room = usize::from(u16::MAX) as u128 - 2; // Minus this replica and the peer that it already knows.
     for number in 0..room + 10 {
         hear(&limiter, 1, Message::Row(row(2 + number, "gpt", 0)));
     }
     assert_eq!(limiter.status().ignored.too_many_replicas, 10);
-    // A gift to somebody who cannot be named changes nothing else in the row.
+    // A transfer to a replica that does not fit in the table has no effect on the rest of the row.
     hear(&limiter, 1, Message::Row(Row { given: vec![(replica(1 << 40), 5)], ..row(1, "gpt", THEIRS) }));
     assert_eq!(limiter.status().ignored.too_many_replicas, 11);
     assert_nothing_was_forgotten(&limiter);
 }
 
-/// A holder of the key can lie about gifts; the rights of one replica still stay within the limit.
+/// A peer with the gossip key can forge transfers, but a replica's rights still stay within the limit.
 #[test]
-fn gifts_are_credited_up_to_the_limit_and_counted_beyond() {
+fn transfers_are_capped_at_the_limit_and_the_excess_is_counted() {
     let limiter = limiter();
     let rights = || limiter.with_ledger(|ledger, _| ledger.open_windows("gpt", Unit::Tokens)).iter().map(|w| w.3).sum();
     let spent: u64 = rights();
@@ -133,7 +133,7 @@ fn gifts_are_credited_up_to_the_limit_and_counted_beyond() {
 }
 
 #[test]
-fn a_roster_takes_members_up_to_a_bound_and_says_so_beyond() {
+fn roster_size_is_capped_and_overflow_is_logged() {
     let limiter = limiter();
     let members: Vec<Member> = (1..MAX_MEMBERS as u128 + 200).map(member).collect();
     let message =
@@ -142,7 +142,7 @@ fn a_roster_takes_members_up_to_a_bound_and_says_so_beyond() {
     assert_eq!(limiter.status().peers.len(), MAX_MEMBERS - 1);
     let notes: Vec<Note> = limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).collect());
     assert!(notes.contains(&Note::Roster(RosterNote::Full)), "{notes:?}");
-    // Frames of strangers leave no trace beyond the same bound.
+    // Frames from unknown replicas do not grow the roster beyond the bound either.
     for number in 0..2 * MAX_MEMBERS as u128 {
         let contact = Contact { from: replica(10_000 + number), sent_at: NOON, echo: None };
         limiter.with_ledger(|ledger, now| ledger.handle_contact(contact, now));
@@ -152,7 +152,7 @@ fn a_roster_takes_members_up_to_a_bound_and_says_so_beyond() {
 }
 
 #[test]
-fn a_configuration_has_room_for_so_many_quotas_and_is_refused_beyond() {
+fn configuration_with_too_many_quotas_is_rejected() {
     let names = |count: usize| (0..count).map(|number| format!("deployment-{number}"));
     let refused = builder(names(MAX_QUOTAS + 1)).build().unwrap_err();
     assert_eq!(refused, BuildError::TooManyQuotas { needed: MAX_QUOTAS + 1, most: MAX_QUOTAS });
@@ -161,19 +161,19 @@ fn a_configuration_has_room_for_so_many_quotas_and_is_refused_beyond() {
 
     let limiter = builder(names(MAX_QUOTAS - 1).chain(["gpt".to_owned()])).build().unwrap();
     limiter.handle("gpt").unwrap().try_acquire(Claim::tokens(900)).unwrap().settle(900);
-    // The same names again need no room; one more does, even in place of another: what was
-    // spent under the old one counts until its window ends.
+    // Reloading the same names needs no new capacity. A new name does, even if it replaces another, because usage under
+    // the old name is kept until its window ends.
     let limiter = limiter.reconfigure(builder(names(MAX_QUOTAS - 1).chain(["gpt".to_owned()]))).unwrap();
     let refused = limiter.reconfigure(builder(names(MAX_QUOTAS - 1).chain(["claude".to_owned()]))).unwrap_err();
     assert_eq!(refused, BuildError::TooManyQuotas { needed: MAX_QUOTAS + 1, most: MAX_QUOTAS });
-    // Nothing has changed, and the window is not made again.
+    // The failed reload changed nothing and did not reset the window.
     assert!(limiter.handle("claude").is_err());
     assert!(limiter.handle("gpt").unwrap().try_acquire(Claim::tokens(101)).is_err());
     assert_eq!(used(&limiter), 900);
 }
 
 #[test]
-fn a_newcomer_is_heard_after_any_number_of_predecessors() {
+fn newcomer_is_reachable_after_a_flood_of_unknown_replicas() {
     let limiter = limiter();
     for number in 0..2 * MAX_MEMBERS as u128 {
         let contact = Contact { from: replica(10_000 + number), sent_at: NOON, echo: None };

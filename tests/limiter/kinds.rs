@@ -1,4 +1,4 @@
-//! Window kinds across a fleet: what each promises, and what it still lets through.
+//! Window kinds across a fleet: the bound that each guarantees, and how much it admits.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const DAY: u64 = 24 * HOUR;
 /// A midnight.
 const START: u64 = 20_000 * DAY;
 
-/// Everybody takes all it can, all the time. Returns what was taken in each tenth of a second.
+/// Drains every pod on every tick. Returns the tokens taken in each 100 ms tick.
 fn hammer(fleet: &mut Fleet, for_ms: u64, step: u64) -> Vec<u64> {
     let mut taken = Vec::new();
     for _ in 0..for_ms / 100 {
@@ -27,31 +27,31 @@ fn hammer(fleet: &mut Fleet, for_ms: u64, step: u64) -> Vec<u64> {
     taken
 }
 
-/// The most that was taken in any interval of so many tenths of a second.
+/// Returns the largest total over any `tenths` consecutive 100 ms ticks.
 fn most_in_any(taken: &[u64], tenths: usize) -> u64 {
     taken.windows(tenths).map(|interval| interval.iter().sum()).max().unwrap_or(0)
 }
 
 #[test]
-fn a_sliding_window_holds_in_every_interval_and_uses_four_fifths() {
+fn sliding_window_holds_in_every_interval_and_admits_80_percent() {
     let mut fleet = Fleet::joined(Quota::tokens(10_000).per_minute().sliding(), START + 1_000, 3);
     fleet.run_until(START + MINUTE);
     let taken = hammer(&mut fleet, 5 * MINUTE - 100, 1);
     assert!(most_in_any(&taken, 600) <= 10_000, "{}", most_in_any(&taken, 600));
     let sum: u64 = taken.iter().sum();
-    assert_eq!(sum, 5 * 4 * 2_000, "each quarter of a minute lets a fifth through");
+    assert_eq!(sum, 5 * 4 * 2_000, "each 15 s slice admits 20% of the limit");
 }
 
 #[test]
-fn a_fixed_window_of_the_same_limit_lets_twice_as_much_through_around_its_border() {
+fn fixed_window_admits_twice_the_limit_around_a_boundary() {
     let mut fleet = Fleet::joined(Quota::tokens(10_000).per_minute(), START + 1_000, 3);
     fleet.run_until(START + 2 * MINUTE - 200);
     let taken = hammer(&mut fleet, 10_000, 1);
-    assert_eq!(most_in_any(&taken, 50), 20_000, "what a sliding window is for");
+    assert_eq!(most_in_any(&taken, 50), 20_000, "the burst that a sliding window prevents");
 }
 
 #[test]
-fn a_request_larger_than_a_slice_of_a_sliding_window_is_never_admitted_and_told_so() {
+fn request_larger_than_a_sliding_slice_is_rejected_as_too_large() {
     let fleet = Fleet::joined(Quota::tokens(10_000).per_minute().sliding(), START + 1_000, 1);
     match fleet.pods[0].handle.try_acquire(Claim::tokens(2_001)) {
         Err(Denied::TooLarge { standing, .. }) => assert_eq!(standing.limit, 2_000),
@@ -64,12 +64,12 @@ fn a_bucket_refills_at_its_rate_and_holds_its_burst() {
     let quota = Quota::tokens(60_000).per_minute().bucket(60_000);
     let mut fleet = Fleet::joined(quota, START + 1_000, 3);
     let slice_ms = quota.lead().as_millis() as u64 * 4;
-    // Idle long enough to be full: then everything comes at once.
+    // After idling until the bucket is full, the whole burst is available immediately.
     fleet.run_until(START + 2 * MINUTE);
     let first: u64 = fleet.drain_all(1);
     assert_eq!(first / 3, quota.largest_claim() / 3, "seven slices of rights were waiting, {slice_ms} ms each");
     assert!(first >= 50_000, "{first}");
-    // From then on it is the rate that counts.
+    // After the burst, only the refill rate is available.
     let taken = hammer(&mut fleet, 4 * MINUTE, 1);
     let sum: u64 = taken.iter().sum();
     assert!((230_000..=240_000).contains(&sum), "{sum}");
@@ -80,7 +80,7 @@ fn a_bucket_refills_at_its_rate_and_holds_its_burst() {
 }
 
 #[test]
-fn what_a_bucket_lost_to_idling_stays_lost() {
+fn idle_bucket_accumulates_only_one_burst() {
     let quota = Quota::tokens(60_000).per_minute().bucket(30_000);
     let mut fleet = Fleet::joined(quota, START + 1_000, 1);
     fleet.run_until(START + 20 * MINUTE);
@@ -89,7 +89,7 @@ fn what_a_bucket_lost_to_idling_stays_lost() {
 }
 
 #[test]
-fn a_refund_comes_back_to_a_bucket_after_its_slice_ended_unless_it_has_expired() {
+fn late_refund_returns_to_a_bucket_unless_expired() {
     let quota = Quota::tokens(60_000).per_minute().bucket(60_000);
     let mut fleet = Fleet::joined(quota, START + 1_000, 1);
     fleet.run_until(START + 2 * MINUTE);
@@ -108,7 +108,7 @@ fn a_refund_comes_back_to_a_bucket_after_its_slice_ended_unless_it_has_expired()
 }
 
 #[test]
-fn what_a_slice_leaves_is_in_the_next_one_and_is_used_once() {
+fn unused_rights_carry_over_to_the_next_slice_once() {
     let quota = Quota::tokens(60_000).per_minute().bucket(60_000);
     let mut fleet = Fleet::joined(quota, START + 1_000, 1);
     fleet.run_until(START + 2 * MINUTE);
@@ -130,21 +130,22 @@ fn what_a_slice_leaves_is_in_the_next_one_and_is_used_once() {
 }
 
 #[test]
-fn an_untouched_bucket_stands_as_it_will_when_touched() {
+fn idle_bucket_status_matches_its_state_on_first_use() {
     let quota = Quota::tokens(100_000).per_minute().bucket(100_000);
     let clock = fleet::ManualClock::default();
     clock.set(START);
     let limiter = quotum::Limiter::builder().deployment("gpt", [quota]).clock(clock.clone()).build().expect("valid");
     let handle = limiter.handle("gpt").expect("configured");
-    assert_eq!(handle.standings()[0].spendable, quota.largest_claim(), "alone it owns all that is alive");
+    assert_eq!(handle.standings()[0].spendable, quota.largest_claim(), "without peers it owns all unexpired rights");
     assert!(handle.try_acquire(Claim::tokens(quota.largest_claim())).is_ok());
 
     for (mode, pods) in [(Mode::Strict, 1), (Mode::Strict, 3), (Mode::Elastic { beta: Portion::percent(10) }, 3)] {
         let mut fleet = Fleet::joined_in(mode, quota, START + 1_000, pods);
         let mut seen = std::collections::BTreeSet::new();
-        // Not yet full; full; what other slices left; all of it expired; half of that taken.
+        // The cases cover a bucket that is filling, full, carrying rights from earlier slices, fully expired, and half
+        // spent.
         for (idle_ms, part) in [(9_000, 0), (60_000, 3), (7_300, 2), (7_300, 4), (15_000, 1), (3_000, 2), (90_000, 1)] {
-            // Nothing looks meanwhile, or a tick does.
+            // Idle both without and with a tick before the status is read.
             for tick in [false, true] {
                 fleet.pass(idle_ms);
                 fleet.run(usize::from(tick));
@@ -165,7 +166,7 @@ fn an_untouched_bucket_stands_as_it_will_when_touched() {
 }
 
 #[test]
-fn an_overrun_in_an_ended_slice_is_paid_by_the_running_one() {
+fn overrun_in_an_ended_slice_is_charged_to_the_current_one() {
     let quota = Quota::tokens(60_000).per_minute().bucket(60_000);
     let mut fleet = Fleet::joined(quota, START + 1_000, 1);
     fleet.run_until(START + 2 * MINUTE);
@@ -183,41 +184,41 @@ fn an_overrun_in_an_ended_slice_is_paid_by_the_running_one() {
     assert_eq!(status.limits[0].quotas[0].1.uncovered, 0);
 }
 
-/// Everybody takes one: an account is opened by its first touch.
+/// Takes one token at every live pod, because an account is opened on first use.
 fn touch(fleet: &Fleet) {
     assert!(fleet.pods.iter().filter(|pod| pod.alive).all(|pod| pod.try_take(1)));
 }
 
 #[test]
-fn a_day_vests_so_that_a_crash_costs_little_of_it() {
+fn gradual_release_limits_what_a_crash_loses_of_a_day() {
     let quota = Quota::tokens(144_000).per_day(Zone::UTC);
     let mut fleet = Fleet::joined(quota, START + 1_000, 4);
     touch(&fleet);
     fleet.pass(DAY / 10);
     fleet.run(3);
-    // At a tenth of the day a quarter has vested, and 15 of the 144 parts of the rest.
+    // After 10% of the day, the initial quarter and 15 of the 144 later releases are available.
     let vested = 36_000 + 15 * 750;
     assert_eq!(fleet.rights(START), vested);
     fleet.kill(3);
     let lost = fleet.pods[3].rights(START);
-    assert!(lost.abs_diff(vested / 4) <= 16, "lost: {lost}, a quarter of what had vested, not of the day");
+    assert!(lost.abs_diff(vested / 4) <= 16, "lost {lost}, expected a quarter of the amount released so far");
     let dead = fleet.pods[3].id.to_string();
     for pod in 0..3 {
         let _ = fleet.pods[pod].limiter.forget(&dead);
     }
     fleet.pass(HOUR);
     fleet.run(3);
-    // Six more instalments, each for the three that count now.
+    // Six more releases, each split among the three remaining members.
     assert_eq!(fleet.rights(START), vested + 6 * 750);
     fleet.pass(DAY - DAY / 10 - HOUR - MINUTE);
     fleet.run(3);
     assert_eq!(fleet.rights(START), 144_000);
     let spent = fleet.drain_all(1) + 4;
-    assert_eq!(spent, 144_000 - (lost - 1), "all but the dead one's unspent rights");
+    assert_eq!(spent, 144_000 - (lost - 1), "everything except the dead pod's unspent rights");
 }
 
 #[test]
-fn a_newcomer_in_the_middle_of_a_day_shares_what_vests_from_then_on() {
+fn midday_newcomer_shares_only_later_releases() {
     let quota = Quota::tokens(144_000).per_day(Zone::UTC);
     let mut fleet = Fleet::joined(quota, START + 1_000, 2);
     touch(&fleet);
@@ -229,7 +230,7 @@ fn a_newcomer_in_the_middle_of_a_day_shares_what_vests_from_then_on() {
         fleet.list(pod, &list);
     }
     fleet.run(3);
-    assert_eq!(fleet.pods[newcomer].rights(START), 0, "what had vested is the others'");
+    assert_eq!(fleet.pods[newcomer].rights(START), 0, "earlier releases belong to the other pods");
     fleet.run_until(START + 6 * HOUR + 10 * MINUTE + 5_000);
     assert_eq!(fleet.pods[newcomer].rights(START), 750 / 3);
     assert!(fleet.pods[newcomer].limiter.status().has_share);
@@ -237,7 +238,7 @@ fn a_newcomer_in_the_middle_of_a_day_shares_what_vests_from_then_on() {
 }
 
 #[test]
-fn a_day_that_comes_at_once_is_there_at_midnight() {
+fn day_without_gradual_release_is_fully_available_at_midnight() {
     let mut fleet = Fleet::joined(Quota::requests(100).per_day(Zone::UTC).at_once(), START + 1_000, 3);
     assert_eq!((0..100).filter(|_| fleet.pods.iter().any(|pod| pod.try_take(1))).count(), 100);
     fleet.run(1);
@@ -245,11 +246,11 @@ fn a_day_that_comes_at_once_is_there_at_midnight() {
 }
 
 #[test]
-fn a_request_that_has_not_vested_is_told_when_it_will_have() {
+fn retry_after_points_to_the_release_that_fits_the_request() {
     let fleet = Fleet::joined(Quota::tokens(144_000).per_day(Zone::UTC), START + 1_000, 1);
     match fleet.pods[0].handle.try_acquire(Claim::tokens(37_500)) {
         Err(denied @ Denied::Exhausted { retry_after, .. }) => {
-            assert_eq!(retry_after.as_secs(), 598, "the second instalment brings it to 37,500");
+            assert_eq!(retry_after.as_secs(), 598, "the second release brings the total to 37,500");
             assert!(denied.to_string().contains("36750 have vested so far"), "{denied}");
         }
         other => panic!("{other:?}"),
@@ -259,7 +260,7 @@ fn a_request_that_has_not_vested_is_told_when_it_will_have() {
 }
 
 #[test]
-fn what_comes_at_once_or_without_rights_does_not_speak_of_vesting() {
+fn rejection_mentions_gradual_release_only_where_it_applies() {
     let day = Quota::tokens(144_000).per_day(Zone::UTC);
     let sum = Mode::Sum { margin: Margin::Fixed(Portion::percent(5)) };
     for (quota, mode) in [
@@ -278,13 +279,13 @@ fn what_comes_at_once_or_without_rights_does_not_speak_of_vesting() {
 }
 
 #[test]
-fn what_has_not_vested_is_kept_by_no_silent_peer() {
+fn unreleased_quota_is_not_attributed_to_an_unreachable_peer() {
     let mut fleet = Fleet::joined(Quota::tokens(144_000).per_day(Zone::UTC), START + 1_000, 2);
     touch(&fleet);
     fleet.run(3);
     fleet.kill(1);
     fleet.run(100);
-    // Of what has vested the silent one holds half; nobody holds what comes later.
+    // The unreachable pod holds half of what has been released. Later releases have no owner yet.
     assert_eq!(fleet.pods[0].drain(1) + 2, 36_750 / 2 + 1);
     let refused = |tokens| fleet.pods[0].handle.try_acquire(Claim::tokens(tokens)).expect_err("drained");
     assert!(matches!(refused(1_000), Denied::Unreachable { .. }), "{:?}", refused(1_000));
@@ -292,7 +293,7 @@ fn what_has_not_vested_is_kept_by_no_silent_peer() {
 }
 
 #[test]
-fn days_are_those_of_the_zone_and_as_long_as_the_clocks_make_them() {
+fn days_follow_the_time_zone_and_daylight_saving() {
     let zone = Zone::parse_posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("valid");
     // 2026-03-29, a day of 23 hours in Berlin: from 23:00 to 22:00 UTC.
     let start = 1_774_738_800_000;
@@ -309,7 +310,7 @@ fn days_are_those_of_the_zone_and_as_long_as_the_clocks_make_them() {
 }
 
 #[test]
-fn several_windows_of_one_deployment_hold_at_once_and_the_strictest_speaks() {
+fn all_quotas_are_enforced_and_the_exhausted_one_is_reported() {
     let clock = fleet::ManualClock::default();
     clock.set(START + 1_000);
     let limiter = quotum::Limiter::builder()
@@ -335,11 +336,11 @@ fn several_windows_of_one_deployment_hold_at_once_and_the_strictest_speaks() {
     assert!(left.contains(&500) && left.contains(&0) && left.contains(&98), "{left:?}");
 }
 
-/// What a bucket promises its upstream, checked as the upstream does: a token bucket that
-/// refills continuously and must never run dry.
+/// Checks each window kind under random fault schedules. A bucket is checked as an upstream would check it, against a
+/// continuously refilling token bucket that must never run dry.
 #[test]
 #[ignore = "study: random schedules"]
-fn the_kinds_keep_their_promise_in_storms() {
+fn window_kinds_keep_their_bounds_under_random_faults() {
     let minute = Quota::tokens(100).per_minute();
     let cases = [
         (minute.of_kind(WindowKind::Sliding { parts: 3 }).expect("divides"), 1),
@@ -365,9 +366,13 @@ fn the_kinds_keep_their_promise_in_storms() {
         if let Err(failure) = outcome {
             panic!("{quota}: {failure}");
         }
-        assert!(spent.get() >= 40, "{quota}: only {} of 60 storms spent anything", spent.get());
+        assert!(spent.get() >= 40, "{quota}: only {} of 60 schedules spent anything", spent.get());
         if quota.lifetime() > 1 {
-            assert!(kept.get() >= 5, "{quota}: only {} of 60 storms spent what an earlier slice left", kept.get());
+            assert!(
+                kept.get() >= 5,
+                "{quota}: only {} of 60 schedules spent rights carried over from an earlier slice",
+                kept.get()
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Laws of the ledger: what holds for every schedule, checked on schedules nobody chose.
+//! Property tests of the ledger's invariants under random schedules.
 
 use std::cell::Cell;
 
@@ -26,15 +26,15 @@ fn minute() -> Quota {
     Quota::tokens(LIMIT).per_minute()
 }
 
-/// The theorem: loss, repetition, reordering, delay, joins, leaves, crashes and restarts in
-/// any order never put the rights, and so the use, over the limit.
+/// The main safety property. Total rights, and therefore usage, never exceed the limit under any order of message loss,
+/// duplication, reordering, delay, joins, leaves, crashes and restarts.
 #[test]
 fn the_sum_of_rights_never_exceeds_the_limit() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
-    // The same storms in every run: new ones are the simulator's business.
+    // Use the same schedules in every run. The simulator explores new ones.
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    // A law about fleets that never spend anything would prove nothing.
+    // Track coverage, because the property holds trivially if nothing is spent.
     let (spent, shared, moved) = (Cell::new(0), Cell::new(0), Cell::new(0));
     let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
         let mut storm = Storm::new(minute(), Mode::Strict, START, 1);
@@ -53,20 +53,20 @@ fn the_sum_of_rights_never_exceeds_the_limit() {
     if let Err(failure) = outcome {
         panic!("{failure}");
     }
-    assert!(spent.get() >= 300, "only {} of 400 storms spent anything", spent.get());
-    assert!(shared.get() >= 150, "only {} of 400 storms had two spenders", shared.get());
-    assert!(moved.get() >= 150, "only {} of 400 storms moved rights", moved.get());
+    assert!(spent.get() >= 300, "only {} of 400 schedules spent anything", spent.get());
+    assert!(shared.get() >= 150, "only {} of 400 schedules had two spenders", shared.get());
+    assert!(moved.get() >= 150, "only {} of 400 schedules moved rights", moved.get());
 }
 
-/// The theorem of `elastic`: the same storms, and at most beta x limit more. The rights are
-/// those of `strict`.
+/// Under the same schedules, `elastic` exceeds the limit by at most beta x limit. Its rights are the same as in
+/// `strict`.
 #[test]
 #[ignore = "study: random schedules"]
 fn an_elastic_limit_is_exceeded_by_beta_at_most() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    // A law about allowances that nobody ever spends would prove nothing.
+    // Track coverage, because the property holds trivially if the allowance is never spent.
     let (stretched, repaid) = (Cell::new(0), Cell::new(0));
     let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
         let mut storm = Storm::new(minute(), Mode::Elastic { beta: Portion::percent(20) }, START, 1);
@@ -85,15 +85,15 @@ fn an_elastic_limit_is_exceeded_by_beta_at_most() {
     if let Err(failure) = outcome {
         panic!("{failure}");
     }
-    assert!(stretched.get() >= 100, "only {} of 400 storms went over the limit at all", stretched.get());
-    assert!(repaid.get() >= 200, "only {} of 400 storms asked for rights to a debt", repaid.get());
+    assert!(stretched.get() >= 100, "only {} of 400 schedules went over the limit at all", stretched.get());
+    assert!(repaid.get() >= 200, "only {} of 400 schedules requested rights to cover a debt", repaid.get());
 }
 
-/// The law of `sum`: after every step, whatever was lost, repeated or came late, each replica
-/// can spend exactly the limit less the margin less the use it knows of, and nobody has rights.
+/// The invariant of `sum` mode. After every step, each replica can spend exactly the limit minus the margin minus the
+/// usage it knows of, even if messages are lost, duplicated or late. No replica has rights.
 #[test]
 #[ignore = "study: random schedules"]
-fn the_wallet_of_a_sum_holds_what_the_known_use_leaves() {
+fn sum_wallet_equals_limit_minus_margin_and_known_usage() {
     let config =
         ProptestConfig { cases: 400, max_shrink_iters: 2_000, failure_persistence: None, ..ProptestConfig::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
@@ -121,8 +121,8 @@ fn the_wallet_of_a_sum_holds_what_the_known_use_leaves() {
     if let Err(failure) = outcome {
         panic!("{failure}");
     }
-    assert!(over.get() >= 300, "only {} of 400 storms went over", over.get());
-    assert!(heard.get() >= 50_000, "only {} times had a spender heard of another", heard.get());
+    assert!(over.get() >= 300, "only {} of 400 schedules exceeded the limit", over.get());
+    assert!(heard.get() >= 50_000, "only {} checks found a spending replica that knew of a peer's usage", heard.get());
 }
 
 proptest! {
@@ -134,7 +134,7 @@ proptest! {
         let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START);
         let pod = fleet.start(0, Directory::Alone, RosterSettings::default());
         let handle = fleet.pods[pod].handle.clone();
-        let mut model = 0u64; // The naive limiter: one number.
+        let mut model = 0u64; // Reference model: a single counter.
         let mut held: Vec<quotum::Permit<'_>> = Vec::new();
         for (kind, amount, index) in steps {
             match kind {
@@ -144,7 +144,7 @@ proptest! {
                         model += amount;
                         held.push(permit);
                     }
-                    Err(_) => prop_assert!(model + amount > LIMIT, "a wrongful refusal"),
+                    Err(_) => prop_assert!(model + amount > LIMIT, "rejected although it fits"),
                 },
                 _ if held.is_empty() => {}
                 2 => {
@@ -167,8 +167,8 @@ proptest! {
         }
     }
 
-    /// Merging rows is commutative, associative and idempotent: any order and repetition
-    /// reads the same, and the same as a PN-counter of `crdts` reads.
+    /// Merging rows is commutative, associative and idempotent. Any order and duplication gives the same total as a
+    /// PN-counter from `crdts`.
     #[test]
     fn rows_merge_like_a_pn_counter(
         rows in prop::collection::vec((0u128..4, 0u64..1_000, 0u64..500, 1u64..50), 1..24),
@@ -196,7 +196,7 @@ proptest! {
         let expected = to_u64(oracle.read());
         prop_assert_eq!(standing_after(quota, Mode::Strict, &rows).used, expected);
         prop_assert_eq!(standing_after(quota, Mode::Strict, &again).used, expected);
-        // The wallet of a sum follows the same number, refunds that come late among it.
+        // In `sum` mode the wallet tracks the same total, including late refunds.
         let sum = Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) };
         for rows in [&rows, &again] {
             let standing = standing_after(quota, sum, rows);
@@ -220,7 +220,7 @@ fn row(quota: Quota, replica: u128, reserved: u64, refunded: u64, version: u64) 
     }
 }
 
-/// Feeds rows to a fresh ledger and returns where it stands then.
+/// Feeds rows to a fresh ledger and returns the resulting quota status.
 fn standing_after(quota: Quota, mode: Mode, rows: &[Row]) -> Standing {
     let clock = fleet::ManualClock::default();
     clock.set(START + 5_000);

@@ -1,4 +1,4 @@
-//! The modes that may exceed a limit: by how much, and when.
+//! The `elastic` and `sum` modes: when and by how much they may exceed a limit.
 
 use quotum::ledger::{Directory, Message, OnSilence, RosterSettings};
 use quotum::{BuildError, Claim, Denied, Limiter, Margin, Mode, Policy, Portion, Quota};
@@ -13,10 +13,10 @@ fn quota() -> Quota {
     Quota::tokens(LIMIT).per_minute()
 }
 
-/// What one pod shows of its one quota: overshoot counted, uncovered, bound, expected.
+/// Returns a pod's `(overshoot, uncovered, overshoot bound, expected overshoot)` for its only quota.
 fn shown(fleet: &Fleet, pod: usize) -> (u64, u64, u64, u64) {
     let (_, counts, over) = fleet.pods[pod].limiter.status().limits[0].quotas[0];
-    let over = over.expect("a mode with a promise");
+    let over = over.expect("the mode has an overshoot bound");
     (counts.overshoot, counts.uncovered, over.bound, over.expected)
 }
 
@@ -34,8 +34,8 @@ mod elastic {
     fn a_partition_spends_the_allowance_of_every_share_and_no_more() {
         let mut fleet = Fleet::joined_in(MODE, quota(), START + 5_000, 4);
         cut_all(&mut fleet);
-        assert_eq!(fleet.drain_all(1), 1_100, "beta x limit over");
-        assert_eq!(fleet.rights(START), LIMIT, "the rights are those of strict");
+        assert_eq!(fleet.drain_all(1), 1_100, "the limit plus beta x limit");
+        assert_eq!(fleet.rights(START), LIMIT, "total rights are the same as in strict mode");
     }
 
     #[test]
@@ -48,7 +48,7 @@ mod elastic {
         let standing = fleet.pods[0].handle.standings()[0];
         assert_eq!(standing.debt, 0, "three peers hold 750");
         assert!(standing.spendable >= 25, "the allowance can be spent again: {standing:?}");
-        // Beta x limit over, to whichever replica the rights went.
+        // Usage exceeds the limit by at most beta x limit, wherever the rights were transferred.
         let mut taken = 275;
         for _ in 0..40 {
             taken += fleet.drain_all(1);
@@ -60,7 +60,7 @@ mod elastic {
     }
 
     #[test]
-    fn who_has_no_share_has_no_allowance() {
+    fn replica_without_a_share_has_no_allowance() {
         let mut fleet = Fleet::new(quota(), START + 5_000);
         fleet.policy.mode = MODE;
         let settings = RosterSettings { on_silence: OnSilence::Closed, ..RosterSettings::default() };
@@ -73,21 +73,21 @@ mod elastic {
     }
 
     #[test]
-    fn an_allowance_is_never_given_away_nor_handed_over() {
+    fn allowance_is_never_transferred_or_handed_off() {
         let mut fleet = Fleet::joined_in(MODE, quota(), START + 5_000, 2);
         assert_eq!(fleet.pods[0].drain(1), 550);
         fleet.run(2);
         assert_eq!(fleet.pods[1].handle.standings()[0].spendable, 500, "50 of its 500 repaid the other's debt");
         fleet.pods[1].limiter.with_ledger(|ledger, now| ledger.leave(now));
         fleet.run(5);
-        assert_eq!(fleet.pods[0].drain(1), 500, "its own allowance again, and the 450 that came");
+        assert_eq!(fleet.pods[0].drain(1), 500, "its own allowance again, plus the 450 handed off");
         assert_eq!(fleet.used(START), 1_050);
         let left = fleet.pods[1].limiter.with_ledger(|ledger, now| ledger.has_left(now));
-        assert!(left, "an allowance is nothing to wait for");
+        assert!(left, "an unspent allowance does not delay leaving");
     }
 
     #[test]
-    fn what_was_allowed_is_overshoot_and_what_was_not_is_uncovered() {
+    fn excess_is_overshoot_within_the_allowance_and_uncovered_beyond() {
         let mut fleet = Fleet::joined_in(MODE, quota(), START + 5_000, 2);
         cut_all(&mut fleet);
         let handle = fleet.pods[0].handle.clone();
@@ -103,7 +103,7 @@ mod elastic {
     }
 
     #[test]
-    fn what_was_owned_alone_is_forfeited_with_its_allowance() {
+    fn joining_forfeits_standalone_rights_and_their_allowance() {
         let clock = ManualClock::default();
         clock.set(START + 5_000);
         let policy = Policy { mode: MODE, ..Policy::default() };
@@ -128,7 +128,7 @@ mod sum {
     const TENTH: Mode = Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) };
     const AUTO: Mode = Mode::Sum { margin: Margin::Auto };
 
-    /// A wallet left of what all are known to use.
+    /// Returns how much a pod can still spend, given the fleet-wide usage it knows of.
     fn spendable(fleet: &Fleet, pod: usize) -> u64 {
         fleet.pods[pod].handle.standings()[0].spendable
     }
@@ -142,9 +142,9 @@ mod sum {
     }
 
     #[test]
-    fn a_margin_is_held_back_of_every_slice_however_small_and_the_bound_says_so() {
-        // Ten in any minute are two a slice: a fifth of that is not nothing. Of one a slice
-        // nothing can be held back, or nothing would ever be let through.
+    fn margin_and_bound_are_correct_for_tiny_slices() {
+        // A limit of 10 per minute gives 2 per slice, and a 20% margin of that must not round to zero. With 1 per slice
+        // there can be no margin, or nothing would ever be admitted.
         let fifth = Mode::Sum { margin: Margin::Fixed(Portion::percent(20)) };
         for (limit, bound) in [(10, 0), (5, 5)] {
             let mut fleet = Fleet::joined_in(fifth, Quota::tokens(limit).per_minute().sliding(), START + 14_000, 2);
@@ -155,12 +155,12 @@ mod sum {
                 fleet.run_until(START + at_s * 1_000);
                 used += fleet.drain_all(1);
             }
-            assert_eq!(used, limit + bound, "in 47 seconds, of which five slices have a part");
+            assert_eq!(used, limit + bound, "usage over 47 seconds, which span five slices");
         }
     }
 
     #[test]
-    fn connected_replicas_admit_up_to_the_limit_less_the_margin() {
+    fn connected_replicas_admit_the_limit_minus_the_margin() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 4);
         let mut taken = 0;
         for _ in 0..30 {
@@ -176,7 +176,7 @@ mod sum {
     }
 
     #[test]
-    fn it_admits_before_it_has_joined_and_asks_for_nothing() {
+    fn admits_before_joining_and_requests_no_rights() {
         let mut fleet = Fleet::new(quota(), START + 5_000);
         fleet.policy.mode = TENTH;
         let settings = RosterSettings { on_silence: OnSilence::Closed, ..RosterSettings::default() };
@@ -185,16 +185,16 @@ mod sum {
         fleet.run(3);
         assert_eq!(fleet.pods[pod].joined(), None);
         assert_eq!(spendable(&fleet, pod), 900);
-        assert_eq!(shown(&fleet, pod).2, 800, "somebody is listed and silent: it may admit 900, too");
+        assert_eq!(shown(&fleet, pod).2, 800, "the listed but unreachable pod may also admit 900");
         assert_eq!(fleet.pods[pod].drain(1), 900);
         let denied = fleet.pods[pod].handle.try_acquire(Claim::tokens(5)).expect_err("nothing is left");
-        assert!(matches!(denied, Denied::Exhausted { .. }), "{denied}: the margin is for nobody to reach");
+        assert!(matches!(denied, Denied::Exhausted { .. }), "{denied}: no replica can spend the margin");
         fleet.run(3);
         assert!(!fleet.sent.iter().any(|letter| matches!(letter.message, Some(Message::Request(_)))));
     }
 
     #[test]
-    fn a_request_over_the_limit_less_a_fixed_margin_is_refused_for_ever() {
+    fn request_over_the_limit_minus_a_fixed_margin_is_too_large() {
         let fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 2);
         let denied = fleet.pods[0].handle.try_acquire(Claim::tokens(901)).expect_err("more than 900");
         assert!(matches!(denied, Denied::TooLarge { requested: 901, .. }), "{denied}");
@@ -202,7 +202,7 @@ mod sum {
     }
 
     #[test]
-    fn what_a_peer_gives_back_late_is_there_again() {
+    fn late_refund_by_a_peer_becomes_spendable() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 2);
         let handle = fleet.pods[1].handle.clone();
         let permit = handle.try_acquire(Claim::tokens(600)).expect("900 are there");
@@ -214,7 +214,7 @@ mod sum {
     }
 
     #[test]
-    fn a_peers_refund_serves_those_who_are_parked() {
+    fn refund_by_a_peer_wakes_queued_requests() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 2);
         let permit = fleet.pods[1].handle.clone();
         let permit = permit.try_acquire(Claim::tokens(500)).expect("900 are there");
@@ -230,60 +230,60 @@ mod sum {
     }
 
     #[test]
-    fn an_automatic_margin_follows_what_peers_may_have_used_unheard() {
+    fn automatic_margin_tracks_possibly_unreported_peer_usage() {
         let mut fleet = Fleet::joined_in(AUTO, quota(), START + 5_000, 2);
         assert_eq!((spendable(&fleet, 0), shown(&fleet, 0).2), (LIMIT, LIMIT), "nothing measured, nothing held back");
-        // Two hundred a second, for two seconds.
+        // 200 tokens per second for two seconds.
         for _ in 0..20 {
             assert!(fleet.pods[1].try_take(20));
             fleet.run(1);
         }
         let held_back = |fleet: &Fleet| LIMIT - fleet.pods[0].handle.standings()[0].used - spendable(fleet, 0);
         let connected = held_back(&fleet);
-        assert!((40..=80).contains(&connected), "twice two ticks of 20: {connected}");
+        assert!((40..=80).contains(&connected), "expected about 2 x two ticks of 20 tokens: {connected}");
         cut_all(&mut fleet);
         fleet.run(10);
         let silent = held_back(&fleet);
-        assert!((300..=480).contains(&silent), "twice a second of up to 200: {silent}");
+        assert!((300..=480).contains(&silent), "expected about 2 x one second of up to 200 tokens: {silent}");
         let (.., expected) = shown(&fleet, 0);
-        assert_eq!(expected, 0, "the margin is twice what is expected");
+        assert_eq!(expected, 0, "the margin is twice the expected unreported usage");
         fleet.run(300);
-        assert_eq!(held_back(&fleet), LIMIT / 2, "its even part, and no more");
+        assert_eq!(held_back(&fleet), LIMIT / 2, "the margin is capped at the peer's even share");
         fleet.cut.clear();
         fleet.run(20);
-        assert!(held_back(&fleet) <= 80, "it is heard again");
-        // The next window begins with nothing unheard, however long the silence.
+        assert!(held_back(&fleet) <= 80, "the peer is reachable again");
+        // A new window starts with no unreported usage, however long the peer has been unreachable.
         cut_all(&mut fleet);
         fleet.run_until(START + MINUTE);
         assert!(held_back(&fleet) <= 40);
     }
 
-    /// What a replica tells its peers it is offered, in tokens a second.
+    /// Returns the demand that pod 1 reports to its peers, in tokens per second.
     fn demand(fleet: &Fleet) -> u64 {
         fleet.pods[1].limiter.with_ledger(|ledger, _| ledger.own_rows()[0].demand)
     }
 
     #[test]
-    fn a_small_rate_is_measured_as_it_is() {
-        // One token in so many ticks of a tenth of a second.
+    fn low_rates_are_measured_accurately() {
+        // Take one token once per `every` ticks of 100 ms.
         for (every, per_second) in [(1, 10.0), (2, 5.0), (5, 2.0), (20, 0.5)] {
             let mut fleet = Fleet::joined_in(AUTO, quota(), START + 5_000, 2);
             let mut sum = 0;
             for tick in 0..400 {
                 assert!(tick % every != 0 || fleet.pods[1].try_take(1));
                 fleet.run(1);
-                // It takes some seconds to be learned.
+                // Skip the first ten seconds, while the estimate converges.
                 sum += if tick < 100 { 0 } else { demand(&fleet) };
             }
             let mean = sum as f64 / 300.0;
             assert!((mean - per_second).abs() <= per_second / 20.0, "{mean} for {per_second}");
             fleet.run(100);
-            assert_eq!(demand(&fleet), 0, "and forgotten");
+            assert_eq!(demand(&fleet), 0, "demand decays to zero without traffic");
         }
     }
 
     #[test]
-    fn an_automatic_margin_knows_of_small_rates() {
+    fn automatic_margin_accounts_for_low_rates() {
         let mut fleet = Fleet::joined_in(AUTO, quota(), START + 5_000, 2);
         for _ in 0..50 {
             assert!(fleet.pods[1].try_take(1));
@@ -292,11 +292,11 @@ mod sum {
         cut_all(&mut fleet);
         fleet.run(10);
         let held_back = LIMIT - fleet.pods[0].handle.standings()[0].used - spendable(&fleet, 0);
-        assert!((18..=28).contains(&held_back), "twice a second of 10: {held_back}");
+        assert!((18..=28).contains(&held_back), "expected about 2 x one second of 10 tokens: {held_back}");
     }
 
     #[test]
-    fn nobody_is_asked_for_rights_that_nobody_has() {
+    fn exhausted_limit_sends_no_rights_requests() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 2);
         assert_eq!(fleet.pods[0].drain(10), 900);
         let handle = fleet.pods[0].handle.clone();
@@ -311,7 +311,7 @@ mod sum {
     }
 
     #[test]
-    fn what_can_never_fit_is_no_demand() {
+    fn oversized_request_does_not_count_as_demand() {
         let mut fleet = Fleet::joined_in(AUTO, quota(), START + 5_000, 3);
         assert!(fleet.pods.iter().all(|pod| pod.try_take(1)));
         fleet.run(30);
@@ -324,7 +324,7 @@ mod sum {
     }
 
     #[test]
-    fn what_is_expected_over_a_fixed_margin_is_measured() {
+    fn expected_overshoot_is_measured_with_a_fixed_margin() {
         let mut fleet = Fleet::joined_in(Mode::Sum { margin: Margin::Fixed(Portion::ZERO) }, quota(), START + 5_000, 2);
         for _ in 0..20 {
             assert!(fleet.pods[1].try_take(20));
@@ -333,11 +333,11 @@ mod sum {
         cut_all(&mut fleet);
         fleet.run(10);
         let expected = shown(&fleet, 0).3;
-        assert!((150..=225).contains(&expected), "a second of up to 200: {expected}");
+        assert!((150..=225).contains(&expected), "expected one second of up to 200 tokens: {expected}");
     }
 
     #[test]
-    fn what_was_over_is_counted_in_parts_and_what_was_beyond_the_bound_apart() {
+    fn overshoot_and_uncovered_usage_are_split_proportionally() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 2);
         cut_all(&mut fleet);
         let spend = |fleet: &Fleet, pod: usize, reserved, used| {
@@ -353,11 +353,11 @@ mod sum {
         let (one, other) = (shown(&fleet, 0), shown(&fleet, 1));
         // 2,000 used of 1,000; the bound is 800.
         assert_eq!((one.0 + other.0, one.1 + other.1), (800, 200));
-        assert_eq!((one.0, one.1), (360, 90), "nine twentieths");
+        assert_eq!((one.0, one.1), (360, 90), "45% of each, since this pod used 900 of the 2,000");
     }
 
     #[test]
-    fn an_incarnation_before_this_one_counts_for_the_bound() {
+    fn dead_predecessor_counts_toward_the_bound() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 3);
         fleet.kill(2);
         fleet.pass(1);
@@ -370,7 +370,7 @@ mod sum {
     }
 
     #[test]
-    fn a_strict_peer_gets_no_rights_and_asks_a_sum_in_vain() {
+    fn sum_replica_transfers_no_rights_to_a_strict_peer() {
         let mut fleet = Fleet::joined_in(Mode::Strict, quota(), START + 5_000, 1);
         fleet.policy.mode = TENTH;
         let other = fleet.start(1, Directory::Name, RosterSettings::default());
@@ -378,7 +378,7 @@ mod sum {
         fleet.run(3);
         assert_eq!(fleet.pods[0].drain(1), LIMIT);
         fleet.run(1);
-        assert_eq!(spendable(&fleet, other), 0, "it hears of all that is used");
+        assert_eq!(spendable(&fleet, other), 0, "it sees the strict peer's usage");
         let strict = fleet.pods[0].handle.clone();
         let (mut waiting, wakes) = (strict.acquire(Claim::tokens(5)), std::sync::Arc::default());
         let _ = fleet::poll(&mut waiting, &wakes);
@@ -388,9 +388,9 @@ mod sum {
     }
 }
 
-/// A bucket's rights live on, and a sum has none.
+/// A bucket works by carrying rights between slices, and `sum` mode has no rights.
 #[test]
-fn a_bucket_has_no_sum_and_a_sliding_window_and_a_day_have() {
+fn sum_mode_supports_sliding_and_daily_windows_but_not_buckets() {
     let build = |quota| {
         let policy = Policy { mode: Mode::Sum { margin: Margin::Auto }, ..Policy::default() };
         Limiter::builder().deployment_with("a", [quota], policy).build()
@@ -406,9 +406,9 @@ fn a_bucket_has_no_sum_and_a_sliding_window_and_a_day_have() {
     }
 }
 
-/// A mode that is configured while requests run: a window keeps the one it was opened in.
+/// When the mode is reloaded under traffic, each window keeps the mode it was opened in.
 #[test]
-fn an_open_window_keeps_its_mode_and_the_next_one_has_the_new() {
+fn mode_change_applies_from_the_next_window() {
     let modes = [
         Mode::Strict,
         Mode::Elastic { beta: Portion::percent(10) },
@@ -417,7 +417,7 @@ fn an_open_window_keeps_its_mode_and_the_next_one_has_the_new() {
     for (old, new) in modes.iter().flat_map(|old| modes.iter().map(move |new| (*old, *new))) {
         let fleet = &mut Fleet::joined_in(old, quota(), START + 5_000, 2);
         cut_all(fleet);
-        let bound = |mode: Mode| LIMIT + mode.overshoot_bound(quota(), 2).expect("a mode with a promise");
+        let bound = |mode: Mode| LIMIT + mode.overshoot_bound(quota(), 2).expect("the mode has an overshoot bound");
         assert!(fleet.pods.iter().all(|pod| pod.try_take(100)));
         for pod in &mut fleet.pods {
             let policy = Policy { mode: new, edge: std::time::Duration::ZERO, ..Policy::default() };
@@ -434,7 +434,7 @@ fn an_open_window_keeps_its_mode_and_the_next_one_has_the_new() {
 }
 
 #[test]
-fn deployments_that_share_a_limit_promise_one_thing() {
+fn deployments_that_share_a_limit_must_have_the_same_mode() {
     let policy = |mode| Policy { mode, limit_id: Some("shared".into()), ..Policy::default() };
     let build = |one, other| {
         Limiter::builder()
@@ -445,7 +445,7 @@ fn deployments_that_share_a_limit_promise_one_thing() {
     let elastic = Mode::Elastic { beta: Portion::percent(5) };
     assert!(build(elastic, elastic).is_ok());
     for other in [Mode::Strict, Mode::Observe, Mode::Elastic { beta: Portion::percent(6) }] {
-        let clash = build(elastic, other).expect_err("two promises");
+        let clash = build(elastic, other).expect_err("the modes differ");
         assert!(matches!(clash, BuildError::SharedMode { .. }), "{clash}");
         assert!(clash.to_string().contains("elastic with beta 0.05"), "{clash}");
     }

@@ -1,4 +1,4 @@
-//! Parking: no lost wake-up, no barging, cancelled waiters, two parked donors.
+//! Queueing of requests that wait for rights: wake-ups, FIFO order, cancellation, and two pods that both have waiters.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -13,7 +13,7 @@ const MINUTE: u64 = 60_000;
 const LIMIT: u64 = 9_000;
 const START: u64 = 1_000 * MINUTE;
 
-/// Three joined pods whose windows are open and known to all.
+/// Returns three joined pods that have opened the current window and exchanged rows.
 fn warm() -> Fleet {
     let mut fleet = Fleet::joined(Quota::tokens(LIMIT).per_minute(), START + 1_000, 3);
     for pod in 0..3 {
@@ -28,7 +28,7 @@ fn tokens(amount: u64) -> Claim {
 }
 
 #[test]
-fn a_parked_request_is_served_by_rights_from_a_peer() {
+fn queued_request_is_served_with_rights_from_a_peer() {
     let mut fleet = warm();
     let wakes = Arc::new(WakeCount::default());
     let handle = fleet.pods[0].handle.clone();
@@ -55,18 +55,18 @@ fn a_refund_wakes_the_head_of_the_queue() {
 }
 
 #[test]
-fn newcomers_do_not_barge_past_a_parked_head() {
+fn new_requests_do_not_overtake_the_queue() {
     let fleet = warm();
     let handle = fleet.pods[0].handle.clone();
     let wakes = Arc::new(WakeCount::default());
     let mut large = handle.acquire(tokens(4_000));
     assert!(poll(&mut large, &wakes).is_pending());
-    assert!(handle.try_acquire(tokens(1)).is_err(), "it would fit, but somebody is waiting");
+    assert!(handle.try_acquire(tokens(1)).is_err(), "it would fit, but another request is queued");
     let mut small = handle.acquire(tokens(1));
-    assert!(poll(&mut small, &wakes).is_pending(), "it waits behind");
+    assert!(poll(&mut small, &wakes).is_pending(), "it queues behind the large request");
     drop(large);
     assert!(matches!(poll(&mut small, &wakes), Poll::Ready(Ok(_))), "the queue moved up");
-    assert!(handle.try_acquire(tokens(1)).is_ok(), "nobody waits any more");
+    assert!(handle.try_acquire(tokens(1)).is_ok(), "the queue is empty");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn requests_are_served_in_order() {
 }
 
 #[test]
-fn a_waiter_that_was_given_and_never_took_passes_it_on() {
+fn dropped_waiter_passes_its_grant_to_the_next() {
     let mut fleet = warm();
     let handle = fleet.pods[0].handle.clone();
     let wakes = Arc::new(WakeCount::default());
@@ -114,7 +114,7 @@ fn a_cancelled_waiter_holds_nothing() {
 }
 
 #[test]
-fn a_parked_request_is_refused_when_its_time_is_up() {
+fn queued_request_is_rejected_at_its_deadline() {
     let mut fleet = warm();
     fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
     let handle = fleet.pods[0].handle.clone();
@@ -122,18 +122,18 @@ fn a_parked_request_is_refused_when_its_time_is_up() {
     let mut waiting = handle.acquire(tokens(4_000));
     assert!(poll(&mut waiting, &wakes).is_pending());
     fleet.pass(20);
-    let due = fleet.pods[0].limiter.with_ledger(|ledger, _| ledger.poll_timeout()).expect("somebody is parked");
+    let due = fleet.pods[0].limiter.with_ledger(|ledger, _| ledger.poll_timeout()).expect("a request is queued");
     assert!(due.unix_ms() <= fleet.now_ms);
     fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_timeout(now));
     assert_eq!(wakes.count(), 1);
     assert!(matches!(poll(&mut waiting, &wakes), Poll::Ready(Err(_))));
-    assert!(handle.try_acquire(tokens(2_999)).is_ok(), "nobody waits any more");
+    assert!(handle.try_acquire(tokens(2_999)).is_ok(), "the queue is empty");
 }
 
 #[test]
-fn two_parked_donors_do_not_wait_for_one_another() {
+fn two_pods_with_waiters_do_not_deadlock() {
     let mut fleet = warm();
-    // Both hold 2,999 and want more than that: with the third pod's, one can be served.
+    // Both pods hold 2,999 and need more. With the third pod's rights, one of the requests can be served.
     let wakes = Arc::new(WakeCount::default());
     let (one, two) = (fleet.pods[0].handle.clone(), fleet.pods[1].handle.clone());
     let mut first = one.acquire(tokens(6_500));
@@ -154,7 +154,7 @@ fn two_parked_donors_do_not_wait_for_one_another() {
 }
 
 #[test]
-fn what_cannot_be_served_is_refused_at_once() {
+fn request_is_rejected_immediately_if_the_fleet_is_exhausted() {
     let fleet = warm();
     for pod in 0..3 {
         fleet.pods[pod].drain(1);
@@ -165,15 +165,15 @@ fn what_cannot_be_served_is_refused_at_once() {
     let handle = fleet.pods[0].handle.clone();
     let mut hopeless = handle.acquire(tokens(100));
     let Poll::Ready(Err(Denied::Exhausted { standing, retry_after, .. })) = poll(&mut hopeless, &wakes) else {
-        panic!("nobody has anything left")
+        panic!("no pod has rights left")
     };
     assert_eq!(standing.used, LIMIT);
     assert!(retry_after >= standing.resets_in, "not before the next window");
-    assert!(retry_after <= standing.resets_in + Duration::from_secs(6), "a tenth of the window at most");
+    assert!(retry_after <= standing.resets_in + Duration::from_secs(6), "the jitter is at most 10% of the window");
 }
 
 #[test]
-fn larger_than_the_limit_is_never() {
+fn request_larger_than_the_limit_is_not_retryable() {
     let fleet = warm();
     let denied = fleet.pods[0].handle.try_acquire(tokens(LIMIT + 1)).expect_err("it can never fit");
     assert!(matches!(denied, Denied::TooLarge { requested, .. } if requested == LIMIT + 1));
@@ -211,7 +211,7 @@ fn debt_with_nothing_left_anywhere_is_counted_as_uncovered() {
 }
 
 #[test]
-fn a_replayed_rights_request_gives_nothing_again() {
+fn replayed_rights_request_transfers_nothing() {
     let mut fleet = warm();
     let wakes = Arc::new(WakeCount::default());
     let handle = fleet.pods[0].handle.clone();
@@ -232,9 +232,9 @@ fn a_replayed_rights_request_gives_nothing_again() {
 }
 
 #[test]
-fn nothing_is_given_to_a_peer_that_does_not_hear_us() {
+fn nothing_is_transferred_to_a_peer_that_cannot_receive() {
     let mut fleet = warm();
-    // Pod 0 can still send, but hears nobody: rights for it would be lost.
+    // Pod 0 can send but not receive, so rights transferred to it would be lost.
     fleet.cut.extend([(1, 0), (2, 0)]);
     fleet.run(20);
     let wakes = Arc::new(WakeCount::default());
@@ -247,7 +247,7 @@ fn nothing_is_given_to_a_peer_that_does_not_hear_us() {
 }
 
 #[test]
-fn a_gift_that_is_lost_is_lost_and_never_doubled() {
+fn lost_transfer_is_never_duplicated() {
     let mut fleet = warm();
     let wakes = Arc::new(WakeCount::default());
     let handle = fleet.pods[0].handle.clone();
@@ -256,7 +256,7 @@ fn a_gift_that_is_lost_is_lost_and_never_doubled() {
     for letter in fleet.collect() {
         fleet.deliver(&letter);
     }
-    // The answers are lost, and the donors crash.
+    // The replies are lost, and the donors crash.
     let _ = fleet.collect();
     fleet.kill(1);
     fleet.kill(2);
@@ -268,7 +268,7 @@ fn a_gift_that_is_lost_is_lost_and_never_doubled() {
 }
 
 #[test]
-fn a_parked_request_is_served_by_the_next_window() {
+fn queued_request_is_served_by_the_next_window() {
     let mut fleet = Fleet::joined(Quota::tokens(LIMIT).per_minute(), START + 1_000, 2);
     fleet.policy = Policy::default();
     fleet.pods[0].drain(1);
@@ -281,7 +281,7 @@ fn a_parked_request_is_served_by_the_next_window() {
     let mut waiting = handle.acquire(tokens(1));
     match poll(&mut waiting, &wakes) {
         Poll::Ready(Err(denied)) => {
-            let again = denied.retry_after().expect("later, not never");
+            let again = denied.retry_after().expect("the request is retryable");
             assert!(again >= Duration::from_millis(10), "the window ends in 10 ms: {again:?}");
         }
         Poll::Ready(Ok(_)) => panic!("the window is spent"),
@@ -294,13 +294,13 @@ fn a_parked_request_is_served_by_the_next_window() {
 }
 
 #[test]
-fn a_limiter_that_no_cluster_ever_joined_owns_the_whole_limit() {
+fn standalone_limiter_owns_the_whole_limit() {
     let limiter = quotum::Limiter::builder()
         .deployment("gpt", [Quota::tokens(LIMIT).per_minute(), Quota::requests(1).per_minute()])
         .build()
         .expect("valid");
     let handle = limiter.handle("gpt").expect("configured above");
-    let permit = handle.try_acquire(tokens(LIMIT)).expect("nobody else has any");
+    let permit = handle.try_acquire(tokens(LIMIT)).expect("it owns the whole limit");
     assert!(limiter.status().ready);
     permit.refund();
 }
@@ -315,14 +315,14 @@ fn without_a_cluster_acquire_is_try_acquire() {
     let Poll::Ready(Ok(mut permit)) = poll(&mut all, &wakes) else { panic!("it owns the whole limit") };
     permit.start();
     let mut more = handle.acquire(tokens(1));
-    assert!(matches!(poll(&mut more, &wakes), Poll::Ready(Err(_))), "there is nobody to wait for");
+    assert!(matches!(poll(&mut more, &wakes), Poll::Ready(Err(_))), "there are no peers to wait for");
 }
 
 #[test]
-fn a_clock_that_steps_back_prolongs_no_wait() {
+fn backward_clock_step_does_not_extend_a_wait() {
     for parked_before in [false, true] {
         let mut fleet = warm();
-        // Nobody answers any more.
+        // The peers stop replying.
         fleet.cut = [(0, 1), (0, 2)].into();
         let step = |fleet: &mut Fleet| {
             fleet.offsets.insert(0, -10_000);
@@ -341,6 +341,6 @@ fn a_clock_that_steps_back_prolongs_no_wait() {
         fleet.pass(Policy::default().wait.as_millis() as u64);
         fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_timeout(now));
         let refused = poll(&mut waiting, &wakes);
-        assert!(matches!(refused, Poll::Ready(Err(_))), "parked before the step: {parked_before}: {refused:?}");
+        assert!(matches!(refused, Poll::Ready(Err(_))), "queued before the step: {parked_before}: {refused:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Permits: what a reservation charges, and what becomes of it.
+//! Permits: how reservations are charged, settled and refunded.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn several_claims_are_charged_together_or_not_at_all() {
     let first = handle.try_acquire(Claim::tokens(100)).expect("fits");
     let second = handle.try_acquire(Claim::tokens(100)).expect("fits");
     let denied = handle.try_acquire(Claim::tokens(100)).expect_err("the third request");
-    assert_eq!(denied.by().unit(), Unit::Requests, "it says which limit");
+    assert_eq!(denied.by().unit(), Unit::Requests, "the rejection names the exhausted quota");
     assert_eq!(used(&limiter, Unit::Tokens), 200, "its tokens were not charged");
     first.refund();
     let denied = handle.try_acquire(Claim::tokens(950)).expect_err("too many tokens");
@@ -75,11 +75,11 @@ fn settling_replaces_the_estimate_in_every_unit() {
 }
 
 #[test]
-fn what_was_reserved_as_nothing_and_used_is_charged() {
+fn usage_is_charged_after_a_zero_reservation() {
     let quotas = [Quota::output_tokens(1_000).per_minute(), Quota::tokens(1_000).per_minute()];
     for (seconds, windows) in [(10, 1), (60, 2)] {
         let (limiter, clock) = limiter(&quotas, Policy::default());
-        // In the middle of a window, and in its edge, where both are charged.
+        // Reserve in the middle of a window, then within the boundary guard, where both windows are charged.
         clock.set(START + seconds * 1_000 - 10);
         let handle = limiter.handle("gpt").expect("configured");
         let mut let_through = 0;
@@ -89,9 +89,9 @@ fn what_was_reserved_as_nothing_and_used_is_charged() {
                 Err(denied) => break denied,
             }
             let_through += 150;
-            assert!(let_through < 10_000, "it is charged to nobody");
+            assert!(let_through < 10_000, "the usage is never charged");
         };
-        assert_eq!((let_through, denied.reason()), (1_050, "exhausted"), "until something is owed");
+        assert_eq!((let_through, denied.reason()), (1_050, "exhausted"), "requests are admitted until there is a debt");
         let retry_after = denied.retry_after().expect("later");
         assert!(retry_after >= Duration::from_millis(10), "not before the window ends: {retry_after:?}");
         for number in 0..windows {
@@ -103,12 +103,15 @@ fn what_was_reserved_as_nothing_and_used_is_charged() {
 }
 
 #[test]
-fn who_uses_nothing_of_a_unit_is_not_refused_for_want_of_it() {
+fn exhausted_unit_does_not_reject_requests_that_use_none_of_it() {
     let (limiter, _) =
         limiter(&[Quota::output_tokens(100).per_minute(), Quota::requests(9).per_minute()], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
     handle.try_acquire(Claim::prompt_and_output(0, 100)).expect("fits").settle_claim(Claim::prompt_and_output(0, 100));
-    handle.try_acquire(Claim::prompt_and_output(50, 0)).expect("a prompt alone, as of embeddings").settle(50);
+    handle
+        .try_acquire(Claim::prompt_and_output(50, 0))
+        .expect("a request without output, such as an embedding")
+        .settle(50);
     assert_eq!(used(&limiter, Unit::OutputTokens), 100);
 }
 
@@ -118,14 +121,14 @@ fn a_permit_can_outlive_the_handle_it_came_from() {
     let handle = limiter.handle("gpt").expect("configured");
     let mut owned: Permit<'static> = handle.try_acquire(Claim::tokens(400)).expect("fits").into_owned();
     drop(handle);
-    assert_eq!(used(&limiter, Unit::Tokens), 400, "to make it own itself refunds nothing");
+    assert_eq!(used(&limiter, Unit::Tokens), 400, "into_owned must not refund");
     owned.start();
     owned.settle(100);
     assert_eq!(used(&limiter, Unit::Tokens), 100);
 }
 
 #[test]
-fn at_the_edge_of_a_window_both_windows_are_charged_and_settled() {
+fn boundary_guard_charges_and_settles_both_windows() {
     let policy = Policy { edge: Duration::from_millis(50), ..Policy::default() };
     let (limiter, clock) = limiter(&[Quota::tokens(1_000).per_minute()], policy);
     let handle = limiter.handle("gpt").expect("configured");
@@ -145,13 +148,13 @@ fn at_the_edge_of_a_window_both_windows_are_charged_and_settled() {
     assert_eq!(used(&limiter, Unit::Tokens), 200, "a refund goes into the window of its reservation");
 }
 
-/// An upstream whose clock is behind counts these requests in the window before.
+/// An upstream whose clock is behind counts these requests in the previous window.
 #[test]
-fn in_the_first_moments_of_a_window_a_request_must_fit_into_the_one_before() {
+fn request_just_after_a_boundary_must_also_fit_the_previous_window() {
     let (limiter, clock) = limiter(&[Quota::tokens(1_000).per_minute()], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
     clock.set(START + MINUTE);
-    let untouched = handle.try_acquire(Claim::tokens(1_000)).expect("nobody has used either of them");
+    let untouched = handle.try_acquire(Claim::tokens(1_000)).expect("both windows are unused");
     assert_eq!(
         handle.try_acquire(Claim::tokens(1)).expect_err("both are full").standing().window_end.unix_ms(),
         START + 2 * MINUTE
@@ -163,7 +166,7 @@ fn in_the_first_moments_of_a_window_a_request_must_fit_into_the_one_before() {
     clock.set(START + 2 * MINUTE + 10);
     let mut both = handle.try_acquire(Claim::tokens(60)).expect("fits both");
     both.start();
-    let denied = handle.try_acquire(Claim::tokens(41)).expect_err("40 are left of the window before");
+    let denied = handle.try_acquire(Claim::tokens(41)).expect_err("the previous window has 40 left");
     assert_eq!((denied.standing().window_end.unix_ms(), denied.standing().spendable), (START + 2 * MINUTE, 40));
     assert_eq!(denied.retry_after(), Some(Duration::from_millis(40)));
 
@@ -174,7 +177,7 @@ fn in_the_first_moments_of_a_window_a_request_must_fit_into_the_one_before() {
 }
 
 #[test]
-fn in_the_first_moments_of_a_window_a_refusal_names_the_limit_that_stays_used_up() {
+fn rejection_just_after_a_boundary_names_the_quota_that_stays_exhausted() {
     let requests = Quota::requests(2).per(Duration::from_secs(120));
     let (limiter, clock) = limiter(&[Quota::tokens(1_000).per_minute(), requests], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
@@ -182,7 +185,9 @@ fn in_the_first_moments_of_a_window_a_refusal_names_the_limit_that_stays_used_up
         handle.try_acquire(Claim::tokens(450)).expect("fits").start();
     }
     clock.set(START + MINUTE + 10);
-    let denied = handle.try_acquire(Claim::tokens(500)).expect_err("no requests, and too many tokens before");
+    let denied = handle
+        .try_acquire(Claim::tokens(500))
+        .expect_err("no requests are left, and the previous window has too few tokens");
     assert_eq!(denied.by(), requests);
     assert!(denied.retry_after() > Some(Duration::from_secs(30)), "{denied:?}");
 }
@@ -216,7 +221,7 @@ fn a_refund_after_its_window_has_ended_does_not_reach_the_next() {
         let mut next = next;
         next.start();
     }
-    // Its word in the ring now belongs to a later window.
+    // The permit's slot in the wallet ring has been reused for a later window.
     let before = used(&limiter, Unit::Tokens);
     permit.refund();
     assert_eq!(used(&limiter, Unit::Tokens), before);
@@ -255,12 +260,12 @@ fn a_clock_that_steps_back_reopens_nothing() {
 }
 
 #[test]
-fn observe_refuses_nothing_and_counts_what_it_would_have_refused() {
+fn observe_mode_admits_everything_and_counts_would_be_rejections() {
     let policy = Policy { mode: Mode::Observe, ..Policy::default() };
     let (limiter, _) = limiter(&[Quota::tokens(1_000).per_minute()], policy);
     let handle = limiter.handle("gpt").expect("configured");
     for _ in 0..5 {
-        let mut permit = handle.try_acquire(Claim::tokens(400)).expect("never refused");
+        let mut permit = handle.try_acquire(Claim::tokens(400)).expect("observe mode never rejects");
         permit.start();
     }
     assert_eq!(used(&limiter, Unit::Tokens), 2_000);
@@ -268,20 +273,20 @@ fn observe_refuses_nothing_and_counts_what_it_would_have_refused() {
 }
 
 #[test]
-fn a_refusal_tells_later_from_never_and_is_honest_about_when() {
+fn retry_after_is_accurate_and_absent_for_oversized_requests() {
     let (limiter, clock) = limiter(&[Quota::tokens(1_000).per_minute()], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
     let mut most = handle.try_acquire(Claim::tokens(900)).expect("fits");
     most.start();
     clock.set(START + 20_000);
     let later = handle.try_acquire(Claim::tokens(200)).expect_err("100 are left");
-    let again = later.retry_after().expect("later, not never");
+    let again = later.retry_after().expect("the request is retryable");
     assert!(again >= Duration::from_secs(40) && again <= Duration::from_secs(46), "{again:?}");
     assert_eq!(later.standing().remaining(), 100);
     let never = handle.try_acquire(Claim::tokens(1_001)).expect_err("more than the limit");
     assert!(matches!(never, Denied::TooLarge { .. }));
     clock.set(START + 20_000 + again.as_millis() as u64);
-    assert!(handle.try_acquire(Claim::tokens(200)).is_ok(), "exactly when it said");
+    assert!(handle.try_acquire(Claim::tokens(200)).is_ok(), "it fits exactly after retry_after");
 }
 
 #[test]
@@ -305,21 +310,24 @@ fn deployments_with_one_limit_id_share_one_budget() {
 }
 
 #[test]
-fn a_wrong_configuration_says_what_is_wrong() {
+fn invalid_configurations_have_specific_errors() {
     let quota = Quota::tokens(1_000).per_second();
     let build = |edge: u64| {
         let policy = Policy { edge: Duration::from_millis(edge), ..Policy::default() };
         Limiter::builder().deployment_with("gpt", [quota], policy).build()
     };
     assert!(build(250).is_ok());
-    assert!(matches!(build(251), Err(BuildError::Edge { .. })), "more than the lead, a quarter of the window");
+    assert!(
+        matches!(build(251), Err(BuildError::Edge { .. })),
+        "the guard exceeds the lead time, which is a quarter of the window"
+    );
     let twice = Limiter::builder().deployment("gpt", [quota]).deployment("gpt", [quota]).build();
     assert!(matches!(twice, Err(BuildError::DuplicateDeployment(_))));
     assert!(matches!(Limiter::builder().deployment("gpt", []).build(), Err(BuildError::NoQuota(_))));
 }
 
 #[test]
-fn a_deployment_that_was_only_tried_has_refused_nothing() {
+fn failed_probe_does_not_count_as_a_rejection() {
     let (limiter, _) = limiter(&[Quota::tokens(100).per_minute()], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
     let refused = || limiter.status().limits[0].refused.values().sum::<u64>();
@@ -358,7 +366,7 @@ fn deployments_that_share_a_limit_share_its_pause() {
 }
 
 #[test]
-fn absurd_claims_and_settlements_are_counted_as_the_most_that_can_be() {
+fn huge_claims_and_settlements_saturate() {
     let policy = Policy { edge: Duration::ZERO, ..Policy::default() };
     let (limiter, clock) = limiter(&[Quota::tokens(1_000).per_second()], policy);
     let handle = limiter.handle("gpt").expect("configured");
@@ -375,9 +383,9 @@ fn absurd_claims_and_settlements_are_counted_as_the_most_that_can_be() {
     assert!(handle.try_acquire(Claim::tokens(1_000)).is_ok());
 }
 
-/// Threads that go on reserving while their pod joins.
+/// Another thread keeps reserving while the pod joins.
 #[test]
-fn what_was_owned_alone_is_forfeited_even_if_a_request_reserves_meanwhile() {
+fn joining_forfeits_standalone_rights_despite_concurrent_reservations() {
     for round in 0..300 {
         let (limiter, _) = limiter(&[Quota::tokens(1_000_000_000).per_minute()], Policy::default());
         let handle = limiter.handle("gpt").expect("configured");
@@ -404,7 +412,7 @@ fn what_was_owned_alone_is_forfeited_even_if_a_request_reserves_meanwhile() {
 }
 
 #[test]
-fn peers_are_told_of_a_pause_at_once_and_once() {
+fn pause_is_broadcast_immediately_and_only_once() {
     let (limiter, _) = limiter(&[Quota::tokens(1_000).per_minute()], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
     let slot = Slot { node: "pod".into(), addr: fleet::address(0), exclusive: true };
@@ -417,7 +425,7 @@ fn peers_are_told_of_a_pause_at_once_and_once() {
     handle.pause(after(20));
     let message = Message::Pause(LimitId::of("gpt"), after(20));
     assert_eq!(told(), [Transmit { to: Target::Everyone, message }]);
-    // Each request under way can make it longer. Of that they hear with the next gossip.
+    // Every in-flight request may extend the pause, so extensions are left to the next gossip round.
     handle.pause(after(21));
     assert_eq!(told(), []);
     assert_eq!(limiter.own_pauses(), [(LimitId::of("gpt"), after(21))]);

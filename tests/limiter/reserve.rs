@@ -1,8 +1,7 @@
-//! What goes over a limit where `reserve: auto` reserves what requests are known to use, and how
-//! much of the limit it makes usable.
+//! Overshoot and utilization with `reserve: auto`, which sizes reservations from observed usage.
 //!
-//! A thousand windows at five times the load, with the real meter and limiter and a clock of the
-//! test. Three pods learn each for itself; their rights travel at once. See the figures with
+//! The study runs 1,000 windows at five times the limit, with the real meter and limiter on a manual clock. Three pods
+//! learn usage independently and share rights without delay. Print the figures with:
 //!
 //! ```console
 //! cargo test --release --test limiter -- --include-ignored --nocapture reserve::
@@ -24,7 +23,7 @@ const WINDOWS: u64 = 1_000;
 const LOAD: f64 = 5.0;
 const PODS: usize = 3;
 
-/// Who asks: what its requests are like.
+/// A token limit and a generator of requests to send against it.
 struct Workload {
     name: &'static str,
     limit: u64,
@@ -32,11 +31,11 @@ struct Workload {
 }
 
 const WORKLOADS: [Workload; 7] = [
-    // That of `bindings/python/bench/compare.py`, with a name that is not one of OpenAI's models.
-    Workload { name: "even answers", limit: 10_000, asks: even },
-    Workload { name: "even answers", limit: 4_000, asks: even },
+    // The workload of `bindings/python/bench/compare.py`, with a non-OpenAI model name.
+    Workload { name: "uniform outputs", limit: 10_000, asks: even },
+    Workload { name: "uniform outputs", limit: 4_000, asks: even },
     Workload {
-        name: "short chats without a cap",
+        name: "short chats, no max_tokens",
         limit: 4_000,
         asks: |chance| Asked { cap: None, ..chat(chance, 30.0) },
     },
@@ -77,7 +76,7 @@ fn settle(mut charge: Charge, asked: &Asked) {
     charge.settle();
 }
 
-/// What became of a thousand windows, in parts of the limit.
+/// Mean overshoot, worst overshoot and mean usage per window, as fractions of the limit.
 #[derive(Debug)]
 struct Outcome {
     over: f64,
@@ -119,7 +118,7 @@ fn run(workload: &Workload, reserve: Reserve, windows: u64) -> Outcome {
     })
 }
 
-/// Returns the part of a limit that a burst uses at once.
+/// Returns the fraction of the limit that a burst uses without waiting.
 fn burst(fleet: &Fleet, workload: &Workload) -> f64 {
     let mut chance = Chance(2);
     let asked: Vec<Asked> = (0..2_000).map(|_| (workload.asks)(&mut chance)).collect();
@@ -132,7 +131,7 @@ fn burst(fleet: &Fleet, workload: &Workload) -> f64 {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn less_than_a_hundredth_of_a_limit_goes_over() {
+fn mean_overshoot_is_below_one_percent() {
     println!("{:28} {:>8} {:>10} {:>10} {:>7}   bound: used", "", "limit", "over, mean", "worst", "used");
     for workload in &WORKLOADS {
         let Outcome { over, worst, used } = run(workload, Reserve::Auto, WINDOWS);
@@ -147,7 +146,7 @@ fn less_than_a_hundredth_of_a_limit_goes_over() {
             bound.used * 100.0
         );
         assert!(over < 0.01, "{}: {over}", workload.name);
-        assert!(bound.worst <= 0.0 || workload.name.contains("without a cap"), "{}: {}", workload.name, bound.worst);
+        assert!(bound.worst <= 0.0 || workload.name.contains("no max_tokens"), "{}: {}", workload.name, bound.worst);
     }
 }
 
@@ -155,29 +154,30 @@ fn less_than_a_hundredth_of_a_limit_goes_over() {
 fn a_burst_uses_most_of_a_limit_before_anything_is_learned() {
     let workload = &WORKLOADS[0];
     let fleet = Fleet::new(workload.limit, Reserve::Auto);
-    // The second one comes when the first is over, and finds what that has left.
+    // The second burst arrives after the first has settled, and gets what is left.
     let (first, second) = (burst(&fleet, workload), burst(&fleet, workload));
     println!("a burst uses {first:.2} of the limit, a second one {second:.2}");
     assert!(first >= 0.7 && first + second <= 1.0, "{first}, {second}");
 }
 
 #[test]
-fn a_burst_of_small_requests_uses_most_of_a_limit_if_its_callers_wait_for_the_first_answers() {
-    // By its bound each is under a twentieth of the limit.
+fn burst_of_small_requests_uses_most_of_a_limit_by_waiting_for_refunds() {
+    // Each request's upper bound is under 5% of the limit.
     let workload = Workload { name: "", limit: 10_000, asks: counted };
     let fleet = Fleet::new(workload.limit, Reserve::Auto);
-    // Who waits comes in turn when answers give back what they did not use.
+    // Each further round stands for waiting requests that are admitted after responses refund their unused tokens.
     let used = [(); 4].map(|()| burst(&fleet, &workload));
     println!(
-        "a burst of small requests uses {used:.2?} of the limit, those who wait for one, two and three answers after it"
+        "a burst of small requests uses {used:.2?} of the limit: immediately, then after one, two and three \
+         rounds of responses"
     );
-    // 27 fit whose answers may all take their cap, and they take two thirds of it.
+    // 27 requests fit when each reserves its full `max_tokens`, and they use two thirds of their reservations.
     assert!((0.5..0.6).contains(&used[0]), "{used:?}");
     assert!((0.85..=1.0).contains(&used.iter().sum::<f64>()), "{used:?}");
 }
 
 #[test]
-fn thirty_callers_without_a_cap_are_served_at_once_by_a_small_limit() {
+fn small_limit_admits_thirty_concurrent_requests_without_max_tokens() {
     let fleet = Fleet::new(4_000, Reserve::Auto);
     let asked = Asked { bytes: 16.0, cap: None, prompt: 10.0, output: 40.0 };
     let served: Vec<_> = (0..30).map_while(|at| fleet.admit(at % PODS, &asked)).collect();

@@ -1,13 +1,12 @@
-//! What it brings to wait for answers that end, and how many waits are in vain.
+//! How much utilization is gained by waiting for refunds, and how many requests are rejected after waiting.
 //!
-//! Bursts and loads that last, with real meters and limiters and a clock of the test. See the
-//! figures with
+//! The tests send bursts and sustained load to real meters and limiters on a manual clock. Print the figures with:
 //!
 //! ```console
 //! cargo test --test limiter -- --include-ignored --nocapture waits::
 //! ```
 //!
-//! and those of other loads, fleets and waits with `--release`.
+//! Add `--release` to cover more loads, fleet sizes and wait times.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -23,18 +22,18 @@ use crate::fleet::{Fleet, WakeCount, address, poll};
 
 const WINDOW_MS: u64 = 60_000;
 
-/// To how many pods how many times the limit is offered, and for how many seconds requests may wait.
+/// Load cases, as `(pods, load as a multiple of the limit, maximum wait in seconds)`.
 const OFFERED: [(usize, f64, u64); 8] =
     [(1, 0.8, 5), (1, 1.2, 5), (1, 3.0, 0), (1, 3.0, 3), (1, 3.0, 5), (1, 3.0, 10), (3, 1.2, 5), (3, 3.0, 5)];
 
-/// Returns those of some waits that were longer than a fetch from peers, sorted.
+/// Returns the waits that were longer than a fetch from peers, sorted.
 fn waits(ms: &[u64]) -> Vec<u64> {
     let mut waits: Vec<u64> = ms.iter().copied().filter(|ms| *ms > 250 + STEP_MS).collect();
     waits.sort_unstable();
     waits
 }
 
-/// Returns the median of these waits, in milliseconds.
+/// Returns the median of the waits that were longer than a fetch from peers, in milliseconds.
 fn median(ms: &[u64]) -> u64 {
     let waits = waits(ms);
     waits.get(waits.len() / 2).copied().unwrap_or(0)
@@ -44,7 +43,7 @@ fn uncapped(chance: &mut Chance) -> Asked {
     Asked { cap: None, ..even(chance) }
 }
 
-/// Returns a chat without a cap, whose answer has so many tokens in the median.
+/// Returns a chat request without `max_tokens`, with a median output of `median` tokens.
 fn about(chance: &mut Chance, median: f64, spread: f64) -> Asked {
     Asked { cap: None, output: chance.about(median, spread).min(4_096.0), ..chat(chance, 100.0) }
 }
@@ -53,7 +52,7 @@ fn long(chance: &mut Chance) -> Asked {
     about(chance, 1_000.0, 0.6)
 }
 
-/// Offers some pods `load` times the limit for so many windows.
+/// Offers `load` times the limit to a fleet for `windows` windows.
 fn run(pods: usize, limit: u64, asks: Asks, load: f64, wait: Duration, windows: u64) -> Scene {
     let mut chance = Chance(1);
     let mean = (0..10_000).map(|_| asks(&mut chance).usage().total).sum::<u64>() as f64 / 10_000.0;
@@ -75,17 +74,17 @@ fn run(pods: usize, limit: u64, asks: Asks, load: f64, wait: Duration, windows: 
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn at_most_three_in_ten_waits_are_in_vain() {
+fn at_most_30_percent_of_waits_end_in_rejection() {
     let workloads: [(&str, u64, Asks); 4] = [
-        ("even answers, counted prompts", 10_000, counted),
-        ("even answers", 10_000, even),
+        ("uniform, tokenized prompts", 10_000, counted),
+        ("uniform outputs", 10_000, even),
         ("chats", 60_000, |chance| chat(chance, 400.0)),
         ("coding agents", 1_000_000, agent),
     ];
-    // As many as an unoptimised build plays in a few seconds.
+    // Debug builds run only as many cases as finish in a few seconds.
     let (windows, offered) =
         if cfg!(debug_assertions) { (10, &[(1, 3.0, 5), (3, 3.0, 5)][..]) } else { (200, &OFFERED[..]) };
-    println!("{:30} {:>9}  pods  load  wait   used   waits  in vain  served in", "", "limit");
+    println!("{:30} {:>9}  pods  load  wait   used   waits rejected  median wait", "", "limit");
     for (name, limit, asks) in workloads {
         for (pods, load, wait) in offered {
             let scene = run(*pods, limit, asks, *load, Duration::from_secs(*wait), windows);
@@ -101,10 +100,10 @@ fn at_most_three_in_ten_waits_are_in_vain() {
     }
 }
 
-/// Prints what a burst uses of each limit at new pods, the least and the most of all fleets and both ways to count a prompt, and
-/// holds that within `bounds`, which gets the limit.
+/// Sends a burst to fresh pods under several limits. Prints the minimum and maximum utilization over all fleet sizes
+/// and both tokenizers, and asserts that they are within `bounds(limit)`.
 fn bursts(name: &str, asks: Asks, takes: Takes, bounds: fn(u64) -> (f64, f64)) {
-    // As many as an unoptimised build plays in a few seconds.
+    // Debug builds run only as many cases as finish in a few seconds.
     let (fleets, limits) = if cfg!(debug_assertions) { (&[3][..], 3) } else { (&[1, 3, 10][..], 4) };
     let cells = [4_000, 10_000, 100_000, 1_000_000].into_iter().take(limits).map(|limit| {
         let (mut least, mut most, mut served, mut refused) = (f64::MAX, 0.0_f64, Vec::new(), Vec::new());
@@ -117,56 +116,59 @@ fn bursts(name: &str, asks: Asks, takes: Takes, bounds: fn(u64) -> (f64, f64)) {
         }
         assert!(least >= bounds(limit).0 && most <= bounds(limit).1, "{name}, {limit}: {least} to {most}");
         let [served, refused] = [served, refused].map(|ms| median(&ms) as f64 / 1_000.0);
-        format!("{limit:>9}: uses {least:.2} to {most:.2}; waits end after {served:4.1} s, those in vain after {refused:4.1} s")
+        format!(
+            "{limit:>9}: uses {least:.2} to {most:.2}; median wait {served:4.1} s if admitted, {refused:4.1} s \
+             if rejected"
+        )
     });
     println!("{name}\n{}", cells.collect::<Vec<_>>().join("\n"));
 }
 
 #[test]
 fn a_burst_fills_a_limit_however_its_prompts_are_counted() {
-    // Under the smallest limit answers are twice as long as the first guess.
+    // With the smallest limit, outputs are twice as long as the initial estimate.
     let bounds = |limit| (0.85, if limit == 4_000 { 1.45 } else { 1.0 });
-    bursts("cap 300, answers in 2 s", even, |_| 2_000.0, bounds);
-    bursts("cap 300, answers in 2 to 6 s", even, duration_ms, bounds);
-    bursts("no cap, answers in 2 s", uncapped, |_| 2_000.0, bounds);
-    bursts("no cap, answers in 2 to 6 s", uncapped, duration_ms, bounds);
+    bursts("max_tokens 300, responses in 2 s", even, |_| 2_000.0, bounds);
+    bursts("max_tokens 300, responses in 2 to 6 s", even, duration_ms, bounds);
+    bursts("no max_tokens, responses in 2 s", uncapped, |_| 2_000.0, bounds);
+    bursts("no max_tokens, responses in 2 to 6 s", uncapped, duration_ms, bounds);
 }
 
 #[test]
 fn a_burst_of_chats_fills_a_limit() {
     let bounds = |limit| (0.7, if limit < 100_000 { 1.65 } else { 1.15 });
-    bursts("chats, no cap", |chance| Asked { cap: None, ..chat(chance, 100.0) }, duration_ms, bounds);
+    bursts("chats, no max_tokens", |chance| Asked { cap: None, ..chat(chance, 100.0) }, duration_ms, bounds);
     let capped: Asks = |chance| {
         let asked = chat(chance, 400.0);
         Asked { cap: Some(1_000), output: asked.output.min(1_000.0), ..asked }
     };
-    bursts("chats, cap 1,000", capped, duration_ms, bounds);
+    bursts("chats, max_tokens 1,000", capped, duration_ms, bounds);
 }
 
 #[test]
-fn a_burst_of_high_caps_fills_a_limit() {
+fn burst_with_high_max_tokens_fills_a_limit() {
     let bounds = |limit| (0.7, if limit < 100_000 { 1.25 } else { 1.02 });
-    bursts("chats, cap 4,096", |chance| chat(chance, 400.0), duration_ms, bounds);
+    bursts("chats, max_tokens 4,096", |chance| chat(chance, 400.0), duration_ms, bounds);
     let used = Scene::new(3, 1_000_000, Tokenizer::Bytes, duration_ms).burst(3, |chance| chat(chance, 400.0));
     assert!((0.7..=1.0).contains(&used), "{used}");
 }
 
 #[test]
-fn a_burst_of_slow_answers_stays_within_a_large_limit() {
+fn burst_of_slow_responses_stays_within_a_large_limit() {
     let bounds = |limit| if limit < 100_000 { (0.7, 2.2) } else { (0.7, 1.0) };
-    bursts("1,000 tokens back, no cap", long, duration_ms, bounds);
+    bursts("1,000 output tokens, no max_tokens", long, duration_ms, bounds);
     for limit in [100_000, 1_000_000] {
         let used = Scene::new(3, limit, Tokenizer::Bytes, duration_ms).burst(3, long);
         assert!((0.7..=1.0).contains(&used), "{limit}: {used}");
     }
 }
 
-/// Returns the least and the most of a limit that so many different bursts use, each at new pods.
+/// Runs `bursts` different bursts, each against fresh pods. Returns the minimum and maximum utilization.
 fn different_bursts(bursts: u64, pods: usize, limit: u64, asks: Asks) -> (f64, f64) {
     let used = (0..bursts).map(|later| {
         let tokenizer = [Tokenizer::O200k, Tokenizer::Bytes][later as usize % 2];
         let mut scene = Scene::new(pods, limit, tokenizer, duration_ms);
-        // The moment seeds the answers.
+        // The start time seeds the request generator.
         scene.run_until(scene.fleet.now_ms + later * STEP_MS);
         scene.burst(pods, asks)
     });
@@ -174,35 +176,35 @@ fn different_bursts(bursts: u64, pods: usize, limit: u64, asks: Asks) -> (f64, f
 }
 
 #[test]
-fn a_burst_fills_a_limit_whichever_answers_it_has() {
+fn burst_fills_a_limit_for_any_seed() {
     let workloads: [(&str, Asks, f64); 4] = [
-        ("1,000 tokens back, no cap", long, 1.15),
-        ("chats, cap 4,096", |chance| chat(chance, 400.0), 1.15),
-        ("chats, no cap", |chance| Asked { cap: None, ..chat(chance, 100.0) }, 1.16),
-        ("even answers, no cap", uncapped, 1.15),
+        ("1,000 output tokens, no max_tokens", long, 1.15),
+        ("chats, max_tokens 4,096", |chance| chat(chance, 400.0), 1.15),
+        ("chats, no max_tokens", |chance| Asked { cap: None, ..chat(chance, 100.0) }, 1.16),
+        ("uniform outputs, no max_tokens", uncapped, 1.15),
     ];
-    // As many as an unoptimised build plays in a few seconds.
+    // Debug builds run only as many cases as finish in a few seconds.
     let (workloads, fleets, bursts) =
         if cfg!(debug_assertions) { (&workloads[..1], &[10][..], 1) } else { (&workloads[..], &[3, 10, 30][..], 12) };
     for (name, asks, allowed) in workloads {
         for pods in fleets {
             let (least, most) = different_bursts(bursts, *pods, 100_000, *asks);
-            println!("{name}, {bursts} bursts at {pods} pods under 100,000: {least:.2} to {most:.2}");
+            println!("{name}, {bursts} bursts at {pods} pods with a limit of 100,000: {least:.2} to {most:.2}");
             assert!(least >= 0.7 && most <= *allowed, "{name}, {pods} pods: {least} to {most}");
         }
     }
 }
 
 #[test]
-fn a_burst_without_caps_fills_a_limit_with_answers_of_400_to_2_500_tokens() {
+fn burst_without_max_tokens_fills_a_limit_with_outputs_of_400_to_2_500() {
     let workloads: [(&str, Asks); 5] = [
-        ("1,000 back, all alike", |chance| about(chance, 1_000.0, 0.2)),
-        ("400 back", |chance| about(chance, 400.0, 0.6)),
-        ("700 back, some far more", |chance| about(chance, 700.0, 1.0)),
-        ("1,500 back", |chance| about(chance, 1_500.0, 0.6)),
-        ("2,500 back", |chance| about(chance, 2_500.0, 0.4)),
+        ("1,000 output tokens, low variance", |chance| about(chance, 1_000.0, 0.2)),
+        ("400 output tokens", |chance| about(chance, 400.0, 0.6)),
+        ("700 output tokens, heavy tail", |chance| about(chance, 700.0, 1.0)),
+        ("1,500 output tokens", |chance| about(chance, 1_500.0, 0.6)),
+        ("2,500 output tokens", |chance| about(chance, 2_500.0, 0.4)),
     ];
-    // As many as an unoptimised build plays in a few seconds.
+    // Debug builds run only as many cases as finish in a few seconds.
     let (workloads, limits) = match cfg!(debug_assertions) {
         true => (&workloads[..1], [(100_000, 1), (1_000_000, 1)]),
         false => (&workloads[..], [(100_000, 100), (1_000_000, 6)]),
@@ -210,16 +212,17 @@ fn a_burst_without_caps_fills_a_limit_with_answers_of_400_to_2_500_tokens() {
     for (name, asks) in workloads {
         for (limit, bursts) in limits {
             let (least, most) = different_bursts(bursts, 3, limit, *asks);
-            println!("{name}, no cap, {bursts} bursts at 3 pods under {limit}: {least:.2} to {most:.2}");
+            println!("{name}, no max_tokens, {bursts} bursts at 3 pods, limit {limit}: {least:.2} to {most:.2}");
             assert!(least >= 0.7 && most <= 1.31, "{name}, {limit}: {least} to {most}");
         }
     }
 }
 
 #[test]
-fn a_burst_of_slow_answers_gets_what_its_reservations_let_through() {
+fn burst_of_slow_responses_is_bounded_by_its_reservations() {
     let cases: [(Option<u64>, f64, Takes, usize); 5] = [
-        // Each reserves 4,496 and uses 1,100. No more fit after 0, 21 and 42 s.
+        // Each request reserves 4,496 tokens and uses 1,100. The three terms are the requests that fit at 0, 21 and 42
+        // s.
         (Some(4_096), 1_000.0, duration_ms, 22 + 16 + 12),
         (Some(2_000), 1_000.0, duration_ms, 75),
         (Some(4_096), 500.0, duration_ms, 82),
@@ -232,7 +235,7 @@ fn a_burst_of_slow_answers_gets_what_its_reservations_let_through() {
         (0..200_000 / asked.usage().total as usize).for_each(|request| scene.ask(request % 3, asked));
         scene.decide_all();
         let (seconds, used) = (takes(&asked) / 1_000.0, scene.used as f64 / 100_000.0);
-        println!("{output} back in {seconds} s, cap {cap:?}, 3 pods under 100,000: {used:.2}");
+        println!("{output} output tokens in {seconds} s, max_tokens {cap:?}, 3 pods, limit 100,000: {used:.2}");
         assert_eq!(scene.served.len(), served, "{asked:?}");
     }
 }
@@ -242,7 +245,7 @@ fn far_below_max_tokens(chance: &mut Chance, mean: f64) -> Asked {
     Asked { bytes: 400.0, cap: Some(4_096), prompt: 100.0, output: chance.between(0.5 * mean, 1.5 * mean) }
 }
 
-/// Returns the figure of the first pod's advice in `quotum status`, if there is advice.
+/// Returns the utilization percentage in the first pod's underuse advice in `quotum status`, if there is any.
 fn underused(scene: &Scene) -> Option<u8> {
     scene.fleet.pods[0]
         .limiter
@@ -318,12 +321,12 @@ fn underuse_is_not_reported_if_another_pod_used_the_limit() {
 }
 
 #[test]
-fn a_burst_in_a_fleet_is_refused_a_claim_that_never_fits_when_the_answers_have_ended() {
+fn claim_that_will_not_fit_is_rejected_once_responses_have_ended() {
     let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 10_000.0);
     let asked = |tokens| Asked { bytes: tokens, cap: Some(4_000), prompt: tokens, output: 3_900.0 };
     (0..24).for_each(|request| scene.ask(request % 3, asked(100.0)));
     scene.run_until(scene.fleet.now_ms + 1_000);
-    // 4,000 will be left.
+    // Only 4,000 tokens will be left after the refunds, which is too few for this request.
     scene.ask(0, asked(500.0));
     scene.decide_all();
     assert!(matches!(scene.refused[..], [9_000..=10_000]), "{:?}", scene.refused);
@@ -336,17 +339,17 @@ fn a_burst_fills_a_limit_whose_shares_are_smaller_than_a_reservation() {
 }
 
 #[test]
-fn a_burst_without_caps_goes_over_if_few_answers_are_far_longer() {
-    // 8 in 100 answers have 8,000 tokens, so the 90th percentile is that of the others: 100.
+fn burst_without_max_tokens_overshoots_on_rare_long_outputs() {
+    // 8% of the outputs have 8,000 tokens and the rest have 100, so the 90th percentile is 100.
     let used = three_pods().burst(3, |chance| Asked { cap: None, ..seldom_long(chance) });
-    println!("8 in 100 answers 80 times as long, no cap, 3 pods under 100,000: {used:.2}");
+    println!("8% of outputs 80 times as long, no max_tokens, 3 pods, limit 100,000: {used:.2}");
     assert!((1.5..=2.1).contains(&used), "{used}");
 }
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
 fn a_burst_of_thousands_fills_a_large_limit_at_one_pod() {
-    // One in ten chats is longer than the percentile that it reserves.
+    // 10% of the chats are longer than the percentile that they reserve.
     for (asks, most) in [(uncapped as Asks, 1.0), (|chance| Asked { cap: None, ..chat(chance, 100.0) }, 1.01)] {
         let used = Scene::new(1, 1_000_000, Tokenizer::Bytes, duration_ms).burst(1, asks);
         assert!((0.9..=most).contains(&used), "{used}");
@@ -358,7 +361,7 @@ fn three_pods() -> Scene {
 }
 
 #[test]
-fn a_burst_within_the_limit_is_served_whole() {
+fn burst_within_the_limit_is_fully_admitted() {
     for pods in [1, 3] {
         let mut scene = three_pods();
         scene.offer(50_000, 500, pods, uncapped);
@@ -377,7 +380,7 @@ fn a_burst_is_served_at_pods_whose_shares_a_faster_one_has_fetched() {
 }
 
 #[test]
-fn nobody_waits_for_a_share_that_a_peer_has_used_up() {
+fn request_does_not_wait_for_a_share_that_a_peer_has_used_up() {
     let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 500.0);
     scene.burst(1, even);
     scene.run_until(scene.fleet.now_ms + 6_000);
@@ -395,7 +398,7 @@ fn a_burst_is_charged_what_it_used_although_its_claims_changed() {
 }
 
 #[test]
-fn a_limit_that_is_observed_lets_no_request_wait_for_answers() {
+fn observe_mode_never_waits_for_refunds() {
     let quota = Quota::tokens(100_000).per_minute();
     let mut scene = Scene::with(3, quota, Tokenizer::Bytes, duration_ms, |fleet| fleet.policy.mode = Mode::Observe);
     assert!(scene.burst(3, even) >= 2.0);
@@ -403,7 +406,7 @@ fn a_limit_that_is_observed_lets_no_request_wait_for_answers() {
 }
 
 #[test]
-fn a_burst_empties_a_bucket_whose_slices_are_shorter_than_its_answers() {
+fn burst_empties_a_bucket_whose_slices_are_shorter_than_its_responses() {
     let used = [0, 3_000, 6_000].map(|later| {
         let quota = Quota::tokens(100_000).per_minute().bucket(100_000);
         let mut scene = Scene::with(3, quota, Tokenizer::Bytes, duration_ms, |_| {});
@@ -414,7 +417,7 @@ fn a_burst_empties_a_bucket_whose_slices_are_shorter_than_its_answers() {
 }
 
 #[test]
-fn a_burst_waits_also_after_other_requests_and_every_minute() {
+fn bursts_fill_the_limit_after_light_traffic_and_every_minute() {
     let mut scene = three_pods();
     scene.offer(1_000, WINDOW_MS, 3, even);
     for _ in 0..3 {
@@ -425,7 +428,7 @@ fn a_burst_waits_also_after_other_requests_and_every_minute() {
 }
 
 #[test]
-fn a_burst_is_refused_what_will_not_fit_when_the_first_answers_have_ended() {
+fn burst_excess_is_rejected_once_the_first_responses_end() {
     let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 2_000.0);
     scene.burst(3, even);
     let late = scene.refused.iter().filter(|ms| **ms > 3_000).count();
@@ -433,16 +436,16 @@ fn a_burst_is_refused_what_will_not_fit_when_the_first_answers_have_ended() {
 }
 
 #[test]
-fn a_burst_whose_answers_do_not_end_is_refused_after_its_wait_and_asks_peers_seldom() {
+fn burst_with_stalled_responses_times_out_with_few_peer_messages() {
     let mut scene = Scene::new(3, 100_000, Tokenizer::Bytes, |_| 600_000.0);
     scene.burst(3, uncapped);
     assert_eq!(scene.refused.iter().max(), Some(&50_000));
-    // In each of 500 intervals a question, an answer and rows, from three pods to two others.
+    // Allow a request, a reply and rows from each of three pods to two peers, in each of 500 intervals.
     assert!(scene.messages < 500 * 3 * 6, "{}", scene.messages);
 }
 
 #[test]
-fn a_burst_at_one_pod_counts_on_the_requests_that_peers_have_left() {
+fn burst_at_one_pod_uses_the_request_quota_of_peers() {
     let (tokens, requests) = (Quota::tokens(100_000).per_minute(), Quota::requests(300).per_minute());
     let mut scene = Scene::with(3, tokens, Tokenizer::Bytes, duration_ms, |fleet| fleet.also = Some(requests));
     scene.burst(1, uncapped);
@@ -450,15 +453,15 @@ fn a_burst_at_one_pod_counts_on_the_requests_that_peers_have_left() {
 }
 
 #[test]
-fn a_burst_of_a_program_without_outlooks_waits_for_the_first_answers() {
+fn burst_without_usage_estimates_waits_for_the_first_responses() {
     let mut scene = Scene::new(1, 100_000, Tokenizer::Bytes, |_| 2_000.0);
     scene.burst_wait = Duration::ZERO;
     assert!(scene.burst(1, even) > 0.7 && scene.served.iter().chain(&scene.refused).all(|ms| *ms <= 5_000));
 }
 
 #[test]
-fn a_load_that_lasts_is_no_burst() {
-    // Reservations keep the limit full, and answers use little of it.
+fn sustained_load_is_not_treated_as_a_burst() {
+    // Reservations keep the limit full, but responses use little of it.
     let asks: Asks = |chance| Asked { cap: Some(4_096), ..even(chance) };
     let mut scene = Scene::new(1, 100_000, Tokenizer::Bytes, |_| 20_000.0);
     scene.offer(100_000, 2 * WINDOW_MS, 1, asks);
@@ -468,10 +471,10 @@ fn a_load_that_lasts_is_no_burst() {
 }
 
 #[test]
-fn nobody_waits_for_what_answers_do_not_give_back() {
+fn request_does_not_wait_if_no_refunds_are_expected() {
     let whole = Asked { bytes: 100.0, cap: Some(100), prompt: 100.0, output: 100.0 };
-    // No answer gives a request back. That these give no tokens back shows when they have ended, or without an outlook when a
-    // wait's length has passed.
+    // A request quota is never refunded. These responses refund no tokens either, which the limiter learns when they
+    // end or, without a usage estimate, after one wait period.
     let (requests, tokens) = (Quota::requests(50), Quota::tokens(10_000));
     for (quota, burst_wait, later) in [(requests, 30, 0), (requests, 0, 0), (tokens, 30, 3_000), (tokens, 0, 5_001)] {
         let mut scene = Scene::with(1, quota.per_minute(), Tokenizer::Bytes, duration_ms, |_| {});

@@ -1,4 +1,4 @@
-//! Windows across a fleet: rolls, late rows, small limits, other versions of a limit.
+//! Windows across a fleet: rollover, late rows, small limits, and peers with different limits.
 
 use quotum::Quota;
 use quotum::ledger::{Directory, Message, RosterSettings};
@@ -14,7 +14,7 @@ fn fleet(pods: usize) -> Fleet {
 }
 
 #[test]
-fn a_roll_gives_every_replica_its_share_and_leaks_nothing() {
+fn rollover_gives_every_replica_its_share() {
     let mut fleet = fleet(3);
     for window in 0..4 {
         fleet.run_until(START + window * MINUTE + 30_000);
@@ -33,7 +33,7 @@ fn a_window_rolls_during_a_partition() {
     fleet.cut.clear();
     fleet.run(10);
     for pod in &fleet.pods {
-        assert_eq!(pod.handle.standings()[0].used, LIMIT, "after healing everybody knows everything");
+        assert_eq!(pod.handle.standings()[0].used, LIMIT, "after the partition heals, every pod sees the total usage");
     }
 }
 
@@ -61,17 +61,17 @@ fn ten_requests_a_minute_on_thirty_replicas_are_ten() {
     fleet.pods[0].try_take(1);
     fleet.run(3);
     let rest = fleet.drain_all(1);
-    assert_eq!(fleet.used(START), 10, "the first ten by rank have one each: {rest}");
+    assert_eq!(fleet.used(START), 10, "the ten highest-ranked replicas get one token each: {rest}");
     fleet.run_until(START + MINUTE + 1_000);
     fleet.drain_all(1);
     assert_eq!(fleet.used(START + MINUTE), 10);
 }
 
 #[test]
-fn an_open_window_is_never_forgotten_and_made_again() {
+fn open_window_is_never_dropped_and_recreated() {
     let mut fleet = fleet(1);
     fleet.pods[0].drain(1);
-    // Nobody touches it for the rest of the window, and for two more.
+    // The window stays exhausted however long it is idle between requests.
     for late in [10_000, 50_000, 59_000] {
         fleet.run_until(START + late);
         assert!(!fleet.pods[0].try_take(1), "at {late} ms");
@@ -79,11 +79,11 @@ fn an_open_window_is_never_forgotten_and_made_again() {
 }
 
 #[test]
-fn the_last_rows_of_a_dead_replica_arrive_by_relay_after_its_death_was_proven() {
+fn last_rows_of_a_dead_replica_arrive_by_relay() {
     let mut fleet = fleet(3);
     fleet.pods[0].try_take(1);
     fleet.run(2);
-    // Pod 2 spends and gives while pod 1 does not hear it, then dies.
+    // Pod 2 spends while its link to pod 1 is down, then dies.
     fleet.cut.insert((2, 1));
     fleet.pods[2].drain(1);
     fleet.run(1);
@@ -122,7 +122,7 @@ fn a_peer_with_another_limit_spends_only_its_own_version() {
     assert!(taken <= 2 * LIMIT, "never more than the larger limit");
     let mismatches = &fleet.pods[old].limiter.status().limits[0].mismatches;
     assert_eq!(mismatches[0].theirs, Quota::tokens(2 * LIMIT).per_minute());
-    assert_eq!(mismatches[0].peer, fleet.pods[new].id, "and is named");
+    assert_eq!(mismatches[0].peer, fleet.pods[new].id, "the mismatch names the peer");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_newcomer_without_a_share_serves_with_rights_from_its_peers() {
 }
 
 #[test]
-fn of_a_window_that_nobody_has_touched_a_silent_peers_part_is_out_of_reach() {
+fn unreachable_peers_share_of_an_unused_window_is_reported_as_unreachable() {
     let mut fleet = fleet(3);
     let margins = |fleet: &Fleet| {
         let standing = fleet.pods[0].handle.standings()[0];

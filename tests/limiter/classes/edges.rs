@@ -1,4 +1,4 @@
-//! Classes where a window begins or ends, where messages are late, and where a part is smaller than a request.
+//! Edge cases for classes: window boundaries, late messages, and requests larger than a pod's class share.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,39 +14,42 @@ use crate::fleet::{DEPLOYMENT, WakeCount, poll};
 
 const MINUTE: u64 = 60_000;
 
-/// Lets so many seconds pass, a tick every 100 ms.
+/// Advances time by `seconds`, with a tick every 100 ms.
 fn pass(load: &mut Load, seconds: u64) {
     load.fleet.run(seconds as usize * 10);
 }
 
 #[test]
-fn what_no_pod_hears_of_ages_no_faster_than_time() {
+fn class_share_decays_only_with_time_when_usage_is_unknown() {
     let mut load = known(3, 90_000);
     let pods = 0..load.fleet.pods.len();
     load.fleet.cut.extend(pods.clone().flat_map(|one| pods.clone().map(move |other| (one, other))));
-    // All that class `b` uses is used at the first pod, and the others never hear of it.
+    // Class `b` sends all its traffic to the first pod, and the other pods never learn of it.
     assert!(take(&load, 0, "b", 100) >= 15_000);
     pass(&mut load, 30);
     for pod in 1..3 {
         take(&load, pod, "a", 100);
         let found = take(&load, pod, "b", 100);
-        assert!((7_300..=7_600).contains(&found), "pod {pod}: {found} of the half of 15,000 that is still in time");
+        assert!(
+            (7_300..=7_600).contains(&found),
+            "pod {pod}: got {found}, expected about half of 15,000 halfway through the window"
+        );
     }
 }
 
 #[test]
-fn a_request_larger_than_a_part_is_gathered_from_more_than_16_pods() {
+fn large_request_gathers_its_class_share_from_more_than_16_pods() {
     let mut load = known(20, 20_000);
     for pod in 0..20 {
         take(&load, pod, "a", 10);
     }
-    let b = load.fleet.pods[0].handle.class("b").expect("it is configured");
+    let b = load.fleet.pods[0].handle.class("b").expect("configured");
     let wakes = Arc::new(WakeCount::default());
-    // Each pod keeps 500 for it.
+    // Each pod holds 500 tokens for class `b`.
     let mut large = b.acquire(Claim::tokens(9_000)).at_last();
     let mut trips = 0;
     while poll(&mut large, &wakes).is_pending() {
-        assert!(trips < 8, "nineteen peers have it, and it did not come");
+        assert!(trips < 8, "the 19 peers hold enough rights, but did not transfer them in time");
         trips += 1;
         load.fleet.pass(2);
         for _ in 0..2 {
@@ -59,9 +62,9 @@ fn a_request_larger_than_a_part_is_gathered_from_more_than_16_pods() {
 
 type Asking = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
 
-/// Requests of a class at a pod alone, each of 100 tokens.
+/// Creates `count` requests of 100 tokens each for a class at the first pod.
 fn requests(load: &Load, class: &str, count: usize) -> Vec<Asking> {
-    let handle = load.fleet.pods[0].handle.class(class).expect("it is configured");
+    let handle = load.fleet.pods[0].handle.class(class).expect("configured");
     let ask = |_| {
         let handle = handle.clone();
         let asking = async move { handle.acquire(Claim::tokens(100)).at_last().await.map(Permit::into_owned) };
@@ -70,7 +73,7 @@ fn requests(load: &Load, class: &str, count: usize) -> Vec<Asking> {
     (0..count).map(ask).collect()
 }
 
-/// How many requests are served by now, how many are refused, and how many still wait.
+/// Polls the requests and returns how many were admitted, were rejected, and are still waiting.
 fn look(asking: &mut Vec<Asking>, wakes: &Arc<WakeCount>) -> [usize; 3] {
     let mut seen = [0; 3];
     asking.retain_mut(|asking| match poll(asking, wakes) {
@@ -99,27 +102,27 @@ fn a_window_that_starts_with_full_queues_serves_both_classes() {
     let [mut a, mut b] = [requests(&load, "a", 40), requests(&load, "b", 40)];
     let [first, second] = [look(&mut a, &wakes), look(&mut b, &wakes)];
     assert_eq!([first[0], second[0]], [0, 0], "the window is used up");
-    assert!(first[2] >= 4 && second[2] >= 4, "{first:?} {second:?}: they wait for the next one");
+    assert!(first[2] >= 4 && second[2] >= 4, "{first:?} {second:?}: requests should wait for the next window");
     pass(&mut load, 3);
     let [first, second] = [look(&mut a, &wakes), look(&mut b, &wakes)];
-    println!("served, refused, waiting: {first:?} {second:?}");
+    println!("admitted, rejected, waiting: {first:?} {second:?}");
     assert!((4..=6).contains(&first[0]) && (4..=6).contains(&second[0]), "{first:?} {second:?}");
 }
 
 #[test]
-fn a_deadline_at_the_start_of_a_window_is_too_early_for_it() {
+fn request_waits_for_the_next_window_only_if_its_deadline_is_after_the_start() {
     for (wait_ms, waits) in [(2_000, 0), (2_100, 1)] {
         let mut load = waiting(Duration::from_millis(wait_ms));
         pass(&mut load, 58);
         let wakes = Arc::new(WakeCount::default());
         let mut asking = requests(&load, "a", 1);
-        assert_eq!(look(&mut asking, &wakes), [0, 1 - waits, waits], "{wait_ms} ms before its end");
+        assert_eq!(look(&mut asking, &wakes), [0, 1 - waits, waits], "wait of {wait_ms} ms");
         pass(&mut load, 2);
         assert_eq!(look(&mut asking, &wakes), [waits, 0, 0]);
     }
 }
 
-/// One pod whose classes have used up the running minute of 1,000 tokens. Requests may wait so long.
+/// Returns one pod whose classes have used up the current minute's 1,000 tokens. Requests may wait for up to `wait`.
 fn waiting(wait: Duration) -> Load {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 1_000);
     fleet.policy.wait = wait;
@@ -135,7 +138,7 @@ fn waiting(wait: Duration) -> Load {
 }
 
 #[test]
-fn classes_spend_no_more_of_an_hour_that_a_reload_makes_minutes() {
+fn classes_stay_within_an_hourly_limit_that_is_reloaded_as_per_minute() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 1);
     fleet.quota = Quota::tokens(6_000).per(Duration::from_secs(3_600));
     fleet.now_ms = START.next_multiple_of(60 * MINUTE);
@@ -174,20 +177,20 @@ fn classes_spend_no_more_of_an_hour_that_a_reload_makes_minutes() {
 }
 
 #[test]
-fn of_a_day_each_class_finds_its_part_of_what_is_dealt() {
+fn each_class_gets_its_share_of_a_daily_limits_releases() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 1);
-    // Each ten minutes bring 10,000, after the quarter that a day begins with.
+    // A quarter of the limit is released at the start of the day, then 10,000 every ten minutes.
     fleet.quota = Quota::tokens(1_920_000).per_day(Zone::UTC);
     let mut load = Load::on(fleet, 2);
     let all = |load: &Load, class| (0..2).map(|pod| take(load, pod, class, 100)).sum::<u64>();
     load.fleet.run_until(START.next_multiple_of(10 * MINUTE));
-    // What the day has brought by now, and then ten minutes in which both ask for half.
+    // Spend everything released so far. In the next ten minutes, each class requests half of the release.
     all(&load, "a");
     load.fleet.run(6_001);
     for class in ["a", "b"] {
         for pod in &load.fleet.pods {
-            let class = pod.handle.class(class).expect("it is configured");
-            // Nobody knows `b` yet, so it may be refused, and has asked all the same.
+            let class = pod.handle.class(class).expect("configured");
+            // Class `b` has no recorded demand yet, so it may be rejected. The request still counts as demand.
             class.try_acquire(Claim::tokens(2_400)).map(|permit| permit.settle(2_400)).ok();
         }
     }
@@ -197,10 +200,10 @@ fn of_a_day_each_class_finds_its_part_of_what_is_dealt() {
     }
     pass(&mut load, 1);
     let [a, b] = ["a", "b"].map(|class| all(&load, class));
-    println!("at once: a {a} b {b}");
+    println!("right after a release: a {a} b {b}");
     assert!((4_500..=5_500).contains(&a) && (4_500..=5_500).contains(&b), "{a} {b}");
     pass(&mut load, 900);
     let [a, b] = ["a", "b"].map(|class| all(&load, class));
-    println!("at half time: a {a} b {b}");
+    println!("halfway to the next release: a {a} b {b}");
     assert!((2_000..=3_000).contains(&b), "{b}");
 }

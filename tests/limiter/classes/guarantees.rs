@@ -1,4 +1,4 @@
-//! Guaranteed shares: `a` has half of the limit, whatever the other classes do and whenever it comes.
+//! Guaranteed shares. Class `a` can always get half of the limit, regardless of timing and of what other classes do.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Alone {
         Self::new(builder(quota).guarantee(DEPLOYMENT, "a", 50.0))
     }
 
-    /// Takes up to `most` tokens for a class, so many seconds after the start.
+    /// Takes up to `max` tokens for a class, `second` seconds after the start.
     fn take(&self, second: u64, class: &str, most: u64) -> u64 {
         self.clock.set(START + 1_000 * second + 300);
         let all = self.limiter.handle(DEPLOYMENT).unwrap();
@@ -94,7 +94,7 @@ fn per_minute() -> Quota {
 }
 
 #[test]
-fn it_holds_in_the_first_window_late_in_a_window_and_after_a_long_silence() {
+fn guarantee_holds_in_the_first_window_late_in_a_window_and_after_idling() {
     for other in ["b", "default"] {
         let alone = Alone::with_half(per_minute());
         for start in [0, 60, 7_200] {
@@ -125,7 +125,7 @@ fn guarantees_may_fill_the_limit() {
 }
 
 #[test]
-fn a_reload_changes_it_for_the_rest_of_the_window() {
+fn reload_changes_the_guarantee_for_the_rest_of_the_window() {
     let alone = Alone::new(builder(per_minute()));
     let reload = |builder| alone.limiter.reconfigure(builder).map(drop).unwrap();
     assert_eq!(alone.take(0, "b", 1_000), 1_000);
@@ -146,7 +146,7 @@ fn a_reload_can_add_classes_and_a_guarantee_together() {
 }
 
 #[test]
-fn it_accumulates_over_a_day_that_is_released_gradually() {
+fn guarantee_accumulates_over_a_gradually_released_day() {
     let alone = Alone::with_half(Quota::tokens(19_200).per_day(Zone::UTC));
     // The day is first used at 16:40, and ends 26,400 s later.
     let others: u64 = (0..44).map(|step| alone.drain(600 * step, "b")).sum();
@@ -154,7 +154,7 @@ fn it_accumulates_over_a_day_that_is_released_gradually() {
 }
 
 #[test]
-fn it_holds_in_each_part_of_a_sliding_window() {
+fn guarantee_holds_in_each_slice_of_a_sliding_window() {
     let alone = Alone::with_half(per_minute().of_kind(WindowKind::Sliding { parts: 5 }).unwrap());
     for start in [0, 12, 24] {
         assert_eq!([alone.drain(start, "b"), alone.drain(start + 11, "a")], [500, 500]);
@@ -166,7 +166,7 @@ fn bucket() -> Quota {
 }
 
 #[test]
-fn in_a_bucket_it_is_half_of_the_burst_and_half_of_the_rate() {
+fn bucket_guarantee_covers_half_of_the_burst_and_half_of_the_rate() {
     let alone = Alone::with_half(bucket());
     let half_of_burst = alone.limiter.guaranteed(DEPLOYMENT, "a")[0];
     assert!(half_of_burst > 2_400, "{half_of_burst}");
@@ -183,7 +183,7 @@ fn in_a_bucket_it_is_half_of_the_burst_and_half_of_the_rate() {
 }
 
 #[test]
-fn a_fleet_holds_it_in_a_bucket() {
+fn bucket_guarantee_holds_across_a_fleet() {
     let mut fleet = guaranteed();
     fleet.quota = bucket();
     let mut load = Load::on(fleet, 3);
@@ -197,7 +197,7 @@ fn a_fleet_holds_it_in_a_bucket() {
 }
 
 #[test]
-fn a_fleet_holds_it_at_any_pod_in_every_mode() {
+fn guarantee_holds_at_any_pod_in_every_mode() {
     let elastic = Mode::Elastic { beta: Portion::percent(10) };
     for mode in [Mode::Strict, elastic, Mode::Sum { margin: Margin::Fixed(Portion::ZERO) }] {
         for (pod, other) in [(0, "b"), (2, "default")] {
@@ -239,7 +239,7 @@ fn rights_fetched_for_the_class_stay_reserved_for_it() {
 }
 
 #[test]
-fn it_survives_a_rolling_update_while_others_wait() {
+fn guarantee_survives_a_rolling_update_while_other_classes_wait() {
     let mut fleet = guaranteed();
     fleet.policy.wait = Duration::from_secs(50);
     let mut load = Load::on(fleet, 2);

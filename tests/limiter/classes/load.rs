@@ -1,6 +1,7 @@
-//! A fleet under load: callers of several classes ask for more than there is.
+//! Load generator in which callers of several classes request more than the fleet's limit.
 //!
-//! Knows what requests cost and how long their answers take. Must not know what is right. The same seed gives the same requests.
+//! It models request sizes and response times, and leaves assertions to the tests. The same seed gives the same
+//! requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -19,16 +20,16 @@ pub(crate) const START: u64 = 1_000 * MINUTE;
 pub(crate) const LIMIT: u64 = 600_000;
 pub(crate) const PODS: usize = 5;
 
-/// How often requests are looked at that wait, in milliseconds.
+/// Interval at which waiting requests are polled, in milliseconds.
 const STEP_MS: u64 = 10;
 
-/// How long a message takes, in milliseconds.
+/// One-way message latency, in milliseconds.
 const ONE_WAY_MS: u64 = 2;
 
-/// For so long at most a request waits for rights of other pods alone.
+/// Longest time that a request waits if it is only fetching rights from other pods.
 const FETCH_MS: u64 = 260;
 
-/// One request of a class, until its answer ends.
+/// One request of a class, tracked until its response ends.
 struct Request {
     class: &'static str,
     callers: u64,
@@ -40,18 +41,18 @@ struct Request {
 
 type Asking = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
 
-/// What callers of a class ask for.
+/// The traffic that the callers of a class send.
 #[derive(Clone, Copy)]
 pub(crate) struct Demand {
     pub(crate) class: &'static str,
-    /// Tokens used a minute, as a part of the limit, if all are admitted.
+    /// Tokens per minute that the traffic would use if all of it were admitted, as a fraction of the limit.
     pub(crate) load: f64,
-    /// From when until when, in seconds of each minute.
+    /// Start and end of the traffic within each minute, in seconds.
     pub(crate) from_s: u64,
     pub(crate) until_s: u64,
-    /// Whether all of it comes to the first pod.
+    /// Whether all requests go to the first pod.
     pub(crate) at_one_pod: bool,
-    /// From how many callers it comes.
+    /// Number of distinct callers.
     pub(crate) callers: u64,
 }
 
@@ -61,27 +62,27 @@ impl Demand {
     }
 }
 
-/// What became of the requests of a class in one window.
+/// Outcomes of one class's requests in one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Got {
     pub(crate) served: u64,
     pub(crate) used: u64,
-    /// What is charged now: what running requests have reserved, and what the others have used.
+    /// Tokens currently charged: reservations of in-flight requests plus the usage of finished ones.
     pub(crate) charged: i64,
     pub(crate) refused: u64,
-    /// Refused before a quarter of the limit was charged.
+    /// Requests rejected before a quarter of the limit was charged.
     pub(crate) refused_early: u64,
-    /// Requests that waited for more than rights of other pods, and those of them that were refused then.
+    /// Requests that waited longer than `FETCH_MS`. The next field counts those that were then rejected.
     pub(crate) waited: u64,
     pub(crate) in_vain: u64,
 }
 
-/// A planted mistake: what classes get must then be worse, or the tests prove nothing.
+/// A planted bug. It must make the results worse, which shows that the tests can detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mistake {
-    /// No pod hears what the others say of classes: parts age by what a pod sees by itself.
+    /// Drops all class updates between pods, so each pod lends out class shares based on its local usage only.
     Unheard,
-    /// The rights of a pod that leaves are free for all where they arrive.
+    /// A leaving pod hands off its rights without their class shares, so any class can spend them.
     LeavesNoParts,
 }
 
@@ -106,7 +107,7 @@ pub(crate) struct Load {
     pub(crate) left: Vec<usize>,
     pub(crate) mistake: Option<Mistake>,
     pub(crate) got: BTreeMap<(u64, &'static str), Got>,
-    /// What requests of demands from so many callers got and asked for, in the last minute.
+    /// Tokens admitted and requested in the last minute, keyed by `Demand::callers`.
     pub(crate) of_callers: BTreeMap<u64, (u64, u64)>,
     wakes: Arc<WakeCount>,
 }
@@ -116,14 +117,14 @@ impl Load {
         Self::waiting(classes, Duration::from_millis(20))
     }
 
-    /// Requests may wait so long.
+    /// Like `new`, but requests may wait for up to `wait`.
     pub(crate) fn waiting(classes: &[(&'static str, u32)], wait: Duration) -> Self {
         let mut fleet = fleet(classes, LIMIT);
         fleet.policy.wait = wait;
         Self::on(fleet, PODS)
     }
 
-    /// So many pods share the fleet's limits.
+    /// Starts `pods` pods that share the fleet's limits.
     pub(crate) fn on(mut fleet: Fleet, pods: usize) -> Self {
         let list: Vec<_> = (0..pods).map(address).collect();
         for pod in 0..pods {
@@ -133,7 +134,7 @@ impl Load {
         Self::after_start(fleet)
     }
 
-    /// The pods of this fleet join.
+    /// Runs a fleet whose pods are already started until `START`, so that they join.
     pub(crate) fn after_start(mut fleet: Fleet) -> Self {
         fleet.run_until(START);
         let wakes = Arc::new(WakeCount::default());
@@ -156,7 +157,7 @@ impl Load {
         self.fleet.quota.amount()
     }
 
-    /// A number in `[0, 1)`.
+    /// Returns a random number in `[0, 1)`.
     fn draw(&mut self) -> f64 {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 11) as f64 / (1_u64 << 53) as f64
@@ -188,7 +189,7 @@ impl Load {
         }
     }
 
-    /// A prompt of 100 to 1,100 tokens, an output of at most 1,024 and of a quarter to three quarters of that.
+    /// Sends a request with a prompt of 100 to 1,100 tokens and `max_tokens` of 1,024, of which it uses 25% to 75%.
     fn ask(&mut self, demand: &Demand) {
         let prompt = 100 + (self.draw() * 1_000.0) as u64;
         let output = 256 + (self.draw() * 512.0) as u64;
@@ -199,7 +200,7 @@ impl Load {
         let handle = all.class(demand.class).unwrap_or_else(|| all.clone());
         let reserved = prompt + 1_024;
         let claim = Claim::tokens(reserved);
-        // Those of one demand are not those of another.
+        // Include `demand.callers` in the name, so that different demands have different callers.
         let caller = (demand.callers, (self.draw() * demand.callers as f64) as u64);
         let name = [caller.0.to_le_bytes(), caller.1.to_le_bytes()].concat();
         let handle = handle.for_caller(name, claim).clone();
@@ -218,7 +219,7 @@ impl Load {
         self.look();
     }
 
-    /// Looks at all requests that wait.
+    /// Polls all waiting requests.
     fn look(&mut self) {
         let mut waiting = Vec::new();
         for (request, mut asking) in std::mem::take(&mut self.asking) {
@@ -252,7 +253,7 @@ impl Load {
         self.asking = waiting;
     }
 
-    /// Lets time pass: answers end, pods talk.
+    /// Advances time by one step, delivering messages and settling finished responses.
     fn step(&mut self) {
         for _ in 0..STEP_MS / ONE_WAY_MS {
             let mut letters = self.fleet.collect();
@@ -276,7 +277,7 @@ impl Load {
         }
     }
 
-    /// A pod leaves in order: it hands over what it has, and ends.
+    /// Shuts a pod down gracefully. It hands off its rights and exits.
     pub(crate) fn leave(&mut self, pod: usize, demands: &[Demand]) {
         self.left.push(pod);
         self.fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.leave(now));
@@ -284,7 +285,7 @@ impl Load {
         self.fleet.kill(pod);
     }
 
-    /// What a class got in the last whole minute, as a part of the limit.
+    /// Returns a class's usage in the last full minute, as a fraction of the limit.
     pub(crate) fn part(&self, class: &'static str) -> f64 {
         self.got(class).used as f64 / self.limit() as f64
     }
@@ -295,7 +296,7 @@ impl Load {
     }
 }
 
-/// A fleet without pods whose classes share so many tokens a minute.
+/// Returns a fleet with no pods yet, whose classes share `limit` tokens per minute.
 pub(crate) fn fleet(classes: &[(&'static str, u32)], limit: u64) -> Fleet {
     let mut fleet = Fleet::new(Quota::tokens(limit).per_minute(), START - 5_000);
     fleet.policy.wait = Duration::from_millis(20);
@@ -303,16 +304,17 @@ pub(crate) fn fleet(classes: &[(&'static str, u32)], limit: u64) -> Fleet {
     fleet
 }
 
-/// One class wants far more than there is, and the other a little more than its half.
+/// Class `a` requests far more than the limit, and `b` slightly more than its half.
 pub(crate) const BOTH: [Demand; 2] = [Demand::steady("a", 2.4), Demand::steady("b", 0.6)];
 
-/// The most that a request reserves.
+/// Largest reservation of any request.
 const LARGEST: i64 = 1_100 + 1_024;
 
-/// What a request uses in the mean.
+/// Mean token usage of a request.
 const MEAN_USED: u32 = 600 + 512;
 
-/// A fleet whose classes `a` and `b` have each asked for half of a window or more, at the start of the next one.
+/// Returns a fleet at the start of a window. In the previous window, classes `a` and `b` each requested at least half
+/// of the limit.
 pub(crate) fn known(pods: usize, limit: u64) -> Load {
     let mut load = Load::on(fleet(&[("a", 1), ("b", 1)], limit), pods);
     for class in ["a", "b"] {
@@ -324,9 +326,9 @@ pub(crate) fn known(pods: usize, limit: u64) -> Load {
     load
 }
 
-/// Takes what one pod lets a class take at once, in steps; returns the sum.
+/// Takes `step` tokens at a time for a class at one pod, without waiting, until rejected. Returns the total.
 pub(crate) fn take(load: &Load, pod: usize, class: &str, step: u64) -> u64 {
-    let handle = load.fleet.pods[pod].handle.class(class).expect("it is configured");
+    let handle = load.fleet.pods[pod].handle.class(class).expect("configured");
     let mut taken = 0;
     while let Ok(mut permit) = handle.try_acquire(Claim::tokens(step)) {
         permit.start();

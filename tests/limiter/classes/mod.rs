@@ -1,4 +1,4 @@
-//! Classes of callers: each finds its part of a limit, and what nobody uses is for all.
+//! Caller classes. Each class gets its weighted share of a limit, and unused shares are lent to the others.
 
 mod edges;
 mod guarantees;
@@ -20,7 +20,7 @@ use quotum::{Claim, Denied, Limiter, Margin, Mode, Portion, Quota};
 use crate::fleet::{self, DEPLOYMENT, Fleet, WakeCount, address, poll};
 
 #[test]
-fn without_classes_who_comes_back_finds_little() {
+fn without_classes_late_traffic_gets_little() {
     let mut load = Load::new(&[]);
     load.run(2, &BOTH);
     load.run(1, &[BOTH[0], Demand { from_s: 30, ..BOTH[1] }]);
@@ -48,7 +48,7 @@ fn a_limiter_without_peers_keeps_and_lends_shares() {
 }
 
 #[test]
-fn two_classes_that_want_more_than_there_is_get_their_parts() {
+fn two_overloaded_classes_get_their_shares() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(3, &BOTH);
     println!("a {:.3} b {:.3}", load.part("a"), load.part("b"));
@@ -58,7 +58,7 @@ fn two_classes_that_want_more_than_there_is_get_their_parts() {
 }
 
 #[test]
-fn who_comes_back_at_half_time_finds_half_of_its_part() {
+fn class_that_returns_mid_window_gets_half_of_its_share() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &BOTH);
     load.run(1, &[Demand::steady("a", 2.4), Demand { from_s: 30, ..Demand::steady("b", 0.6) }]);
@@ -68,19 +68,19 @@ fn who_comes_back_at_half_time_finds_half_of_its_part() {
 }
 
 #[test]
-fn one_heavy_caller_leaves_the_others_of_its_class_what_they_need() {
+fn heavy_hitter_does_not_starve_its_class() {
     let mut load = Load::new(&[("a", 1)]);
     let light = Demand { callers: 100, ..Demand::steady("a", 0.6) };
     load.run(3, &[light, Demand { callers: 1, ..Demand::steady("a", 2.4) }]);
     let (got, asked) = load.of_callers[&100];
-    println!("light callers got {:.3} of what they asked for", got as f64 / asked as f64);
+    println!("light callers got {:.3} of what they requested", got as f64 / asked as f64);
     assert!(got as f64 >= 0.9 * asked as f64, "{got} of {asked}");
     assert!(load.part("a") >= 0.93, "{}", load.part("a"));
 }
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn a_wait_is_seldom_in_vain() {
+fn few_requests_are_rejected_after_waiting() {
     let weights = [("prod", 7), ("dev", 3), ("batch", 0)];
     let mut load = Load::waiting(&weights, Duration::from_secs(5));
     load.run(3, &[Demand::steady("prod", 0.5), Demand::steady("dev", 1.0), Demand::steady("batch", 1.5)]);
@@ -88,11 +88,11 @@ fn a_wait_is_seldom_in_vain() {
     println!("prod {:.3} dev {:.3} batch {:.3} {got:?}", load.part("prod"), load.part("dev"), load.part("batch"));
     let [waited, in_vain] = [|got: &Got| got.waited, |got: &Got| got.in_vain].map(|of| got.iter().map(of).sum::<u64>());
     assert!(in_vain * 10 <= waited * 3, "{in_vain} of {waited}");
-    assert_eq!(got[0].in_vain, 0, "it asks for less than its part");
+    assert_eq!(got[0].in_vain, 0, "prod requests less than its share");
 }
 
 #[test]
-fn who_comes_back_finds_it_on_each_side_of_a_partition() {
+fn returning_class_gets_its_share_on_both_sides_of_a_partition() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &BOTH);
     load.run_for(20, &[BOTH[0]]);
@@ -106,7 +106,7 @@ fn who_comes_back_finds_it_on_each_side_of_a_partition() {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn who_comes_back_finds_it_after_pods_were_taken_away() {
+fn returning_class_gets_its_share_after_a_scale_down() {
     let [found, without] = [None, Some(Mistake::LeavesNoParts)].map(|mistake| {
         let mut load = Load::new(&[("a", 1), ("b", 1)]);
         load.mistake = mistake;
@@ -119,13 +119,13 @@ fn who_comes_back_finds_it_after_pods_were_taken_away() {
         load.run_for(30, &[BOTH[0], Demand::steady("b", 2.4)]);
         load.part("b")
     });
-    println!("b {found:.3}, and {without:.3} if pods that leave hand over rights without parts");
+    println!("b {found:.3}, or {without:.3} if leaving pods hand off rights without class shares");
     assert!(found >= 0.24, "{found}");
     assert!(without < found - 0.03, "{without} {found}");
 }
 
 #[test]
-fn a_class_that_nobody_knows_is_next_in_line() {
+fn class_without_earlier_demand_is_served_next() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &[BOTH[0]]);
     load.run(1, &[BOTH[0], Demand { from_s: 10, ..BOTH[1] }]);
@@ -135,7 +135,7 @@ fn a_class_that_nobody_knows_is_next_in_line() {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn a_class_has_its_part_in_every_mode_and_kind_of_window() {
+fn class_gets_its_share_in_every_mode_and_window_kind() {
     let sliding = WindowKind::Sliding { parts: 4 };
     let bucket = WindowKind::Bucket { burst: NonZeroU64::new(LIMIT).expect("not zero") };
     let elastic = Mode::Elastic { beta: Portion::new(0.05).expect("a part") };
@@ -158,7 +158,7 @@ fn a_class_has_its_part_in_every_mode_and_kind_of_window() {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn of_several_limits_the_one_that_runs_out_is_shared() {
+fn classes_share_the_quota_that_runs_out_first() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 3 * LIMIT);
     fleet.also = Some(Quota::requests(600).per_minute());
     let mut load = Load::on(fleet, PODS);
@@ -171,7 +171,7 @@ fn of_several_limits_the_one_that_runs_out_is_shared() {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn a_class_has_its_part_after_a_pod_has_crashed_and_another_has_come() {
+fn class_gets_its_share_after_a_crashed_pod_is_replaced() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &BOTH);
     load.run_for(20, &BOTH);
@@ -192,7 +192,7 @@ fn a_class_has_its_part_after_a_pod_has_crashed_and_another_has_come() {
 
 #[test]
 #[ignore = "study: statistics over long simulated load"]
-fn a_class_that_the_others_do_not_hear_of_finds_less() {
+fn class_gets_less_without_class_updates_between_pods() {
     let at_one_pod = [BOTH[0], Demand { at_one_pod: true, ..BOTH[1] }];
     let [heard, unheard] = [None, Some(Mistake::Unheard)].map(|mistake| {
         let mut load = Load::new(&[("a", 1), ("b", 1)]);
@@ -200,12 +200,12 @@ fn a_class_that_the_others_do_not_hear_of_finds_less() {
         load.run(3, &at_one_pod);
         load.part("b")
     });
-    println!("b {heard:.3}, and {unheard:.3} if the pods do not tell one another of classes");
+    println!("b {heard:.3}, or {unheard:.3} if pods exchange no class updates");
     assert!(unheard < heard - 0.05, "{heard:.3} {unheard:.3}");
 }
 
 #[test]
-fn a_request_that_waits_keeps_back_none_of_another_class() {
+fn queued_request_does_not_block_another_class() {
     let mut fleet = Fleet::new(Quota::tokens(900).per_minute(), START - 5_000);
     fleet.classes = vec![("a", 1), ("b", 1)];
     for pod in 0..3 {
@@ -213,25 +213,25 @@ fn a_request_that_waits_keeps_back_none_of_another_class() {
         fleet.list(at, &[0, 1, 2].map(address));
     }
     fleet.run_until(START + 1_000);
-    let [a, b] = ["a", "b"].map(|class| fleet.pods[0].handle.class(class).expect("it is configured"));
+    let [a, b] = ["a", "b"].map(|class| fleet.pods[0].handle.class(class).expect("configured"));
     let wakes = Arc::new(WakeCount::default());
     let mut large = a.acquire(Claim::tokens(800));
     assert!(poll(&mut large, &wakes).is_pending(), "this pod has 300");
-    b.try_acquire(Claim::tokens(10)).expect("only a class of its own waits").settle(10);
-    assert!(a.try_acquire(Claim::tokens(10)).is_err(), "it would come before one that waits");
+    b.try_acquire(Claim::tokens(10)).expect("only class `a` has a queue").settle(10);
+    assert!(a.try_acquire(Claim::tokens(10)).is_err(), "it must not overtake a queued request of its own class");
     fleet.settle();
     assert!(matches!(poll(&mut large, &wakes), Poll::Ready(Ok(_))), "its peers have the rest");
 }
 
 #[test]
-fn other_weights_hold_from_the_next_window_on() {
+fn reload_changes_classes_and_weights() {
     let limiter = |weights: [(&'static str, u32); 2]| {
         Limiter::builder().deployment(DEPLOYMENT, [Quota::tokens(1_000).per_minute()]).classes(DEPLOYMENT, weights)
     };
     let first = limiter([("a", 1), ("b", 1)]).build().expect("a valid configuration");
     let handle = first.handle(DEPLOYMENT).expect("configured").class("a").expect("configured");
     let next = first.reconfigure(limiter([("a", 3), ("c", 1)])).expect("a valid configuration");
-    handle.try_acquire(Claim::tokens(10)).expect("a handle from before goes on").settle(10);
+    handle.try_acquire(Claim::tokens(10)).expect("a handle from before the reload still works").settle(10);
     let gpt = next.handle(DEPLOYMENT).expect("configured");
     assert!(gpt.class("b").is_none() && gpt.class("c").is_some());
     let classes: Vec<_> = next.classes(DEPLOYMENT).into_iter().map(|class| (class.name, class.weight)).collect();
@@ -239,7 +239,7 @@ fn other_weights_hold_from_the_next_window_on() {
 }
 
 #[test]
-fn a_class_at_one_pod_gets_its_part_from_the_others() {
+fn class_at_one_pod_fetches_its_share_from_peers() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(3, &[Demand::steady("a", 2.4), Demand { at_one_pod: true, ..Demand::steady("b", 0.6) }]);
     println!("a {:.3} b {:.3}", load.part("a"), load.part("b"));
@@ -247,7 +247,7 @@ fn a_class_at_one_pod_gets_its_part_from_the_others() {
 }
 
 #[test]
-fn what_a_class_leaves_is_for_the_others() {
+fn unused_class_share_goes_to_other_classes() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(3, &[Demand::steady("a", 2.4), Demand { callers: 7, ..Demand::steady("b", 0.1) }]);
     println!("a {:.3} b {:.3}", load.part("a"), load.part("b"));
@@ -257,7 +257,7 @@ fn what_a_class_leaves_is_for_the_others() {
 }
 
 #[test]
-fn a_class_of_weight_0_has_what_the_others_leave() {
+fn class_of_weight_0_gets_only_leftovers() {
     let mut load = Load::new(&[("prod", 7), ("dev", 3), ("batch", 0)]);
     load.run(3, &[Demand::steady("prod", 0.5), Demand::steady("dev", 1.0), Demand::steady("batch", 1.5)]);
     println!("prod {:.3} dev {:.3} batch {:.3}", load.part("prod"), load.part("dev"), load.part("batch"));
@@ -266,7 +266,7 @@ fn a_class_of_weight_0_has_what_the_others_leave() {
 }
 
 #[test]
-fn alone_a_class_is_as_without_classes() {
+fn single_active_class_can_use_the_whole_limit() {
     let mut load = Load::new(&[("a", 1), ("b", 1)]);
     load.run(2, &[Demand::steady("a", 3.0)]);
     println!("a {:.3}", load.part("a"));
@@ -274,7 +274,7 @@ fn alone_a_class_is_as_without_classes() {
 }
 
 #[test]
-fn classes_that_cannot_be_are_named() {
+fn invalid_classes_are_rejected() {
     let build = |classes: &[(&str, u32)], deployment: &str| {
         let builder = Limiter::builder().deployment(DEPLOYMENT, [Quota::tokens(1_000).per(Duration::from_secs(60))]);
         builder.classes(deployment, classes.iter().copied()).build().map(drop).map_err(|error| error.to_string())
@@ -291,7 +291,7 @@ fn classes_that_cannot_be_are_named() {
 }
 
 #[test]
-fn whatever_a_peer_says_of_classes_no_more_is_spent() {
+fn bogus_class_updates_cannot_exceed_the_limit() {
     let mut fleet = Fleet::new(Quota::tokens(900).per_minute(), START - 5_000);
     fleet.classes = vec![("a", 1), ("b", 1)];
     for pod in 0..3 {
@@ -319,7 +319,7 @@ fn whatever_a_peer_says_of_classes_no_more_is_spent() {
         fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_message(from, message, now));
         fleet.run(2);
         for class in ["a", "b"] {
-            let handle = fleet.pods[0].handle.class(class).expect("it is configured");
+            let handle = fleet.pods[0].handle.class(class).expect("configured");
             while let Ok(mut permit) = handle.try_acquire(Claim::tokens(7)) {
                 permit.start();
             }
@@ -329,13 +329,13 @@ fn whatever_a_peer_says_of_classes_no_more_is_spent() {
 }
 
 #[test]
-fn what_peers_keep_for_a_class_is_there_within_two_round_trips() {
+fn class_share_held_by_peers_arrives_within_two_round_trips() {
     let mut load = known(10, 100_000);
     let taken: u64 = (0..10).map(|pod| take(&load, pod, "a", 100)).sum();
     assert!((45_000..=55_000).contains(&taken), "{taken}");
-    let b = load.fleet.pods[0].handle.class("b").expect("it is configured");
+    let b = load.fleet.pods[0].handle.class("b").expect("configured");
     let wakes = Arc::new(WakeCount::default());
-    // A pod keeps 5,000 for it.
+    // Each pod holds 5,000 tokens for class `b`.
     let mut large = b.acquire(Claim::tokens(30_000)).at_last();
     assert!(poll(&mut large, &wakes).is_pending());
     for _ in 0..4 {
@@ -346,18 +346,18 @@ fn what_peers_keep_for_a_class_is_there_within_two_round_trips() {
 }
 
 #[test]
-fn a_debt_takes_from_what_is_free_first_and_then_from_what_is_kept() {
+fn debt_is_paid_from_free_rights_before_class_shares() {
     let load = known(1, 1_000);
-    let a = load.fleet.pods[0].handle.class("a").expect("it is configured");
-    a.try_acquire(Claim::tokens(100)).expect("it is its own").settle(800);
+    let a = load.fleet.pods[0].handle.class("a").expect("configured");
+    a.try_acquire(Claim::tokens(100)).expect("it fits in the class's own share").settle(800);
     assert_eq!(take(&load, 0, "a", 10), 0);
     assert_eq!(take(&load, 0, "b", 10), 200);
 }
 
 #[test]
-fn requests_that_can_never_fit_keep_nothing_from_others() {
+fn oversized_requests_do_not_count_as_class_demand() {
     let load = Load::on(fleet(&[("a", 1), ("b", 1)], 1_000), 1);
-    let b = load.fleet.pods[0].handle.class("b").expect("it is configured");
+    let b = load.fleet.pods[0].handle.class("b").expect("configured");
     for _ in 0..10 {
         assert!(matches!(b.try_acquire(Claim::tokens(1_001)), Err(Denied::TooLarge { .. })));
     }
@@ -365,7 +365,7 @@ fn requests_that_can_never_fit_keep_nothing_from_others() {
 }
 
 #[test]
-fn pods_that_know_no_classes_share_the_limit_with_those_that_do() {
+fn pods_with_and_without_classes_share_the_limit() {
     let mut fleet = fleet(&[], LIMIT);
     let list: Vec<_> = (0..PODS).map(address).collect();
     for pod in 0..PODS {

@@ -1,4 +1,4 @@
-//! The requests of one class never keep those of another from waiting.
+//! Queue isolation. One class's requests never stop another class's requests from queueing.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,7 +22,7 @@ fn pod() -> Load {
 }
 
 fn class(load: &Load, name: &str) -> Handle {
-    load.fleet.pods[0].handle.class(name).expect("it is configured")
+    load.fleet.pods[0].handle.class(name).expect("configured")
 }
 
 /// Sends requests for one token and returns those that wait. In a burst they expect the whole limit to be refunded.
@@ -42,7 +42,7 @@ fn waiting(handle: &Handle, count: usize, in_burst: bool) -> Vec<Request> {
 }
 
 #[test]
-fn a_full_queue_has_places_for_each_class() {
+fn full_queue_has_capacity_for_each_class() {
     let mut load = pod();
     take(&load, 0, "a", 10_000);
     load.fleet.run(580);
@@ -51,7 +51,7 @@ fn a_full_queue_has_places_for_each_class() {
 }
 
 #[test]
-fn a_burst_leaves_places_for_another_class() {
+fn burst_leaves_queue_capacity_for_another_class() {
     let mut load = pod();
     take(&load, 0, "a", 10_000);
     load.fleet.run(580);
@@ -60,7 +60,7 @@ fn a_burst_leaves_places_for_another_class() {
 }
 
 #[test]
-fn heavy_callers_leave_places_for_the_others_of_their_class() {
+fn heavy_hitters_leave_queue_capacity_for_their_class() {
     let mut load = pod();
     let a = class(&load, "a");
     for caller in 0..20 {
@@ -93,7 +93,7 @@ fn the_overload_of_one_class_does_not_end_the_bursts_of_another() {
                 assert!(matches!(poll(&mut request, &Arc::default()), Poll::Ready(Err(_))));
             }
         }
-        assert_eq!(waiting(&a, 1, true).len(), 0, "its own load is no burst any more");
+        assert_eq!(waiting(&a, 1, true).len(), 0, "the class's own sustained load does not count as a burst");
         let mut burst = waiting(&class(&load, "b"), 1, true);
         load.fleet.run(60);
         assert!(burst.pop().is_some_and(|mut request| poll(&mut request, &Arc::default()).is_pending()), "{has_queue}");
@@ -101,7 +101,7 @@ fn the_overload_of_one_class_does_not_end_the_bursts_of_another() {
 }
 
 #[test]
-fn a_long_wait_of_one_class_does_not_delay_another_class_asking_peers_again() {
+fn long_wait_in_one_class_does_not_delay_retries_in_another() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 2_000);
     fleet.policy.wait = Duration::from_secs(59);
     fleet.guarantees = vec![("b", 50.0)];

@@ -1,8 +1,9 @@
-//! How fair classes are, and how much of a limit is used with them: a table to read.
+//! Study that prints a table of fairness and utilization with and without classes.
 
 use super::load::{BOTH, Demand, Load, fleet};
 
-/// The parts of a window that weighted max-min sends to classes that want so much of it. Weight 0 has what is left.
+/// Returns the weighted max-min fair allocation for `(weight, demand)` pairs, as fractions of a window. Classes of
+/// weight 0 get the remainder.
 fn ideal(wants: &[(u32, f64)]) -> Vec<f64> {
     let mut parts = vec![0.0; wants.len()];
     let mut left = 1.0;
@@ -23,7 +24,7 @@ fn ideal(wants: &[(u32, f64)]) -> Vec<f64> {
 
 type Weights = &'static [(&'static str, u32)];
 
-/// Prints how fair classes are and how much of the limit is used with them, beside a limit without classes.
+/// Prints fairness and utilization with and without classes.
 #[test]
 #[ignore = "takes a minute optimised: cargo test --release --test limiter -- --ignored --nocapture classes::"]
 fn table() {
@@ -32,13 +33,16 @@ fn table() {
     let bursts = [0, 20, 40].map(|from_s| Demand { from_s, until_s: from_s + 10, ..Demand::steady("b", 0.2) });
     let cases: [(&str, Weights, Vec<Demand>); 6] = [
         ("two teams, 80 : 20 of the demand", two, BOTH.to_vec()),
-        ("b asks for a tenth", two, vec![Demand::steady("a", 2.9), Demand::steady("b", 0.1)]),
+        ("b requests 10% of the limit", two, vec![Demand::steady("a", 2.9), Demand::steady("b", 0.1)]),
         ("b in bursts of 10 s", two, [&[BOTH[0]], &bursts[..]].concat()),
         ("b at one pod only", two, vec![BOTH[0], Demand { at_one_pod: true, ..BOTH[1] }]),
         ("prod 7, dev 3, batch 0", three, ["prod", "dev", "batch"].map(|class| Demand::steady(class, 1.0)).to_vec()),
         ("only a", two, vec![Demand::steady("a", 3.0)]),
     ];
-    println!("| 10 pods, 3 times the limit offered | limit | fair without classes | with | used without | with |");
+    println!(
+        "| 10 pods, load of 3 times the limit | limit | fairness without classes | with | utilization without | \
+         with |"
+    );
     println!("|---|---:|---:|---:|---:|---:|");
     for (name, classes, demands) in &cases {
         for limit in [1_000_000, 100_000] {

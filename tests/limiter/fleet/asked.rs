@@ -1,4 +1,4 @@
-//! Requests as callers of language models make them, with what their answers use.
+//! Generators of realistic LLM requests and the token usage of their responses.
 
 use quotum::layer::{Call, Usage};
 
@@ -18,8 +18,7 @@ impl Chance {
         least + (most - least) * self.share()
     }
 
-    /// Returns a number that is as often above the median as below, with a heavy tail: one in six
-    /// is more than e to the `spread` times as large.
+    /// Returns a log-normal sample. One sample in six exceeds `median * exp(spread)`.
     pub fn about(&mut self, median: f64, spread: f64) -> f64 {
         let normal =
             (-2.0 * self.share().max(f64::MIN_POSITIVE).ln()).sqrt() * (std::f64::consts::TAU * self.share()).cos();
@@ -27,7 +26,7 @@ impl Chance {
     }
 }
 
-/// A request, and what its answer will use.
+/// A generated request and the tokens it will use.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked {
     pub bytes: f64,
@@ -69,12 +68,12 @@ impl Asked {
     }
 }
 
-/// A request with a counted prompt, as those of OpenAI's models are: its bound is little more than what it uses of it.
+/// Returns a request whose prompt is tokenized, as for OpenAI models, so its upper bound is close to its actual size.
 pub fn counted(chance: &mut Chance) -> Asked {
     Asked { bytes: 58.0, ..even(chance) }
 }
 
-/// Returns how long an answer takes, in milliseconds: before its first token, and then for each.
+/// Returns the response time in milliseconds: 1 s to the first token, then 20 ms per token.
 pub fn duration_ms(asked: &Asked) -> f64 {
     1_000.0 + 20.0 * asked.output
 }

@@ -1,7 +1,6 @@
-//! A fleet of real limiters in one thread, with a clock and a network that obey the test.
+//! Test harness that runs a fleet of real limiters in one thread, with a manual clock and a simulated network.
 //!
-//! Knows how to carry messages between limiters. Must not know what they mean. Nothing
-//! here sleeps: time passes when a test says so.
+//! It delivers messages without interpreting them. Nothing sleeps: time passes only when a test advances it.
 
 #![allow(unreachable_pub)]
 #![cfg_attr(
@@ -33,7 +32,7 @@ use quotum::{Claim, Clock, Handle, Limiter, Mode, Policy, Quota, Unit};
 /// The deployment every test uses.
 pub const DEPLOYMENT: &str = "gpt";
 
-/// A clock that shows what the test says.
+/// A clock that the test sets.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock(Arc<AtomicU64>);
 
@@ -49,7 +48,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// Keeps nothing.
+/// A state store that discards all writes.
 #[derive(Debug)]
 struct Nowhere;
 
@@ -68,17 +67,17 @@ pub struct Pod {
     pub id: ReplicaId,
     pub addr: SocketAddr,
     pub alive: bool,
-    /// The latest send time this pod has seen from each other one.
+    /// The latest send time that this pod has received from each peer.
     heard: BTreeMap<usize, Timestamp>,
 }
 
 impl Pod {
-    /// Tokens reserved and not refunded here in the window that starts at `start_ms`.
+    /// Returns the tokens reserved and not refunded at this pod in the window that starts at `start_ms`.
     pub fn used(&self, start_ms: u64) -> u64 {
         self.column(start_ms, |(_, reserved, refunded, _)| reserved - refunded)
     }
 
-    /// Rights this pod has held or holds in that window.
+    /// Returns this pod's rights, spent or not, in the window that starts at `start_ms`.
     pub fn rights(&self, start_ms: u64) -> u64 {
         self.column(start_ms, |(.., rights)| rights)
     }
@@ -91,7 +90,7 @@ impl Pod {
         self.handle.try_acquire(Claim::tokens(tokens)).map(|mut permit| permit.start()).is_ok()
     }
 
-    /// Takes as much as it can in steps of `step`; returns the sum.
+    /// Takes `step` tokens at a time until rejected. Returns the total.
     pub fn drain(&self, step: u64) -> u64 {
         let mut taken = 0;
         while self.try_take(step) {
@@ -106,7 +105,7 @@ impl Pod {
     }
 }
 
-/// A message on its way.
+/// A message in transit.
 #[derive(Clone, Debug)]
 pub struct Letter {
     pub from: usize,
@@ -124,19 +123,19 @@ pub struct Fleet {
     /// A second quota of the same deployment.
     pub also: Option<Quota>,
     pub policy: Policy,
-    /// What the next pod to start is configured with.
+    /// The deployment that newly started pods are configured with.
     pub deployment: &'static str,
-    /// The classes of callers that share it, with their weights.
+    /// The deployment's caller classes and their weights.
     pub classes: Vec<(&'static str, u32)>,
     /// The guaranteed shares of classes, in percent.
     pub guarantees: Vec<(&'static str, f64)>,
-    /// Directed links that lose everything.
+    /// Directed links `(from, to)` that drop every message.
     pub cut: BTreeSet<(usize, usize)>,
-    /// Everything ever sent, if a test wants to play it again.
+    /// Every message sent so far, so that tests can replay them.
     pub sent: Vec<Letter>,
-    /// How far a slot's clock is off, in milliseconds.
+    /// Clock offset of each slot, in milliseconds.
     pub offsets: BTreeMap<usize, i64>,
-    /// Where slots keep what their next process goes on with, if they do.
+    /// If set, each slot persists its state in a subdirectory of this path.
     pub state: Option<PathBuf>,
     seed: u64,
 }
@@ -161,12 +160,12 @@ impl Fleet {
         }
     }
 
-    /// Three pods with a static list, joined at once.
+    /// Returns a fleet of `pods` pods that have joined through a static list.
     pub fn joined(quota: Quota, start_ms: u64, pods: usize) -> Self {
         Self::joined_in(Mode::Strict, quota, start_ms, pods)
     }
 
-    /// The same in another mode.
+    /// Like `joined`, in the given mode.
     pub fn joined_in(mode: Mode, quota: Quota, start_ms: u64, pods: usize) -> Self {
         let mut fleet = Self::new(quota, start_ms);
         fleet.policy.mode = mode;
@@ -182,7 +181,7 @@ impl Fleet {
         fleet
     }
 
-    /// Starts a process in slot `slot`; returns its place in `pods`.
+    /// Starts a process in `slot` and returns its index in `pods`.
     pub fn start(&mut self, slot: usize, directory: Directory, settings: RosterSettings) -> usize {
         let clock = ManualClock::default();
         let started = self.local_ms(slot);
@@ -216,7 +215,7 @@ impl Fleet {
         self.pods.len() - 1
     }
 
-    /// Gives a pod an answer of its directory.
+    /// Delivers a discovery result to a pod.
     pub fn list(&mut self, pod: usize, addresses: &[SocketAddr]) {
         self.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_listing(addresses, now));
     }
@@ -228,7 +227,7 @@ impl Fleet {
         pod.limiter = pod.limiter.reconfigure(builder).expect("a valid configuration");
     }
 
-    /// Gives a pod one deployment, which it may not have had before, and its handle.
+    /// Reconfigures a pod with only this deployment, which may be new to it, and replaces its handle.
     pub fn deploy(&mut self, pod: usize, deployment: &str, quota: Quota) {
         let builder = Limiter::builder().deployment_with(deployment, [quota], self.policy.clone());
         let pod = &mut self.pods[pod];
@@ -242,17 +241,17 @@ impl Fleet {
         pod.limiter = pod.limiter.reconfigure(Limiter::builder()).expect("a valid configuration");
     }
 
-    /// Kills a pod: no goodbye.
+    /// Kills a pod without a graceful shutdown.
     pub fn kill(&mut self, pod: usize) {
         self.pods[pod].alive = false;
         if self.state.is_some() {
-            // The next process finds what is written, and its file free.
+            // Release the state file without writing to it, so that a restarted process can open it.
             let gone = |ledger: &mut Ledger, now| ledger.keep(None, [0; 16], Box::new(Nowhere), now);
             self.pods[pod].limiter.with_ledger(gone);
         }
     }
 
-    /// Lets so many gossip intervals pass, delivering everything at once.
+    /// Advances time by `ticks` gossip intervals, delivering all messages without delay.
     pub fn run(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.pass(100);
@@ -268,7 +267,7 @@ impl Fleet {
         }
     }
 
-    /// Lets time pass without anything happening.
+    /// Advances the clocks without ticking or delivering messages.
     pub fn pass(&mut self, ms: u64) {
         self.now_ms += ms;
         for pod in &self.pods {
@@ -283,7 +282,7 @@ impl Fleet {
         self.heartbeat();
     }
 
-    /// Everybody sends an empty frame to everybody it knows.
+    /// Sends an empty frame from every live pod to each of its peers.
     pub fn heartbeat(&mut self) {
         for from in 0..self.pods.len() {
             if self.pods[from].alive {
@@ -297,7 +296,7 @@ impl Fleet {
         }
     }
 
-    /// Delivers until nobody has anything more to say.
+    /// Delivers messages until no pod has any left to send.
     pub fn settle(&mut self) {
         for _ in 0..64 {
             let letters = self.collect();
@@ -308,10 +307,10 @@ impl Fleet {
                 self.deliver(&letter);
             }
         }
-        panic!("the fleet never stops talking");
+        panic!("pods are still sending messages after 64 rounds");
     }
 
-    /// Takes everything that pods want to send now.
+    /// Takes all pending outgoing messages from the pods.
     pub fn collect(&mut self) -> Vec<Letter> {
         let mut letters = Vec::new();
         for from in 0..self.pods.len() {
@@ -340,7 +339,7 @@ impl Fleet {
         letters
     }
 
-    /// Delivers a letter, if the link is up and the receiver lives.
+    /// Delivers a packet if the link is up and the receiver is alive.
     pub fn deliver(&mut self, letter: &Letter) {
         if self.cut.contains(&(letter.from, letter.to)) {
             return;
@@ -348,7 +347,7 @@ impl Fleet {
         self.force(letter);
     }
 
-    /// Delivers a letter whatever the link says: a message may arrive at any time.
+    /// Delivers a packet even if the link is cut, since a delayed message may arrive at any time.
     pub fn force(&mut self, letter: &Letter) {
         let receiver = &mut self.pods[letter.to];
         if !receiver.alive {
@@ -364,12 +363,12 @@ impl Fleet {
         });
     }
 
-    /// What the clock of a slot shows now.
+    /// Returns the current time on a slot's clock.
     fn local_ms(&self, slot: usize) -> u64 {
         self.now_ms.saturating_add_signed(self.offsets.get(&slot).copied().unwrap_or(0))
     }
 
-    /// The letters to the replica that runs at an address now: at most one.
+    /// Builds the packet for the replica that is running at `addr`. The result is empty if there is none.
     fn letters(&self, from: usize, addr: SocketAddr, message: Option<Message>) -> Vec<Letter> {
         let to = self.pods.iter().rposition(|pod| pod.addr == addr && pod.alive);
         let contact = |to: usize| Contact {
@@ -383,7 +382,7 @@ impl Fleet {
             .collect()
     }
 
-    /// Tokens reserved and not refunded in a window over all pods, dead or alive.
+    /// Returns the tokens reserved and not refunded in a window, summed over all pods, including dead ones.
     pub fn used(&self, start_ms: u64) -> u64 {
         self.pods.iter().map(|pod| pod.used(start_ms)).sum()
     }
@@ -392,7 +391,7 @@ impl Fleet {
         self.pods.iter().map(|pod| pod.rights(start_ms)).sum()
     }
 
-    /// Everybody alive takes what it can, and asks for the rest; returns the sum taken.
+    /// Drains every live pod without waiting for peers. Returns the total taken.
     pub fn drain_all(&mut self, step: u64) -> u64 {
         self.pods.iter().filter(|pod| pod.alive).map(|pod| pod.drain(step)).sum()
     }
@@ -411,7 +410,7 @@ fn slot_of(addr: SocketAddr) -> usize {
     }
 }
 
-/// Polls a future once, counting wake-ups.
+/// A waker that counts wake-ups.
 #[derive(Debug, Default)]
 pub struct WakeCount(AtomicU64);
 
@@ -427,7 +426,7 @@ impl WakeCount {
     }
 }
 
-/// Polls once.
+/// Polls a future once.
 pub fn poll<F: Future + Unpin>(future: &mut F, wakes: &Arc<WakeCount>) -> Poll<F::Output> {
     let waker = Waker::from(Arc::clone(wakes));
     pin!(future).poll(&mut Context::from_waker(&waker))

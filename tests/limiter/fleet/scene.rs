@@ -1,4 +1,4 @@
-//! Pods with real limiters and meters, asked as the proxy asks them, and their callers.
+//! Simulated traffic against pods with real limiters and meters, which are called the way the proxy calls them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use quotum::ledger::{Directory, RosterSettings};
 use super::asked::{Asked, Chance};
 use super::{Fleet, WakeCount, address, poll};
 
-/// When the minute begins that bursts come in.
+/// Start time of the minute in which bursts arrive, in milliseconds.
 pub const MINUTE: u64 = 120_000;
 
 pub const STEP_MS: u64 = 20;
@@ -24,10 +24,10 @@ const BURST_WAIT: Duration = Duration::from_secs(50);
 
 pub type Asks = fn(&mut Chance) -> Asked;
 
-/// How many milliseconds an answer takes.
+/// Returns a request's response time in milliseconds.
 pub type Takes = fn(&Asked) -> f64;
 
-/// A request that is not decided yet. It is polled only after it was woken.
+/// A request that is waiting for admission. It is polled again only after a wake-up.
 struct Waits {
     since: u64,
     asked: Asked,
@@ -43,24 +43,24 @@ pub struct Scene {
     meters: Vec<Arc<Meter>>,
     pub takes: Takes,
     waiting: Vec<Waits>,
-    /// Requests in flight, and when their answers end.
+    /// In-flight requests, with the time at which each response ends.
     in_flight: Vec<(u64, Asked, Charge)>,
-    /// After how many milliseconds requests were served, and refused.
+    /// How long each admitted request waited, in milliseconds. The next field has the same for rejected requests.
     pub served: Vec<u64>,
     pub refused: Vec<u64>,
-    /// The tokens that the answers of served requests use.
+    /// Total token usage of the admitted requests.
     pub used: u64,
     /// How many messages the pods have sent.
     pub messages: usize,
 }
 
 impl Scene {
-    /// Returns new pods with a limit of so many tokens a minute, five seconds into a minute.
+    /// Starts pods that share `limit` tokens per minute, and advances to five seconds into a minute.
     pub fn new(pods: usize, limit: u64, tokenizer: Tokenizer, takes: Takes) -> Self {
         Self::with(pods, Quota::tokens(limit).per_minute(), tokenizer, takes, |_| {})
     }
 
-    /// Returns the same with another quota, and what `set` changes before the pods start.
+    /// Like `new`, but takes any quota. `set` adjusts the fleet before the pods start.
     pub fn with(pods: usize, quota: Quota, tokenizer: Tokenizer, takes: Takes, set: impl FnOnce(&mut Fleet)) -> Self {
         let mut fleet = Fleet::new(quota, MINUTE - 10_000);
         fleet.policy.wait = WAIT;
@@ -142,7 +142,8 @@ impl Scene {
         std::mem::take(&mut self.waiting).into_iter().for_each(|waits| self.look_at(waits));
     }
 
-    /// Sends requests that would use so many tokens, evenly within `ms` and at random to the first `pods`.
+    /// Sends requests that would use `tokens` in total, spread evenly over `ms` and randomly over the first `pods`
+    /// pods.
     pub fn offer(&mut self, tokens: u64, ms: u64, pods: usize, asks: Asks) {
         let (mut chance, mut offered) = (Chance(self.fleet.now_ms), 0);
         for step in 1..=ms / STEP_MS {
@@ -167,7 +168,7 @@ impl Scene {
         }
     }
 
-    /// Offers twice the limit within half a second, and returns which part of the limit that uses.
+    /// Offers twice the limit within half a second, and returns the fraction of the limit that was used.
     pub fn burst(&mut self, pods: usize, asks: Asks) -> f64 {
         let (limit, before) = (self.fleet.quota.amount(), self.used);
         self.offer(2 * limit, 500, pods, asks);

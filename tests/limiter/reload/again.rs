@@ -1,5 +1,4 @@
-//! Limits that are changed, removed and configured again: no window is dealt twice, and nobody who
-//! kept a handle is without a limit.
+//! Limits that are changed, removed and added again. No window is allocated twice, and existing handles stay limited.
 
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use quotum::{Claim, Handle, Limiter, Policy, Quota};
 use super::{LIMIT, MINUTE, START, minute, spend, take_with_peers};
 use crate::fleet::{self, DEPLOYMENT, Fleet, ManualClock};
 
-/// A limiter alone, whose one deployment has these quotas, or none.
+/// Returns a builder for a standalone limiter with one deployment, or with none if `quotas` is empty.
 fn configured(quotas: &[Quota]) -> quotum::Builder {
     let policy = Policy { edge: Duration::ZERO, ..Policy::default() };
     match quotas {
@@ -28,7 +27,7 @@ fn seconds(amount: u64, seconds: u64) -> Quota {
 }
 
 #[test]
-fn a_limit_changed_removed_and_configured_again_has_one_share_of_its_window() {
+fn changed_removed_and_readded_limit_is_allocated_once() {
     let day = Quota::tokens(1_000).per_day(Zone::UTC);
     let cases = [
         (minute(1_000), seconds(1_000, 20)),
@@ -45,14 +44,14 @@ fn a_limit_changed_removed_and_configured_again_has_one_share_of_its_window() {
         let mut taken = 0;
         for round in 0..4 {
             taken += drain(&limiter.handle(DEPLOYMENT).expect("configured"), 1);
-            // Within half a second, long before anything comes into force.
+            // All three reloads happen within half a second, long before any change takes effect.
             for (step, quotas) in [&[new][..], &[], &[old]].into_iter().enumerate() {
                 limiter = limiter.reconfigure(configured(quotas)).expect("valid");
                 clock.set(START + 10_000 + round * 500 + step as u64 * 100 + 100);
                 limiter.with_ledger(|ledger, now| ledger.handle_tick(now));
             }
         }
-        // A bucket goes on filling: 1,000 a minute for two seconds.
+        // A bucket keeps refilling at 1,000 per minute during these two seconds.
         let most = if old == minute(1_000).bucket(1_000) { 1_034 } else { 1_000 };
         assert!(taken <= most, "{taken} of {old}, changed to {new} and back");
         assert!(taken > 0, "{old}");
@@ -60,7 +59,7 @@ fn a_limit_changed_removed_and_configured_again_has_one_share_of_its_window() {
 }
 
 #[test]
-fn a_fleet_whose_limit_is_changed_removed_and_configured_again_has_it_once() {
+fn changed_removed_and_readded_limit_is_allocated_once_in_a_fleet() {
     let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 3);
     let mut used = spend(&mut fleet);
     for _ in 0..3 {
@@ -74,23 +73,23 @@ fn a_fleet_whose_limit_is_changed_removed_and_configured_again_has_it_once() {
     }
     assert_eq!(used, LIMIT);
     fleet.run_until(START + MINUTE + 1_000);
-    assert_eq!(spend(&mut fleet), LIMIT, "and the next window whole");
+    assert_eq!(spend(&mut fleet), LIMIT, "the next window has the full limit");
 }
 
-/// One pod reserves so many tokens as often as it can at this instant; returns the sum.
+/// Reserves `tokens` repeatedly at one pod, without advancing time, until rejected. Returns the total.
 fn take_all_with_peers(fleet: &mut Fleet, pod: usize, tokens: u64) -> u64 {
     (0..1_000).take_while(|_| take_with_peers(fleet, pod, tokens)).count() as u64 * tokens
 }
 
 #[test]
-fn rights_from_peers_are_received_once_if_a_limit_comes_back_when_its_change_is_near() {
+fn transfers_are_credited_once_if_a_limit_is_readded_just_before_a_change() {
     for new in [seconds(LIMIT, 20), minute(LIMIT).sliding(), minute(LIMIT).bucket(LIMIT)] {
         let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 3);
         let used = take_all_with_peers(&mut fleet, 0, 4_000);
-        assert_eq!(used, 8_000, "more than half of it was given by the others");
+        assert_eq!(used, 8_000, "peers transferred more than half of it");
         fleet.run_until(START + 55_000);
         fleet.reload(0, [new]);
-        // Too late to take the change back, and nobody has used the new windows yet.
+        // It is too late to cancel the change, and no pod has used the new windows yet.
         fleet.run_until(START + 58_300);
         fleet.deploy(0, "another", minute(LIMIT));
         fleet.run(3);
@@ -103,14 +102,14 @@ fn rights_from_peers_are_received_once_if_a_limit_comes_back_when_its_change_is_
 }
 
 #[test]
-fn who_is_told_of_a_change_twice_and_removed_in_between_is_limited_until_it_comes() {
+fn limit_readded_during_a_pending_change_is_enforced_until_the_change() {
     let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 3);
     fleet.offsets.insert(1, 1_500);
     let used = take_all_with_peers(&mut fleet, 0, 4_000);
     fleet.run_until(START + 50_000);
     (0..3).for_each(|pod| fleet.reload(pod, [seconds(LIMIT, 20)]));
     fleet.run_until(START + 58_600);
-    // By its clock the new limit holds, and the others hear of its first window.
+    // By pod 1's fast clock the new limit is in effect, so the others receive a row for its first window.
     assert!(fleet.pods[1].try_take(10));
     fleet.run(1);
     fleet.deploy(0, "another", minute(LIMIT));
@@ -123,12 +122,12 @@ fn who_is_told_of_a_change_twice_and_removed_in_between_is_limited_until_it_come
 }
 
 #[test]
-fn rights_are_received_once_if_a_limit_came_back_before_and_is_removed_then() {
+fn transfers_are_credited_once_if_a_limit_is_reverted_and_then_removed() {
     let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 3);
     let used = take_all_with_peers(&mut fleet, 0, 4_000);
     fleet.run_until(START + 55_000);
     fleet.reload(0, [seconds(LIMIT, 20)]);
-    // Too late to take the 20 s back: the minute is to follow them.
+    // It is too late to cancel the 20 s window, so the per-minute limit is scheduled to follow it.
     fleet.run_until(START + 58_100);
     fleet.reload(0, [minute(LIMIT)]);
     fleet.run(1);
@@ -140,7 +139,7 @@ fn rights_are_received_once_if_a_limit_came_back_before_and_is_removed_then() {
 }
 
 #[test]
-fn a_kept_handle_of_a_removed_deployment_stays_limited_when_a_change_comes_into_force() {
+fn handle_of_a_removed_deployment_stays_limited_across_a_change() {
     let changes = [
         (minute(1_000), seconds(1_000, 20)),
         (minute(1_000), minute(1_000).sliding()),
@@ -163,7 +162,7 @@ fn a_kept_handle_of_a_removed_deployment_stays_limited_when_a_change_comes_into_
 }
 
 #[test]
-fn a_clock_that_is_set_back_over_a_change_stays_limited() {
+fn backward_clock_step_across_a_change_stays_limited() {
     let changes = [
         (minute(1_000), seconds(1_000, 20)),
         (minute(1_000), minute(1_000).sliding()),
@@ -186,7 +185,7 @@ fn a_clock_that_is_set_back_over_a_change_stays_limited() {
         }
         let in_force = drain(&handle, 1);
         assert!(in_force > 0, "{new}");
-        // The old one is over, and by this clock the new one has not begun.
+        // The old limit has ended, and by this clock the new one has not begun.
         clock.set(at - 1_500);
         assert_eq!(drain(&handle, 1), 0, "{old} changed to {new}");
     }

@@ -1,4 +1,4 @@
-//! Reloads that are drawn, in any order and with cuts between them.
+//! Property tests with random sequences of reloads and network partitions.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::fleet::{DEPLOYMENT, Fleet};
 
 const SECONDS: u64 = 10_000;
 
-/// What may happen to a fleet of three.
+/// One event in a fleet of three pods.
 #[derive(Clone, Debug)]
 enum Step {
     Run(usize),
@@ -37,18 +37,18 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    // The same reloads in every run: new ones are the simulator's business.
+    // Use the same reloads in every run. The simulator explores new ones.
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
 
-    /// Whatever is reloaded and when: a window's reservations are at most the largest limit
-    /// that any replica enforced in it.
+    /// Under any sequence of reloads, a window's reservations never exceed the largest limit that any replica enforced
+    /// in it.
     #[test]
     #[ignore = "study: random schedules"]
     fn no_window_holds_more_than_the_largest_limit_enforced_in_it(steps in steps()) {
         let quotas = [3_000, 9_000, 5_000].map(|amount| Quota::tokens(amount).per(Duration::from_secs(10)));
         let mut fleet = Fleet::joined(quotas[0], START + 1_000, 3);
         let mut largest = std::collections::BTreeMap::new();
-        // What each was told last: /status is silent about the changes of a removed limit.
+        // Each pod's last configured amount. `/status` does not show pending changes of a removed limit.
         let mut told = [quotas[0].amount(); 3];
         for step in steps {
             match step {
@@ -95,11 +95,11 @@ fn sets() -> [Vec<Quota>; 6] {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(8), ..ProptestConfig::default() })]
 
-    /// Whichever replicas are told other units, when and how often: each replica has a limit at every
-    /// instant, and no window holds more than its own.
+    /// Under any sequence of reloads that change units, every replica always enforces some limit, and no window exceeds
+    /// its quota.
     #[test]
     #[ignore = "study: random schedules"]
-    fn nobody_is_without_a_limit_while_units_change(
+    fn every_replica_stays_limited_while_units_change(
         steps in prop::collection::vec(prop_oneof![
             4 => (1usize..120).prop_map(Step::Run),
             3 => (0usize..3, 0usize..6).prop_map(|(pod, set)| Step::Reload(pod, set)),
@@ -131,7 +131,7 @@ proptest! {
                 }
                 Step::Cut(from, to) => { fleet.cut.insert((from, to)); }
                 Step::Heal => fleet.cut.clear(),
-                Step::Remove(_) | Step::Forget(_) => unreachable!("not drawn"),
+                Step::Remove(_) | Step::Forget(_) => unreachable!("this test does not generate these steps"),
             }
             some_limit_everywhere(&fleet, &sets, told)?;
             for quota in sets.iter().flatten() {
@@ -145,7 +145,7 @@ proptest! {
                 prop_assert!(used.values().all(|used| *used <= quota.amount()), "{quota}: {used:?}");
             }
         }
-        // Everybody is told the same in the end, and it comes into force for all.
+        // Finally give every pod the same configuration, which must take effect everywhere.
         for pod in 0..3 {
             fleet.reload(pod, sets[1].iter().copied());
         }
@@ -158,24 +158,27 @@ proptest! {
     }
 }
 
-/// Says whether something is refused at each replica now, whatever it was told; and that what
-/// it was told last is in force or announced.
+/// Checks that every replica rejects an oversized request, and that its last configured quotas are in effect or
+/// scheduled.
 fn some_limit_everywhere(fleet: &Fleet, sets: &[Vec<Quota>; 6], told: [usize; 3]) -> Result<(), TestCaseError> {
     for (pod, told) in fleet.pods.iter().zip(told) {
         let in_force: Vec<Quota> = pod.handle.quotas().collect();
         prop_assert!(!in_force.is_empty(), "no limit at {}", pod.id);
         let refused = pod.handle.try_acquire(Claim::prompt_and_output(10_000, 10_000).with(Unit::Requests, 100));
-        prop_assert!(refused.is_err(), "let through by {in_force:?}");
+        prop_assert!(refused.is_err(), "admitted by {in_force:?}");
         let coming: Vec<Quota> = pod.limiter.status().limits[0].switches.iter().map(|switch| switch.to).collect();
         for quota in &sets[told] {
-            prop_assert!(in_force.contains(quota) || coming.contains(quota), "{quota} is neither in force nor to come");
+            prop_assert!(
+                in_force.contains(quota) || coming.contains(quota),
+                "{quota} is neither in effect nor scheduled"
+            );
         }
     }
     Ok(())
 }
 
-/// What each replica enforces in the running window, and in the next one once it may have
-/// frozen it.
+/// Records the largest limit that any replica enforces in the current window, and in the next window once its shares
+/// may be fixed.
 fn note_largest(fleet: &Fleet, told: &[u64; 3], largest: &mut std::collections::BTreeMap<u64, u64>) {
     for (pod, told) in fleet.pods.iter().zip(told).filter(|(pod, _)| pod.handle.deployment() == DEPLOYMENT) {
         for standing in pod.handle.standings() {

@@ -1,11 +1,11 @@
-//! Pods with other limits: who has them is named without a request, however many limits there are.
+//! Detection of pods whose limits differ. It needs no traffic and works for any number of limits.
 
 use quotum::{Builder, Limiter, Quota};
 
 use super::{LIMIT, MINUTE, START, fleet, minute};
 use crate::fleet::{DEPLOYMENT, Fleet};
 
-/// So many deployments with two limits each, those of some of them twice as large.
+/// Returns deployments with two quotas each. Those selected by `larger` have twice the token limit.
 fn many(deployments: usize, larger: impl Fn(usize) -> bool) -> Builder {
     (0..deployments).fold(Limiter::builder(), |builder, number| {
         let amount = if larger(number) { 2 * LIMIT } else { LIMIT };
@@ -18,7 +18,8 @@ fn configure(fleet: &mut Fleet, pod: usize, builder: Builder) {
     pod.limiter = pod.limiter.reconfigure(builder).expect("a valid configuration");
 }
 
-/// Everybody tells everybody what it is configured with, twice. Returns how many quotas each named last.
+/// Exchanges configurations between all pods for three rounds. Returns how many quotas each pod listed in the last
+/// round.
 fn tell(fleet: &mut Fleet) -> Vec<usize> {
     let mut named = Vec::new();
     for _ in 0..3 {
@@ -35,7 +36,7 @@ fn tell(fleet: &mut Fleet) -> Vec<usize> {
     named
 }
 
-/// Returns which limits a pod shows as another one's, with that pod and its amount.
+/// Returns the mismatches that a pod reports, as `(limit name, peer index, peer's amount)`.
 fn differing(fleet: &Fleet, pod: usize) -> Vec<(String, usize, u64)> {
     let place = |id| fleet.pods.iter().position(|pod| pod.id == id).expect("one of the fleet");
     let limits = fleet.pods[pod].limiter.status().limits;
@@ -46,14 +47,14 @@ fn differing(fleet: &Fleet, pod: usize) -> Vec<(String, usize, u64)> {
 }
 
 #[test]
-fn the_one_limit_of_a_thousand_that_differs_is_named_until_it_is_equal() {
+fn one_mismatch_among_a_thousand_limits_is_reported_until_fixed() {
     let mut fleet = fleet(3);
     (0..3).for_each(|pod| configure(&mut fleet, pod, many(1_000, |_| false)));
-    assert_eq!(tell(&mut fleet), [0; 3], "what is equal need not be told");
+    assert_eq!(tell(&mut fleet), [0; 3], "equal configurations list no quotas");
     assert_eq!(differing(&fleet, 0), []);
 
     configure(&mut fleet, 2, many(1_000, |number| number == 617));
-    assert!(tell(&mut fleet).iter().all(|named| (1..40).contains(named)), "a part of them is told");
+    assert!(tell(&mut fleet).iter().all(|named| (1..40).contains(named)), "only a subset of the quotas is sent");
     let name = || "gpt-617".to_owned();
     for pod in [0, 1] {
         assert_eq!(differing(&fleet, pod), [(name(), 2, 2 * LIMIT)]);
@@ -66,26 +67,26 @@ fn the_one_limit_of_a_thousand_that_differs_is_named_until_it_is_equal() {
 }
 
 #[test]
-fn of_more_limits_that_differ_than_can_be_told_some_are_named() {
+fn some_mismatches_are_reported_if_too_many_to_send() {
     let mut fleet = fleet(2);
     (0..2).for_each(|pod| configure(&mut fleet, pod, many(1_000, |_| pod == 1)));
     assert_eq!(tell(&mut fleet), [quotum::ledger::MAX_TOLD; 2]);
     assert!(differing(&fleet, 0).len() > 50, "{:?}", differing(&fleet, 0));
-    // Who falls silent is not named any more.
+    // Mismatches of an unreachable peer are dropped.
     fleet.kill(1);
     fleet.run(60);
     assert_eq!(differing(&fleet, 0), []);
 }
 
 #[test]
-fn who_no_longer_has_a_limit_has_no_other_one() {
+fn mismatch_clears_when_the_peer_removes_the_limit() {
     let mut fleet = fleet(2);
     let with = |amount: u64| Limiter::builder().deployment(DEPLOYMENT, [minute(amount)]);
     configure(&mut fleet, 1, with(2 * LIMIT));
     tell(&mut fleet);
     fleet.run_until(START + MINUTE);
-    fleet.pods[1].handle = fleet.pods[1].limiter.handle(DEPLOYMENT).expect("it is configured");
-    assert!(fleet.pods[1].try_take(1), "so its rows tell of its limit, too");
+    fleet.pods[1].handle = fleet.pods[1].limiter.handle(DEPLOYMENT).expect("configured");
+    assert!(fleet.pods[1].try_take(1), "spend, so that its rows carry its limit too");
     tell(&mut fleet);
     assert_eq!(differing(&fleet, 0), [(DEPLOYMENT.to_owned(), 1, 2 * LIMIT)]);
 

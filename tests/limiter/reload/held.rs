@@ -1,4 +1,4 @@
-//! Limits that some pods do not know yet, or no longer: their shares are passed on.
+//! Limits that only some pods have configured. The other pods hold their shares and transfer them on request.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -10,22 +10,26 @@ use super::{LIMIT, MINUTE, START, fleet, knowing, minute, spend_alone};
 use crate::fleet::{DEPLOYMENT, Fleet};
 
 #[test]
-fn who_does_not_know_a_deployment_passes_its_share_on() {
+fn pod_without_the_deployment_transfers_its_share() {
     let mut fleet = knowing(1, minute(LIMIT));
     for window in 0..3 {
         fleet.run_until(START + window * MINUTE + 1_000);
-        assert_eq!(spend_alone(&mut fleet, 0), LIMIT, "window {window}: the one that knows can spend it all");
+        assert_eq!(
+            spend_alone(&mut fleet, 0),
+            LIMIT,
+            "window {window}: the only configured pod can spend the whole limit"
+        );
         assert!(fleet.rights(START + window * MINUTE) <= LIMIT);
     }
-    assert_eq!(fleet.pods[1].limiter.status().held, 1, "and it is shown");
+    assert_eq!(fleet.pods[1].limiter.status().held, 1, "the status counts the held quota");
     fleet.kill(0);
     fleet.run_until(START + 8 * MINUTE);
-    assert_eq!(fleet.pods[1].limiter.status().held, 0, "nobody speaks of it any more");
+    assert_eq!(fleet.pods[1].limiter.status().held, 0, "the quota is dropped once no peer reports it");
     assert_eq!(fleet.pods[1].limiter.with_ledger(|ledger, _| ledger.keys_held()), 1);
 }
 
 #[test]
-fn a_removed_deployment_is_passed_on_too() {
+fn pod_that_removed_the_deployment_transfers_its_share() {
     let mut fleet = fleet(3);
     for pod in [1, 2] {
         fleet.deploy(pod, "another", minute(LIMIT));
@@ -37,7 +41,7 @@ fn a_removed_deployment_is_passed_on_too() {
 }
 
 #[test]
-fn who_knows_neither_version_holds_one_of_them() {
+fn unconfigured_pod_holds_one_of_two_versions() {
     let mut fleet = knowing(2, minute(LIMIT));
     fleet.reload(1, [minute(2 * LIMIT)]);
     for window in 1..4 {
@@ -47,16 +51,16 @@ fn who_knows_neither_version_holds_one_of_them() {
         }
         let (used, rights) = (fleet.used(START + window * MINUTE), fleet.rights(START + window * MINUTE));
         assert!(used <= rights && rights <= 2 * LIMIT, "{used} of {rights}");
-        assert!(used >= LIMIT, "the replicas that need them have them: {used} of {rights}");
+        assert!(used >= LIMIT, "the rights reach the replicas that need them: {used} of {rights}");
     }
     fleet.reload(0, [minute(2 * LIMIT)]);
     fleet.run_until(START + 5 * MINUTE + 1_000);
     spend_alone(&mut fleet, 0);
-    assert_eq!(fleet.used(START + 5 * MINUTE), 2 * LIMIT, "and follows them");
+    assert_eq!(fleet.used(START + 5 * MINUTE), 2 * LIMIT, "the unconfigured pod follows its peers to the new amount");
 }
 
 #[test]
-fn windows_of_two_lengths_are_not_held_for_the_same_time() {
+fn two_window_lengths_are_not_held_for_the_same_period() {
     let mut fleet = knowing(2, minute(LIMIT));
     fleet.reload(1, [Quota::tokens(LIMIT).per(Duration::from_secs(20))]);
     fleet.run_until(START + 21_000);
@@ -70,16 +74,20 @@ fn windows_of_two_lengths_are_not_held_for_the_same_time() {
     fleet.run_until(START + MINUTE + 1_000);
     fleet.pods[1].try_take(1);
     fleet.run(5);
-    assert_eq!(windows(&fleet).last().map(|window| window.3), Some(LIMIT / 3), "and then of the 20 s");
+    assert_eq!(
+        windows(&fleet).last().map(|window| window.3),
+        Some(LIMIT / 3),
+        "then it holds its share of the 20 s window"
+    );
 }
 
 #[test]
-fn who_learns_of_a_limit_it_held_switches_as_everybody_does() {
+fn configuring_a_held_limit_switches_at_the_next_window() {
     let mut fleet = knowing(1, minute(LIMIT));
     fleet.pods[0].try_take(1);
     fleet.run(2);
     fleet.deploy(2, DEPLOYMENT, minute(2 * LIMIT));
-    assert_eq!(fleet.pods[2].drain(1), LIMIT / 3, "this window is counted as it was held");
+    assert_eq!(fleet.pods[2].drain(1), LIMIT / 3, "the current window keeps the held amount");
     fleet.deploy(1, DEPLOYMENT, minute(LIMIT));
     assert_eq!(fleet.pods[1].drain(1), LIMIT / 3, "the same version: nothing to wait for");
     fleet.run_until(START + MINUTE + 1_000);
@@ -87,7 +95,7 @@ fn who_learns_of_a_limit_it_held_switches_as_everybody_does() {
 }
 
 #[test]
-fn who_does_not_know_a_bucket_deals_no_time_of_it_twice_when_its_amount_changes() {
+fn held_bucket_is_not_allocated_twice_when_its_amount_changes() {
     let (old, new) = (minute(60_000).bucket(60_000), minute(60_600).bucket(60_600));
     let mut fleet = knowing(1, old);
     fleet.run_until(START + 90_000);
@@ -113,7 +121,7 @@ fn who_does_not_know_a_bucket_deals_no_time_of_it_twice_when_its_amount_changes(
         taken.push(sum);
     }
     assert!(taken.iter().sum::<u64>() >= 40_000, "it gets what the others hold: {taken:?}");
-    // The larger rate and the larger burst, in every interval of whole tenths of a second.
+    // Every interval of whole 100 ms ticks must stay within the larger rate plus the larger burst.
     for from in 0..taken.len() {
         for to in from..taken.len() {
             let (sum, tenths) = (taken[from..=to].iter().sum::<u64>(), (to - from + 1) as u64);
@@ -155,11 +163,11 @@ fn a_new_limit_has_no_share_of_a_window_that_overlaps_an_ended_held_one() {
 }
 
 #[test]
-fn a_held_limit_ends_with_its_running_window_when_a_new_one_arrives_just_before_that() {
+fn held_limit_replaced_just_before_a_boundary_ends_with_its_window() {
     let mut fleet = holding_for_a_dead_pod();
     fleet.run_until(START + MINUTE - 1_000);
     fleet.deploy(1, DEPLOYMENT, Quota::tokens(900).per(Duration::from_secs(20)));
-    assert_eq!(fleet.pods[1].drain(1), LIMIT / 3, "the running window is counted as it was held");
+    assert_eq!(fleet.pods[1].drain(1), LIMIT / 3, "the current window keeps the held amount");
     fleet.run_until(START + MINUTE + 1_000);
     assert_eq!(fleet.pods[1].drain(1), 300);
 }

@@ -1,4 +1,4 @@
-//! Windows of another length or kind: no window of either length holds more than the larger limit.
+//! Changes of window length or kind. No window of either length admits more than the larger limit.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -14,7 +14,7 @@ fn seconds(amount: u64, seconds: u64) -> Quota {
     Quota::tokens(amount).per(Duration::from_secs(seconds))
 }
 
-/// A pod takes all it has, and all that it can get of its peers; returns what it took.
+/// Spends all of a pod's rights and all it can fetch from peers. Returns the total.
 fn greedy(fleet: &mut Fleet, pod: usize) -> u64 {
     let mut taken = fleet.pods[pod].drain(1);
     for tokens in [3_000, 1_000, 100, 1].into_iter().flat_map(|tokens| [tokens; 2]) {
@@ -35,19 +35,20 @@ fn greedy(fleet: &mut Fleet, pod: usize) -> u64 {
     taken
 }
 
-/// A pod gets its peers' rights without spending them.
+/// Fetches peers' rights to a pod without spending them.
 fn collect(fleet: &mut Fleet, pod: usize, tokens: u64) {
     let (handle, wakes) = (fleet.pods[pod].handle.clone(), Arc::default());
     let mut waiting = handle.acquire(Claim::tokens(tokens));
     assert!(fleet::poll(&mut waiting, &wakes).is_pending());
     fleet.settle();
-    let Poll::Ready(Ok(permit)) = fleet::poll(&mut waiting, &wakes) else { panic!("all of it is there") };
+    let Poll::Ready(Ok(permit)) = fleet::poll(&mut waiting, &wakes) else { panic!("the fleet has enough rights") };
     permit.refund();
 }
 
-/// Three pods, of which only the first ones know the limit, change from a minute to 20 s or back,
-/// some later than others; all want everything all the time. Returns the most that was taken in any
-/// minute and in any 20 s.
+/// Runs three pods under saturating load while the window changes between 60 s and 20 s.
+///
+/// Only the first `configured_pods` have the limit, and each reloads at its second in `reload_at`. Returns the highest
+/// usage in any 60 s window and in any 20 s window.
 fn worst(knowing_it: usize, quotas: [Quota; 2], told_at: [Option<u64>; 3]) -> (u64, u64) {
     let mut fleet = knowing(knowing_it, quotas[0]);
     let mut taken = std::collections::BTreeMap::<u64, u64>::new();
@@ -58,7 +59,7 @@ fn worst(knowing_it: usize, quotas: [Quota; 2], told_at: [Option<u64>; 3]) -> (u
             }
         }
         fleet.run_until(START + second * 1_000);
-        // The replica that has its turn first has the most.
+        // Rotate the order, because the pod that goes first gets the most.
         for pod in (0..knowing_it).map(|pod| (pod + second as usize) % knowing_it) {
             *taken.entry(second).or_default() += greedy(&mut fleet, pod);
         }
@@ -71,25 +72,25 @@ fn worst(knowing_it: usize, quotas: [Quota; 2], told_at: [Option<u64>; 3]) -> (u
 }
 
 #[test]
-fn a_change_of_length_lets_at_most_the_larger_limit_through_in_windows_of_both() {
+fn length_change_admits_at_most_the_larger_limit() {
     for (knowing_it, told_at) in [(3, [Some(5), Some(70), None]), (2, [Some(30), None, None])] {
         let (in_a_minute, in_20_s) = worst(knowing_it, [minute(LIMIT), seconds(LIMIT, 20)], told_at);
-        assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s, {knowing_it} know it");
+        assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s, {knowing_it} pods configured");
         assert!(in_a_minute <= 3 * LIMIT, "{in_a_minute} in a minute");
         let (in_a_minute, in_20_s) = worst(knowing_it, [seconds(LIMIT / 3, 20), minute(LIMIT)], told_at);
-        assert!(in_a_minute <= LIMIT, "{in_a_minute} in a minute, {knowing_it} know it");
+        assert!(in_a_minute <= LIMIT, "{in_a_minute} in a minute, {knowing_it} pods configured");
         assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s");
     }
 }
 
 #[test]
-fn what_was_given_away_before_a_change_is_not_dealt_again_after_it() {
+fn rights_transferred_before_a_change_are_not_allocated_again() {
     let mut fleet = knowing(3, minute(LIMIT));
     for pod in [0, 1] {
         fleet.reload(pod, [seconds(LIMIT, 20)]);
     }
     fleet.run_until(START + 19_000);
-    // Pod 2, which was not told yet, gets the others' rights just before they could switch.
+    // Pod 2, which has not reloaded, fetches the others' rights just before they could switch.
     collect(&mut fleet, 2, LIMIT - 10);
     fleet.run_until(START + 21_000);
     let taken: Vec<u64> = (0..3).map(|pod| greedy(&mut fleet, pod)).collect();
@@ -97,8 +98,8 @@ fn what_was_given_away_before_a_change_is_not_dealt_again_after_it() {
 }
 
 #[test]
-fn where_no_window_ends_as_a_new_one_starts_both_hold_in_between() {
-    // 60 s and 45 s meet every three minutes: here 120 s after START.
+fn both_limits_apply_while_unaligned_windows_overlap() {
+    // Boundaries of 60 s and 45 s windows coincide every three minutes, next at 120 s after `START`.
     let mut fleet = Fleet::joined(minute(1_000), START + 1_000, 1);
     fleet.reload(0, [seconds(700, 45)]);
     let at = switches(&fleet, 0)[0].1;
@@ -108,17 +109,17 @@ fn where_no_window_ends_as_a_new_one_starts_both_hold_in_between() {
     let before = fleet.pods[0].drain(1);
     fleet.run_until(at);
     assert_eq!(before, 1_000);
-    assert_eq!(fleet.pods[0].drain(1), 0, "the minute goes on until its end");
+    assert_eq!(fleet.pods[0].drain(1), 0, "the per-minute limit applies until its window ends");
     assert_eq!(fleet.pods[0].handle.quotas().count(), 2);
     fleet.run_until(ends);
     assert_eq!(fleet.pods[0].drain(1), 700);
     assert_eq!(fleet.pods[0].handle.quotas().collect::<Vec<_>>(), [seconds(700, 45)]);
 }
 
-/// Two pods, of which the second has the new windows from the start, or keeps the old ones. The first one gives all that it is
-/// asked for, of windows that hold beside others there.
+/// Pod 0 changes its window length, so its old and new windows overlap, and transfers whatever pod 1 requests. Pod 1
+/// has the new length from the start in the first case, and keeps the old length in the second.
 #[test]
-fn rights_that_are_given_while_two_lengths_hold_count_in_both() {
+fn transfers_during_an_overlap_count_in_both_windows() {
     // The new length begins at 30 s, the minute ends at 60 s.
     let (ends, at) = (START + MINUTE, START + 30_000);
     let short = |amount| seconds(amount, 45);
@@ -133,7 +134,7 @@ fn rights_that_are_given_while_two_lengths_hold_count_in_both() {
     in_the_minute += greedy(&mut fleet, 1);
     assert!(in_the_minute <= LIMIT, "{in_the_minute} in a minute");
     fleet.run_until(ends + 1_000);
-    assert_eq!(greedy(&mut fleet, 1), LIMIT / 4, "what was kept for the minute is given once it is over");
+    assert_eq!(greedy(&mut fleet, 1), LIMIT / 4, "rights withheld for the minute are transferred once it ends");
 
     let mut fleet = Fleet::joined(minute(LIMIT / 2), START + 1_000, 2);
     fleet.reload(0, [short(LIMIT)]);
@@ -144,11 +145,11 @@ fn rights_that_are_given_while_two_lengths_hold_count_in_both() {
     assert_eq!(in_45_s, LIMIT / 2, "all of the minute, half of it from the first pod");
     fleet.run_until(ends + 1_000);
     in_45_s += fleet.drain_all(1);
-    assert_eq!(in_45_s, LIMIT, "what was given of the minute is missing in the first 45 s");
+    assert_eq!(in_45_s, LIMIT, "rights transferred from the minute are deducted from the first 45 s window");
 }
 
-/// Returns the most that is taken in any minute while one limit follows the other. Everything is taken at once, but for
-/// the old limit's last window, of which it is taken in its last second.
+/// Returns the highest usage in any 60 s interval while `new` replaces `old`. Rights are spent as early as possible,
+/// except that the old limit's last fixed window is spent in its last second.
 fn most_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
     let mut fleet = Fleet::joined(old, START + 1_000, pods);
     fleet.run_until(START + 5_000);
@@ -166,13 +167,13 @@ fn most_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
 }
 
 #[test]
-fn windows_that_look_back_let_at_most_the_larger_limit_through_after_and_before_others() {
+fn change_to_or_from_sliding_or_bucket_admits_at_most_the_larger_limit() {
     let fixed = minute(LIMIT / 2);
     let others = [minute(LIMIT).sliding(), minute(LIMIT * 3 / 4).bucket(LIMIT / 4)];
     for (pods, other) in [1, 3].into_iter().flat_map(|pods| others.map(|other| (pods, other))) {
         for (old, new) in [(other, fixed), (fixed, other), (others[0], others[1]), (others[1], others[0])] {
             let most = most_in_any_minute(pods, old, new);
-            // Two fixed windows that touch hold as much around their border.
+            // Two adjacent fixed windows of `LIMIT / 2` also admit this much around their boundary.
             assert!(most <= LIMIT, "{most} in a minute, {pods} pods change from {old} to {new}");
         }
     }
@@ -180,7 +181,7 @@ fn windows_that_look_back_let_at_most_the_larger_limit_through_after_and_before_
 
 /// The case in which docs/guarantees.md allows the sum of both limits.
 #[test]
-fn a_length_that_is_rolled_out_by_restarts_can_let_both_limits_through() {
+fn length_change_by_restarts_can_admit_both_limits() {
     let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 2);
     fleet.run_until(START + MINUTE + 1_000);
     (0..2).for_each(|pod| assert!(fleet.pods[pod].try_take(1)));

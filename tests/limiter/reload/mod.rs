@@ -1,4 +1,4 @@
-//! Limits that change while the fleet runs: which version is in force when, and for whom.
+//! Reloading limits in a running fleet: which version each pod enforces, and from when.
 
 mod again;
 mod any_order;
@@ -28,7 +28,7 @@ fn fleet(pods: usize) -> Fleet {
     Fleet::joined(minute(LIMIT), START + 1_000, pods)
 }
 
-/// Drains and exchanges until nobody gets anything more: everybody wants all there is.
+/// Drains every pod and fetches rights from peers, in enough rounds to use up the limit. Returns the total.
 fn spend(fleet: &mut Fleet) -> u64 {
     let mut spent = 0;
     for _ in 0..6 {
@@ -46,7 +46,7 @@ fn spend(fleet: &mut Fleet) -> u64 {
         }
         fleet.settle();
         for (mut waiting, wakes) in waiting {
-            // One that was ready above must not be polled again: it is dropped.
+            // Poll only futures that were woken. One that completed above must not be polled again.
             if wakes.count() > 0
                 && let Poll::Ready(Ok(mut permit)) = fleet::poll(&mut waiting, &wakes)
             {
@@ -63,7 +63,7 @@ fn switches(fleet: &Fleet, pod: usize) -> Vec<(u64, u64)> {
     status.limits[0].switches.iter().map(|switch| (switch.to.amount(), switch.at.unix_ms())).collect()
 }
 
-/// Three pods, of which only the first ones know the deployment.
+/// Returns three pods, of which only the first `pods` have the deployment configured.
 fn knowing(pods: usize, quota: Quota) -> Fleet {
     let mut fleet = Fleet::new(quota, START + 1_000);
     let list: Vec<_> = (0..3).map(fleet::address).collect();
@@ -76,7 +76,7 @@ fn knowing(pods: usize, quota: Quota) -> Fleet {
     fleet
 }
 
-/// One pod reserves so many tokens, with what peers give it at this instant; says whether it could.
+/// Reserves `tokens` at one pod, fetching rights from peers without advancing time. Returns whether it succeeded.
 fn take_with_peers(fleet: &mut Fleet, pod: usize, tokens: u64) -> bool {
     let handle = fleet.pods[pod].handle.clone();
     let wakes = Arc::default();
@@ -93,7 +93,7 @@ fn take_with_peers(fleet: &mut Fleet, pod: usize, tokens: u64) -> bool {
     true
 }
 
-/// One pod spends what it can get, its own and its peers'; returns what all have used.
+/// Spends all that one pod can get, including its peers' rights. Returns the fleet's usage in the current minute.
 fn spend_alone(fleet: &mut Fleet, pod: usize) -> u64 {
     fleet.pods[pod].drain(1);
     for tokens in [500; 60].into_iter().chain([50; 40]).chain([1; 40]) {
@@ -110,7 +110,7 @@ fn a_limit_changes_at_the_next_window_start_and_not_before() {
         let mut fleet = fleet(1);
         fleet.pods[0].try_take(1_000);
         fleet.reload(0, [minute(limit)]);
-        assert_eq!(switches(&fleet, 0), [(limit, START + MINUTE)], "it says what is to come");
+        assert_eq!(switches(&fleet, 0), [(limit, START + MINUTE)], "the status shows the pending change");
         assert_eq!(fleet.pods[0].drain(1), LIMIT - 1_000, "this window keeps its limit");
         fleet.run_until(START + MINUTE);
         assert_eq!(fleet.pods[0].drain(1), limit);
@@ -138,14 +138,14 @@ fn old_and_new_side_by_side_spend_at_most_the_larger_limit() {
         fleet.run(20);
         for pod in 0..3 {
             let limit = &fleet.pods[pod].limiter.status().limits[0];
-            assert_eq!(limit.mismatches, [], "everybody enforces the same again");
+            assert_eq!(limit.mismatches, [], "all pods enforce the same limit again");
         }
     }
 }
 
-/// Rights of the larger limit come by way of pods that have the smaller one, too.
+/// Rights from the larger limit also travel through pods that have the smaller one.
 #[test]
-fn nothing_given_is_lost_while_amounts_differ() {
+fn no_transfer_is_lost_while_amounts_differ() {
     let mut fleet = fleet(4);
     fleet.reload(3, [minute(2 * LIMIT)]);
     fleet.run_until(START + MINUTE + 1_000);
@@ -153,13 +153,13 @@ fn nothing_given_is_lost_while_amounts_differ() {
         fleet.pods[0].drain(10);
         fleet.run(1);
     }
-    assert!(fleet.pods[0].used(START + MINUTE) > LIMIT, "more than its own limit, of the others' rights");
+    assert!(fleet.pods[0].used(START + MINUTE) > LIMIT, "with its peers' rights it spends more than its own limit");
     spend(&mut fleet);
     assert_eq!(fleet.used(START + MINUTE), LIMIT / 4 * 3 + 2 * LIMIT / 4);
 }
 
 #[test]
-fn a_change_in_the_lead_of_a_window_leaves_that_window_alone() {
+fn change_within_the_lead_time_skips_the_next_window() {
     let mut fleet = fleet(2);
     spend(&mut fleet);
     fleet.run_until(START + MINUTE - 1_000);
@@ -167,7 +167,7 @@ fn a_change_in_the_lead_of_a_window_leaves_that_window_alone() {
     assert_eq!(switches(&fleet, 0), [(2 * LIMIT, START + 2 * MINUTE)]);
     fleet.run_until(START + MINUTE + 1_000);
     spend(&mut fleet);
-    assert_eq!(fleet.used(START + MINUTE), LIMIT, "its shares were frozen already");
+    assert_eq!(fleet.used(START + MINUTE), LIMIT, "the window's shares were already fixed");
 }
 
 #[test]
@@ -177,12 +177,12 @@ fn a_window_that_a_fast_peer_has_opened_here_keeps_its_limit() {
     fleet.offsets.insert(1, 2_000);
     fleet.run_until(START + MINUTE - 3_500);
     fleet.reload(0, [minute(2 * LIMIT)]);
-    // Its peer is in the lead of the next window and has spoken of it.
+    // The peer's fast clock is within the lead time of the next window, so it has already sent a row for it.
     assert_eq!(switches(&fleet, 0), [(2 * LIMIT, START + 2 * MINUTE)]);
 }
 
 #[test]
-fn a_change_can_be_taken_back_or_replaced_before_it_is_in_force() {
+fn pending_change_can_be_cancelled_or_replaced() {
     let mut fleet = fleet(2);
     fleet.reload(0, [minute(2 * LIMIT)]);
     fleet.reload(0, [minute(3 * LIMIT)]);
@@ -195,18 +195,18 @@ fn a_change_can_be_taken_back_or_replaced_before_it_is_in_force() {
     fleet.run_until(START + 2 * MINUTE - 1_000);
     fleet.reload(0, [minute(4 * LIMIT)]);
     let pending = [(3 * LIMIT, START + 2 * MINUTE), (4 * LIMIT, START + 3 * MINUTE)];
-    assert_eq!(switches(&fleet, 0), pending, "what is frozen already stays");
+    assert_eq!(switches(&fleet, 0), pending, "a change stays once its window's shares are fixed");
 }
 
 #[test]
-fn windows_of_another_length_follow_where_one_of_the_old_ones_ends() {
+fn new_window_length_starts_at_an_old_window_boundary() {
     let mut fleet = fleet(2);
     fleet.pods[0].try_take(1_000);
     fleet.run_until(START + 5_000);
     fleet.reload(0, [Quota::tokens(1_000).per(Duration::from_secs(20))]);
     assert_eq!(switches(&fleet, 0), [(1_000, START + MINUTE)]);
     fleet.run_until(START + 59_000);
-    assert_eq!(spend(&mut fleet), LIMIT - 1_000, "until then the old one holds, and is given away");
+    assert_eq!(spend(&mut fleet), LIMIT - 1_000, "until then the old limit applies, and its rights can be transferred");
     fleet.run_until(START + MINUTE);
     assert_eq!(fleet.pods[0].drain(1), 500, "its share of the new one, and no more of the old");
     assert_eq!(fleet.pods[1].drain(1), LIMIT / 2);
@@ -239,7 +239,7 @@ fn a_reservation_just_before_a_switch_is_charged_and_settled_on_both_sides() {
 }
 
 #[test]
-fn a_request_that_is_parked_over_a_switch_is_charged_to_what_is_in_force_then() {
+fn request_queued_across_a_switch_is_charged_to_the_new_limit() {
     let mut fleet = Fleet::new(minute(LIMIT), START + 1_000);
     fleet.policy.wait = Duration::from_secs(30);
     let list: Vec<_> = (0..2).map(fleet::address).collect();
@@ -264,7 +264,7 @@ fn a_request_that_is_parked_over_a_switch_is_charged_to_what_is_in_force_then() 
 }
 
 #[test]
-fn a_unit_is_limited_from_its_next_window_on_and_lifted_at_once() {
+fn added_unit_applies_from_the_next_window_and_removal_is_immediate() {
     let mut fleet = fleet(1);
     fleet.reload(0, [minute(LIMIT), Quota::requests(2).per_minute()]);
     assert_eq!((0..5).filter(|_| fleet.pods[0].try_take(1)).count(), 5, "not yet");
@@ -275,15 +275,15 @@ fn a_unit_is_limited_from_its_next_window_on_and_lifted_at_once() {
     fleet.reload(0, [minute(LIMIT)]);
     assert_eq!((0..5).filter(|_| fleet.pods[0].try_take(1)).count(), 5, "lifted");
     permit.settle(0);
-    assert!(!fleet.pods[0].try_take(LIMIT), "the other one holds");
+    assert!(!fleet.pods[0].try_take(LIMIT), "the token quota still applies");
 }
 
 #[test]
-fn a_kept_handle_sees_a_limit_even_if_it_knew_only_of_other_units() {
+fn existing_handle_enforces_a_newly_added_unit() {
     let mut fleet = fleet(1);
     fleet.reload(0, [minute(LIMIT), Quota::requests(2).per_minute()]);
     fleet.run_until(START + MINUTE);
-    // No tokens at all: the wallets this handle once knew have nothing to say.
+    // Claim zero tokens, so that only the added request quota can reject.
     let taken = (0..5).filter(|_| fleet.pods[0].handle.try_acquire(Claim::tokens(0)).map(|mut p| p.start()).is_ok());
     assert_eq!(taken.count(), 2);
 }
@@ -299,7 +299,7 @@ fn a_permit_from_before_a_change_settles_into_what_it_was_charged_to() {
     small.expect("fits").settle(30);
     large.expect("fits").settle(150);
     assert_eq!(fleet.used(START), 180);
-    assert_eq!(fleet.used(START + MINUTE), 300, "the new window has nothing to do with it");
+    assert_eq!(fleet.used(START + MINUTE), 300, "the new window is unaffected");
 }
 
 #[test]
@@ -354,7 +354,7 @@ fn a_policy_changes_at_once_for_kept_handles_too() {
     fleet.pods[0].drain(1);
     fleet.policy = Policy { mode: Mode::Observe, ..fleet.policy };
     fleet.reload(0, [minute(LIMIT)]);
-    assert!(fleet.pods[0].try_take(1), "observed, not refused");
+    assert!(fleet.pods[0].try_take(1), "observe mode does not reject");
     assert_eq!(fleet.pods[0].handle.policy().mode, Mode::Observe);
     assert_eq!(switches(&fleet, 0), [], "no limit has changed");
 }
@@ -375,7 +375,7 @@ fn deployments_that_share_a_limit_change_together() {
     clock.set(START + MINUTE);
     let take = |handle: &quotum::Handle| handle.try_acquire(Claim::tokens(1)).map(|mut permit| permit.start()).is_ok();
     assert!(take(&a) && take(&b) && take(&a));
-    assert!(!take(&b), "the one that is configured no more is checked against the same limit");
+    assert!(!take(&b), "the removed deployment's handle still uses the shared limit");
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn a_new_deployment_is_limited_at_once() {
 
 #[test]
 #[ignore = "study: fills the table of limits"]
-fn no_peer_can_make_a_replica_hold_more_than_so_many_limits() {
+fn limits_held_for_peers_are_capped() {
     let mut fleet = knowing(0, minute(LIMIT));
     let row = |number: u64, replica| Row {
         replica,
@@ -413,7 +413,7 @@ fn no_peer_can_make_a_replica_hold_more_than_so_many_limits() {
     let status = fleet.pods[0].limiter.status();
     assert_eq!((status.held, status.ignored.too_many_keys), (1_024, 976));
     fleet.run_until(START + 4 * MINUTE);
-    assert_eq!(fleet.pods[0].limiter.status().held, 0, "and they are not kept");
+    assert_eq!(fleet.pods[0].limiter.status().held, 0, "held limits expire");
 }
 
 #[test]

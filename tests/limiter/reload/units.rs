@@ -1,4 +1,4 @@
-//! A limit that changes its unit: nobody is without one meanwhile.
+//! Reloads that change a limit's unit. Some limit is enforced throughout the change.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use quotum::{Claim, Limiter, Policy, Quota, Unit};
 use super::{LIMIT, MINUTE, START, fleet, minute, spend, spend_alone};
 use crate::fleet::{DEPLOYMENT, Fleet};
 
-/// What is to come, as /status says it: until when what holds.
+/// Returns the pending changes that `/status` shows, as `(old quota, new quota, switch time)`.
 fn announced(fleet: &Fleet, pod: usize) -> Vec<(Option<Quota>, Quota, u64)> {
     let limits = fleet.pods[pod].limiter.status().limits;
     limits[0].switches.iter().map(|switch| (switch.from, switch.to, switch.at.unix_ms())).collect()
 }
 
-/// How many requests of so many tokens, half of them prompt, a pod lets through.
+/// Returns how many requests of `tokens` tokens, half prompt and half output, a pod admits.
 fn admitted(fleet: &Fleet, pod: usize, tokens: u64) -> usize {
     let claim = Claim::prompt_and_output(tokens / 2, tokens / 2);
     let take = || fleet.pods[pod].handle.try_acquire(claim).map(|mut permit| permit.start()).is_ok();
@@ -33,7 +33,7 @@ fn a_limit_whose_unit_changes_holds_until_the_new_one_starts() {
     let switches = second.status().limits[0].switches.clone();
     assert_eq!(switches.iter().map(|switch| (switch.from, switch.to)).collect::<Vec<_>>(), [(Some(tokens), day)]);
     assert_eq!(switches[0].at.unix_ms(), midnight);
-    // Nobody drives it: a limiter alone has no ticks.
+    // A standalone limiter has no ticks, so the switch must work without them.
     for handle in [first.handle("a").expect("kept"), second.handle("a").expect("configured")] {
         let admit = |tokens| handle.try_acquire(Claim::tokens(tokens)).map(|mut permit| permit.start());
         let start = second.now().unix_ms();
@@ -60,22 +60,22 @@ fn a_unit_that_becomes_two_holds_until_the_later_one_starts() {
     assert_eq!(admitted(&fleet, 0, 1_000), 9);
     fleet.run_until(START + 30_000);
     fleet.reload(0, [prompt, output]);
-    // The 16th hour and 40 minutes are a start of 120 s, too.
+    // `START` (16:40) is also the start of a 120 s window.
     let (first, last) = (START + MINUTE, START + 2 * MINUTE);
     let expected = [(None, prompt, first), (Some(minute(LIMIT)), output, last)];
     assert_eq!(announced(&fleet, 0), expected);
-    assert_eq!(admitted(&fleet, 0, 2), 0, "the old one is spent and holds");
+    assert_eq!(admitted(&fleet, 0, 2), 0, "the old quota is spent and still applies");
     fleet.run_until(first);
-    assert_eq!(admitted(&fleet, 0, 10_000), 0, "the old one");
-    assert_eq!(admitted(&fleet, 0, 200), 10, "the new one, of prompts");
+    assert_eq!(admitted(&fleet, 0, 10_000), 0, "the old quota rejects it");
+    assert_eq!(admitted(&fleet, 0, 200), 10, "the new input token quota applies");
     fleet.run_until(last);
-    assert_eq!(admitted(&fleet, 0, 2_000), 1, "now 1,000 and 1,000");
+    assert_eq!(admitted(&fleet, 0, 2_000), 1, "both new quotas of 1,000 apply");
     assert_eq!(announced(&fleet, 0), []);
     assert_eq!(fleet.pods[0].handle.quotas().collect::<Vec<_>>(), [prompt, output]);
 }
 
 #[test]
-fn what_is_replaced_by_another_unit_holds_beside_what_stays() {
+fn replaced_quota_is_enforced_alongside_unchanged_ones() {
     let mut fleet = fleet(1);
     let requests = Quota::requests(3).per_minute();
     fleet.reload(0, [minute(LIMIT), requests]);
@@ -83,26 +83,26 @@ fn what_is_replaced_by_another_unit_holds_beside_what_stays() {
     let prompt = Quota::input_tokens(50).per_minute();
     fleet.reload(0, [minute(LIMIT), prompt]);
     assert_eq!(announced(&fleet, 0), [(Some(requests), prompt, START + 2 * MINUTE)]);
-    assert_eq!(admitted(&fleet, 0, 200), 3, "requests, until the prompts are counted");
+    assert_eq!(admitted(&fleet, 0, 200), 3, "the request quota applies until the input token quota starts");
     fleet.run_until(START + 2 * MINUTE);
     assert_eq!(admitted(&fleet, 0, 2), 50);
-    // Another amount is nothing new: what nothing replaces ends at once.
+    // A changed amount does not count as a replacement, so the removed input token quota ends immediately.
     fleet.reload(0, [minute(2 * LIMIT)]);
     assert_eq!(announced(&fleet, 0), [(Some(minute(LIMIT)), minute(2 * LIMIT), START + 3 * MINUTE)]);
     assert_eq!(admitted(&fleet, 0, 100), (LIMIT as usize - 100) / 100);
 }
 
 #[test]
-fn a_change_of_unit_can_be_taken_back_or_replaced_before_it_is_in_force() {
+fn pending_unit_change_can_be_cancelled_or_replaced() {
     let (requests, prompt) = (Quota::requests(3).per_minute(), Quota::input_tokens(500).per(Duration::from_secs(120)));
-    // Long before the switch, and with the new window frozen already.
+    // Reload long before the switch, and again when the new window's shares are already fixed.
     for at in [START + 5_000, START + MINUTE - 1_000] {
         let mut back = fleet(1);
         assert_eq!(admitted(&back, 0, 1_000), 9);
         back.run_until(at);
         back.reload(0, [requests]);
         back.reload(0, [minute(LIMIT)]);
-        assert_eq!(announced(&back, 0), [], "as if nothing had been");
+        assert_eq!(announced(&back, 0), [], "the change is cancelled");
         assert_eq!(admitted(&back, 0, 2), 0);
         back.run_until(START + MINUTE);
         assert_eq!(admitted(&back, 0, 1_000), 9, "and no more than before");
@@ -123,7 +123,7 @@ fn a_change_of_unit_can_be_taken_back_or_replaced_before_it_is_in_force() {
 }
 
 #[test]
-fn who_has_changed_the_unit_passes_its_share_of_the_old_one_on() {
+fn pod_that_changed_the_unit_transfers_its_share_of_the_old_quota() {
     let mut fleet = fleet(3);
     let requests = Quota::requests(30).per_minute();
     spend(&mut fleet);
@@ -174,9 +174,10 @@ fn a_request_is_counted_once_while_a_new_unit_waits_for_its_window() {
     assert_eq!((counters.admitted, counters.refunded), (LIMIT, 0));
 }
 
-/// Its windows are still open here, for peers. Were it to hold at once, the other unit would end within a window.
+/// The restored quota's windows are still open on behalf of peers. Enforcing it immediately would end the other quota
+/// in the middle of a window.
 #[test]
-fn a_unit_that_comes_back_while_its_windows_are_open_begins_with_a_window() {
+fn restored_unit_with_open_windows_starts_at_a_boundary() {
     let mut fleet = fleet(2);
     let requests = Quota::requests(6).per_minute();
     spend(&mut fleet);
@@ -188,7 +189,7 @@ fn a_unit_that_comes_back_while_its_windows_are_open_begins_with_a_window() {
         assert_eq!(announced(&fleet, 0), [(Some(requests), minute(LIMIT), START + begins)]);
         assert_eq!(admitted(&fleet, 0, 1_000), 0, "the requests of this minute are used");
         fleet.run_until(START + begins + 1_000);
-        assert!(admitted(&fleet, 0, 10) > 5, "tokens alone are counted");
+        assert!(admitted(&fleet, 0, 10) > 5, "only tokens are limited");
         fleet.reload(0, [requests]);
     }
 }

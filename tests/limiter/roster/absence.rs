@@ -1,4 +1,4 @@
-//! A dead pod's share comes back although its address is reused, or its observers are replaced.
+//! Recovery of a dead pod's share when its address is reused or the pods that saw it disappear are replaced.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ fn settings() -> RosterSettings {
     RosterSettings { directory: Directory::Name, absent_for: Duration::from_secs(100), ..super::settings() }
 }
 
-/// Three pods behind a headless name, of which the first was killed at second 2.
+/// Returns three pods behind a headless Service. The first was killed at second 2.
 fn with_a_dead_pod() -> Fleet {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {

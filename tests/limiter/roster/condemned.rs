@@ -1,4 +1,4 @@
-//! Proven gone, and alive: cut off for longer than `absent_for`, and back again.
+//! Live replicas that are declared dead because they were partitioned for longer than `absent_for`, and then reconnect.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use quotum::ledger::{Directory, Member, Message, ReplicaId, RosterMessage, Roste
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
 
-/// Three pods behind a headless name, a minute old, which remember so many that left.
+/// Returns three pods behind a headless Service, one minute after their start. Their rosters also list `left` departed
+/// replicas.
 fn named(left: u128) -> Fleet {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {
@@ -36,20 +37,20 @@ fn named(left: u128) -> Fleet {
         fleet.pods[1].limiter.with_ledger(|ledger, now| ledger.handle_message(from, message, now));
         fleet.run(20);
         for pod in &fleet.pods {
-            assert_eq!(pod.limiter.status().peers.len(), left as usize + 2, "everybody knows who left");
+            assert_eq!(pod.limiter.status().peers.len(), left as usize + 2, "every pod knows the departed replicas");
         }
         let told = fleet.sent.iter().filter_map(|letter| match &letter.message {
             Some(Message::Roster(roster)) => Some(roster.members.len()),
             _ => None,
         });
-        assert!(told.max().is_some_and(|most| most <= 66), "in parts, that a few datagrams carry");
+        assert!(told.max().is_some_and(|most| most <= 66), "the roster is sent in chunks that fit in a few datagrams");
     }
     fleet.run_until(START + MINUTE);
     fleet
 }
 
-/// Plays a window in which everybody spends what it can; the name lists these pods. Returns what
-/// was reserved.
+/// Runs one window in which every pod spends all it can and DNS lists the pods in `listed`. Returns the tokens
+/// reserved.
 fn window(fleet: &mut Fleet, listed: &[usize]) -> u64 {
     let window = fleet.now_ms - fleet.now_ms % MINUTE;
     let list: Vec<_> = listed.iter().copied().map(address).collect();
@@ -72,17 +73,17 @@ fn windows(fleet: &mut Fleet, windows: usize, listed: &[usize]) -> Vec<u64> {
 }
 
 #[test]
-fn whom_nobody_hears_any_more_takes_no_share_when_it_is_declared_gone() {
+fn replica_that_cannot_send_takes_no_share_once_declared_dead() {
     let mut fleet = named(0);
-    // It hears them all, and all that they echo is of before.
+    // Pod 0 still receives from its peers, but they only echo frames that it sent before the cut.
     fleet.cut.extend([(0, 1), (0, 2)]);
     let used = windows(&mut fleet, 6, &[1, 2]);
     assert!(used.iter().all(|used| *used <= LIMIT), "{used:?}");
-    assert_eq!(used.last(), Some(&LIMIT), "the others have all of it in the end");
+    assert_eq!(used.last(), Some(&LIMIT), "the other pods eventually get the whole limit");
 }
 
 #[test]
-fn who_was_declared_gone_while_it_was_cut_off_learns_it_before_it_spends_again() {
+fn replica_declared_dead_in_a_partition_finds_out_before_spending() {
     for (left, listed) in [(0, &[1, 2][..]), (0, &[0, 1, 2]), (300, &[0, 1, 2])] {
         let mut fleet = named(left);
         fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
@@ -97,7 +98,7 @@ fn who_was_declared_gone_while_it_was_cut_off_learns_it_before_it_spends_again()
 }
 
 #[test]
-fn a_roster_of_a_thousand_reaches_everybody_a_newcomer_too() {
+fn roster_of_a_thousand_reaches_a_newcomer() {
     let mut fleet = named(1_000);
     let newcomer = fleet.start(3, Directory::Name, settings());
     let all = [address(0), address(1), address(2), address(3)];
@@ -109,17 +110,17 @@ fn a_roster_of_a_thousand_reaches_everybody_a_newcomer_too() {
 }
 
 #[test]
-fn the_name_alone_does_not_bring_back_who_may_have_been_declared_gone() {
+fn dns_alone_does_not_revive_a_replica_that_may_be_declared_dead() {
     let mut fleet = named(0);
     fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
     windows(&mut fleet, 4, &[1, 2]);
-    // The name lists it again before anybody hears it.
+    // DNS lists pod 0 again while it is still partitioned from its peers.
     let listed = windows(&mut fleet, 3, &[0, 1, 2]);
     assert!(listed.iter().all(|used| *used <= LIMIT), "{listed:?}");
 }
 
 #[test]
-fn who_was_cut_off_for_so_long_that_it_is_forgotten_does_not_come_back_either() {
+fn replica_pruned_during_a_long_partition_does_not_return() {
     let mut fleet = named(0);
     fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
     let list = [address(1), address(2)];
@@ -128,7 +129,7 @@ fn who_was_cut_off_for_so_long_that_it_is_forgotten_does_not_come_back_either() 
         [1, 2].into_iter().for_each(|pod| fleet.list(pod, &list));
         fleet.drain_all(100);
     }
-    assert_eq!(fleet.pods[1].limiter.status().peers.len(), 1, "nobody remembers it");
+    assert_eq!(fleet.pods[1].limiter.status().peers.len(), 1, "pod 0 has been pruned from the roster");
     fleet.cut.clear();
     let healed = windows(&mut fleet, 4, &[0, 1, 2]);
     assert!(healed.iter().all(|used| *used <= LIMIT), "{healed:?}");
@@ -137,11 +138,11 @@ fn who_was_cut_off_for_so_long_that_it_is_forgotten_does_not_come_back_either() 
 }
 
 #[test]
-fn a_fleet_whose_pods_heard_nothing_for_long_goes_on_when_they_hear_one_another() {
+fn fully_partitioned_fleet_resumes_after_healing() {
     let mut fleet = named(0);
     let all = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
     fleet.cut.extend(all);
-    // The name does not answer either, so nobody is proven gone.
+    // DNS is down too, so no pod is confirmed dead.
     let dark = windows(&mut fleet, 4, &[]);
     assert_eq!(dark.last(), Some(&0));
     fleet.cut.clear();
@@ -150,12 +151,12 @@ fn a_fleet_whose_pods_heard_nothing_for_long_goes_on_when_they_hear_one_another(
 }
 
 #[test]
-fn a_pod_without_peers_goes_on_when_the_name_answers_again() {
+fn single_pod_resumes_when_dns_recovers() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     fleet.start(0, Directory::Name, settings());
     fleet.list(0, &[address(0)]);
     fleet.run_until(START + 8 * MINUTE + 1_000);
-    assert_eq!(fleet.drain_all(1), 0, "nobody has confirmed it");
+    assert_eq!(fleet.drain_all(1), 0, "neither DNS nor a peer has confirmed the pod");
     fleet.list(0, &[address(0)]);
     fleet.run_until(START + 9 * MINUTE + 1_000);
     assert_eq!(fleet.drain_all(1), LIMIT);

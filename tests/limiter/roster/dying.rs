@@ -1,4 +1,4 @@
-//! Ends without a goodbye: restarts, crashes, and what proves a replica gone.
+//! Crashes and restarts, and the evidence that confirms a replica dead.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn admit_may_spend_a_window_again_after_the_whole_fleet_restarted_and_no_more() 
     fleet.list(second, &[address(0)]);
     fleet.run(1);
     fleet.pods[second].drain(10);
-    assert_eq!(fleet.used(START), 2 * LIMIT, "the stated bound: up to L again");
+    assert_eq!(fleet.used(START), 2 * LIMIT, "the documented bound: the limit may be spent once more");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_restart_in_the_same_slot_proves_the_earlier_process_dead() {
 }
 
 #[test]
-fn a_clock_that_steps_back_between_two_processes_of_a_slot_condemns_nobody_alive() {
+fn backward_clock_step_across_a_restart_declares_no_live_replica_dead() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     let list = [address(0), address(1), address(2)];
     fleet.offsets.insert(2, 1_900);
@@ -69,13 +69,13 @@ fn a_clock_that_steps_back_between_two_processes_of_a_slot_condemns_nobody_alive
     }
     fleet.run(3);
     fleet.kill(2);
-    // Both clocks are within epsilon; the later process has the earlier id.
+    // Both clocks are within the allowed skew, but the later process has the smaller id.
     fleet.offsets.insert(2, -1_900);
     let again = fleet.start(2, Directory::Static, settings());
     fleet.list(again, &list);
     fleet.run(10);
     assert!(fleet.pods[again].id < fleet.pods[2].id);
-    // What the dead process said arrives once more, late.
+    // Replay the dead process's messages late.
     let late: Vec<_> = fleet.sent.iter().filter(|letter| letter.from == 2).cloned().collect();
     for letter in late {
         fleet.force(&letter);
@@ -96,11 +96,11 @@ fn a_crash_without_proof_costs_its_share_until_an_operator_forgets_it() {
     let dead = fleet.pods[2].id.to_string();
     fleet.pods[0].limiter.forget(&dead).expect("it is on the roster");
     fleet.run_until(START + 2 * MINUTE + 1_000);
-    assert_eq!(fleet.drain_all(1), LIMIT, "one pod was told and told the other");
+    assert_eq!(fleet.drain_all(1), LIMIT, "the pod that was notified informs the other");
 }
 
 #[test]
-fn absence_from_the_headless_name_proves_a_pod_gone() {
+fn absence_from_dns_confirms_a_pod_dead() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {
         fleet.start(pod, Directory::Name, settings());
@@ -121,7 +121,7 @@ fn absence_from_the_headless_name_proves_a_pod_gone() {
 }
 
 #[test]
-fn a_fenced_replica_freezes_no_further_share() {
+fn fenced_replica_takes_no_further_shares() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..2 {
         fleet.start(pod, Directory::Name, settings());
@@ -132,11 +132,11 @@ fn a_fenced_replica_freezes_no_further_share() {
     fleet.run(5);
     fleet.cut.extend([(0, 1), (1, 0)]);
     fleet.run_until(START + 4 * MINUTE + 1_000);
-    assert_eq!(fleet.drain_all(1), 0, "neither the name nor a peer confirmed them for 2.5 min");
+    assert_eq!(fleet.drain_all(1), 0, "neither DNS nor a peer has confirmed them for 2.5 min");
 }
 
 #[test]
-fn old_ack_of_one_dead_member_and_the_others_gone_h2() {
+fn joiners_acknowledged_only_by_dead_members_wait_for_each_other_h2() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 2);
     let joiners: Vec<usize> = (2..4).map(|slot| fleet.start(slot, Directory::Name, settings())).collect();
     let list = [address(0), address(1), address(2), address(3)];
@@ -148,13 +148,13 @@ fn old_ack_of_one_dead_member_and_the_others_gone_h2() {
     fleet.kill(0);
     fleet.kill(1);
     let (dead_of_third, dead_of_fourth) = (fleet.pods[1].id.to_string(), fleet.pods[0].id.to_string());
-    fleet.pods[2].limiter.forget(&dead_of_third).expect("listed by the member it heard");
-    fleet.pods[3].limiter.forget(&dead_of_fourth).expect("listed by the member it heard");
+    fleet.pods[2].limiter.forget(&dead_of_third).expect("listed by the member that it reached");
+    fleet.pods[3].limiter.forget(&dead_of_fourth).expect("listed by the member that it reached");
     fleet.run(20);
     assert_eq!(fleet.pods[2].joined(), None, "it still waits for the other joiner");
-    // Nobody will ever answer at the dead members' addresses either.
+    // Forget the dead members' addresses too, since they will never reply.
     for (pod, dead) in [(2, 1), (3, 0)] {
-        fleet.pods[pod].limiter.forget(&address(dead).to_string()).expect("listed, and never answered");
+        fleet.pods[pod].limiter.forget(&address(dead).to_string()).expect("the address is listed and never replied");
     }
     fleet.run(20);
     assert_eq!(fleet.pods[2].joined(), None, "it still waits for the other joiner");
@@ -168,9 +168,9 @@ fn old_ack_of_one_dead_member_and_the_others_gone_h2() {
 }
 
 #[test]
-fn to_forget_a_dead_process_says_nothing_about_who_is_listed_at_its_address() {
-    // Found by the model check: d dies unjoined, k starts in its slot and joins alone; p lists
-    // the address, hears d's old letter, and an operator forgets d, rightly. k is alive.
+fn forgetting_a_dead_process_does_not_clear_its_address() {
+    // `d` dies before joining, and `k` starts in its slot and joins alone. `p` discovers the address and receives an
+    // old message from `d`. An operator correctly forgets `d`, but `p` must still wait for `k`, which is alive.
     let mut fleet = Fleet::new(quota(), START + 1_000);
     let wait = RosterSettings { first_window: FirstWindow::Wait, on_silence: OnSilence::Closed, ..settings() };
     let d = fleet.start(0, Directory::Name, wait);
@@ -186,17 +186,17 @@ fn to_forget_a_dead_process_says_nothing_about_who_is_listed_at_its_address() {
     fleet.pods[p].limiter.with_ledger(|ledger, now| ledger.handle_message(from, message, now));
     fleet.pods[p].limiter.forget(&from.to_string()).expect("it is on the roster, and dead");
     fleet.run(50);
-    assert_eq!(fleet.pods[p].joined(), None, "nobody has answered at the listed address");
+    assert_eq!(fleet.pods[p].joined(), None, "the listed address has not replied");
 }
 
 #[test]
-fn admit_does_not_take_a_window_that_a_dead_member_had_frozen_j1() {
+fn admit_does_not_take_a_window_that_a_dead_member_had_allocated_j1() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 2);
     fleet.pods[0].drain(10);
     fleet.kill(0);
     let newcomer = fleet.start(2, Directory::Name, settings());
     fleet.list(newcomer, &[address(0), address(1), address(2)]);
-    // The only replica that knew dies before it answers.
+    // The only replica that knew of pod 0's share dies before it replies.
     fleet.kill(1);
     fleet.run_until(START + 50_000);
     assert_eq!(fleet.pods[newcomer].rights(START), 0);
@@ -204,7 +204,7 @@ fn admit_does_not_take_a_window_that_a_dead_member_had_frozen_j1() {
 }
 
 #[test]
-fn a_new_process_at_a_listed_address_does_not_speak_for_the_dead_one_j3() {
+fn new_process_at_a_listed_address_does_not_vouch_for_the_dead_one_j3() {
     let mut fleet = Fleet::new(quota(), START + 10_000);
     let old = fleet.start(0, Directory::Name, settings());
     fleet.list(old, &[address(0)]);

@@ -1,4 +1,4 @@
-//! Announce, then look: newcomers, cold starts, directories that lag or lie.
+//! The join protocol (register, then look up peers): newcomers, cold starts, and stale or wrong discovery results.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
 
 #[test]
-fn three_cold_pods_join_at_once_and_share_the_running_window() {
+fn three_cold_pods_join_immediately_and_share_the_current_window() {
     let mut fleet = Fleet::joined(quota(), START + 30_000, 3);
     assert_eq!(fleet.drain_all(10), LIMIT);
     assert_eq!(fleet.used(START), LIMIT);
@@ -23,7 +23,7 @@ fn a_replica_alone_owns_the_whole_limit() {
 }
 
 #[test]
-fn a_newcomer_gets_nothing_of_the_running_window_and_its_share_of_the_next() {
+fn newcomer_gets_its_first_share_in_the_next_window() {
     let mut fleet = Fleet::new(quota(), START + 10_000);
     for pod in 0..2 {
         fleet.start(pod, Directory::Name, settings());
@@ -38,8 +38,8 @@ fn a_newcomer_gets_nothing_of_the_running_window_and_its_share_of_the_next() {
         fleet.list(pod, &[address(0), address(1), address(2)]);
     }
     fleet.run(10);
-    assert_eq!(fleet.pods[newcomer].rights(START), 0, "H5: no part of a window without entitlement");
-    assert!(fleet.pods[newcomer].joined().expect("everybody answered") > START);
+    assert_eq!(fleet.pods[newcomer].rights(START), 0, "H5: no share of a window that it is not a member of");
+    assert!(fleet.pods[newcomer].joined().expect("all peers replied") > START);
     fleet.run_until(START + MINUTE);
     let next = START + MINUTE;
     for pod in &fleet.pods {
@@ -50,10 +50,10 @@ fn a_newcomer_gets_nothing_of_the_running_window_and_its_share_of_the_next() {
     }
 }
 
-/// The last of two newcomers has a floor (6 s after its start) beyond the next window's start, and
-/// the first has not joined when it learns of it: it must not leave a part to it there.
+/// The second newcomer may get a share only in windows that begin at least 6 s after it started, which excludes the
+/// next one. The first newcomer learns of it before joining, and must not set aside a share for it in that window.
 #[test]
-fn newcomers_at_once_leave_nothing_of_the_window_that_only_one_of_them_reaches() {
+fn concurrent_newcomers_strand_nothing_if_only_one_makes_the_next_window() {
     let mut fleet = Fleet::new(quota(), START + 30_000);
     let all = [address(0), address(1), address(2)];
     let next = START + MINUTE;
@@ -68,10 +68,10 @@ fn newcomers_at_once_leave_nothing_of_the_window_that_only_one_of_them_reaches()
     fleet.start(2, Directory::Name, settings());
     fleet.list(2, &all);
     fleet.run(5);
-    assert_eq!(fleet.pods[1].joined(), None, "the first newcomer waits for the holder's answer");
+    assert_eq!(fleet.pods[1].joined(), None, "the first newcomer waits for the existing member's reply");
     fleet.cut.clear();
     fleet.run_until(next);
-    let joined: Vec<u64> = fleet.pods.iter().map(|pod| pod.joined().expect("everybody answered")).collect();
+    let joined: Vec<u64> = fleet.pods.iter().map(|pod| pod.joined().expect("all peers replied")).collect();
     assert!(joined[1] <= next && next < joined[2], "{joined:?}: on either side of {next}");
     for pod in &fleet.pods {
         pod.try_take(1);
@@ -81,7 +81,7 @@ fn newcomers_at_once_leave_nothing_of_the_window_that_only_one_of_them_reaches()
 }
 
 #[test]
-fn a_directory_answer_without_my_own_address_does_not_count() {
+fn lookup_without_own_address_is_ignored() {
     let mut fleet = Fleet::new(quota(), START);
     let pod = fleet.start(0, Directory::Name, settings());
     fleet.list(pod, &[address(1)]);
@@ -93,10 +93,10 @@ fn a_directory_answer_without_my_own_address_does_not_count() {
     assert!(fleet.pods[pod].joined().is_some());
 }
 
-/// The address of a restarted process is listed before it starts. So an answer that contains it may
-/// be too old to list a third one, which knows the earlier process only.
+/// A restarted process's address is listed before the process starts. A lookup that contains the address may therefore
+/// be too old to list another pod, which knows only the earlier process.
 #[test]
-fn a_stale_answer_at_an_address_used_before_is_not_the_last_look() {
+fn stale_lookup_at_a_reused_address_is_not_final() {
     let wait = RosterSettings { first_window: FirstWindow::Wait, on_silence: OnSilence::Closed, ..settings() };
     let mut fleet = Fleet::new(quota(), START + 30_000);
     fleet.start(1, Directory::Name, wait);
@@ -108,15 +108,15 @@ fn a_stale_answer_at_an_address_used_before_is_not_the_last_look() {
     fleet.run(1);
     fleet.kill(0);
     fleet.start(1, Directory::Name, wait);
-    // As it was before the second process registered.
+    // A stale result, from before the second pod registered.
     fleet.list(2, &[address(1)]);
     fleet.run(1);
-    // From now on the two cannot hear one another.
+    // Partition the two live pods.
     fleet.cut.extend([(1, 2), (2, 1)]);
     fleet.list(2, &[address(0), address(1)]);
     fleet.run_until(START + MINUTE + 1_000);
     assert_eq!(fleet.drain_all(10), LIMIT);
-    assert_eq!(fleet.pods[2].joined(), None, "it waits for the one that it was not told of at first");
+    assert_eq!(fleet.pods[2].joined(), None, "it waits for the pod that the stale lookup omitted");
     fleet.cut.clear();
     fleet.run_until(START + 2 * MINUTE + 1_000);
     assert_eq!(fleet.drain_all(10), LIMIT);
@@ -124,13 +124,12 @@ fn a_stale_answer_at_an_address_used_before_is_not_the_last_look() {
 }
 
 #[test]
-fn three_pods_cold_started_with_answers_that_lag_never_go_over() {
+fn cold_start_with_lagging_lookups_never_exceeds_the_limit() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {
         fleet.start(pod, Directory::Name, settings());
     }
-    // The answers are snapshots of one growing order: each pod sees itself and those that
-    // registered before it.
+    // The lookups are snapshots of one growing list. Each pod sees itself and the pods that registered before it.
     fleet.list(0, &[address(0)]);
     fleet.run(1);
     fleet.list(1, &[address(0), address(1)]);
@@ -145,7 +144,7 @@ fn three_pods_cold_started_with_answers_that_lag_never_go_over() {
 }
 
 #[test]
-fn silence_is_no_answer_at_cold_start_h3() {
+fn cold_start_waits_for_unreachable_peers_h3() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..2 {
         let pod = fleet.start(pod, Directory::Static, settings());
@@ -154,14 +153,14 @@ fn silence_is_no_answer_at_cold_start_h3() {
     fleet.cut.extend([(0, 1), (1, 0)]);
     fleet.run(100);
     assert_eq!(fleet.drain_all(1), 0, "each waits for the other");
-    assert!(!fleet.pods[0].limiter.status().blocked.is_empty(), "and says for whom");
+    assert!(!fleet.pods[0].limiter.status().blocked.is_empty(), "the status names the peer that it waits for");
     fleet.cut.clear();
     fleet.run(10);
     assert_eq!(fleet.drain_all(10), LIMIT);
 }
 
 #[test]
-fn a_listed_pod_that_never_starts_costs_its_share_and_nobody_elses() {
+fn listed_pod_that_never_starts_costs_only_its_own_share() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     let list = [address(0), address(1), address(2)];
     for pod in 0..2 {
@@ -174,10 +173,10 @@ fn a_listed_pod_that_never_starts_costs_its_share_and_nobody_elses() {
     assert!(fleet.pods[0].joined().is_some(), "patience is 30 s");
     fleet.run_until(START + MINUTE + 1_000);
     assert_eq!(fleet.drain_all(1), 2 * (LIMIT / 3));
-    // The operator knows better.
+    // An operator confirms that the pod does not exist.
     for pod in 0..2 {
         let address = address(2).to_string();
-        fleet.pods[pod].limiter.forget(&address).expect("a listed address that never answered");
+        fleet.pods[pod].limiter.forget(&address).expect("the address is listed and never replied");
     }
     fleet.run_until(START + 2 * MINUTE + 1_000);
     assert_eq!(fleet.drain_all(1), LIMIT);
@@ -210,7 +209,11 @@ fn two_joiners_do_not_confirm_one_another() {
     }
     fleet.run(50);
     for joiner in joiners {
-        assert_eq!(fleet.pods[joiner].joined(), None, "each has the other's answer, neither the member's");
+        assert_eq!(
+            fleet.pods[joiner].joined(),
+            None,
+            "the joiners have replies from each other, but not from the member"
+        );
         assert_eq!(fleet.pods[joiner].drain(1), 0);
     }
     fleet.cut.clear();
@@ -221,7 +224,7 @@ fn two_joiners_do_not_confirm_one_another() {
 }
 
 #[test]
-fn a_newcomer_that_gives_up_reads_its_floor_then_and_not_at_its_start_j2() {
+fn newcomer_that_gives_up_computes_its_first_window_from_that_moment_j2() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 2);
     let newcomer = fleet.start(2, Directory::Name, settings());
     fleet.list(newcomer, &[address(0), address(1), address(2)]);
@@ -244,9 +247,10 @@ fn a_peer_that_the_static_list_lacks_is_shown_and_blocks_newcomers() {
     assert!(shown.iter().any(|blocked| blocked.who == address(5).to_string()), "{shown:?}");
 }
 
-/// Its gifts stand under the id it had: told again under another one, peers credit them twice.
+/// A limiter's transfers are recorded under its replica id. If it sent them again under a new id, peers would credit
+/// them twice.
 #[test]
-fn a_limiter_joins_once_and_gives_nothing_twice() {
+fn limiter_joins_only_once_and_transfers_nothing_twice() {
     let mut fleet = Fleet::joined(Quota::tokens(900).per_minute(), START + 5_000, 3);
     assert!(fleet.pods.iter().all(|pod| pod.try_take(1)));
     fleet.run(3);

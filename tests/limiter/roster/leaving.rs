@@ -1,4 +1,4 @@
-//! Leaving in order: what is handed over, and from when on who left counts no more.
+//! Graceful shutdown: which rights are handed off, and from which window the pod stops being a member.
 
 use quotum::Limiter;
 use quotum::ledger::Directory;
@@ -6,9 +6,9 @@ use quotum::ledger::Directory;
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{DEPLOYMENT, Fleet, address};
 
-/// Nobody has used a deployment yet when one of its pods leaves: its share must not go with it.
+/// A pod's share of a deployment must not be lost if the pod leaves before that deployment has had any traffic.
 #[test]
-fn a_leaving_pod_hands_over_what_it_was_never_asked_for() {
+fn leaving_pod_hands_off_shares_of_idle_deployments() {
     const IDLE: &str = "idle";
     let mut fleet = Fleet::joined(quota(), START + 30_000, 3);
     let policy = fleet.policy.clone();
@@ -18,7 +18,7 @@ fn a_leaving_pod_hands_over_what_it_was_never_asked_for() {
         pod.limiter = pod.limiter.reconfigure(both).expect("a valid configuration");
     }
     fleet.run_until(START + MINUTE + 1_000);
-    assert_eq!(fleet.drain_all(10), LIMIT, "the other deployment freezes the roster of this minute");
+    assert_eq!(fleet.drain_all(10), LIMIT, "traffic on the other deployment fixes this minute's members");
     fleet.pods[2].limiter.with_ledger(|ledger, now| ledger.leave(now));
     fleet.run(10);
     fleet.kill(2);
@@ -64,7 +64,7 @@ fn two_leaving_members_each_confirming_another_joiner_h1() {
     let list = [address(0), address(1), address(2), address(3)];
     fleet.list(third, &list);
     fleet.list(fourth, &list);
-    // Each joiner hears one member only, and they hear one another last.
+    // Each joiner reaches only one member, and the joiners reach each other last.
     fleet.cut.extend([(1, third), (third, 1), (0, fourth), (fourth, 0), (third, fourth), (fourth, third)]);
     fleet.run(5);
     for member in 0..2 {
@@ -74,7 +74,10 @@ fn two_leaving_members_each_confirming_another_joiner_h1() {
     fleet.kill(0);
     fleet.kill(1);
     fleet.run_until(START + 40_000);
-    assert!(fleet.pods[third].joined().is_some() && fleet.pods[fourth].joined().is_some(), "after patience");
+    assert!(
+        fleet.pods[third].joined().is_some() && fleet.pods[fourth].joined().is_some(),
+        "both join after the patience timeout"
+    );
     fleet.cut.clear();
     for window in 1..3 {
         fleet.run_until(START + window * MINUTE + 1_000);
@@ -84,9 +87,9 @@ fn two_leaving_members_each_confirming_another_joiner_h1() {
 }
 
 #[test]
-fn a_joiner_takes_no_part_of_a_window_that_a_leaving_pod_froze_without_it() {
+fn joiner_gets_no_share_of_a_window_allocated_without_it() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 1);
-    // The next window is frozen before the joiner is heard of.
+    // The next window's members are fixed before the joiner appears.
     fleet.pods[0].try_take(1);
     fleet.run_until(START + MINUTE - 1_000);
     let joiner = fleet.start(1, Directory::Name, settings());
@@ -97,18 +100,18 @@ fn a_joiner_takes_no_part_of_a_window_that_a_leaving_pod_froze_without_it() {
     fleet.run_until(next + 1_000);
     assert!(fleet.pods[joiner].joined().is_some_and(|first| first > next));
     assert!(fleet.rights(next) <= LIMIT);
-    assert_eq!(fleet.pods[joiner].drain(1), LIMIT, "what the leaver froze, it handed over");
+    assert_eq!(fleet.pods[joiner].drain(1), LIMIT, "the leaving pod handed off its whole share");
     fleet.run_until(START + 2 * MINUTE + 1_000);
     assert_eq!(fleet.pods[joiner].drain(1), LIMIT);
 }
 
 #[test]
-fn gone_exactly_at_a_windows_start_h6() {
-    // `gone` is the first start at which the dead has no share: at exactly that start the
-    // survivor no longer counts it.
+fn dead_replica_is_excluded_from_the_window_starting_at_gone_h6() {
+    // `gone` is the first window start at which the dead replica has no share, so the survivor must exclude it from a
+    // window that starts exactly then.
     let mut fleet = Fleet::joined(quota(), START + 1_000, 2);
     fleet.kill(1);
-    // Proof at start - (2 s + 4 s) - 1 ms makes gone exactly the next start.
+    // Confirming the death (2 s + 4 s) + 1 ms before the next window puts `gone` exactly at that window's start.
     let next = START + MINUTE;
     fleet.run_until(next - 6_100);
     fleet.pass(99);
@@ -121,7 +124,7 @@ fn gone_exactly_at_a_windows_start_h6() {
 }
 
 #[test]
-fn rolling_replacement_of_every_pod_starves_nobody() {
+fn rolling_replacement_of_every_pod_loses_no_share() {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {
         fleet.start(pod, Directory::Name, settings());

@@ -1,4 +1,4 @@
-//! Who counts: the must-have roster scenarios of the design, by name.
+//! Membership scenarios that decide which replicas share a window: joins, leaves, crashes and rollouts.
 
 mod absence;
 mod condemned;

@@ -8,7 +8,7 @@ use quotum::ledger::{Directory, FirstWindow, Ledger, Note, OnSilence, RosterNote
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
 
-/// Pods behind a headless name that have used up the first window.
+/// Returns pods behind a headless Service that have used up the first window.
 fn running(pods: usize, settings: RosterSettings) -> Fleet {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     let all: Vec<_> = (0..pods).map(address).collect();
@@ -21,7 +21,7 @@ fn running(pods: usize, settings: RosterSettings) -> Fleet {
     fleet
 }
 
-/// Leaves in order, and exits as soon as the ledger allows it.
+/// Shuts a pod down gracefully. It exits as soon as the ledger allows.
 fn stop(fleet: &mut Fleet, pod: usize) {
     fleet.pods[pod].limiter.with_ledger(Ledger::leave);
     let deadline = fleet.now_ms + 10_000;
@@ -94,7 +94,7 @@ fn an_unlisted_newcomer_takes_no_share_after_its_sponsor_crashed_and_restarted()
     fleet.cut.extend([(newcomer, restarted), (restarted, newcomer)]);
     fleet.list(restarted, &[address(0)]);
     fleet.run_until(START + MINUTE + 1_000);
-    assert_eq!(fleet.drain_all(1), LIMIT, "the restarted pod believes that it is alone");
+    assert_eq!(fleet.drain_all(1), LIMIT, "the restarted pod assumes that it is alone");
     fleet.cut.clear();
     for _ in 0..3 {
         [restarted, newcomer].into_iter().for_each(|pod| fleet.list(pod, &[address(0), address(1)]));
@@ -106,7 +106,7 @@ fn an_unlisted_newcomer_takes_no_share_after_its_sponsor_crashed_and_restarted()
     assert_eq!(fleet.pods[restarted].drain(1), LIMIT / 2);
 }
 
-/// Each member sponsors one newcomer and crashes. Neither newcomer has heard of the other.
+/// Each member sponsors one newcomer and crashes. Neither newcomer knows of the other.
 #[test]
 fn a_death_that_no_member_reported_does_not_complete_a_sponsored_join_h2() {
     let mut fleet = running(2, settings());
@@ -202,7 +202,7 @@ fn patience_counts_from_when_a_peer_was_first_contacted() {
 }
 
 #[test]
-fn a_newcomer_that_reaches_nobody_stays_unready_for_absent_for() {
+fn isolated_newcomer_stays_unready_for_absent_for() {
     let mut fleet = running(1, settings());
     let newcomer = fleet.start(1, Directory::Name, settings());
     fleet.cut.extend([(0, newcomer), (newcomer, 0)]);

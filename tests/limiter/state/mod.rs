@@ -1,4 +1,4 @@
-//! What outlives a process: whole fleets that die inside a window and go on, and the file between them.
+//! Persisted state: pods and whole fleets that crash and restart within a window, and the state file itself.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ const MINUTE: u64 = 60_000;
 const START: u64 = 1_800_000_000_000;
 const LIMIT: u64 = 9_000;
 
-/// A directory of this test's own, gone when it ends.
+/// A temporary directory that is removed when the test ends.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -34,7 +34,7 @@ impl Drop for Folder {
     }
 }
 
-/// A pod that is alone, with two limits, at this instant.
+/// Starts a standalone limiter with two deployments at time `at_ms`.
 fn alone(folder: &Path, at_ms: u64) -> Result<(Limiter, ManualClock), BuildError> {
     let clock = ManualClock::default();
     clock.set(at_ms);
@@ -50,7 +50,7 @@ fn drain(limiter: &Limiter, deployment: &str) -> u64 {
 }
 
 #[test]
-fn a_pod_that_is_killed_goes_on_with_what_was_left_and_loses_an_eighth_at_most() {
+fn killed_pod_resumes_with_its_remaining_rights() {
     let folder = Folder::new();
     let mut used = 0;
     for life in 0..4 {
@@ -62,13 +62,13 @@ fn a_pod_that_is_killed_goes_on_with_what_was_left_and_loses_an_eighth_at_most()
             handle.try_acquire(Claim::tokens(15)).expect("there is enough").start();
         }
         used += 1_500;
-        // It is dropped without a word, as by a kill.
+        // The limiter is dropped without a shutdown, as if killed.
     }
     let (limiter, _) = alone(&folder.0, START + 5_000).expect("the directory is free");
     let rest = drain(&limiter, "gpt");
     assert!(rest <= LIMIT - used, "{rest} after {used}");
-    assert!(rest >= (LIMIT - used) / 2, "four lives lost a part each: {rest} of {}", LIMIT - used);
-    assert_eq!(drain(&limiter, "other"), LIMIT, "nobody had touched it");
+    assert!(rest >= (LIMIT - used) / 2, "each of the four crashes should lose only a part: {rest} of {}", LIMIT - used);
+    assert_eq!(drain(&limiter, "other"), LIMIT, "this deployment was never used");
     drop(limiter);
     let (limiter, _) = alone(&folder.0, START + 6_000).expect("the directory is free");
     assert_eq!((drain(&limiter, "gpt"), drain(&limiter, "other")), (0, 0));
@@ -91,7 +91,7 @@ fn a_directory_has_one_owner() {
 }
 
 #[test]
-fn a_damaged_file_gives_nothing() {
+fn damaged_file_grants_no_rights() {
     let folder = Folder::new();
     let (limiter, _) = alone(&folder.0, START).expect("the directory is made");
     limiter.handle("gpt").expect("configured").try_acquire(Claim::tokens(10)).expect("there is enough").start();
@@ -103,8 +103,8 @@ fn a_damaged_file_gives_nothing() {
         *byte ^= 0x55;
     }
     fs::write(&path, &bytes[..whole - 7]).expect("it can be written");
-    let (limiter, _) = alone(&folder.0, START + 1_000).expect("a damaged file is no obstacle");
-    assert_eq!((drain(&limiter, "gpt"), drain(&limiter, "other")), (0, 0), "nobody knows what was left");
+    let (limiter, _) = alone(&folder.0, START + 1_000).expect("a damaged file does not prevent startup");
+    assert_eq!((drain(&limiter, "gpt"), drain(&limiter, "other")), (0, 0), "the remaining rights are unknown");
 }
 
 /// Returns whether a limiter has logged that its state file is damaged.
@@ -114,7 +114,7 @@ fn warns(limiter: &Limiter) -> bool {
 }
 
 #[test]
-fn no_damage_lets_a_window_be_spent_twice_however_often_the_pod_restarts() {
+fn damaged_file_never_lets_a_window_be_spent_twice() {
     let folder = Folder::new();
     let path = folder.0.join("quotum.state");
     let (limiter, _) = alone(&folder.0, START).expect("the directory is made");
@@ -124,13 +124,13 @@ fn no_damage_lets_a_window_be_spent_twice_however_often_the_pod_restarts() {
     let cut = (0..whole.len()).step_by(32).map(|length| whole[..length].to_vec());
     let flipped = (0..whole.len()).step_by(8).map(|at| {
         let mut bytes = whole.clone();
-        bytes[at] ^= 2; // At 8 this is the version.
+        bytes[at] ^= 2; // Offset 8 is the version field.
         bytes
     });
     for (case, bytes) in cut.chain(flipped).chain([vec![0; whole.len()]]).enumerate() {
         fs::write(&path, bytes).expect("it can be written");
         for life in 1..4 {
-            let (limiter, _) = alone(&folder.0, START + 1_000 * life).expect("a damaged file is no obstacle");
+            let (limiter, _) = alone(&folder.0, START + 1_000 * life).expect("a damaged file does not prevent startup");
             assert_eq!((drain(&limiter, "gpt"), warns(&limiter)), (0, life == 1), "case {case}, life {life}");
         }
         let (limiter, _) = alone(&folder.0, START + MINUTE + 50).expect("the directory is free");
@@ -139,7 +139,7 @@ fn no_damage_lets_a_window_be_spent_twice_however_often_the_pod_restarts() {
 }
 
 #[test]
-fn a_file_from_before_a_reboot_or_a_half_created_one_is_no_damage() {
+fn file_from_before_a_reboot_or_half_created_is_not_damaged() {
     let files: [(&str, &[u8], bool); 4] = [
         ("quotum.state", include_bytes!("v1.state"), false), // Its boot id is not this machine's.
         ("quotum.state", b"", true),
@@ -161,9 +161,9 @@ fn a_file_from_before_a_reboot_or_a_half_created_one_is_no_damage() {
     }
 }
 
-/// What version 1 wrote is read by every later release.
+/// Every later release must be able to read a version 1 file.
 #[test]
-fn a_file_of_version_1_is_read_for_ever() {
+fn version_1_file_stays_readable() {
     let saved = Saved::read(include_bytes!("v1.state"), [7; 16]).expect("it is ours");
     assert_eq!((saved.frozen, saved.is_whole), (Timestamp::from_unix_ms(START), true));
     assert_eq!(saved.census, [(2, Timestamp::from_unix_ms(START), 3)]);
@@ -177,7 +177,8 @@ fn a_file_of_version_1_is_read_for_ever() {
     }
 }
 
-/// Three pods join, spend, die all at once and start again in their slots, with `admit`.
+/// Three pods join, spend, crash together and restart in their slots with `first_window: admit`. Returns the window's
+/// usage before the crash and in total.
 fn killed_whole(keeps_state: bool) -> (u64, u64) {
     let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
     let folder = Folder::new();
@@ -207,13 +208,13 @@ fn killed_whole(keeps_state: bool) -> (u64, u64) {
 }
 
 #[test]
-fn a_fleet_that_dies_whole_goes_on_with_what_it_had_and_takes_no_second_share() {
+fn restarted_fleet_resumes_without_a_second_share() {
     let (before, used) = killed_whole(true);
     assert_eq!(before, 9 * 600);
     assert!(used <= LIMIT, "{used}");
     assert!(used >= LIMIT - (LIMIT - before) / 8, "a crash costs an eighth of what was left at most: {used}");
     let (before, used) = killed_whole(false);
-    assert_eq!(used, before + LIMIT, "without a state `admit` gives every share again");
+    assert_eq!(used, before + LIMIT, "without persisted state, `admit` allocates every share again");
 }
 
 #[test]
@@ -261,7 +262,7 @@ fn crash_before_the_next_tick(before: impl FnOnce(&mut Fleet)) {
     assert!((left - left / 8..=left).contains(&taken), "{taken} of {left}");
 }
 
-/// Pods die, alone or all at once, and start again in their slots, while they spend and give.
+/// Pods crash, singly or all together, and restart in their slots while spending and transferring rights.
 #[test]
 fn no_window_is_spent_twice_whichever_replica_dies_and_when() {
     let mut full = 0;
