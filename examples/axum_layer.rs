@@ -15,10 +15,10 @@ use tower::ServiceExt;
 
 /// A mock model that replies with one word. Replace it with your own handler.
 async fn chat() -> ([(header::HeaderName, &'static str); 1], &'static str) {
-    let answer = r#"{"object": "chat.completion",
+    let body = r#"{"object": "chat.completion",
         "choices": [{"index": 0, "message": {"role": "assistant", "content": "Hello"}, "finish_reason": "stop"}],
         "usage": {"prompt_tokens": 9, "completion_tokens": 1, "total_tokens": 10}}"#;
-    ([(header::CONTENT_TYPE, "application/json")], answer)
+    ([(header::CONTENT_TYPE, "application/json")], body)
 }
 
 #[tokio::main]
@@ -43,10 +43,10 @@ pub(crate) async fn run() -> Result<Vec<String>, Box<dyn Error>> {
 
     let mut lines = Vec::new();
     for max_tokens in [500, 995] {
-        let question = format!(
+        let body = format!(
             r#"{{"model": "gpt-4o", "max_tokens": {max_tokens}, "messages": [{{"role": "user", "content": "Hi"}}]}}"#
         );
-        let request = Request::post("/v1/chat/completions").body(Body::from(question))?;
+        let request = Request::post("/v1/chat/completions").body(Body::from(body))?;
         let response = router.clone().oneshot(request).await?;
         let status = response.status();
         // The response body holds the permit. Reading the body to its end settles it.

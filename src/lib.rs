@@ -87,13 +87,17 @@ mod wallet;
 pub use pod::settings::EnvError;
 
 pub use ledger::{
-    Claim, Denied, ForgetError, Margin, Mode, Obstacle, Outlook, Portion, PortionError, Quota, QuotaAmount, QuotaError,
-    Standing, Status, Timestamp, Unit,
+    Claim, Denied, ForgetError, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError,
+    Standing, Status, Timestamp, Unit, UsageEstimate,
 };
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
     Handle, Limiter, MAX_PAUSE, Permit, Policy, UnknownDeployment,
 };
+
+// The name of earlier releases.
+#[doc(hidden)]
+pub use ledger::UsageEstimate as Outlook;
 
 /// Runs the examples in these pages as doctests.
 #[cfg(all(doctest, feature = "server"))]

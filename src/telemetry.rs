@@ -23,7 +23,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-pub use self::callers::{Asked, BusyCallers, CallerStatus, CallersStatus};
+pub use self::callers::{BusyCallers, CallerStatus, CallerUsage, CallersStatus};
 pub use self::classes::{Class, ClassQuota};
 pub use self::history::{History, Hour};
 pub use self::learned::LearnedLimit;
@@ -55,7 +55,7 @@ pub struct Telemetry {
     turned_away: Family<Labels, Counter>,
     ignored_names: Counter,
     late: Counter,
-    answered: Family<Answered, Counter>,
+    answered: Family<ResponseLabels, Counter>,
     /// Requests rejected because the upstream is paused or unreachable, by deployment and reason.
     refused: Mutex<BTreeMap<(String, &'static str), u64>>,
     decisions: AtomicU64,
@@ -159,7 +159,7 @@ impl Telemetry {
     }
 
     /// Sets the gossip traffic totals. These metrics have no series until this is called.
-    pub fn carried(&self, traffic: Vec<Traffic>) {
+    pub fn set_gossip_traffic(&self, traffic: Vec<Traffic>) {
         *self.traffic.lock().unwrap_or_else(PoisonError::into_inner) = traffic;
     }
 
@@ -170,7 +170,7 @@ impl Telemetry {
 
     /// Sets whether peer discovery is using its fallback. The metric is absent until this is called, as in a pod
     /// without peers.
-    pub fn fell_back(&self, fallback: bool) {
+    pub fn set_discovery_fallback(&self, fallback: bool) {
         *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) = Some(fallback);
     }
 
@@ -192,12 +192,12 @@ impl Telemetry {
 
     /// Counts a request sent to an upstream. docs/metrics.md lists the values of `outcome`.
     pub fn answered(&self, deployment: &str, outcome: &'static str) {
-        self.answers(deployment, outcome).inc();
+        self.response_counter(deployment, outcome).inc();
     }
 
     /// Returns the counter that [`Telemetry::answered`] increments, so that hot paths can cache it.
-    pub(crate) fn answers(&self, deployment: &str, outcome: &'static str) -> Counter {
-        self.answered.get_or_create(&Answered { deployment: deployment.to_owned(), outcome }).clone()
+    pub(crate) fn response_counter(&self, deployment: &str, outcome: &'static str) -> Counter {
+        self.answered.get_or_create(&ResponseLabels { deployment: deployment.to_owned(), outcome }).clone()
     }
 
     /// Returns the upstreams that are currently failing.
@@ -206,7 +206,7 @@ impl Telemetry {
     }
 
     /// Sets the state of each limit's caller classes, by limit id.
-    pub fn shared(&self, classes: Vec<(String, Vec<Class>)>) {
+    pub fn set_classes(&self, classes: Vec<(String, Vec<Class>)>) {
         *self.classes.lock().unwrap_or_else(PoisonError::into_inner) = classes;
     }
 
@@ -233,8 +233,8 @@ impl Telemetry {
         }
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let mut ring = self.decision_ns.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
-        match ring.get_mut(place) {
+        let index = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
+        match ring.get_mut(index) {
             Some(oldest) => *oldest = ns,
             None => ring.push(ns),
         }
@@ -336,8 +336,8 @@ pub fn classic(openmetrics: &str) -> String {
             help = Some(of);
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|of| of.split_once(' ')) {
             let total = if kind == "counter" { "_total" } else { "" };
-            if let Some(says) = help.take().and_then(|of| of.strip_prefix(name)) {
-                text.push_str(&format!("# HELP {name}{total}{says}\n"));
+            if let Some(help_text) = help.take().and_then(|of| of.strip_prefix(name)) {
+                text.push_str(&format!("# HELP {name}{total}{help_text}\n"));
             }
             text.push_str(&format!("# TYPE {name}{total} {kind}\n"));
         } else {
@@ -360,11 +360,11 @@ impl Observer for Telemetry {
     fn used_by(&self, each: &str, who: &str, used: Claim) {
         let requests = used.amount(Unit::Requests);
         let tokens = used.amount(Unit::Tokens);
-        self.callers.note(each, who, Asked { requests, tokens, refused: 0 });
+        self.callers.record(each, who, CallerUsage { requests, tokens, refused: 0 });
     }
 
     fn refused_to(&self, each: &str, who: &str) {
-        self.callers.note(each, who, Asked { refused: 1, ..Asked::default() });
+        self.callers.record(each, who, CallerUsage { refused: 1, ..CallerUsage::default() });
     }
 
     fn unreported(&self, why: &'static str) {
@@ -374,7 +374,7 @@ impl Observer for Telemetry {
 
 /// The labels of `upstream_responses`. A struct is cheaper to build than `Labels`, and every response needs one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Answered {
+struct ResponseLabels {
     deployment: String,
     outcome: &'static str,
 }

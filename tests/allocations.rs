@@ -10,23 +10,23 @@ use quotum::{Claim, Handle, Limiter, Permit, Quota, Timestamp, Unit};
 
 /// A time in the middle of a window. Near a boundary a request is also charged to the adjacent window, and opening that
 /// window allocates.
-const NOON: u64 = 1_800_000_000_000 + 30_000;
+const MID_WINDOW_MS: u64 = 1_800_000_000_000 + 30_000;
 
 /// Number of requests per measurement, enough to catch an occasional allocation.
 const REQUESTS: usize = 1_000;
 
 #[derive(Debug)]
-struct Stopped;
+struct FixedClock;
 
-impl quotum::Clock for Stopped {
+impl quotum::Clock for FixedClock {
     fn now(&self) -> Timestamp {
-        Timestamp::from_unix_ms(NOON)
+        Timestamp::from_unix_ms(MID_WINDOW_MS)
     }
 }
 
 fn limiter() -> Limiter {
     let quotas = [Quota::tokens(1_000_000_000).per_minute(), Quota::requests(1_000_000).per_minute()];
-    let limiter = Limiter::builder().clock(Stopped).deployment("one", quotas[..1].to_vec());
+    let limiter = Limiter::builder().clock(FixedClock).deployment("one", quotas[..1].to_vec());
     let limiter = limiter.deployment("two", quotas).build().expect("the config should be valid");
     for deployment in ["one", "two"] {
         let handle = limiter.handle(deployment).expect("configured above");
@@ -91,8 +91,8 @@ fn owned_permit_does_not_allocate() {
 fn allocation_counter_detects_allocations() {
     // The slow path may allocate: a rejection carries the quota status in a `Box`.
     let handle = limiter().handle("one").expect("configured above");
-    let refused = measure(|| assert!(handle.try_acquire(Claim::tokens(u64::MAX)).is_err()));
-    assert!(refused.count_total > 0);
+    let rejected = measure(|| assert!(handle.try_acquire(Claim::tokens(u64::MAX)).is_err()));
+    assert!(rejected.count_total > 0);
 }
 
 #[test]

@@ -13,22 +13,22 @@ const PURE: [(&str, &[&str]); 4] = [
 ];
 
 /// The ledger's component state machines, each with its module.
-const MACHINES: [(&str, &str); 10] = [
-    ("Actors", "peers::index"),
-    ("Configured", "peers::config"),
-    ("Kept", "persist"),
+const LEDGER_COMPONENTS: [(&str, &str); 10] = [
+    ("ReplicaIndices", "peers::index"),
+    ("PeerConfigs", "peers::config"),
+    ("Checkpoint", "persist"),
     ("Limits", "limits"),
     ("Notes", "note"),
     ("Peers", "peers::liveness"),
-    ("Post", "peers::caller_mailbox"),
+    ("CallerMailbox", "peers::caller_mailbox"),
     ("Roster", "roster"),
-    ("Sending", "peers::outbox"),
-    ("Waiting", "queue"),
+    ("SendQueue", "peers::outbox"),
+    ("WaitQueues", "queue"),
 ];
 
 /// The top-level modules, lowest layer first. Each may import only those before it. `command` is a separate crate that
 /// imports the library.
-const ROOMS: [&str; 14] = [
+const LAYERS: [&str; 14] = [
     "quota",
     "wallet",
     "ledger",
@@ -46,16 +46,17 @@ const ROOMS: [&str; 14] = [
 ];
 
 /// Maximum number of lines in a file, excluding its tests.
-const LINES: usize = 600;
+const MAX_LINES: usize = 600;
 
 /// Attributes that mark the start of a file's inline test module.
-const TESTS: [&str; 2] = ["#[cfg(test)]", "#[cfg(all(test, feature = \"tokenizer\"))]"];
+const TEST_ATTRIBUTES: [&str; 2] = ["#[cfg(test)]", "#[cfg(all(test, feature = \"tokenizer\"))]"];
 
 /// Words that are too vague to use in item names.
-const EMPTY_WORDS: [&str; 8] = ["manager", "helper", "helpers", "util", "utils", "handler", "data", "info"];
+const VAGUE_WORDS: [&str; 8] = ["manager", "helper", "helpers", "util", "utils", "handler", "data", "info"];
 
 /// Exceptions for names that an external API dictates, each with its reason.
-const NOT_OURS: [(&str, &str); 2] = [("Data", "http_body's associated type"), ("data", "the field of an SSE event")];
+const EXTERNAL_NAMES: [(&str, &str); 2] =
+    [("Data", "http_body's associated type"), ("data", "the field of an SSE event")];
 
 /// A source file without its test module. `code` also leaves out comment lines.
 struct Source {
@@ -79,7 +80,7 @@ fn sources(folder: &str) -> Vec<Source> {
             } else if name.ends_with(".rs") && !is_test {
                 let text = fs::read_to_string(&path).expect("sources are UTF-8");
                 let lines: Vec<&str> = text.lines().collect();
-                let is_end = |pair: &[&str]| TESTS.contains(&pair[0]) && pair[1].ends_with('{');
+                let is_end = |pair: &[&str]| TEST_ATTRIBUTES.contains(&pair[0]) && pair[1].ends_with('{');
                 let own = &lines[..lines.windows(2).position(is_end).unwrap_or(lines.len())];
                 let code = own.iter().map(|line| line.trim()).filter(|line| !line.starts_with("//"));
                 found.push(Source { path: name, all_lines: own.len(), code: code.map(str::to_owned).collect() });
@@ -101,26 +102,27 @@ fn offenders(folder: &str, is_wrong: impl Fn(&Source, &str) -> bool) -> Vec<Stri
 
 #[test]
 fn pure_modules_import_no_io() {
-    for (room, others) in PURE {
-        let wrong = offenders(room, |_, line| {
+    for (layer, others) in PURE {
+        let wrong = offenders(layer, |_, line| {
             let is_pure = |path: &str| {
                 ["std::", "core::", "super::", "self::"].iter().chain(others).any(|pure| path.starts_with(pure))
             };
             import(line).is_some_and(|(_, path)| !is_pure(path))
         });
-        assert_eq!(wrong, Vec::<String>::new(), "{room} may import only what PURE lists");
+        assert_eq!(wrong, Vec::<String>::new(), "{layer} may import only what PURE lists");
     }
 }
 
 #[test]
 fn ledger_components_do_not_import_each_other() {
     let modules = Modules::read();
-    for (machine, room) in MACHINES {
-        let path: Vec<String> = ["ledger"].into_iter().chain(room.split("::")).map(str::to_owned).collect();
+    for (component, layer) in LEDGER_COMPONENTS {
+        let path: Vec<String> = ["ledger"].into_iter().chain(layer.split("::")).map(str::to_owned).collect();
         let files: Vec<_> = modules.0.iter().filter(|(name, _)| name.starts_with(&path)).collect();
-        assert!(!files.is_empty(), "there is no {room}: has it moved?");
+        assert!(!files.is_empty(), "there is no {layer}: has it moved?");
         for (name, file) in files {
-            let others = MACHINES.iter().map(|(other, _)| *other).chain(["Ledger"]).filter(|other| *other != machine);
+            let others =
+                LEDGER_COMPONENTS.iter().map(|(other, _)| *other).chain(["Ledger"]).filter(|other| *other != component);
             let seen: Vec<&str> = others.filter(|other| file.needed.contains(*other)).collect();
             assert_eq!(seen, Vec::<&str>::new(), "{name:?}: only Ledger may combine components");
         }
@@ -137,14 +139,17 @@ fn ledger_operations_are_in_ops() {
 #[test]
 fn modules_import_only_lower_layers() {
     let modules = Modules::read();
-    let floor = |module: &[String]| module.first().map(|room| ROOMS.iter().position(|known| room == known));
+    let layer_index = |module: &[String]| module.first().map(|layer| LAYERS.iter().position(|known| layer == known));
     let mut wrong = Vec::new();
     for (module, file) in &modules.0 {
-        let Some(own) = floor(module) else { continue }; // The crate root only re-exports.
+        let Some(own) = layer_index(module) else { continue }; // The crate root only re-exports.
         assert!(own.is_some(), "{module:?} is not in a listed layer");
-        let above = file.needed.iter().map(|name| modules.home(&file.imports[name]));
-        let above = above.filter(|home| floor(home).is_some_and(|floor| floor > own));
-        wrong.extend(above.map(|home| format!("{} imports {}", module.join("::"), home.join("::"))));
+        let above = file.needed.iter().map(|name| modules.defining_module(&file.imports[name]));
+        let above =
+            above.filter(|defining_module| layer_index(defining_module).is_some_and(|layer_index| layer_index > own));
+        wrong.extend(
+            above.map(|defining_module| format!("{} imports {}", module.join("::"), defining_module.join("::"))),
+        );
     }
     assert_eq!(wrong, Vec::<String>::new());
 }
@@ -152,12 +157,12 @@ fn modules_import_only_lower_layers() {
 #[test]
 fn files_have_no_import_cycles() {
     let modules = Modules::read();
-    let needed: BTreeMap<_, _> = modules.0.keys().map(|module| (module, modules.needed_by(module))).collect();
-    let circles = needed.iter().flat_map(|(module, others)| {
+    let needed: BTreeMap<_, _> = modules.0.keys().map(|module| (module, modules.dependencies_of(module))).collect();
+    let cycles = needed.iter().flat_map(|(module, others)| {
         let others = others.iter().filter(|other| *other != *module && needed[other].contains(*module));
         others.map(|other| format!("{} and {}", module.join("::"), other.join("::")))
     });
-    assert_eq!(circles.collect::<Vec<_>>(), Vec::<String>::new(), "these files depend on each other");
+    assert_eq!(cycles.collect::<Vec<_>>(), Vec::<String>::new(), "these files depend on each other");
 }
 
 #[test]
@@ -194,7 +199,12 @@ fn metrics_are_named_in_one_file() {
 #[test]
 fn files_are_within_the_line_limit() {
     for source in sources("src") {
-        assert!(source.all_lines <= LINES, "{} has {} lines, but the limit is {LINES}", source.path, source.all_lines);
+        assert!(
+            source.all_lines <= MAX_LINES,
+            "{} has {} lines, but the limit is {MAX_LINES}",
+            source.path,
+            source.all_lines
+        );
     }
 }
 
@@ -204,8 +214,8 @@ fn item_names_are_not_vague() {
     let wrong = offenders("src", |_, line| {
         let words: Vec<&str> = words(line).collect();
         words.windows(2).filter(|pair| KINDS.contains(&pair[0])).any(|pair| {
-            let ours = !NOT_OURS.iter().any(|(name, _)| *name == pair[1]);
-            ours && parts(pair[1]).iter().any(|part| EMPTY_WORDS.contains(&part.as_str()))
+            let ours = !EXTERNAL_NAMES.iter().any(|(name, _)| *name == pair[1]);
+            ours && parts(pair[1]).iter().any(|part| VAGUE_WORDS.contains(&part.as_str()))
         })
     });
     assert_eq!(wrong, Vec::<String>::new(), "these names are too vague; use a specific noun");
@@ -259,25 +269,29 @@ impl Modules {
     }
 
     /// Returns all modules that this one depends on, directly or transitively.
-    fn needed_by(&self, module: &[String]) -> BTreeSet<Vec<String>> {
+    fn dependencies_of(&self, module: &[String]) -> BTreeSet<Vec<String>> {
         let (mut found, mut left) = (BTreeSet::new(), vec![module.to_vec()]);
         while let Some(next) = left.pop() {
             let module = &self.0[&next];
-            let needed = module.needed.iter().map(|name| self.home(&module.imports[name])).filter(|home| *home != next);
-            left.extend(needed.filter(|home| found.insert(home.clone())));
+            let needed = module
+                .needed
+                .iter()
+                .map(|name| self.defining_module(&module.imports[name]))
+                .filter(|defining_module| *defining_module != next);
+            left.extend(needed.filter(|defining_module| found.insert(defining_module.clone())));
         }
         found
     }
 
     /// Returns the module that defines the item at `path`, following re-exports.
-    fn home(&self, path: &[String]) -> Vec<String> {
+    fn defining_module(&self, path: &[String]) -> Vec<String> {
         let end = (0..=path.len())
             .rev()
             .find(|end| self.0.contains_key(&path[..*end]))
             .expect("the crate root matches every path");
         let (module, rest) = path.split_at(end);
         match rest.first().and_then(|name| self.0[module].imports.get(name)) {
-            Some(from) if from != path => self.home(&[from, &rest[1..]].concat()),
+            Some(from) if from != path => self.defining_module(&[from, &rest[1..]].concat()),
             _ => module.to_vec(),
         }
     }
@@ -285,10 +299,10 @@ impl Modules {
 
 impl Module {
     fn of(name: &[String], source: &Source) -> Self {
-        let (mut module, mut passed_on, mut code) = (Self::default(), Vec::new(), BTreeSet::new());
+        let (mut module, mut reexports, mut code) = (Self::default(), Vec::new(), BTreeSet::new());
         let mut lines = source.code.iter();
         while let Some(line) = lines.next() {
-            let Some((is_passed_on, tree)) = import(line) else {
+            let Some((is_reexport, tree)) = import(line) else {
                 code.extend(words(line));
                 // A visibility such as `pub(in crate::ledger)` is not an import.
                 let line = line.replace("(in crate", "");
@@ -307,15 +321,15 @@ impl Module {
             for path in paths(tree.trim_end_matches(';')) {
                 let (path, known_as) =
                     path.split_once(" as ").unwrap_or((&path, path.rsplit("::").next().unwrap_or("")));
-                if is_passed_on {
-                    passed_on.push(known_as.to_owned());
+                if is_reexport {
+                    reexports.push(known_as.to_owned());
                 } else {
                     module.needed.insert(known_as.to_owned());
                 }
                 module.imports.insert(known_as.to_owned(), from_root(name, path));
             }
         }
-        module.needed.extend(passed_on.into_iter().filter(|name| code.contains(name.as_str())));
+        module.needed.extend(reexports.into_iter().filter(|name| code.contains(name.as_str())));
         module
     }
 }
@@ -336,7 +350,7 @@ fn paths(tree: &str) -> Vec<String> {
 fn from_root(module: &[String], path: &str) -> Vec<String> {
     let mut path: Vec<&str> = path.split("::").filter(|part| *part != "self").collect();
     let ups = path.iter().take_while(|part| **part == "super").count();
-    let is_command = module.first().is_some_and(|room| room == "command");
+    let is_command = module.first().is_some_and(|layer| layer == "command");
     match path.first() {
         Some(&"crate") if is_command => path[0] = "command",
         Some(&"crate") => _ = path.remove(0),

@@ -33,14 +33,14 @@ const PROMPT: u64 = 4 + 5 + 8 + 3;
 /// A mock service that counts its requests and responds with a fixed body, in chunks.
 #[derive(Clone)]
 struct Model {
-    answer: &'static [&'static str],
+    response_body: &'static [&'static str],
     content_type: &'static str,
-    asked: Arc<AtomicU32>,
+    requests: Arc<AtomicU32>,
 }
 
 impl Model {
-    fn new(content_type: &'static str, answer: &'static [&'static str]) -> Self {
-        Self { answer, content_type, asked: Arc::default() }
+    fn new(content_type: &'static str, response_body: &'static [&'static str]) -> Self {
+        Self { response_body, content_type, requests: Arc::default() }
     }
 }
 
@@ -54,11 +54,11 @@ impl Service<Request<Body>> for Model {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.requests.fetch_add(1, Ordering::Relaxed);
         let length = request.headers().get(header::CONTENT_LENGTH).expect("the layer should set content-length");
         assert_ne!(length, "0");
-        let pieces = self.answer.iter().map(|piece| Ok::<_, Infallible>(Bytes::from_static(piece.as_bytes())));
-        let mut response = Response::new(Body::from_stream(tokio_stream::iter(pieces)));
+        let chunks = self.response_body.iter().map(|chunk| Ok::<_, Infallible>(Bytes::from_static(chunk.as_bytes())));
+        let mut response = Response::new(Body::from_stream(tokio_stream::iter(chunks)));
         response.headers_mut().insert(header::CONTENT_TYPE, self.content_type.parse().unwrap());
         std::future::ready(Ok(response))
     }
@@ -78,7 +78,7 @@ fn used(handle: &Handle) -> u64 {
     handle.standings()[0].used
 }
 
-async fn ask(
+async fn send(
     limit: &LimitLayer,
     model: &Model,
     body: &'static str,
@@ -92,7 +92,8 @@ async fn text(body: quotum::layer::Answer<Body>) -> String {
     String::from_utf8(to_bytes(Body::new(body), 1 << 20).await.unwrap().to_vec()).unwrap()
 }
 
-const WHOLE: [&str; 1] = [r#"{"choices":[],"usage":{"prompt_tokens":7,"completion_tokens":4,"total_tokens":11}}"#];
+const NON_STREAMING: [&str; 1] =
+    [r#"{"choices":[],"usage":{"prompt_tokens":7,"completion_tokens":4,"total_tokens":11}}"#];
 const EVENTS: [&str; 4] = [
     "data: {\"choices\":[{\"delta\":{\"content\":\"abc\"}}]}\n\n",
     "data: {\"choices\":[{\"delta\":{\"content\":\"defg\"}}]}\n\n",
@@ -102,20 +103,20 @@ const EVENTS: [&str; 4] = [
 
 #[tokio::test]
 async fn response_is_charged_its_reported_usage() {
-    let (handle, model) = (handle(), Model::new("application/json", &WHOLE));
+    let (handle, model) = (handle(), Model::new("application/json", &NON_STREAMING));
     let limit = bound(OpenAiChat, handle.clone());
-    let (status, headers, body) = ask(&limit, &model, CHAT).await;
+    let (status, headers, body) = send(&limit, &model, CHAT).await;
     assert_eq!((status, used(&handle)), (StatusCode::OK, PROMPT + 100));
     assert_eq!(headers["x-ratelimit-limit-tokens"], "1000");
     assert_eq!(headers["x-ratelimit-remaining-tokens"], (LIMIT - PROMPT - 100).to_string().as_str());
-    assert_eq!(text(body).await, WHOLE[0]);
+    assert_eq!(text(body).await, NON_STREAMING[0]);
     assert_eq!(used(&handle), 11);
 }
 
 #[tokio::test]
 async fn stream_usage_is_requested_and_hidden_from_the_caller() {
     let (handle, model) = (handle(), Model::new("text/event-stream", &EVENTS));
-    let (_, _, body) = ask(&bound(OpenAiChat, handle.clone()), &model, STREAM).await;
+    let (_, _, body) = send(&bound(OpenAiChat, handle.clone()), &model, STREAM).await;
     assert_eq!(text(body).await, [EVENTS[0], EVENTS[1], EVENTS[3]].concat());
     assert_eq!(used(&handle), 11);
 }
@@ -123,7 +124,7 @@ async fn stream_usage_is_requested_and_hidden_from_the_caller() {
 #[tokio::test]
 async fn dropped_stream_is_charged_for_what_arrived() {
     let (handle, model) = (handle(), Model::new("text/event-stream", &EVENTS));
-    let (_, _, mut body) = ask(&bound(OpenAiChat, handle.clone()), &model, STREAM).await;
+    let (_, _, mut body) = send(&bound(OpenAiChat, handle.clone()), &model, STREAM).await;
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), EVENTS[0]);
     drop(body);
     assert_eq!(used(&handle), PROMPT + 3);
@@ -131,27 +132,27 @@ async fn dropped_stream_is_charged_for_what_arrived() {
 
 #[tokio::test]
 async fn dropped_non_streaming_response_keeps_its_reservation() {
-    let (handle, model) = (handle(), Model::new("application/json", &WHOLE));
-    drop(ask(&bound(OpenAiChat, handle.clone()), &model, CHAT).await);
+    let (handle, model) = (handle(), Model::new("application/json", &NON_STREAMING));
+    drop(send(&bound(OpenAiChat, handle.clone()), &model, CHAT).await);
     assert_eq!(used(&handle), PROMPT + 100);
 }
 
 #[tokio::test]
 async fn rejected_requests_do_not_reach_the_service() {
     let large = r#"{"model":"m","max_tokens":2000,"messages":[{"role":"user","content":"hello"}]}"#;
-    let (handle, model) = (handle(), Model::new("application/json", &WHOLE));
+    let (handle, model) = (handle(), Model::new("application/json", &NON_STREAMING));
     let limit = bound(OpenAiChat, handle.clone());
-    let (status, headers, body) = ask(&limit, &model, large).await;
+    let (status, headers, body) = send(&limit, &model, large).await;
     assert_eq!((status, &headers["x-should-retry"]), (StatusCode::TOO_MANY_REQUESTS, &"false".parse().unwrap()));
     assert!(text(body).await.contains("Request too large for m (deployment d)"));
-    let (status, ..) = ask(&bound(AnthropicMessages, handle.clone()), &model, large).await;
+    let (status, ..) = send(&bound(AnthropicMessages, handle.clone()), &model, large).await;
     assert_eq!(status, StatusCode::TOO_MANY_REQUESTS);
     for wrong in ["", "[]", r#"{"model":"m"}"#] {
-        assert_eq!(ask(&limit, &model, wrong).await.0, StatusCode::BAD_REQUEST, "{wrong}");
+        assert_eq!(send(&limit, &model, wrong).await.0, StatusCode::BAD_REQUEST, "{wrong}");
     }
-    let (status, ..) = ask(&limit.clone().max_body(10), &model, CHAT).await;
+    let (status, ..) = send(&limit.clone().max_body(10), &model, CHAT).await;
     assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
-    assert_eq!((used(&handle), model.asked.load(Ordering::Relaxed)), (0, 0));
+    assert_eq!((used(&handle), model.requests.load(Ordering::Relaxed)), (0, 0));
 }
 
 /// A custom API whose response is lines of text, with the number of completion tokens in the last line.
@@ -166,8 +167,8 @@ impl Estimate for Lines {
 }
 
 impl ReadUsage for Lines {
-    fn report(&self, answer: &[u8]) -> Report {
-        let last = String::from_utf8_lossy(answer).lines().last().and_then(|line| line.parse().ok());
+    fn report(&self, response_body: &[u8]) -> Report {
+        let last = String::from_utf8_lossy(response_body).lines().last().and_then(|line| line.parse().ok());
         last.map_or(Report::None, |completion| Usage { prompt: 3, cached: 0, completion, total: 3 + completion }.into())
     }
 
@@ -175,8 +176,8 @@ impl ReadUsage for Lines {
         Event::default()
     }
 
-    fn text_bytes(&self, answer: &[u8]) -> u64 {
-        answer.len() as u64
+    fn text_bytes(&self, response_body: &[u8]) -> u64 {
+        response_body.len() as u64
     }
 }
 
@@ -189,7 +190,7 @@ impl Dialect for Lines {
 #[tokio::test]
 async fn custom_dialect_is_metered() {
     let (handle, model) = (handle(), Model::new("text/plain", &["one\ntwo\n", "17"]));
-    let (_, _, body) = ask(&bound(Lines, handle.clone()), &model, "count").await;
+    let (_, _, body) = send(&bound(Lines, handle.clone()), &model, "count").await;
     assert_eq!(used(&handle), 5 + 50);
     assert_eq!(text(body).await, "one\ntwo\n17");
     assert_eq!(used(&handle), 20);

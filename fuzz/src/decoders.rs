@@ -10,13 +10,13 @@ use quotum::cluster::frame::{Frames, MAX_PAYLOAD};
 use quotum::cluster::inbox::{Content, Inbox};
 use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::config::pattern::Wildcard;
-use quotum::layer::parts::{Abridged, MAX_INLINE, Profile, boundary, outline};
+use quotum::layer::parts::{JsonElider, MAX_INLINE, Profile, boundary, outline};
 use quotum::layer::{
     AnthropicMessages, Dialect, Estimate, OpenAiChat, OpenAiCompletions, OpenAiEmbeddings, OpenAiResponses, Other,
     ReadUsage, Report, Tokenizer,
 };
 use quotum::ledger::{
-    Contact, Directory, Gone, Keep, Message, PART, ReplicaId, RosterSettings, Saved, Slot, Timestamp,
+    Contact, Directory, Gone, Message, PART, ReplicaId, RosterSettings, Saved, Slot, StateStore, Timestamp,
 };
 use quotum::{Claim, Clock, Limiter, Quota};
 
@@ -53,12 +53,12 @@ pub fn frame(bytes: &[u8]) {
 /// two for the length, and then the payload. The result must never exceed the largest message that can be sent.
 pub fn fragment(bytes: &[u8]) {
     let (mut assembler, mut rest, mut now) = (Assembler::default(), bytes, NOW);
-    while let Some(([who, high, low], behind)) = rest.split_first_chunk::<3>() {
+    while let Some(([sender, high, low], behind)) = rest.split_first_chunk::<3>() {
         let length = usize::from(u16::from_be_bytes([*high, *low])).min(behind.len());
         let (payload, left) = behind.split_at(length);
         rest = left;
         now = now.next();
-        let (from, version) = (ReplicaId::from_bits((who & 0x7f).into()), OLDEST_WIRE_VERSION + (who >> 7));
+        let (from, version) = (ReplicaId::from_bits((sender & 0x7f).into()), OLDEST_WIRE_VERSION + (sender >> 7));
         if let Ok(Assembled::Whole(_, whole)) = assembler.accept(from, version, payload, now) {
             assert!(whole.len() <= MAX_SPLIT.max(payload.len()));
         }
@@ -66,9 +66,9 @@ pub fn fragment(bytes: &[u8]) {
 }
 
 /// A clock that always returns `NOW`.
-struct Still;
+struct FixedClock;
 
-impl Clock for Still {
+impl Clock for FixedClock {
     fn now(&self) -> Timestamp {
         NOW
     }
@@ -84,23 +84,23 @@ pub fn row(bytes: &[u8]) {
             let mut again = Vec::new();
             wire::encode(other, PEER, &messages, &mut again);
             // Older versions cannot encode messages that were added later.
-            let said = messages.iter().filter_map(|message| match message {
+            let encodable = messages.iter().filter_map(|message| match message {
                 message if other > 2 => Some(message.clone()),
                 Message::RequestFor(_, request) => Some(Message::Request(*request)),
                 Message::Row(_) | Message::Request(_) | Message::Roster(_) => Some(message.clone()),
                 _ => None,
             });
-            assert_eq!(wire::decode(other, PEER, &again), Ok(said.collect()));
+            assert_eq!(wire::decode(other, PEER, &again), Ok(encodable.collect()));
             // From version 3 on, the decoder skips unknown data, so the re-encoded bytes may differ.
             assert!(other != version || again == bytes || version > 2);
         }
-        hear(messages);
+        receive(messages);
     }
 }
 
-fn hear(messages: Vec<Message>) {
+fn receive(messages: Vec<Message>) {
     let quota = Quota::tokens(100).per_minute();
-    let builder = Limiter::builder().clock(Still).deployment("gpt", [quota]).classes("gpt", [("prod", 1)]);
+    let builder = Limiter::builder().clock(FixedClock).deployment("gpt", [quota]).classes("gpt", [("prod", 1)]);
     let Ok(limiter) = builder.build() else { return };
     let slot = Slot { node: "us".into(), addr: ([10, 0, 0, 1], 7946).into(), exclusive: true };
     let settings = RosterSettings { directory: Directory::Name, ..RosterSettings::default() };
@@ -127,7 +127,7 @@ fn hear(messages: Vec<Message>) {
 pub fn usage(bytes: &[u8]) {
     // Shortening a long response must not change its reported usage, even if it arrives in several chunks.
     let (first, second) = bytes.split_at(bytes.len() / 3);
-    let mut abridged = Abridged::default();
+    let mut abridged = JsonElider::default();
     abridged.push(first);
     abridged.push(second);
     assert!(abridged.text().len() <= bytes.len() + 1);
@@ -156,9 +156,9 @@ pub fn usage(bytes: &[u8]) {
 fn outlined(dialect: &dyn Dialect, bytes: &[u8], boundary: Option<&str>) {
     let body = Bytes::from([bytes, &[b' '; MAX_INLINE + 1]].concat());
     let Ok((outline, bulk)) = outline(&body, boundary) else { return };
-    assert!(bulk.pieces(outline.clone()).concat() == body);
+    assert!(bulk.chunks(outline.clone()).concat() == body);
     let Ok((call, prompt)) = dialect.read_outline(outline, &bulk) else { return };
-    let edited = bulk.pieces(call.body_for(Some("another"))).concat();
+    let edited = bulk.chunks(call.body_for(Some("another"))).concat();
     // A form whose first line is not its boundary may be read differently.
     if boundary.is_none_or(|boundary| bytes.starts_with(format!("--{boundary}\r\n").as_bytes())) {
         let (whole, expected) = dialect.read(body).expect("the outline parsed, so the full body must parse");
@@ -193,12 +193,13 @@ pub fn config(bytes: &[u8]) {
 /// rejection. No input may raise the limit above the configured amount.
 pub fn provider(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let (head, refusal) = text.split_once("\n\n").map_or((&*text, None), |(head, refusal)| (head, Some(refusal)));
-    let lines = head.lines().filter_map(|line| line.split_once(':'));
+    let (header_text, refusal) =
+        text.split_once("\n\n").map_or((&*text, None), |(header_text, refusal)| (header_text, Some(refusal)));
+    let lines = header_text.lines().filter_map(|line| line.split_once(':'));
     let headers = lines.filter_map(|(name, value)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?)));
     let headers = headers.collect();
     for profile in Profile::all() {
-        let builder = Limiter::builder().clock(Still).deployment("gpt", [Quota::tokens(100).per_minute()]);
+        let builder = Limiter::builder().clock(FixedClock).deployment("gpt", [Quota::tokens(100).per_minute()]);
         let Ok(limiter) = builder.build() else { return };
         let handle = limiter.handle("gpt").expect("it is configured");
         let mark = profile.mark(&handle);
@@ -217,24 +218,24 @@ pub fn provider(bytes: &[u8]) {
 pub fn model(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.splitn(3, '\n');
-    let [pattern, upstream, asked] = [(); 3].map(|()| lines.next().unwrap_or_default());
+    let [pattern, upstream, requested] = [(); 3].map(|()| lines.next().unwrap_or_default());
     if let Some(wildcard) = Wildcard::new(pattern, upstream, None) {
-        let _ = wildcard.upstream_model(asked);
+        let _ = wildcard.upstream_model(requested);
     }
-    if let Some(same) = Wildcard::new(pattern, pattern, None).filter(|_| !asked.contains('*')) {
-        let told = same.upstream_model(asked);
-        assert!(told.is_none_or(|told| {
-            let behind = told.split_once('/').map(|(_, behind)| behind);
-            asked.starts_with(&told) || behind.is_some_and(|behind| asked.starts_with(behind))
+    if let Some(same) = Wildcard::new(pattern, pattern, None).filter(|_| !requested.contains('*')) {
+        let sent = same.upstream_model(requested);
+        assert!(sent.is_none_or(|sent| {
+            let behind = sent.split_once('/').map(|(_, behind)| behind);
+            requested.starts_with(&sent) || behind.is_some_and(|behind| requested.starts_with(behind))
         }));
     }
 }
 
 /// Parses a Kubernetes pod list or watch stream. Each pod that is confirmed dead must have an address and a timestamp.
 pub fn kube(bytes: &[u8]) {
-    let answer = quotum::cluster::discovery::kube::read(bytes, 7946);
-    assert!(answer.listed.iter().flatten().all(|addr| addr.port() == 7946));
-    for gone in answer.gone {
+    let result = quotum::cluster::discovery::kube::read(bytes, 7946);
+    assert!(result.listed.iter().flatten().all(|addr| addr.port() == 7946));
+    for gone in result.gone {
         let Gone::Address { addr, started_by } = gone else { panic!("the API server cannot report replica ids") };
         assert!(addr.port() == 7946 && started_by.unix_ms() > 0);
     }
@@ -242,9 +243,9 @@ pub fn kube(bytes: &[u8]) {
 
 /// A state store that discards all writes.
 #[derive(Debug)]
-struct Nowhere;
+struct NullStore;
 
-impl Keep for Nowhere {
+impl StateStore for NullStore {
     fn write(&mut self, _: usize, _: &[u8; PART]) -> bool {
         true
     }
@@ -255,9 +256,9 @@ impl Keep for Nowhere {
 pub fn state(bytes: &[u8]) {
     const LIMIT: u64 = 9_000;
     let saved = Saved::read(bytes, [7; 16]);
-    let builder = Limiter::builder().deployment("gpt", [Quota::tokens(LIMIT).per_minute()]).clock(Still).seed(1);
+    let builder = Limiter::builder().deployment("gpt", [Quota::tokens(LIMIT).per_minute()]).clock(FixedClock).seed(1);
     let limiter = builder.build().expect("a valid configuration");
-    limiter.with_ledger(|ledger, now| ledger.keep(saved, [7; 16], Box::new(Nowhere), now));
+    limiter.with_ledger(|ledger, now| ledger.keep(saved, [7; 16], Box::new(NullStore), now));
     let handle = limiter.handle("gpt").expect("configured above");
     let mut taken = 0;
     for tokens in (0..14).rev().map(|bit| 1 << bit) {

@@ -26,7 +26,7 @@ pub(crate) struct Agreement {
 
 impl Agreement {
     /// Returns whether both layers admitted the same number of requests, within noise.
-    pub(crate) fn holds(&self) -> bool {
+    pub(crate) fn agrees(&self) -> bool {
         (self.ratio() - 1.0).abs() <= self.noise()
     }
 
@@ -45,7 +45,7 @@ impl fmt::Display for Agreement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (events, pods) = self.admitted;
         let (worst, seed) = self.worst;
-        let verdict = if self.holds() { "agree" } else { "DISAGREE" };
+        let verdict = if self.agrees() { "agree" } else { "DISAGREE" };
         write!(
             f,
             "{} seeds: admitted {events} (events) and {pods} (turmoil), ratio {:.4}: {verdict} within {:.3}; \
@@ -71,27 +71,27 @@ pub(crate) fn compare(scenario: &Scenario, start_seed: u64, seeds: u64) -> Resul
         Ok((on(Layer::Events)?, on(Layer::Turmoil)?))
     };
     let mut agreement = Agreement { seeds, ..Agreement::default() };
-    let mut wrong = None;
+    let mut first_violation = None;
     in_parallel(seeds as usize, work, |number, found| match found {
         Ok((events, pods)) => {
             agreement.admitted.0 += events;
             agreement.admitted.1 += pods;
-            let apart = (pods as f64 - events as f64) / events.max(1) as f64;
-            if events.max(pods) >= ENOUGH && apart.abs() >= agreement.worst.0.abs() {
-                agreement.worst = (apart, start_seed + number as u64);
+            let difference = (pods as f64 - events as f64) / events.max(1) as f64;
+            if events.max(pods) >= MIN_ADMITTED && difference.abs() >= agreement.worst.0.abs() {
+                agreement.worst = (difference, start_seed + number as u64);
             }
         }
         Err(violation) => {
             let seed = start_seed + number as u64;
             let text = format!("seed {seed}: {}", violation.text);
-            wrong.get_or_insert(Violation { text, ..violation });
+            first_violation.get_or_insert(Violation { text, ..violation });
         }
     });
-    wrong.map_or(Ok(agreement), Err)
+    first_violation.map_or(Ok(agreement), Err)
 }
 
 /// Tolerated relative difference between the totals over all seeds.
 const NOISE: f64 = 0.08;
 
 /// Minimum number of admitted requests for a seed to be compared individually.
-const ENOUGH: u64 = 100;
+const MIN_ADMITTED: u64 = 100;

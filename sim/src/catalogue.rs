@@ -53,41 +53,41 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm",
-        about: "random faults and workloads within the guarantee's conditions: no overshoot, and recovery once \
+        description: "random faults and workloads within the guarantee's conditions: no overshoot, and recovery once \
              faults stop",
-        most_seeds: u64::MAX,
+        max_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm,
         requires: Requires { uncovered: true, sometimes: SWARM_SOMETIMES, ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-strict",
-        about: "the seeds of swarm, with mode strict and fixed windows that never change",
-        most_seeds: u64::MAX,
+        description: "the seeds of swarm, with mode strict and fixed windows that never change",
+        max_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm_faults,
         requires: Requires { uncovered: true, ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-waits",
-        about: "the seeds of swarm, with requests that wait up to 5 s for refunds",
-        most_seeds: u64::MAX,
+        description: "the seeds of swarm, with requests that wait up to 5 s for refunds",
+        max_seeds: u64::MAX,
         twice_every: 10,
         draw: swarm_waits,
         requires: Requires { uncovered: true, sometimes: &[("queued and admitted", 0.5)], ..Requires::NOTHING },
     },
     Scenario {
         name: "swarm-amounts",
-        about: "the seeds of swarm, with limits that change only in amount",
-        most_seeds: 50,
+        description: "the seeds of swarm, with limits that change only in amount",
+        max_seeds: 50,
         twice_every: 6,
         draw: swarm_amounts,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "edge",
-        about: "the upstream counts by arrival time: the boundary guard keeps its count within the limit",
-        most_seeds: 100,
+        description: "the upstream counts by arrival time: the boundary guard keeps its count within the limit",
+        max_seeds: 100,
         twice_every: 10,
         draw: edge,
         requires: Requires {
@@ -97,216 +97,216 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "first-window-admit",
-        about: "condition broken: the whole fleet restarts inside a window with first_window: admit",
-        most_seeds: 200,
+        description: "condition broken: the whole fleet restarts inside a window with first_window: admit",
+        max_seeds: 200,
         twice_every: 10,
         draw: first_window_admit,
         requires: Requires { sometimes: &[("all die", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "fair-share",
-        about: "condition broken: a newcomer stops waiting for a listed replica that is alive but unreachable",
-        most_seeds: 200,
+        description: "condition broken: a newcomer stops waiting for a listed replica that is alive but unreachable",
+        max_seeds: 200,
         twice_every: 10,
         draw: fair_share,
         requires: Requires { sometimes: &[("gave up", 0.5)], ..Requires::NOTHING },
     },
     Scenario {
         name: "lying-directory",
-        about: "condition broken: discovery omits live replicas during a cold start",
-        most_seeds: 200,
+        description: "condition broken: discovery omits live replicas during a cold start",
+        max_seeds: 200,
         twice_every: 10,
         draw: lying_directory,
         requires: Requires { sometimes: &[("incomplete discovery", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "false-death",
-        about: "condition broken: an operator runs `quotum forget` for a live, partitioned replica",
-        most_seeds: 200,
+        description: "condition broken: an operator runs `quotum forget` for a live, partitioned replica",
+        max_seeds: 200,
         twice_every: 10,
         draw: false_death,
         requires: Requires { sometimes: &[("false proof of death", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "clocks",
-        about: "condition broken: clocks up to 8 s from true time, four times epsilon",
-        most_seeds: 200,
+        description: "condition broken: clocks up to 8 s from true time, four times epsilon",
+        max_seeds: 200,
         twice_every: 10,
         draw: clocks,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "healthy",
-        about: "efficiency: no faults, shares of at least 20 average requests, every load shape, 2 to 30 replicas",
-        most_seeds: 60,
+        description: "efficiency: no faults, shares of at least 20 average requests, every load shape, 2 to 30 replicas",
+        max_seeds: 60,
         twice_every: 6,
         draw: healthy,
         requires: Requires { efficiency: 0.995, ..Requires::NOTHING },
     },
     Scenario {
         name: "tight",
-        about: "efficiency: no faults, shares of 1 to 20 average requests",
-        most_seeds: 60,
+        description: "efficiency: no faults, shares of 1 to 20 average requests",
+        max_seeds: 60,
         twice_every: 6,
         draw: tight,
         requires: Requires { efficiency: 0.97, ..Requires::NOTHING },
     },
     Scenario {
         name: "hundred",
-        about: "efficiency: 100 replicas, 250 ms between gossip ticks",
-        most_seeds: 50,
+        description: "efficiency: 100 replicas, 250 ms between gossip ticks",
+        max_seeds: 50,
         twice_every: 25,
         draw: hundred,
         requires: Requires { efficiency: 0.985, sometimes: &[("fragments", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "thousand",
-        about: "1,000 replicas on a static list, 10% replaced: rosters are sent in parts, and all replicas join",
-        most_seeds: 4,
+        description: "1,000 replicas on a static list, 10% replaced: rosters are sent in parts, and all replicas join",
+        max_seeds: 4,
         twice_every: 4,
         draw: thousand,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "partition",
-        about: "efficiency: the fleet is split into two or three parts for longer than a window, any load shape",
-        most_seeds: 60,
+        description: "efficiency: the fleet is split into two or three parts for longer than a window, any load shape",
+        max_seeds: 60,
         twice_every: 6,
         draw: partition,
         requires: Requires { efficiency_of_components: 0.99, ..Requires::NOTHING },
     },
     Scenario {
         name: "partition-uniform",
-        about: "efficiency: a partition under uniform load, compared with a single central counter",
-        most_seeds: 60,
+        description: "efficiency: a partition under uniform load, compared with a single central counter",
+        max_seeds: 60,
         twice_every: 6,
         draw: partition_uniform,
         requires: Requires { efficiency: 0.99, efficiency_of_components: 0.99, ..Requires::NOTHING },
     },
     Scenario {
         name: "rolling",
-        about: "efficiency: all replicas are replaced gracefully in turn, at new addresses behind a headless Service",
-        most_seeds: 60,
+        description: "efficiency: all replicas are replaced gracefully in turn, at new addresses behind a headless Service",
+        max_seeds: 60,
         twice_every: 6,
         draw: rolling,
         requires: Requires { efficiency: 0.98, ..Requires::NOTHING },
     },
     Scenario {
         name: "rolling-killed",
-        about: "efficiency: every replica is killed and restarted in its slot, which confirms its death",
-        most_seeds: 60,
+        description: "efficiency: every replica is killed and restarted in its slot, which confirms its death",
+        max_seeds: 60,
         twice_every: 6,
         draw: rolling_killed,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "underload-10",
-        about: "unnecessary rejections at 90% of the limit, 2 to 10 replicas",
-        most_seeds: 60,
+        description: "unnecessary rejections at 90% of the limit, 2 to 10 replicas",
+        max_seeds: 60,
         twice_every: 6,
         draw: underload_10,
         requires: Requires { wrongful: Some(0.006), ..Requires::NOTHING },
     },
     Scenario {
         name: "underload-30",
-        about: "unnecessary rejections at 90% of the limit, 30 replicas",
-        most_seeds: 50,
+        description: "unnecessary rejections at 90% of the limit, 30 replicas",
+        max_seeds: 50,
         twice_every: 10,
         draw: underload_30,
         requires: Requires { wrongful: Some(0.01), ..Requires::NOTHING },
     },
     Scenario {
         name: "underload-caps",
-        about: "unnecessary rejections when reservations exceed twice the usage, 2 to 10 replicas (reported only)",
-        most_seeds: 60,
+        description: "unnecessary rejections when reservations exceed twice the usage, 2 to 10 replicas (reported only)",
+        max_seeds: 60,
         twice_every: 6,
         draw: underload_caps,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "few-requests",
-        about: "10 requests a minute on 30 replicas",
-        most_seeds: 50,
+        description: "10 requests a minute on 30 replicas",
+        max_seeds: 50,
         twice_every: 10,
         draw: few_requests,
         requires: Requires { efficiency: 0.99, ..Requires::NOTHING },
     },
     Scenario {
         name: "sliding",
-        about: "sliding windows: no interval of the window's length exceeds the limit; faults in half of the seeds",
-        most_seeds: 200,
+        description: "sliding windows: no interval of the window's length exceeds the limit; faults in half of the seeds",
+        max_seeds: 200,
         twice_every: 6,
         draw: kinds::sliding,
         requires: Requires { efficiency: 0.80, ..Requires::NOTHING },
     },
     Scenario {
         name: "bucket",
-        about: "token buckets: a continuously refilled bucket is never overdrawn; faults in half of the seeds",
-        most_seeds: 200,
+        description: "token buckets: a continuously refilled bucket is never overdrawn; faults in half of the seeds",
+        max_seeds: 200,
         twice_every: 6,
         draw: kinds::bucket,
         requires: Requires { efficiency: 0.90, ..Requires::NOTHING },
     },
     Scenario {
         name: "day",
-        about: "local days of 23, 24 and 25 hours, with and without gradual release; faults in half of the seeds",
-        most_seeds: 60,
+        description: "local days of 23, 24 and 25 hours, with and without gradual release; faults in half of the seeds",
+        max_seeds: 60,
         twice_every: 10,
         draw: kinds::day,
         requires: Requires { efficiency: 0.98, ..Requires::NOTHING },
     },
     Scenario {
         name: "several-windows",
-        about: "three simultaneous windows of different kinds for one unit",
-        most_seeds: 100,
+        description: "three simultaneous windows of different kinds for one unit",
+        max_seeds: 100,
         twice_every: 6,
         draw: kinds::several_windows,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "kinds-upstream",
-        about: "the upstream counts sliding windows and buckets by arrival time, within the boundary guard",
-        most_seeds: 100,
+        description: "the upstream counts sliding windows and buckets by arrival time, within the boundary guard",
+        max_seeds: 100,
         twice_every: 6,
         draw: kinds::upstream,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "elastic",
-        about: "mode elastic under random faults: at most (1 + beta) times the limit",
-        most_seeds: 400,
+        description: "mode elastic under random faults: at most (1 + beta) times the limit",
+        max_seeds: 400,
         twice_every: 6,
         draw: kinds::elastic,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "sum",
-        about: "mode sum with a margin of 5%; faults in half of the seeds",
-        most_seeds: 400,
+        description: "mode sum with a margin of 5%; faults in half of the seeds",
+        max_seeds: 400,
         twice_every: 6,
         draw: kinds::sum_fixed,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "sum-auto",
-        about: "mode sum with an automatic margin; faults in half of the seeds",
-        most_seeds: 400,
+        description: "mode sum with an automatic margin; faults in half of the seeds",
+        max_seeds: 400,
         twice_every: 6,
         draw: kinds::sum_auto,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "sum-alone",
-        about: "mode sum with a margin of 10% and all replicas isolated: the worst case of its bound",
-        most_seeds: 100,
+        description: "mode sum with a margin of 10% and all replicas isolated: the worst case of its bound",
+        max_seeds: 100,
         twice_every: 6,
         draw: kinds::sum_alone,
         requires: Requires { sometimes: &[("over the limit, as the mode allows", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "limit-change",
-        about: "limits rise and fall replica by replica under random faults: at most the larger limit, then the new one",
-        most_seeds: 400,
+        description: "limits rise and fall replica by replica under random faults: at most the larger limit, then the new one",
+        max_seeds: 400,
         twice_every: 6,
         draw: kinds::limit_change,
         requires: Requires {
@@ -316,24 +316,24 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "limit-halved",
-        about: "efficiency: limits are halved or doubled replica by replica without faults, compared with the \
+        description: "efficiency: limits are halved or doubled replica by replica without faults, compared with the \
              larger limit",
-        most_seeds: 60,
+        max_seeds: 60,
         twice_every: 6,
         draw: kinds::limit_halved,
         requires: Requires { efficiency: 0.95, ..Requires::NOTHING },
     },
     Scenario {
         name: "limit-unknown",
-        about: "efficiency: a new deployment is rolled out pod by pod, measured from the first pod that has it",
-        most_seeds: 60,
+        description: "efficiency: a new deployment is rolled out pod by pod, measured from the first pod that has it",
+        max_seeds: 60,
         twice_every: 6,
         draw: kinds::limit_unknown,
         requires: Requires { efficiency: 0.95, ..Requires::NOTHING },
     },
 ];
 
-fn base(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
+fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
     let window = Duration::from_secs(window_s);
     let end = 60 * SECOND;
     Plan {
@@ -357,7 +357,7 @@ fn base(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         upstream_behind: Duration::ZERO,
         settings: strict_settings(Directory::Static, Duration::from_secs(10)),
         exclusive: true,
-        keeps_state: false,
+        persists_state: false,
         callers: Vec::new(),
         classes: Vec::new(),
         delisted_after: 2 * SECOND,
@@ -398,7 +398,7 @@ fn base(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
 
 /// Sets the limit so that each replica's share of a window holds `reservations` average requests. Sets the request rate
 /// so that the offered usage is `load` times the limit.
-fn size(plan: &mut Plan, reservations: f64, load: f64) {
+fn set_load(plan: &mut Plan, reservations: f64, load: f64) {
     let (reserved, used) = plan.workload.costs.means();
     let limit = (reservations * plan.slots as f64 * reserved) as u64;
     let window = plan.quotas[0].window().duration();
@@ -408,20 +408,20 @@ fn size(plan: &mut Plan, reservations: f64, load: f64) {
 
 fn edge(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "edge");
-    let mut plan = base(seed, &mut rng, 5, 2);
+    let mut plan = base_plan(seed, &mut rng, 5, 2);
     plan.clock_range_ms = 0;
     plan.drift_ppm = 0;
     plan.workload.hold = (50_000, SECOND);
-    size(&mut plan, 10.0, 5.0);
+    set_load(&mut plan, 10.0, 5.0);
     plan.workload.rate = plan.workload.rate.min(400.0);
     plan.end = 30 * SECOND;
     plan.storm = plan.end;
-    fall_behind(&mut plan);
+    skew_upstream_clock(&mut plan);
     plan
 }
 
 /// Sets the upstream's clock back by up to the boundary guard, depending on the seed.
-fn fall_behind(plan: &mut Plan) {
+fn skew_upstream_clock(plan: &mut Plan) {
     let mut rng = Rng::stream(plan.seed, "upstream-behind");
     plan.edge = Duration::from_millis(rng.pick(&[50, 50, 300]));
     plan.upstream_behind = plan.edge * rng.pick(&[0, 0, 1, 2]) / 2;
@@ -429,9 +429,9 @@ fn fall_behind(plan: &mut Plan) {
 
 fn first_window_admit(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "first-window-admit");
-    let mut plan = base(seed, &mut rng, 4, 10);
+    let mut plan = base_plan(seed, &mut rng, 4, 10);
     plan.settings.first_window = FirstWindow::Admit;
-    size(&mut plan, 20.0, 5.0);
+    set_load(&mut plan, 20.0, 5.0);
     let deaths = rng.between(1, 3);
     for _ in 0..deaths {
         let at = rng.between(2 * SECOND, 40 * SECOND);
@@ -448,13 +448,13 @@ fn first_window_admit(seed: u64) -> Plan {
 fn fair_share(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "fair-share");
     let slots = rng.between(3, 6) as usize;
-    let mut plan = base(seed, &mut rng, slots, 6);
+    let mut plan = base_plan(seed, &mut rng, slots, 6);
     plan.settings.on_silence = OnSilence::FairShare;
     plan.settings.patience = Duration::from_secs(4);
     plan.settings.directory = Directory::Name;
     plan.settings.absent_for = Duration::from_secs(3_600);
     plan.exclusive = false;
-    size(&mut plan, 20.0, 5.0);
+    set_load(&mut plan, 20.0, 5.0);
     // A newcomer starts while the fleet is split, so it reaches only one part.
     let at = rng.between(14 * SECOND, 25 * SECOND);
     let until = at + rng.between(12 * SECOND, 25 * SECOND);
@@ -471,9 +471,9 @@ fn fair_share(seed: u64) -> Plan {
 fn lying_directory(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "lying-directory");
     let slots = rng.between(2, 6) as usize;
-    let mut plan = base(seed, &mut rng, slots, 5);
+    let mut plan = base_plan(seed, &mut rng, slots, 5);
     plan.settings.directory = Directory::Name;
-    size(&mut plan, 20.0, 5.0);
+    set_load(&mut plan, 20.0, 5.0);
     plan.faults.push(Scheduled { at: 0, until: 20 * SECOND, fault: Fault::LyingDirectory });
     plan.promise = Promise::Bounded {
         broken: "discovery omits live replicas (condition D): (k-1) L for k groups that do not know each other",
@@ -485,8 +485,8 @@ fn lying_directory(seed: u64) -> Plan {
 fn false_death(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "false-death");
     let slots = rng.between(3, 6) as usize;
-    let mut plan = base(seed, &mut rng, slots, 5);
-    size(&mut plan, 20.0, 5.0);
+    let mut plan = base_plan(seed, &mut rng, slots, 5);
+    set_load(&mut plan, 20.0, 5.0);
     let slot = rng.index(slots);
     let at = rng.between(14 * SECOND, 20 * SECOND);
     // The replica is isolated, so it does not learn that it was declared dead.
@@ -503,9 +503,9 @@ fn false_death(seed: u64) -> Plan {
 fn clocks(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "clocks");
     let slots = rng.between(3, 6) as usize;
-    let mut plan = base(seed, &mut rng, slots, 5);
+    let mut plan = base_plan(seed, &mut rng, slots, 5);
     plan.clock_range_ms = 8_000;
-    size(&mut plan, 20.0, 5.0);
+    set_load(&mut plan, 20.0, 5.0);
     let rolling = Fault::Rolling { pause: rng.between(200_000, 2 * SECOND), same_slot: true };
     plan.faults.push(Scheduled { at: 15 * SECOND, until: 15 * SECOND + 1, fault: rolling });
     let at = rng.between(35 * SECOND, 45 * SECOND);

@@ -39,7 +39,7 @@ struct Settlement {
     /// The window number, or the reservation time if the quota has a log.
     window: u64,
     /// The refund. A negative value is an additional charge.
-    back: i64,
+    refund: i64,
 }
 
 impl Central {
@@ -103,7 +103,14 @@ impl Central {
             if back != 0 {
                 self.order += 1;
                 let at = at + request.hold;
-                self.settlements.push(Reverse(Settlement { at, order: self.order, component, quota, window, back }));
+                self.settlements.push(Reverse(Settlement {
+                    at,
+                    order: self.order,
+                    component,
+                    quota,
+                    window,
+                    refund: back,
+                }));
             }
         }
         true
@@ -128,7 +135,7 @@ impl Central {
                     component,
                     quota,
                     window,
-                    back,
+                    refund: back,
                 }));
             }
         }
@@ -154,12 +161,12 @@ impl Central {
         while self.settlements.peek().is_some_and(|Reverse(next)| next.at <= at) {
             let Some(Reverse(next)) = self.settlements.pop() else { break };
             if let Some(log) = &mut self.logs[next.quota] {
-                log.add(next.window, -next.back);
+                log.add(next.window, -next.refund);
                 continue;
             }
-            *self.left.entry((next.component, next.quota, next.window)).or_default() += next.back;
+            *self.left.entry((next.component, next.quota, next.window)).or_default() += next.refund;
             if next.quota == 0 {
-                *self.admitted.entry(next.window).or_default() -= next.back;
+                *self.admitted.entry(next.window).or_default() -= next.refund;
             }
         }
     }

@@ -27,17 +27,17 @@ pub(crate) struct Changes {
     range_ms: u64,
     /// The longest window of all sets.
     longest_ms: u64,
-    spells: BTreeMap<usize, Vec<Spell>>,
+    periods: BTreeMap<usize, Vec<Period>>,
     /// Replicas that removed the limits and kept no handle. Their next limits start afresh, and the old units are
     /// unlimited.
     forgetful: BTreeSet<usize>,
     /// Times at which a replica started, joined, left, died or was confirmed dead.
-    lives: Vec<u64>,
+    membership_events: Vec<u64>,
 }
 
 /// A period in which a replica may enforce one set of limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Spell {
+struct Period {
     set: usize,
     /// Earliest time at which a window may open with this set's mode and the previous set's amount.
     mode_from_ms: u64,
@@ -54,31 +54,31 @@ impl Changes {
             sets,
             range_ms,
             longest_ms: longest_ms.unwrap_or(0),
-            spells: BTreeMap::new(),
+            periods: BTreeMap::new(),
             forgetful: BTreeSet::new(),
-            lives: Vec::new(),
+            membership_events: Vec::new(),
         }
     }
 
     /// Records a membership change.
-    pub(crate) fn lives(&mut self, true_ms: u64) {
-        self.lives.push(true_ms);
+    pub(crate) fn membership_events(&mut self, true_ms: u64) {
+        self.membership_events.push(true_ms);
     }
 
     /// Records that a process starts with this set of limits.
     pub(crate) fn starts(&mut self, replica: usize, set: usize, true_ms: u64) {
-        self.lives(true_ms);
+        self.membership_events(true_ms);
         if !self.sets[set].quotas.is_empty() {
             let at_once =
-                Spell { set, mode_from_ms: true_ms, from_ms: true_ms, free_from_ms: true_ms, until_ms: u64::MAX };
-            self.spells.insert(replica, vec![at_once]);
+                Period { set, mode_from_ms: true_ms, from_ms: true_ms, free_from_ms: true_ms, until_ms: u64::MAX };
+            self.periods.insert(replica, vec![at_once]);
         }
     }
 
     /// Records that a process has ended. Its reservations still count in the windows that were open.
     pub(crate) fn ends(&mut self, replica: usize, true_ms: u64) {
-        self.lives(true_ms);
-        for spell in self.spells.get_mut(&replica).into_iter().flatten() {
+        self.membership_events(true_ms);
+        for spell in self.periods.get_mut(&replica).into_iter().flatten() {
             spell.until_ms = spell.until_ms.min(true_ms + self.longest_ms + self.range_ms);
         }
     }
@@ -90,13 +90,13 @@ impl Changes {
 
     /// Records that a process is given another set of limits. A removal is ignored, because existing handles keep
     /// enforcing the old limits.
-    pub(crate) fn told(&mut self, replica: usize, set: usize, true_ms: u64) {
+    pub(crate) fn reconfigured(&mut self, replica: usize, set: usize, true_ms: u64) {
         let quotas = &self.sets[set].quotas;
         if quotas.is_empty() {
             return;
         }
         let is_new = self.forgetful.remove(&replica);
-        let spells = self.spells.entry(replica).or_default();
+        let spells = self.periods.entry(replica).or_default();
         // The old limits last until the current window ends. The new ones start within one of their windows plus the
         // lead time.
         let ends_ms = true_ms + 2 * self.longest_ms + LEAD_MS + 2 * self.range_ms;
@@ -117,10 +117,11 @@ impl Changes {
         let first = |quotas: &[Quota]| quotas.iter().map(next).min().unwrap_or(true_ms).saturating_sub(self.range_ms);
         let (mut mode_from_ms, mut from_ms, mut free_from_ms) = (true_ms, true_ms, true_ms);
         let in_force = spells.iter().filter(|spell| spell.from_ms <= true_ms && spell.until_ms > true_ms);
-        let known: Vec<(Unit, Shape)> = in_force.flat_map(|spell| &self.sets[spell.set].quotas).map(kept_by).collect();
+        let known: Vec<(Unit, Shape)> =
+            in_force.flat_map(|spell| &self.sets[spell.set].quotas).map(identity_of).collect();
         if let Some(last) = spells.iter_mut().rfind(|spell| spell.from_ms < NEVER) {
             (mode_from_ms, from_ms) = (first(&self.sets[last.set].quotas), first(quotas));
-            let goes_on = quotas.iter().all(|quota| known.contains(&kept_by(quota)));
+            let goes_on = quotas.iter().all(|quota| known.contains(&identity_of(quota)));
             // A unit that the new set does not limit becomes unlimited once all new quotas have started.
             if !is_new && !goes_on {
                 free_from_ms = from_ms;
@@ -131,19 +132,19 @@ impl Changes {
             }
             last.until_ms = ends_ms;
         }
-        spells.push(Spell { set, mode_from_ms, from_ms, free_from_ms, until_ms: u64::MAX });
+        spells.push(Period { set, mode_from_ms, from_ms, free_from_ms, until_ms: u64::MAX });
     }
 
     /// Returns how much of a quota may be reserved in an interval, or `None` if it is unlimited.
     pub(crate) fn allowed(&self, quota: Quota, from_ms: u64, to_ms: u64) -> Option<Allowed> {
         let (early, late) = (from_ms.saturating_sub(self.range_ms), to_ms + self.range_ms);
-        let lasting = || self.spells.values().flatten().filter(|spell| spell.until_ms > early);
+        let lasting = || self.periods.values().flatten().filter(|spell| spell.until_ms > early);
         let mode = lasting()
             .filter(|spell| spell.mode_from_ms.min(spell.from_ms) < late)
             .map(|spell| self.sets[spell.set].mode);
         let mode = mode.max_by_key(|mode| Allowed::in_window(1_000_000).in_mode(*mode, 1).amount).unwrap_or_default();
         let is_limited = |set: usize| self.sets[set].quotas.iter().any(|other| other.unit() == quota.unit());
-        let from_ms_of = |spell: &Spell| if is_limited(spell.set) { spell.from_ms } else { spell.free_from_ms };
+        let from_ms_of = |spell: &Period| if is_limited(spell.set) { spell.from_ms } else { spell.free_from_ms };
         let mut sets: Vec<usize> = lasting().filter(|spell| from_ms_of(spell) < late).map(|spell| spell.set).collect();
         sets.sort_unstable();
         sets.dedup();
@@ -163,11 +164,11 @@ impl Changes {
         if shapes.len() > 1 {
             // Windows of different lengths are divided separately, so rounding may give each replica an extra unit in
             // each.
-            let rounding = self.spells.len() as u64 * MOST_SLICES;
+            let rounding = self.periods.len() as u64 * MAX_SLICES;
             let around = early.saturating_sub(self.longest_ms + JOINING_MS)..late + LEAD_MS;
-            let restless = self.lives.iter().any(|at| around.contains(at));
+            let membership_changed = self.membership_events.iter().any(|at| around.contains(at));
             let all = shapes.into_iter().map(|(_, allowed)| allowed);
-            let both = |a: Allowed, b: Allowed| if restless { a.and(b) } else { a.or(b) };
+            let both = |a: Allowed, b: Allowed| if membership_changed { a.and(b) } else { a.or(b) };
             return all.reduce(both).map(|allowed| allowed.plus(|amount| if amount > 0 { rounding } else { 0 }));
         }
         shapes.pop().map(|(_, allowed)| allowed)
@@ -183,7 +184,7 @@ fn shape_of(quota: &Quota) -> Shape {
 }
 
 /// Returns a quota's identity across reconfigurations: its unit and window shape.
-fn kept_by(quota: &Quota) -> (Unit, Shape) {
+fn identity_of(quota: &Quota) -> (Unit, Shape) {
     (quota.unit(), shape_of(quota))
 }
 
@@ -222,13 +223,13 @@ const LEAD_MS: u64 = 2_000;
 const JOINING_MS: u64 = 12_000;
 
 /// Maximum number of slices in which allocated quota can be valid at once.
-const MOST_SLICES: u64 = 14;
+const MAX_SLICES: u64 = 14;
 
 /// Every quota that any of the sets has, each once, with its largest amount: those of the first
 /// set first.
 pub(crate) fn all_quotas(sets: &[Limits]) -> Vec<Quota> {
     let mut all: Vec<Quota> = Vec::new();
-    let same = |a: &Quota, b: &Quota| kept_by(a) == kept_by(b);
+    let same = |a: &Quota, b: &Quota| identity_of(a) == identity_of(b);
     for quota in sets.iter().flat_map(|set| &set.quotas) {
         match all.iter_mut().find(|known| same(known, quota)) {
             Some(known) => *known = if quota.amount() > known.amount() { *quota } else { *known },
@@ -250,15 +251,15 @@ mod tests {
 
     /// Returns the allowed amounts in minutes 9 and 10, if two replicas switch from 600 per minute to 300 per 20 s
     /// shortly before minute 10.
-    fn allowed(mode: Mode, somebody_leaves: bool) -> [u64; 2] {
+    fn allowed(mode: Mode, replica_leaves: bool) -> [u64; 2] {
         let minute = Quota::tokens(600).per_minute();
         let short = Quota::tokens(300).per(Duration::from_secs(20));
         let sets = vec![Limits { quotas: vec![minute], mode: Mode::Strict }, Limits { quotas: vec![short], mode }];
         let mut changes = Changes::new(sets, 0);
         (0..2).for_each(|replica| changes.starts(replica, 0, 0));
-        (0..2).for_each(|replica| changes.told(replica, 1, 10 * MINUTE - 5_000));
-        if somebody_leaves {
-            changes.lives(10 * MINUTE - 1_000);
+        (0..2).for_each(|replica| changes.reconfigured(replica, 1, 10 * MINUTE - 5_000));
+        if replica_leaves {
+            changes.membership_events(10 * MINUTE - 1_000);
         }
         [9, 10].map(|number| {
             let allowed = changes.allowed(minute, number * MINUTE, (number + 1) * MINUTE);
@@ -268,7 +269,7 @@ mod tests {
 
     #[test]
     fn bound_is_larger_limit_or_sum_if_membership_changes() {
-        let rounding = 2 * MOST_SLICES;
+        let rounding = 2 * MAX_SLICES;
         assert_eq!(allowed(Mode::Strict, false), [600, 900 + rounding]);
         assert_eq!(allowed(Mode::Strict, true), [600, 1_500 + rounding]);
     }
@@ -280,7 +281,7 @@ mod tests {
         for (first, is_free) in [(set(&[tokens, requests]), true), (set(&[tokens]), false)] {
             let mut changes = Changes::new(vec![first, set(&[Quota::requests(5).per_minute()])], 0);
             changes.starts(0, 0, 0);
-            changes.told(0, 1, 10 * MINUTE + 5_000);
+            changes.reconfigured(0, 1, 10 * MINUTE + 5_000);
             let allowed = changes.allowed(tokens, 10 * MINUTE, 11 * MINUTE);
             assert_eq!(allowed.is_none(), is_free);
         }
@@ -295,11 +296,11 @@ mod tests {
         for (is_forgotten, most) in [(false, 4), (true, 39)] {
             let mut changes = Changes::new(vec![set(&[4]), set(&[39]), set(&[])], 0);
             (0..2).for_each(|replica| changes.starts(replica, 0, 0));
-            changes.told(0, 2, 9 * MINUTE);
+            changes.reconfigured(0, 2, 9 * MINUTE);
             if is_forgotten {
                 changes.forgets(0);
             }
-            (0..2).for_each(|replica| changes.told(replica, 1, 10 * MINUTE + 5_000));
+            (0..2).for_each(|replica| changes.reconfigured(replica, 1, 10 * MINUTE + 5_000));
             let allowed = changes.allowed(Quota::requests(4).per_minute(), 10 * MINUTE, 11 * MINUTE);
             assert_eq!(allowed.map(|allowed| allowed.amount), Some(most));
         }
@@ -311,11 +312,11 @@ mod tests {
         let (slow, fast) = (Quota::requests(4).per(Duration::from_secs(120)), Quota::requests(39).per_minute());
         let mut changes = Changes::new(vec![set(&[slow]), set(&[fast]), set(&[])], 0);
         changes.starts(0, 0, 0);
-        changes.told(0, 2, MINUTE);
+        changes.reconfigured(0, 2, MINUTE);
         changes.forgets(0);
-        changes.told(0, 1, 10 * MINUTE + 5_000);
+        changes.reconfigured(0, 1, 10 * MINUTE + 5_000);
         let allowed = changes.allowed(fast, 10 * MINUTE, 11 * MINUTE);
-        assert_eq!(allowed.map(|allowed| allowed.amount), Some(39 + MOST_SLICES));
+        assert_eq!(allowed.map(|allowed| allowed.amount), Some(39 + MAX_SLICES));
     }
 
     #[test]
@@ -327,11 +328,11 @@ mod tests {
             let mut changes = Changes::new(vec![set(&[requests]), set(&[slow]), set(&[tokens, requests]), set(&[])], 0);
             changes.starts(0, 0, 0);
             if is_free {
-                changes.told(0, 3, 10 * MINUTE);
+                changes.reconfigured(0, 3, 10 * MINUTE);
                 changes.forgets(0);
             }
-            changes.told(0, 1, 10 * MINUTE + 5_000);
-            changes.told(0, 2, 10 * MINUTE + 10_000);
+            changes.reconfigured(0, 1, 10 * MINUTE + 5_000);
+            changes.reconfigured(0, 2, 10 * MINUTE + 10_000);
             let allowed = |number| changes.allowed(requests, number * MINUTE, (number + 1) * MINUTE).is_none();
             assert_eq!([9, 10, 20].map(allowed), [false, is_free, false]);
         }
@@ -340,6 +341,6 @@ mod tests {
     #[test]
     fn window_opened_after_change_uses_new_mode() {
         let elastic = Mode::Elastic { beta: Portion::percent(10) };
-        assert_eq!(allowed(elastic, false), [600, 990 + 2 * MOST_SLICES]);
+        assert_eq!(allowed(elastic, false), [600, 990 + 2 * MAX_SLICES]);
     }
 }

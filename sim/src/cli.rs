@@ -13,7 +13,7 @@ use crate::catalogue::scenarios;
 use crate::corpus;
 use crate::fleet::RunOptions;
 use crate::oracle::Violation;
-use crate::page::{self, Swept};
+use crate::page::{self, SweepResults};
 use crate::process;
 use crate::report::{Summary, failure, replay_command};
 use crate::resume::Progress;
@@ -24,15 +24,15 @@ use crate::scenario::{Layer, Scenario};
 pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     let arguments: Vec<String> = arguments.collect();
     if arguments == [process::COMMAND] {
-        return match process::carry_out() {
+        return match process::run_child() {
             Ok(()) => ExitCode::SUCCESS,
-            Err(wrong) => usage(&wrong),
+            Err(error) => usage(&error),
         };
     }
     let Some((command, rest)) = arguments.split_first() else { return usage("missing command") };
     let options = match Options::parse(rest) {
         Ok(options) => options,
-        Err(wrong) => return usage(&wrong),
+        Err(error) => return usage(&error),
     };
     match command.as_str() {
         "sweep" => sweep(&options),
@@ -132,8 +132,8 @@ impl Options {
     }
 }
 
-fn usage(wrong: &str) -> ExitCode {
-    eprintln!("{wrong}");
+fn usage(error: &str) -> ExitCode {
+    eprintln!("{error}");
     eprintln!(
         "usage: quotum-sim sweep [--scenario NAME|all] [--layer events|turmoil|all] [--seeds N] [--start-seed S] [--json] [--report DIR]"
     );
@@ -146,19 +146,19 @@ fn usage(wrong: &str) -> ExitCode {
 }
 
 fn sweep(options: &Options) -> ExitCode {
-    if let Err(wrong) = check_determinism() {
-        eprintln!("{wrong}");
+    if let Err(error) = check_determinism() {
+        eprintln!("{error}");
         return ExitCode::FAILURE;
     }
     let mut violations = match run_corpus(options) {
         Ok(violations) => violations,
-        Err(wrong) => {
-            eprintln!("{wrong}");
+        Err(error) => {
+            eprintln!("{error}");
             return ExitCode::FAILURE;
         }
     };
     if let Some(file) = &options.resume {
-        return go_on(options, file, violations).unwrap_or_else(|wrong| usage(&wrong));
+        return resume_sweep(options, file, violations).unwrap_or_else(|error| usage(&error));
     }
     let (mut total, mut hash) = (0, 0);
     let mut swept = Vec::new();
@@ -176,11 +176,11 @@ fn sweep(options: &Options) -> ExitCode {
         swept.push((scenario, summary));
     }
     if let Some(folder) = &options.report {
-        let swept = Swept { scenarios: &swept, violations, hash, command: options.sweep_command(folder) };
+        let swept = SweepResults { scenarios: &swept, violations, hash, command: options.sweep_command(folder) };
         match page::write(folder, &swept) {
             Ok(file) => eprintln!("report written to {}", file.display()),
-            Err(wrong) => {
-                eprintln!("cannot write the report to {}: {wrong}", folder.display());
+            Err(error) => {
+                eprintln!("cannot write the report to {}: {error}", folder.display());
                 return ExitCode::FAILURE;
             }
         }
@@ -194,18 +194,18 @@ fn sweep(options: &Options) -> ExitCode {
 }
 
 /// Number of seeds that a resumable sweep runs between checkpoints: about a minute's work.
-const AT_ONCE: u64 = 1_000;
+const BATCH_SEEDS: u64 = 1_000;
 
 /// Sweeps one scenario in batches and saves the progress to `file` after each. `violations` is the number already found
 /// in the regression seeds.
-fn go_on(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, String> {
+fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, String> {
     let scenario = scenario(&options.scenario).ok_or("--resume requires --scenario NAME")?;
     let mut progress = Progress::read(file, scenario.name, options.start_seed)?;
-    let end = options.start_seed.saturating_add(options.seeds.min(scenario.most_seeds));
+    let end = options.start_seed.saturating_add(options.seeds.min(scenario.max_seeds));
     while progress.next_seed < end {
-        let seeds = AT_ONCE.min(end - progress.next_seed);
-        let piece = Options { start_seed: progress.next_seed, seeds, ..options.clone() };
-        let summary = sweep_one(scenario, &piece, Summary::after(progress.hash));
+        let seeds = BATCH_SEEDS.min(end - progress.next_seed);
+        let batch = Options { start_seed: progress.next_seed, seeds, ..options.clone() };
+        let summary = sweep_one(scenario, &batch, Summary::after(progress.hash));
         progress.next_seed += seeds;
         progress.violations += summary.violations;
         progress.hash = summary.hash;
@@ -223,7 +223,7 @@ fn go_on(options: &Options, file: &Path, violations: u64) -> Result<ExitCode, St
 fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Summary {
     let began = Instant::now();
     let fewest = if options.scenario == "all" { scenario.requires.seeds } else { 0 };
-    let count = options.seeds.max(fewest).min(scenario.most_seeds);
+    let count = options.seeds.max(fewest).min(scenario.max_seeds);
     let seed_of = |number: usize| options.start_seed + number as u64;
     let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
     let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), None);
@@ -234,14 +234,14 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
                 summary.add(&scenario.plan(seed), &outcome, 1 + u64::from(is_twice(number)));
                 if let Some(violation) = outcome.violation {
                     summary.failed.push(seed);
-                    tell(scenario, seed, &violation, summary.violations, options);
+                    report_failure(scenario, seed, &violation, summary.violations, options);
                 }
             }
             Err(violation) => {
                 summary.seeds += 1;
                 summary.violations += 1;
                 summary.failed.push(seed);
-                tell(scenario, seed, &violation, summary.violations, options);
+                report_failure(scenario, seed, &violation, summary.violations, options);
             }
         }
     });
@@ -254,7 +254,7 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
 }
 
 /// Reports a failure. The first few are reported in full, and later ones in one line.
-fn tell(scenario: &Scenario, seed: u64, violation: &Violation, number: u64, options: &Options) {
+fn report_failure(scenario: &Scenario, seed: u64, violation: &Violation, number: u64, options: &Options) {
     if number > 3 && options.report.is_none() {
         eprintln!("VIOLATED: {}: {}; {}", violation.invariant, violation.text, replay_command(scenario, seed));
         return;
@@ -342,7 +342,7 @@ fn replay(options: &Options) -> ExitCode {
 
 fn list(options: &Options) -> ExitCode {
     for scenario in options.scenarios() {
-        println!("{:<20} {:<7}  {}", scenario.name, scenario.layer().name(), scenario.about);
+        println!("{:<20} {:<7}  {}", scenario.name, scenario.layer().name(), scenario.description);
     }
     ExitCode::SUCCESS
 }
@@ -356,11 +356,11 @@ fn agree(options: &Options) -> ExitCode {
     for scenario in
         options.scenarios().filter(|scenario| scenario.layer() == Layer::Turmoil).filter(light).filter(comparable)
     {
-        let count = options.seeds.min(scenario.most_seeds);
+        let count = options.seeds.min(scenario.max_seeds);
         match agree::compare(scenario, options.start_seed, count) {
             Ok(agreement) => {
                 println!("{:<20} {agreement}", scenario.name);
-                all &= agreement.holds();
+                all &= agreement.agrees();
             }
             Err(violation) => {
                 println!("{:<20} {}: {}", scenario.name, violation.invariant, violation.text);
@@ -375,7 +375,7 @@ fn agree(options: &Options) -> ExitCode {
 const HEAVY: &[&str] = &["hundred", "pods-hundred", "thousand", "pods-three-hundred"];
 
 /// Maximum number of seeds tried for a planted bug on the turmoil layer.
-const MOST_OF_PODS: u64 = 60;
+const MAX_POD_SEEDS: u64 = 60;
 
 /// Plants each bug in turn and counts the seeds until it is detected.
 fn canaries(options: &Options) -> ExitCode {
@@ -386,7 +386,7 @@ fn canaries(options: &Options) -> ExitCode {
     let work = |number: usize| {
         let (canary, _, _, name) = *planted[number];
         let scenario = scenario(name)?;
-        let most = if scenario.layer() == Layer::Turmoil { MOST_OF_PODS } else { most };
+        let most = if scenario.layer() == Layer::Turmoil { MAX_POD_SEEDS } else { most };
         (0..most).find_map(|tried| {
             let seed = options.start_seed + tried;
             match run_seed(scenario, seed, false, Some(canary)) {
@@ -460,7 +460,7 @@ fn run_corpus(options: &Options) -> Result<u64, String> {
         if let Some((scenario, violation)) = found {
             violations += 1;
             eprintln!("REGRESSION: {} (seed {}): {}", entry.why, entry.seed, violation.text);
-            tell(scenario, entry.seed, &violation, violations, options);
+            report_failure(scenario, entry.seed, &violation, violations, options);
         }
     });
     Ok(violations)

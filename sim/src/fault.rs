@@ -59,7 +59,7 @@ pub(crate) enum Fault {
     /// A holder of the gossip key sends one pod's chitchat more replicas than it may track. Turmoil layer only.
     Crowd { slot: usize },
     /// An upstream is unreachable from all pods, or only its responses are lost. Needs a plan with proxies.
-    UpstreamAway { upstream: usize, only_answers: bool },
+    UpstreamAway { upstream: usize, only_responses: bool },
     /// An upstream fails every request with the named fault of the stub.
     UpstreamFails { upstream: usize, with: &'static str },
     /// `kubectl rollout restart`. This fault and the following ones need a plan with Kubernetes.
@@ -106,7 +106,7 @@ impl Fault {
             Self::Change { .. } => "windows change",
             Self::ForgetAlive { .. } => "false proof of death",
             Self::Crowd { .. } => "chitchat overflow",
-            Self::UpstreamAway { only_answers: false, .. } => "upstream away",
+            Self::UpstreamAway { only_responses: false, .. } => "upstream away",
             Self::UpstreamAway { .. } => "responses lost",
             Self::UpstreamFails { .. } => "upstream fails",
             Self::Rollout => "rollout",
@@ -130,7 +130,7 @@ pub(crate) struct Scheduled {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Swarm {
     pub(crate) slots: usize,
-    pub(crate) storm: Micros,
+    pub(crate) faults_end: Micros,
     /// The window length and the run's starting offset in a window, used to place faults near window boundaries.
     pub(crate) window: Micros,
     pub(crate) phase: Micros,
@@ -170,13 +170,13 @@ impl Swarm {
     }
 
     fn time(self, rng: &mut Rng) -> (Micros, Micros) {
-        let mut at = rng.below(self.storm * 9 / 10);
+        let mut at = rng.below(self.faults_end * 9 / 10);
         if rng.chance(0.5) {
             // Half of the faults begin near a window boundary, when the next window's members are fixed.
-            let roll = at + self.window - (self.phase + at) % self.window;
-            at = (roll + rng.below(2_000_000)).saturating_sub(1_500_000).min(self.storm);
+            let boundary = at + self.window - (self.phase + at) % self.window;
+            at = (boundary + rng.below(2_000_000)).saturating_sub(1_500_000).min(self.faults_end);
         }
-        let until = (at + 200_000 + rng.below(self.storm / 2)).min(self.storm);
+        let until = (at + 200_000 + rng.below(self.faults_end / 2)).min(self.faults_end);
         (at, until.max(at + 1))
     }
 

@@ -63,10 +63,10 @@ pub(crate) struct Oracle {
     /// Net charges by incarnation, quota and window.
     by_replica: BTreeMap<(usize, usize, u64), i64>,
     /// Refunds by incarnation, quota and window.
-    given_back: BTreeMap<(usize, usize, u64), i64>,
+    refunded: BTreeMap<(usize, usize, u64), i64>,
     /// Amounts rejected although the fleet had enough quota, by quota and window.
     forgone: BTreeMap<(usize, u64), i64>,
-    permits: BTreeMap<u64, Held>,
+    permits: BTreeMap<u64, HeldPermit>,
     /// Whether to check the upstream's count, which requires exact clocks.
     check_upstream: bool,
     pub(crate) violation: Option<Violation>,
@@ -79,7 +79,7 @@ pub(crate) struct Figures {
     pub(crate) windows: u64,
     pub(crate) admitted: u64,
     pub(crate) offered: u64,
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     /// Requests rejected although the fleet had enough quota.
     pub(crate) wrongful: u64,
     /// `offered` and `wrongful`, restricted to the windows in which efficiency is measured.
@@ -103,7 +103,7 @@ impl Figures {
             self.windows,
             self.admitted,
             self.offered,
-            self.refused,
+            self.rejected,
             self.wrongful,
             self.measured_offered,
             self.measured_wrongful,
@@ -123,7 +123,7 @@ impl Figures {
             windows,
             admitted,
             offered,
-            refused,
+            rejected: refused,
             wrongful,
             measured_offered,
             measured_wrongful,
@@ -148,7 +148,7 @@ struct Version {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct HeldPermit {
     replica: usize,
     request: Request,
     /// The reservation time, by the replica's clock.
@@ -175,7 +175,7 @@ impl Oracle {
             logs: logs(),
             arrivals: logs(),
             by_replica: BTreeMap::new(),
-            given_back: BTreeMap::new(),
+            refunded: BTreeMap::new(),
             forgone: BTreeMap::new(),
             permits: BTreeMap::new(),
             check_upstream,
@@ -205,7 +205,7 @@ impl Oracle {
         if let Some(changes) = &self.changes {
             let quota = self.quotas[quota];
             let to_ms = to_ms.max(from_ms + quota.window().ms().get());
-            return changes.allowed(quota, from_ms, to_ms).unwrap_or(Allowed::ANYTHING);
+            return changes.allowed(quota, from_ms, to_ms).unwrap_or(Allowed::UNLIMITED);
         }
         // In `sum` a replica needs no share, so a process that starts with new limits applies them to the current
         // window.
@@ -217,7 +217,7 @@ impl Oracle {
     }
 
     /// Returns the maximum total of rights in a slice that starts at `start_ms`.
-    pub(crate) fn most_rights(&self, quota: usize, start_ms: u64) -> u64 {
+    pub(crate) fn max_rights(&self, quota: usize, start_ms: u64) -> u64 {
         let in_force = |version: &&Version| version.from_ms <= start_ms + self.range_ms && version.until_ms >= start_ms;
         let most = self.versions.iter().filter(in_force).map(|version| version.quotas[quota].largest_claim()).max();
         most.map_or(0, |most| most + self.promise.allows(most))
@@ -234,7 +234,7 @@ impl Oracle {
             let amount = amount_of(self.quotas[quota].unit(), request, false);
             self.log(at, quota, reserved_ms, amount, false);
         }
-        self.permits.insert(permit, Held { replica, request: *request, reserved_ms });
+        self.permits.insert(permit, HeldPermit { replica, request: *request, reserved_ms });
     }
 
     /// Records that a client settled, refunded or dropped its permit. `arrived_ms` is the true time at which the
@@ -270,8 +270,8 @@ impl Oracle {
 
     /// Records a rejection and returns whether it was unnecessary. Unused quota can be spent only once, so it must
     /// cover this request and all earlier unnecessary rejections in the window.
-    pub(crate) fn refused(&mut self, request: &Request, replica_ms: u64) -> bool {
-        self.figures.refused += 1;
+    pub(crate) fn rejected(&mut self, request: &Request, replica_ms: u64) -> bool {
+        self.figures.rejected += 1;
         let windows = self.charged_windows(replica_ms);
         let enough = windows.iter().all(|&(quota, window)| {
             let count = self.windows.get(&(quota, window)).copied().unwrap_or_default();
@@ -281,7 +281,7 @@ impl Oracle {
                 (Some(log), WindowKind::Bucket { .. }) => {
                     log.over(replica_ms, self.allowed(quota, replica_ms, replica_ms)) + amount <= 0
                 }
-                _ => count.reserved + count.excess + amount <= self.most_rights(quota, replica_ms) as i64,
+                _ => count.reserved + count.excess + amount <= self.max_rights(quota, replica_ms) as i64,
             }
         });
         for (quota, window) in windows.into_iter().filter(|_| enough) {
@@ -304,8 +304,8 @@ impl Oracle {
     }
 
     /// Returns what one incarnation has refunded in a window.
-    pub(crate) fn given_back_by(&self, replica: usize, quota: usize, window: u64) -> i64 {
-        self.given_back.get(&(replica, quota, window)).copied().unwrap_or(0)
+    pub(crate) fn refunded_by(&self, replica: usize, quota: usize, window: u64) -> i64 {
+        self.refunded.get(&(replica, quota, window)).copied().unwrap_or(0)
     }
 
     /// Returns the count of one window.
@@ -433,7 +433,7 @@ impl Oracle {
     fn charge(&mut self, at: Micros, replica: usize, quota: usize, window: u64, reserved: i64, excess: i64) {
         *self.by_replica.entry((replica, quota, window)).or_default() += reserved + excess;
         if reserved < 0 {
-            *self.given_back.entry((replica, quota, window)).or_default() -= reserved;
+            *self.refunded.entry((replica, quota, window)).or_default() -= reserved;
         }
         let count = self.windows.entry((quota, window)).or_default();
         count.reserved += reserved;
@@ -478,7 +478,7 @@ impl Oracle {
 
     /// Checks the upstream's count, which assigns requests to windows by arrival time. A request is counted only if its
     /// transit time and clock difference are within the boundary guard.
-    fn arrive(&mut self, at: Micros, held: &Held, end: End, arrived_ms: u64) {
+    fn arrive(&mut self, at: Micros, held: &HeldPermit, end: End, arrived_ms: u64) {
         let covered = held.reserved_ms - self.edge_ms..=held.reserved_ms + self.edge_ms;
         if !self.check_upstream || !covered.contains(&arrived_ms) {
             return;

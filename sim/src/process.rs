@@ -40,31 +40,32 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Result<Outcome, Violation
         .output()
         .map_err(|error| failed(error.to_string()))?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let read = text.lines().filter_map(|line| line.strip_prefix(MARK)).try_fold(Read::default(), Read::take);
+    let read =
+        text.lines().filter_map(|line| line.strip_prefix(LINE_PREFIX)).try_fold(Parsed::default(), Parsed::parse_line);
     match read {
-        Some(Read { outcome: Some(outcome), .. }) => Ok(outcome),
-        Some(Read { failure: Some(violation), .. }) => Err(violation),
+        Some(Parsed { outcome: Some(outcome), .. }) => Ok(outcome),
+        Some(Parsed { failure: Some(violation), .. }) => Err(violation),
         _ => Err(failed(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)))),
     }
 }
 
 /// Runs the job from the environment. Called in the child.
-pub(crate) fn carry_out() -> Result<(), String> {
+pub(crate) fn run_child() -> Result<(), String> {
     let job = env::var(JOB).map_err(|_| format!("{COMMAND} requires the environment variable {JOB}"))?;
     let (plan, options) = parse(&job).ok_or_else(|| format!("{JOB}: invalid job {job:?}"))?;
-    end_in_time(&plan);
-    let text = written(&run_here(&plan, options));
+    start_watchdog(&plan);
+    let text = serialize(&run_here(&plan, options));
     // Use a single write, because the test harness also writes to standard output.
     std::io::stdout().write_all(text.as_bytes()).map_err(|error| error.to_string())
 }
 
 /// Starts a watchdog that reports a violation and exits if the run hangs, so that it cannot block the sweep.
-fn end_in_time(plan: &Plan) {
+fn start_watchdog(plan: &Plan) {
     let Plan { scenario, seed, .. } = *plan;
     // Every pod sends to every other pod, so run time grows quadratically.
-    let longest = LONGEST * (plan.slots.div_ceil(100) as u32).pow(2);
+    let longest = TIMEOUT * (plan.slots.div_ceil(100) as u32).pow(2);
     let text = format!("{scenario} seed {seed} did not finish within {} s of real time", longest.as_secs());
-    let late = written(&Err(Violation { at: 0, invariant: "every run ends", text }));
+    let late = serialize(&Err(Violation { at: 0, invariant: "every run ends", text }));
     let watch = move || {
         thread::sleep(longest);
         let _ = std::io::stdout().write_all(late.as_bytes());
@@ -76,7 +77,7 @@ fn end_in_time(plan: &Plan) {
 
 /// Watchdog timeout for up to 100 pods. The longest such run takes half a minute on one core, and about ten times that
 /// in a debug build.
-const LONGEST: Duration = Duration::from_secs(15 * 60);
+const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Encodes a plan as a job: its scenario, its seed, the options and the indices of the faults that remain after
 /// shrinking.
@@ -111,9 +112,9 @@ fn parse(job: &str) -> Option<(Plan, RunOptions)> {
 }
 
 /// Prefix of the child's result lines.
-const MARK: &str = "quotum-sim: ";
+const LINE_PREFIX: &str = "quotum-sim: ";
 
-fn written(result: &Result<Outcome, Violation>) -> String {
+fn serialize(result: &Result<Outcome, Violation>) -> String {
     let mut lines = Vec::new();
     let violation = |kind: &str, violation: &Violation| {
         let text = violation.text.replace('\n', "; ");
@@ -138,25 +139,25 @@ fn written(result: &Result<Outcome, Violation>) -> String {
         }
     }
     // Start with a newline, because the test harness may have left an unfinished line.
-    lines.iter().fold("\n".to_owned(), |text, line| text + MARK + line + "\n")
+    lines.iter().fold("\n".to_owned(), |text, line| text + LINE_PREFIX + line + "\n")
 }
 
 /// The child's result, as parsed so far.
 #[derive(Default)]
-struct Read {
+struct Parsed {
     outcome: Option<Outcome>,
     failure: Option<Violation>,
 }
 
-impl Read {
+impl Parsed {
     /// Parses one line. Returns `None` if it is malformed.
-    fn take(mut self, line: &str) -> Option<Self> {
+    fn parse_line(mut self, line: &str) -> Option<Self> {
         let mut words = line.split('\t');
         let mut next = || words.next();
         let kind = next()?;
         match (kind, &mut self.outcome) {
             ("failure", _) => {
-                let (at, invariant, text) = (next()?.parse().ok()?, known(next()?), next()?.to_owned());
+                let (at, invariant, text) = (next()?.parse().ok()?, intern(next()?), next()?.to_owned());
                 self.failure = Some(Violation { at, invariant, text });
             }
             ("outcome", _) => {
@@ -173,11 +174,11 @@ impl Read {
                 outcome.waits = next()?.split(',').filter_map(|number| number.parse().ok()).collect();
             }
             ("violation", Some(outcome)) => {
-                let (at, invariant, text) = (next()?.parse().ok()?, known(next()?), next()?.to_owned());
+                let (at, invariant, text) = (next()?.parse().ok()?, intern(next()?), next()?.to_owned());
                 outcome.violation = Some(Violation { at, invariant, text });
             }
             ("reached", Some(outcome)) => {
-                outcome.reached.insert(known(next()?));
+                outcome.reached.insert(intern(next()?));
             }
             ("line", Some(outcome)) => {
                 let (at, replica, text) = (next()?.parse().ok()?, next()?.parse().ok(), next()?.to_owned());
@@ -190,7 +191,7 @@ impl Read {
 }
 
 /// Interns a name as a `&'static str`. The leak is bounded, because there are only a few dozen names.
-fn known(name: &str) -> &'static str {
+fn intern(name: &str) -> &'static str {
     use std::collections::BTreeSet;
     use std::sync::{Mutex, PoisonError};
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
@@ -213,7 +214,7 @@ mod tests {
     #[test]
     fn child_process_entry_point() {
         if env::var(JOB).is_ok() {
-            carry_out().expect("the job is valid");
+            run_child().expect("the job is valid");
         }
     }
 
@@ -232,10 +233,13 @@ mod tests {
         let plan = scenario("swarm").expect("it exists").plan(3);
         let options = RunOptions { trace: true, ..RunOptions::default() };
         let outcome = run_here(&plan, options).expect("nothing panics");
-        let text = written(&Ok(outcome));
-        let read = text.lines().filter_map(|line| line.strip_prefix(MARK)).try_fold(Read::default(), Read::take);
+        let text = serialize(&Ok(outcome));
+        let read = text
+            .lines()
+            .filter_map(|line| line.strip_prefix(LINE_PREFIX))
+            .try_fold(Parsed::default(), Parsed::parse_line);
         let again = read.and_then(|read| read.outcome).expect("it can be read");
         assert!(again.lines.len() > 100 && !again.reached.is_empty() && again.figures.admitted > 0);
-        assert_eq!(written(&Ok(again)), text);
+        assert_eq!(serialize(&Ok(again)), text);
     }
 }

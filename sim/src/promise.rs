@@ -34,7 +34,7 @@ pub(crate) struct Allowed {
     pub(crate) burst: u64,
     /// What one replica may always reserve in `sum`, whatever the margin: one unit per slice. Otherwise a tiny limit
     /// would admit nothing.
-    pub(crate) least: u64,
+    pub(crate) min_per_replica: u64,
 }
 
 impl Allowed {
@@ -47,15 +47,15 @@ impl Allowed {
             WindowKind::Sliding { parts } => u64::from(parts) + 1,
             _ => 1,
         };
-        Self { amount: quota.amount(), burst, least }
+        Self { amount: quota.amount(), burst, min_per_replica: least }
     }
 
     /// Effectively unlimited, for intervals in which no guarantee applies.
-    pub(crate) const ANYTHING: Self = Self { amount: 1 << 45, burst: 1 << 45, least: 1 };
+    pub(crate) const UNLIMITED: Self = Self { amount: 1 << 45, burst: 1 << 45, min_per_replica: 1 };
 
     /// Returns the allowance of a single window without a burst.
     pub(crate) const fn in_window(amount: u64) -> Self {
-        Self { amount, burst: 0, least: 1 }
+        Self { amount, burst: 0, min_per_replica: 1 }
     }
 
     /// Returns the field-wise maximum.
@@ -63,19 +63,23 @@ impl Allowed {
         Self {
             amount: self.amount.max(other.amount),
             burst: self.burst.max(other.burst),
-            least: self.least.max(other.least),
+            min_per_replica: self.min_per_replica.max(other.min_per_replica),
         }
     }
 
     /// Returns the sum of the amounts and of the bursts.
     pub(crate) fn and(self, other: Self) -> Self {
-        Self { amount: self.amount + other.amount, burst: self.burst + other.burst, least: self.least.max(other.least) }
+        Self {
+            amount: self.amount + other.amount,
+            burst: self.burst + other.burst,
+            min_per_replica: self.min_per_replica.max(other.min_per_replica),
+        }
     }
 
     /// Returns the allowance under `mode`, given the number of replicas that admitted requests.
     pub(crate) fn in_mode(self, mode: Mode, replicas: u64) -> Self {
         // Buckets do not support `sum`, so the per-replica minimum applies only to the amount.
-        let amount = bound(mode, self.amount, self.least, replicas);
+        let amount = bound(mode, self.amount, self.min_per_replica, replicas);
         Self { amount, burst: bound(mode, self.burst, 0, replicas), ..self }
     }
 
@@ -151,9 +155,9 @@ impl Log {
     pub(crate) fn over(&self, ms: u64, allowed: Allowed) -> i64 {
         let (amount, burst) = (allowed.amount as i64, allowed.burst as i64);
         match &self.rule {
-            Rule::Interval(length) => self.most_in_any(ms, *length) - amount,
+            Rule::Interval(length) => self.max_in_any_interval(ms, *length) - amount,
             Rule::Bucket(window_ms) => {
-                let over = self.most_beyond_refill(ms, *window_ms, allowed);
+                let over = self.max_beyond_refill(ms, *window_ms, allowed);
                 let window_ms = i128::from(*window_ms);
                 (over.div_euclid(window_ms) + i128::from(over.rem_euclid(window_ms) > 0)) as i64 - burst
             }
@@ -161,7 +165,7 @@ impl Log {
         }
     }
 
-    fn most_in_any(&self, ms: u64, length: u64) -> i64 {
+    fn max_in_any_interval(&self, ms: u64, length: u64) -> i64 {
         let around: Vec<(u64, i64)> =
             (self.entries.range((ms + 1).saturating_sub(length)..ms + length)).map(|(at, sum)| (*at, *sum)).collect();
         let (mut sum, mut end, mut most) = (0, 0, 0);
@@ -181,7 +185,7 @@ impl Log {
 
     /// Returns the largest `sum - amount x t / window` over the intervals that contain `ms`, multiplied by the window.
     /// This is the burst that a bucket needs to admit those reservations.
-    fn most_beyond_refill(&self, ms: u64, window_ms: u64, allowed: Allowed) -> i128 {
+    fn max_beyond_refill(&self, ms: u64, window_ms: u64, allowed: Allowed) -> i128 {
         let (window, rate) = (i128::from(window_ms), i128::from(allowed.amount));
         // No interval exceeds twice the burst, so the scan can stop once it falls that far behind the best value.
         let cap = i128::from(allowed.burst) * 2 * window;

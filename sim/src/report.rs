@@ -110,7 +110,7 @@ impl Summary {
     /// Returns a message for each of the scenario's statistical requirements that the seeds did not meet.
     pub(crate) fn shortfalls(&self, scenario: &Scenario) -> Vec<String> {
         let mut short = Vec::new();
-        if self.seeds < ENOUGH {
+        if self.seeds < MIN_SEEDS {
             return short;
         }
         let requires = &scenario.requires;
@@ -239,8 +239,10 @@ pub(crate) fn failure(
         let (at, until) = (scheduled.at as f64 / 1e6, scheduled.until as f64 / 1e6);
         let _ = writeln!(text, "  {at:>10.6} .. {until:>10.6}  {:?}", scheduled.fault);
     }
-    let near: Vec<&Line> =
-        lines.iter().filter(|line| line.at + AROUND >= violation.at && line.at <= violation.at + AROUND / 10).collect();
+    let near: Vec<&Line> = lines
+        .iter()
+        .filter(|line| line.at + CONTEXT >= violation.at && line.at <= violation.at + CONTEXT / 10)
+        .collect();
     let mut replicas: Vec<Option<usize>> = near.iter().map(|line| line.replica).collect();
     replicas.sort_unstable();
     replicas.dedup();
@@ -248,7 +250,7 @@ pub(crate) fn failure(
         let name = replica.map_or("ENVIRONMENT".to_owned(), |replica| format!("REPLICA {replica}"));
         let _ = writeln!(text, "{name}");
         let own: Vec<&&Line> = near.iter().filter(|line| line.replica == replica).collect();
-        for line in own.iter().skip(own.len().saturating_sub(MOST_LINES)) {
+        for line in own.iter().skip(own.len().saturating_sub(MAX_LINES)) {
             let _ = writeln!(text, "  {:>10.6}  {}", line.at as f64 / 1e6, line.text);
         }
     }
@@ -277,8 +279,8 @@ fn mean(values: &[f64]) -> Option<f64> {
 }
 
 /// Minimum number of seeds for checking statistical requirements. Means over fewer seeds vary too much.
-const ENOUGH: u64 = 50;
+const MIN_SEEDS: u64 = 50;
 
 /// How much of a timeline is shown before a violation.
-const AROUND: crate::Micros = 1_500_000;
-const MOST_LINES: usize = 40;
+const CONTEXT: crate::Micros = 1_500_000;
+const MAX_LINES: usize = 40;

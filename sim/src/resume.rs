@@ -61,9 +61,9 @@ impl Progress {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
-        let mut beside = file.as_os_str().to_owned();
-        beside.push(".new");
-        let written = fs::write(&beside, self.to_string()).and_then(|()| fs::rename(&beside, file));
+        let mut temporary = file.as_os_str().to_owned();
+        temporary.push(".new");
+        let written = fs::write(&temporary, self.to_string()).and_then(|()| fs::rename(&temporary, file));
         written.map_err(|error| format!("{}: {error}", file.display()))
     }
 }

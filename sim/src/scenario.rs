@@ -19,9 +19,9 @@ use crate::workload::Workload;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    pub(crate) about: &'static str,
+    pub(crate) description: &'static str,
     /// Maximum number of seeds to run, however many are requested.
-    pub(crate) most_seeds: u64,
+    pub(crate) max_seeds: u64,
     /// One seed in this many is run twice, to check determinism.
     pub(crate) twice_every: u64,
     pub(crate) draw: fn(u64) -> Plan,
@@ -126,7 +126,7 @@ pub(crate) struct Plan {
     /// Whether processes bind their slots exclusively, so that a restart confirms the previous process's death.
     pub(crate) exclusive: bool,
     /// Whether a restarted process resumes from the state that its predecessor in the slot persisted.
-    pub(crate) keeps_state: bool,
+    pub(crate) persists_state: bool,
     /// Per-caller limits, if any.
     pub(crate) callers: Vec<Quota>,
     /// The classes that share the deployment's limits, if any, with their weights.
@@ -208,7 +208,7 @@ pub(crate) enum Readiness {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Utilization {
     /// The minimum, as a fraction of the limit.
-    pub(crate) least: f64,
+    pub(crate) min: f64,
     /// It applies to every whole window that starts at this time or later.
     pub(crate) since: Since,
 }
@@ -264,7 +264,7 @@ pub(crate) struct Provider {
     /// The stub's rule for counting.
     pub(crate) rule: &'static str,
     /// The fraction of the limit that a client outside the fleet uses.
-    pub(crate) stranger: f64,
+    pub(crate) outside_usage: f64,
     /// The time at which the provider lowers its limit, and the fraction that remains.
     pub(crate) lowered: Option<(Micros, f64)>,
     /// Start of the measurement of the provider's throughput.
@@ -319,11 +319,11 @@ impl Plan {
     }
 
     /// Returns whether all quotas have fixed windows.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn has_fixed_windows(&self) -> bool {
         self.quotas.iter().all(|quota| quota.kind() == WindowKind::Fixed)
     }
 
-    pub(crate) fn is_named(&self) -> bool {
+    pub(crate) fn uses_headless_service(&self) -> bool {
         self.settings.directory == Directory::Name
     }
 }

@@ -94,7 +94,7 @@ fn kinds_modes_and_limit_changes_have_no_violations() {
 fn about_half_of_the_swarm_is_strict_in_fixed_windows() {
     let swarm = scenario("swarm-amounts").expect("it exists");
     let plans = (1..=400).map(|seed| swarm.plan(seed));
-    let usual = plans.filter(|plan| plan.is_plain() && plan.mode == quotum::Mode::Strict).count();
+    let usual = plans.filter(|plan| plan.has_fixed_windows() && plan.mode == quotum::Mode::Strict).count();
     assert!((170..=230).contains(&usual), "{usual} of 400");
 }
 

@@ -62,7 +62,7 @@ pub(crate) struct Request {
     pub(crate) number: u64,
     pub(crate) at: Micros,
     /// A number in `[0, 1)` that selects the target among the serving replicas.
-    pub(crate) place: f64,
+    pub(crate) position: f64,
     pub(crate) prompt: u64,
     /// Output tokens reserved.
     pub(crate) reserved_output: u64,
@@ -163,7 +163,7 @@ impl Arrivals {
         Request {
             number: self.number,
             at: self.at,
-            place: rng.unit(),
+            position: rng.unit(),
             prompt,
             reserved_output,
             output,
@@ -177,14 +177,14 @@ impl Arrivals {
 }
 
 /// Returns the index of the replica, out of `count`, that receives a request.
-pub(crate) fn choose(shape: Shape, place: f64, at: Micros, count: usize, weights: &[f64]) -> usize {
+pub(crate) fn choose(shape: Shape, position: f64, at: Micros, count: usize, weights: &[f64]) -> usize {
     match shape {
-        Shape::Uniform => ((place * count as f64) as usize).min(count - 1),
+        Shape::Uniform => ((position * count as f64) as usize).min(count - 1),
         Shape::One => 0,
         Shape::Bursts => (at / BURST) as usize % count,
         Shape::Zipf => {
             let sum: f64 = weights[..count].iter().sum();
-            let mut left = place * sum;
+            let mut left = position * sum;
             for (index, weight) in weights[..count].iter().enumerate() {
                 left -= weight;
                 if left < 0.0 {

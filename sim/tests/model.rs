@@ -93,13 +93,13 @@ const TWO: Bounds = Bounds {
     leaves: 1,
     proofs: 1,
     gives_up: true,
-    gifts: 0,
+    transfers: 0,
     reuses: true,
     newest: false,
     cut: &[],
-    early_letters: true,
-    old_letters: true,
-    looks_again: true,
+    early_messages: true,
+    old_messages: true,
+    repeats_lookup: true,
     reaches: &[],
     instants: &[0, 1, 2, 3],
 };
@@ -111,8 +111,8 @@ const RESTART: Bounds = Bounds {
     leaves: 0,
     gives_up: false,
     newest: true,
-    early_letters: false,
-    looks_again: false,
+    early_messages: false,
+    repeats_lookup: false,
     instants: &[0, 1, 3],
     ..TWO
 };
@@ -124,8 +124,8 @@ const NEWCOMER: Bounds = Bounds {
     lives: 3,
     alive: 3,
     leaves: 0,
-    early_letters: false,
-    looks_again: false,
+    early_messages: false,
+    repeats_lookup: false,
     instants: &[0, 3],
     ..TWO
 };
@@ -139,15 +139,15 @@ const CROSSED: Bounds = Bounds {
     gives_up: false,
     newest: true,
     cut: &[(1, 2), (2, 1), (0, 3), (3, 0), (2, 3), (3, 2)],
-    early_letters: false,
-    old_letters: false,
-    looks_again: false,
+    early_messages: false,
+    old_messages: false,
+    repeats_lookup: false,
     instants: &[0, 3],
     ..TWO
 };
 
 /// Two members and one newcomer, with one crash and one graceful leave.
-const JOINT: Bounds = Bounds { leaves: 1, newest: true, old_letters: false, ..NEWCOMER };
+const JOINT: Bounds = Bounds { leaves: 1, newest: true, old_messages: false, ..NEWCOMER };
 
 /// One member, and two newcomers that start behind a discovery cache. No address is reused.
 const ROLLOUT: Bounds = Bounds {
@@ -158,8 +158,8 @@ const ROLLOUT: Bounds = Bounds {
     gives_up: false,
     reuses: false,
     newest: true,
-    old_letters: false,
-    looks_again: false,
+    old_messages: false,
+    repeats_lookup: false,
     instants: &[0, 3],
     ..TWO
 };
@@ -169,7 +169,7 @@ const SPONSOR_RESTARTS: Bounds =
     Bounds { alive: 2, leaves: 0, proofs: 0, reuses: true, instants: &[0, 2, 3], ..ROLLOUT };
 
 /// All events combined: four processes, three at a time, and every message ever sent.
-const EVERYTHING: Bounds = Bounds { lives: 4, alive: 3, crashes: 2, leaves: 1, proofs: 3, gifts: 3, ..TWO };
+const EVERYTHING: Bounds = Bounds { lives: 4, alive: 3, crashes: 2, leaves: 1, proofs: 3, transfers: 3, ..TWO };
 
 fn rule(first_window: FirstWindow, clocks: [i64; 4]) -> Rule {
     Rule { first_window, removed: Removed::Nothing, clocks, cached: false }
@@ -204,7 +204,7 @@ fn holds(name: &str, rule: Rule, bounds: Bounds, until: Until) {
     let checker = search.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
     let (replicas, letters, steps) = checker.model().book().sizes();
-    let (calms, rounds) = checker.model().calms();
+    let (calms, rounds) = checker.model().recoveries();
     println!(
         "{name}: {states} states, {} steps, depth {}; {replicas} replica states, {letters} messages, {steps} \
          replica transitions; {calms} fleets recovered within {rounds} rounds; {:?}",
@@ -228,7 +228,7 @@ fn holds_on_walks(name: &str, rule: Rule, bounds: Bounds, steps: usize) {
     let begin = Instant::now();
     let walked = match walk(rule, bounds, 4, steps) {
         Ok(walked) => walked,
-        Err(found) => panic!("{name}: {}", story(&found.0, found.1, &found.2)),
+        Err(found) => panic!("{name}: {}", counterexample(&found.0, found.1, &found.2)),
     };
     println!("{name}: {walked:?}; {:?}", begin.elapsed());
     for fact in bounds.reaches {
@@ -257,11 +257,11 @@ fn broken(checker: &impl Checker<Fleet>) -> Vec<&'static str> {
 /// Returns the counterexample of the first violated invariant.
 fn violation(checker: &impl Checker<Fleet>) -> Option<String> {
     let name = *broken(checker).first()?;
-    Some(story(checker.model(), name, &checker.discovery(name)?.into_vec()))
+    Some(counterexample(checker.model(), name, &checker.discovery(name)?.into_vec()))
 }
 
 /// Formats a counterexample: its actions and the final state of each replica.
-fn story(fleet: &Fleet, name: &str, path: &[(State, Option<Action>)]) -> String {
+fn counterexample(fleet: &Fleet, name: &str, path: &[(State, Option<Action>)]) -> String {
     let mut text = format!("invariant violated: {name}");
     for (state, action) in path {
         if let Some(action) = action {
@@ -419,7 +419,7 @@ fn a_stale_response_with_reused_sponsor_address_exceeds_limit() {
 
 #[test]
 fn three_transfers_among_three_holders() {
-    let bounds = Bounds { cold: 3, warm: 3, gifts: 3, leaves: 1, newest: true, ..NEWCOMER };
+    let bounds = Bounds { cold: 3, warm: 3, transfers: 3, leaves: 1, newest: true, ..NEWCOMER };
     holds("three transfers", rule(Wait, FAST_FIRST), bounds, Until::Exhausted { states: 9_000 });
 }
 
@@ -475,8 +475,8 @@ fn walks_detect_removed_rules() {
         Removed::LeavingStops,
         Removed::Listing,
         Removed::Debit,
-        Removed::Repetition,
-        Removed::Telling,
+        Removed::Retransmission,
+        Removed::DeathPropagation,
         Removed::Goodbye,
         Removed::Forgetting,
         Removed::Echo,
@@ -526,7 +526,7 @@ fn admit_despite_unreachable_peer_is_unsafe_h3_j1() {
 
 #[test]
 fn without_floor_in_reply_restart_hides_dead_replica_j3() {
-    fails(Removed::FloorOfAnswer, rule(Wait, FAST_FIRST), RESTART);
+    fails(Removed::FloorOfReply, rule(Wait, FAST_FIRST), RESTART);
 }
 
 #[test]
@@ -557,25 +557,25 @@ fn a_list_that_omits_a_replica_exceeds_limit() {
 #[test]
 fn a_transfer_credited_twice_exceeds_limit() {
     fails(
-        Removed::MergeOfGifts,
+        Removed::MergeOfTransfers,
         rule(Wait, FAST_FIRST),
-        Bounds { cold: 3, warm: 3, gifts: 3, newest: true, ..NEWCOMER },
+        Bounds { cold: 3, warm: 3, transfers: 3, newest: true, ..NEWCOMER },
     );
 }
 
 #[test]
 fn a_transfer_without_debit_exceeds_limit() {
-    fails(Removed::Debit, rule(Wait, FAST_FIRST), Bounds { cold: 3, warm: 3, gifts: 3, newest: true, ..NEWCOMER });
+    fails(Removed::Debit, rule(Wait, FAST_FIRST), Bounds { cold: 3, warm: 3, transfers: 3, newest: true, ..NEWCOMER });
 }
 
 #[test]
 fn without_retransmission_newcomer_is_stuck() {
-    fails(Removed::Repetition, rule(Wait, FAST_FIRST), TWO);
+    fails(Removed::Retransmission, rule(Wait, FAST_FIRST), TWO);
 }
 
 #[test]
 fn without_propagating_deaths_fleet_is_stuck() {
-    fails(Removed::Telling, rule(Wait, FAST_FIRST), NEWCOMER);
+    fails(Removed::DeathPropagation, rule(Wait, FAST_FIRST), NEWCOMER);
 }
 
 #[test]

@@ -7,27 +7,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::report::Usage;
-use crate::ledger::{Holders, ReplicaId, Say};
+use crate::ledger::{CallerOp, Holders, ReplicaId};
 use crate::quota::{Timestamp, Window};
-use crate::wallet::Till;
+use crate::wallet::CallerWallet;
 
 /// When several replicas request rights, each gets what it wants plus the remainder divided by this factor and by the
 /// number of requesters. Without the factor, 3 to 4% of the requests that fit the limit were rejected.
-const PART: u64 = 4;
+const SURPLUS_DIVISOR: u64 = 4;
 
 /// After this long a rights request is considered lost, because there may be no queued request left to trigger a retry.
-const PATIENCE: Duration = Duration::from_millis(100);
+const REQUEST_LOST_AFTER: Duration = Duration::from_millis(100);
 
 /// Minimum interval between retries of a rights request. A retry makes its receiver retry too, so retries can form a
 /// loop while replicas join or leave and disagree about the primary.
-const REPEATED_AFTER: Duration = Duration::from_millis(5);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The most usage that an account records. It is far above any limit, and the balance cannot overflow below it.
 const MAX_USED: u64 = 1 << 62;
 
 /// Why a request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum No {
+pub(crate) enum RejectReason {
     /// Too little is left of the limit.
     Exhausted,
     /// The replica that holds the remaining rights has not replied.
@@ -42,12 +42,12 @@ pub(super) struct Account {
     /// The largest limit seen for the caller in this window, from any replica.
     pub(super) limit: u64,
     /// The largest share allocated here so far. If the share grows, only the difference is credited.
-    dealt: u64,
+    allocated: u64,
     /// Rights that can be spent here, excluding those in the wallet. Negative if usage exceeded the rights.
     balance: i64,
     /// The wallet from which retained caller handles reserve without a lock. It is drained back into the balance before
     /// rights are transferred.
-    till: Option<Arc<Till>>,
+    wallet: Option<Arc<CallerWallet>>,
     /// The amount moved into the wallet, or zero while the wallet is closed.
     pub(super) filled: u64,
     /// Reserved here and not refunded, excluding what the wallet has served since it was filled.
@@ -55,9 +55,9 @@ pub(super) struct Account {
     /// Number of requests served from the balance, saturating at 255.
     requests: u8,
     /// The largest limit that a local request has specified, or zero before the first request.
-    pub(super) named: u64,
+    pub(super) local_limit: u64,
     /// The limit for which this replica prefetched rights before the window began, or zero if it did not.
-    pub(super) expected: u64,
+    pub(super) prefetched_limit: u64,
     /// Other replicas also serve this caller, so refunds here are returned to the primary.
     pub(super) is_shared: bool,
     /// Several replicas requested rights in the previous window.
@@ -67,8 +67,8 @@ pub(super) struct Account {
     /// Rights have been recalled in this window, so the other holder can no longer be assumed to have its share.
     pub(super) is_collected: bool,
     /// A cached rejection from the primary: the minimum shortfall that it applies to, the reason, and its expiry.
-    refused: Option<(u64, No, Timestamp)>,
-    pub(super) others: Vec<Other>,
+    cached_rejection: Option<(u64, RejectReason, Timestamp)>,
+    pub(super) others: Vec<PeerState>,
     /// The part of `used` that requests in flight have reserved.
     pub(super) in_flight: u64,
     /// Boxed, because an account that exchanges no messages needs none.
@@ -92,29 +92,29 @@ pub(super) struct Reports {
 
 /// The state of one peer for this caller and window.
 #[derive(Debug)]
-pub(super) struct Other {
+pub(super) struct PeerState {
     pub(super) id: ReplicaId,
     given: u64,
-    had: u64,
+    received: u64,
     /// The rights that the peer's queued requests need.
     pub(super) need: u64,
     want: u64,
     /// The peer's usage beyond all rights, as it last reported.
     pub(super) owed: u64,
     /// The peer has requested rights in this window.
-    asks: bool,
+    has_requested: bool,
     /// The peer may hold spare rights.
-    pub(super) holds: bool,
+    pub(super) may_hold_rights: bool,
     /// When we last requested rights from the peer, or `None` if it has replied since.
-    pub(super) asked_at: Option<Timestamp>,
+    pub(super) requested_at: Option<Timestamp>,
     /// External refunds forwarded to and from the peer, because they arrived at a replica that had not been charged.
-    pub(super) unplaced: Unplaced,
+    pub(super) unplaced: ForwardedRefunds,
     /// This caller was handed off to the peer, or by it.
     pub(super) is_handed_over: bool,
     /// The peer's latest usage report.
     pub(super) usage: Option<Usage>,
     /// The peer has sent a message about rights.
-    pub(super) is_heard: bool,
+    pub(super) sends_rights_messages: bool,
     /// The peer has sent a report or a summary, which earlier releases never do.
     pub(super) sends_usage: bool,
     /// The usage in the last summary sent to the peer, and when that summary expires.
@@ -123,44 +123,44 @@ pub(super) struct Other {
 
 /// Refunds forwarded between two replicas. Each direction is a running total, so a duplicated message has no effect.
 #[derive(Debug, Default)]
-pub(super) struct Unplaced {
-    told: u64,
-    heard: u64,
+pub(super) struct ForwardedRefunds {
+    sent: u64,
+    received: u64,
 }
 
-impl Unplaced {
+impl ForwardedRefunds {
     /// Adds an amount to the total sent, and returns the new total.
-    pub(super) const fn tell(&mut self, amount: u64) -> u64 {
-        self.told = self.told.saturating_add(amount);
-        self.told
+    pub(super) const fn add_sent(&mut self, amount: u64) -> u64 {
+        self.sent = self.sent.saturating_add(amount);
+        self.sent
     }
 
     /// Merges the total that the peer has sent, and returns the increase.
-    pub(super) const fn hear(&mut self, total: u64) -> u64 {
-        let new = total.saturating_sub(self.heard);
-        self.heard += new;
+    pub(super) const fn merge_received(&mut self, total: u64) -> u64 {
+        let new = total.saturating_sub(self.received);
+        self.received += new;
         new
     }
 }
 
-impl Other {
+impl PeerState {
     /// Returns an upper bound on the peer's usage, given the share that it was allocated.
-    pub(super) const fn may_have_used(&self, dealt: u64) -> u64 {
-        self.given.saturating_add(dealt).saturating_sub(self.had)
+    pub(super) const fn may_have_used(&self, allocated: u64) -> u64 {
+        self.given.saturating_add(allocated).saturating_sub(self.received)
     }
 
     /// Returns whether the peer is assumed to have its initial share, with no transfers between us yet.
     pub(super) const fn has_its_share(&self) -> bool {
-        self.holds && self.given == 0 && self.had == 0
+        self.may_hold_rights && self.given == 0 && self.received == 0
     }
 
     /// Returns whether a rights request may be sent to the peer now, and if so records it. Retries (`again`) have a
     /// shorter minimum interval.
-    pub(super) fn ask(&mut self, again: bool, now: Timestamp) -> bool {
-        let pause = if again { REPEATED_AFTER } else { PATIENCE };
-        let is_due = self.asked_at.is_none_or(|at| now.since(at) >= pause);
+    pub(super) fn try_request(&mut self, again: bool, now: Timestamp) -> bool {
+        let pause = if again { MIN_RETRY_INTERVAL } else { REQUEST_LOST_AFTER };
+        let is_due = self.requested_at.is_none_or(|at| now.since(at) >= pause);
         if is_due {
-            self.asked_at = Some(now);
+            self.requested_at = Some(now);
         }
         is_due
     }
@@ -170,19 +170,19 @@ impl Account {
     pub(super) const fn new(was_shared: bool) -> Self {
         Self {
             limit: 0,
-            dealt: 0,
+            allocated: 0,
             balance: 0,
-            till: None,
+            wallet: None,
             filled: 0,
             used: 0,
             requests: 0,
-            named: 0,
-            expected: 0,
+            local_limit: 0,
+            prefetched_limit: 0,
             is_shared: false,
             was_shared,
             left: 0,
             is_collected: false,
-            refused: None,
+            cached_rejection: None,
             others: Vec::new(),
             in_flight: 0,
             reports: None,
@@ -190,28 +190,29 @@ impl Account {
     }
 
     /// Raises this replica's share to `share`, and credits the difference.
-    pub(super) fn deal(&mut self, share: u64) {
-        if share > self.dealt {
-            self.balance += (share - self.dealt) as i64;
-            self.dealt = share;
+    pub(super) fn allocate(&mut self, share: u64) {
+        if share > self.allocated {
+            self.balance += (share - self.allocated) as i64;
+            self.allocated = share;
         }
     }
 
     /// Records the limit that a request specifies. If it is lower than the prefetched limit, the difference is
     /// withheld.
     #[inline]
-    pub(super) fn name_limit(&mut self, limit: u64) {
-        if limit > self.named {
-            let withheld = if self.named == 0 { 0 } else { self.expected.saturating_sub(self.named) };
-            self.balance += withheld as i64 - self.expected.saturating_sub(limit) as i64;
-            self.named = limit;
+    pub(super) fn apply_limit(&mut self, limit: u64) {
+        if limit > self.local_limit {
+            let withheld =
+                if self.local_limit == 0 { 0 } else { self.prefetched_limit.saturating_sub(self.local_limit) };
+            self.balance += withheld as i64 - self.prefetched_limit.saturating_sub(limit) as i64;
+            self.local_limit = limit;
         }
     }
 
     /// Permanently gives up the rights that this replica had before it joined a fleet, which allocates this window
     /// anew.
     pub(super) fn forfeit(&mut self) {
-        (self.dealt, self.balance) = (u64::MAX, self.balance.min(0));
+        (self.allocated, self.balance) = (u64::MAX, self.balance.min(0));
     }
 
     /// Returns whether this caller was handed off by that replica, or to it.
@@ -227,7 +228,8 @@ impl Account {
     /// Estimates the rights left on other replicas: the primary's last report or the other holder's share, whichever is
     /// larger.
     pub(super) fn elsewhere(&self) -> u64 {
-        let other_share = if self.dealt > 0 && !self.is_collected { self.limit.saturating_sub(self.dealt) } else { 0 };
+        let other_share =
+            if self.allocated > 0 && !self.is_collected { self.limit.saturating_sub(self.allocated) } else { 0 };
         self.left.max(other_share)
     }
 
@@ -242,31 +244,32 @@ impl Account {
     }
 
     /// Returns the total debt that peers have reported, optionally excluding one peer.
-    pub(super) fn owed_by_others(&self, but: Option<usize>) -> u64 {
-        let others = self.others.iter().enumerate().filter(|(place, _)| Some(*place) != but);
+    pub(super) fn owed_by_others(&self, except: Option<usize>) -> u64 {
+        let others = self.others.iter().enumerate().filter(|(index, _)| Some(*index) != except);
         others.fold(0, |all, (_, other)| all.saturating_add(other.owed))
     }
 
     /// Returns the additional rights needed to admit a request of this size, including any debt.
-    pub(super) const fn lacks(&self, amount: u64) -> u64 {
+    pub(super) const fn shortfall(&self, amount: u64) -> u64 {
         amount.saturating_sub(self.free()).saturating_add(self.owed())
     }
 
     /// Caches the primary's rejection, for requests that are short by at least this amount.
-    pub(super) const fn refuse_until(&mut self, least: u64, why: No, until: Timestamp) {
-        self.refused = Some((least, why, until));
+    pub(super) const fn reject_until(&mut self, min_shortfall: u64, why: RejectReason, until: Timestamp) {
+        self.cached_rejection = Some((min_shortfall, why, until));
     }
 
     /// Returns the cached rejection that applies to this request, if any. The primary then need not be contacted.
-    pub(super) fn is_refused(&self, amount: u64, now: Timestamp) -> Option<No> {
-        let (_, why, _) = self.refused.filter(|(least, _, until)| now < *until && self.lacks(amount) >= *least)?;
+    pub(super) fn known_rejection(&self, amount: u64, now: Timestamp) -> Option<RejectReason> {
+        let (_, why, _) =
+            self.cached_rejection.filter(|(least, _, until)| now < *until && self.shortfall(amount) >= *least)?;
         Some(why)
     }
 
     /// Moves the wallet's remaining rights back into the balance.
-    pub(super) fn empty_till(&mut self, start: Timestamp) {
+    pub(super) fn drain_wallet(&mut self, start: Timestamp) {
         let filled = std::mem::take(&mut self.filled);
-        if let Some(till) = self.till.as_ref().filter(|_| filled > 0) {
+        if let Some(till) = self.wallet.as_ref().filter(|_| filled > 0) {
             let left = till.empty(start);
             self.balance = self.balance.saturating_add_unsigned(left);
             self.used = self.used.saturating_add(filled).saturating_sub(left);
@@ -274,8 +277,8 @@ impl Account {
     }
 
     /// Moves the balance into the wallet, if there is one and no peer is waiting for rights.
-    pub(super) fn fill_till(&mut self, window: Window) {
-        if let Some(till) = self.till.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
+    pub(super) fn fill_wallet(&mut self, window: Window) {
+        if let Some(till) = self.wallet.as_ref().filter(|_| self.filled == 0 && self.balance > 0)
             && self.others.iter().all(|other| other.need == 0)
         {
             self.filled = std::mem::take(&mut self.balance).unsigned_abs();
@@ -284,21 +287,21 @@ impl Account {
     }
 
     /// Attaches a retained handle's wallet to this account, unless other handles still use a different one.
-    pub(super) fn adopt(&mut self, start: Timestamp, till: &Arc<Till>) {
-        if self.till.as_ref().is_none_or(|own| Arc::strong_count(own) == 1) {
-            self.empty_till(start);
-            self.till = Some(Arc::clone(till));
+    pub(super) fn attach_wallet(&mut self, start: Timestamp, till: &Arc<CallerWallet>) {
+        if self.wallet.as_ref().is_none_or(|own| Arc::strong_count(own) == 1) {
+            self.drain_wallet(start);
+            self.wallet = Some(Arc::clone(till));
         }
     }
 
     /// Reserves from the wallet. Returns whether the amount fit.
-    pub(super) fn take_from_till(&self, start: Timestamp, amount: u64) -> bool {
-        self.filled > 0 && self.till.as_ref().is_some_and(|till| till.take(start, amount))
+    pub(super) fn take_from_wallet(&self, start: Timestamp, amount: u64) -> bool {
+        self.filled > 0 && self.wallet.as_ref().is_some_and(|till| till.take(start, amount))
     }
 
     /// Returns the rights that can be spent here, including those in the wallet.
     pub(super) fn spendable(&self, start: Timestamp) -> u64 {
-        let till = self.till.as_ref().filter(|_| self.filled > 0).map_or(0, |till| till.peek(start));
+        let till = self.wallet.as_ref().filter(|_| self.filled > 0).map_or(0, |till| till.peek(start));
         self.free().saturating_add(till)
     }
 
@@ -322,22 +325,22 @@ impl Account {
     }
 
     /// Returns a peer's index in [`Account::others`], adding an entry if there is none.
-    pub(super) fn place_of(&mut self, id: ReplicaId) -> usize {
+    pub(super) fn index_of(&mut self, id: ReplicaId) -> usize {
         self.others.iter().position(|other| other.id == id).unwrap_or_else(|| {
-            self.others.push(Other {
+            self.others.push(PeerState {
                 id,
                 given: 0,
-                had: 0,
+                received: 0,
                 need: 0,
                 want: 0,
                 owed: 0,
-                asks: false,
-                holds: false,
-                asked_at: None,
-                unplaced: Unplaced::default(),
+                has_requested: false,
+                may_hold_rights: false,
+                requested_at: None,
+                unplaced: ForwardedRefunds::default(),
                 is_handed_over: false,
                 usage: None,
-                is_heard: false,
+                sends_rights_messages: false,
                 sends_usage: false,
                 summary: (0, Timestamp::ZERO),
             });
@@ -348,105 +351,107 @@ impl Account {
     /// Assumes that `holder` still has its share, unless there is already an entry for it.
     pub(super) fn expect_share_at(&mut self, holder: ReplicaId) {
         if !self.others.iter().any(|other| other.id == holder) {
-            let place = self.place_of(holder);
-            self.others[place].holds = true;
+            let index = self.index_of(holder);
+            self.others[index].may_hold_rights = true;
         }
     }
 
     /// Merges a peer's transfer totals, and credits any new rights. Returns how much we have transferred that the peer
     /// has not acknowledged.
-    pub(super) fn hear(&mut self, place: usize, given: u64, had: u64) -> u64 {
-        let other = &mut self.others[place];
-        let new = given.saturating_sub(other.had);
-        other.had += new;
+    pub(super) fn merge_totals(&mut self, index: usize, given: u64, had: u64) -> u64 {
+        let other = &mut self.others[index];
+        let new = given.saturating_sub(other.received);
+        other.received += new;
         self.balance = self.balance.saturating_add_unsigned(new);
         other.given.saturating_sub(had)
     }
 
     /// Records a peer's request for rights.
-    pub(super) fn wait_for(&mut self, place: usize, need: u64, want: u64) {
-        let other = &mut self.others[place];
-        (other.need, other.want, other.asks) = (need, want.max(need), true);
+    pub(super) fn wait_for(&mut self, index: usize, need: u64, want: u64) {
+        let other = &mut self.others[index];
+        (other.need, other.want, other.has_requested) = (need, want.max(need), true);
     }
 
     /// Transfers rights to a waiting peer, if there are enough for its request. Returns the message to send.
-    pub(super) fn serve(&mut self, place: usize, waits_here: bool, holders: Holders) -> Option<Say> {
+    pub(super) fn serve(&mut self, index: usize, waits_here: bool, holders: Holders) -> Option<CallerOp> {
         let free = self.free();
-        let need = self.others[place].need;
-        let want = self.others[place].want;
+        let need = self.others[index].need;
+        let want = self.others[index].want;
         if need == 0 || need > free {
             return None;
         }
-        let others = self.others.iter().enumerate().filter(|(at, other)| other.asks && *at != place).count() as u64;
-        let askers = others + u64::from(waits_here || self.used > 0) + u64::from(self.was_shared);
-        let gift = match askers {
+        let others =
+            self.others.iter().enumerate().filter(|(at, other)| other.has_requested && *at != index).count() as u64;
+        let requesters = others + u64::from(waits_here || self.used > 0) + u64::from(self.was_shared);
+        let transfer = match requesters {
             0 if holders == Holders::Two => free,
             // Split the surplus, because either replica may crash.
             0 => need + (free - need).div_ceil(2),
             _ => {
                 let wanted = want.min(free);
-                let more = (free - wanted) / (PART * (askers + 1));
+                let more = (free - wanted) / (SURPLUS_DIVISOR * (requesters + 1));
                 // Add nothing if the extra would not cover another request of this size, because it would sit unused.
                 wanted + if more >= want { more } else { 0 }
             }
         };
-        self.give(place, gift);
-        Some(Say::Give { left: self.known(), denied: 0, alone: askers == 0 })
+        self.transfer(index, transfer);
+        Some(CallerOp::Give { left: self.known(), denied: 0, alone: requesters == 0 })
     }
 
     /// Rejects a waiting peer if its shortfall is at least the given amount. Returns the message to send.
-    pub(super) fn refuse(&mut self, place: usize, least: u64, waits_here: bool) -> Option<Say> {
+    pub(super) fn reject(&mut self, index: usize, min_shortfall: u64, waits_here: bool) -> Option<CallerOp> {
         let left = self.free();
-        let alone = !self.was_shared && !self.is_crowded() && !waits_here;
-        let other = &mut self.others[place];
+        let alone = !self.was_shared && !self.is_contended() && !waits_here;
+        let other = &mut self.others[index];
         let denied = std::mem::take(&mut other.need);
-        if denied == 0 || denied.saturating_sub(left) < least {
+        if denied == 0 || denied.saturating_sub(left) < min_shortfall {
             other.need = denied;
             return None;
         }
         // A sole requester keeps its refunds, so it may hold spare rights later.
-        other.holds |= alone;
-        Some(Say::Give { left, denied, alone })
+        other.may_hold_rights |= alone;
+        Some(CallerOp::Give { left, denied, alone })
     }
 
     /// Transfers free rights to a peer, up to the given amount.
-    pub(super) fn give(&mut self, place: usize, most: u64) {
-        let gift = self.free().min(most);
-        self.balance -= gift as i64;
-        if let Some((least, ..)) = &mut self.refused {
+    pub(super) fn transfer(&mut self, index: usize, max: u64) {
+        let transfer = self.free().min(max);
+        self.balance -= transfer as i64;
+        if let Some((least, ..)) = &mut self.cached_rejection {
             // The primary now has these rights too, so raise the threshold of its cached rejection.
-            *least = least.saturating_add(gift);
+            *least = least.saturating_add(transfer);
         }
         if let Some(elsewhere) = self.reports.as_mut().and_then(|reports| reports.received.as_mut()) {
-            elsewhere.left = elsewhere.left.saturating_add(gift);
+            elsewhere.left = elsewhere.left.saturating_add(transfer);
         }
-        let other = &mut self.others[place];
-        other.given = other.given.saturating_add(gift);
-        (other.need, other.holds) = (0, other.holds || gift > 0);
+        let other = &mut self.others[index];
+        other.given = other.given.saturating_add(transfer);
+        (other.need, other.may_hold_rights) = (0, other.may_hold_rights || transfer > 0);
     }
 
     /// Returns the running totals of rights given to a peer and received from it.
-    pub(super) fn totals(&self, place: usize) -> (u64, u64) {
-        (self.others[place].given, self.others[place].had)
+    pub(super) fn totals(&self, index: usize) -> (u64, u64) {
+        (self.others[index].given, self.others[index].received)
     }
 
     /// Returns whether more than one replica has needed rights in this window.
-    pub(super) fn is_crowded(&self) -> bool {
-        self.others.iter().filter(|other| other.asks).count() + usize::from(self.used > 0 || self.filled > 0) > 1
+    pub(super) fn is_contended(&self) -> bool {
+        self.others.iter().filter(|other| other.has_requested).count() + usize::from(self.used > 0 || self.filled > 0)
+            > 1
     }
 
     /// Returns whether this is a sticky caller: it sends repeated requests to this replica only, and has needed rights
     /// from peers. One request is not enough evidence, because a flood of made-up caller names or a load-balanced
     /// caller looks the same.
-    pub(super) fn is_regular(&self) -> bool {
-        let least = if self.expected > 0 || self.till.is_some() { 1 } else { 2 };
-        let is_alone = !self.is_shared && !self.was_shared && self.others.iter().all(|other| !other.asks);
-        self.requests >= least && is_alone && self.others.iter().any(|other| other.had > 0)
+    pub(super) fn is_sticky(&self) -> bool {
+        let least = if self.prefetched_limit > 0 || self.wallet.is_some() { 1 } else { 2 };
+        let is_alone = !self.is_shared && !self.was_shared && self.others.iter().all(|other| !other.has_requested);
+        self.requests >= least && is_alone && self.others.iter().any(|other| other.received > 0)
     }
 
     /// Returns the smallest additional amount that would satisfy any waiter, local or remote, and the amount that would
     /// satisfy all. Returns `None` if there are no waiters and no debt.
-    pub(super) fn short(&self, parked: impl Iterator<Item = u64> + Clone) -> Option<(u64, u64)> {
+    pub(super) fn missing_rights(&self, parked: impl Iterator<Item = u64> + Clone) -> Option<(u64, u64)> {
         let waiting = self.others.iter().filter(|other| other.need > 0);
         let least = parked.clone().chain(waiting.clone().map(|other| other.need)).min();
         let all = parked.chain(waiting.map(|other| other.want)).fold(0, u64::saturating_add);
@@ -469,7 +474,7 @@ mod tests {
         #[test]
         fn no_sequence_of_charges_and_refunds_creates_rights(steps: Vec<(u64, u64, u8)>) {
             let mut account = Account::new(false);
-            account.deal(30);
+            account.allocate(30);
             for (reserved, used, shift) in steps {
                 account.settle(reserved >> (shift % 4 * 21), used >> (shift / 64 * 21));
                 proptest::prop_assert_eq!(i128::from(account.balance) + i128::from(account.used), 30);
@@ -480,8 +485,8 @@ mod tests {
     #[test]
     fn rights_request_retries_are_throttled() {
         let mut account = Account::new(false);
-        let place = account.place_of(ReplicaId::from_bits(1));
-        let mut ask = |again, ms: u64| account.others[place].ask(again, Timestamp::from_unix_ms(1_000 + ms));
+        let index = account.index_of(ReplicaId::from_bits(1));
+        let mut ask = |again, ms: u64| account.others[index].try_request(again, Timestamp::from_unix_ms(1_000 + ms));
         assert_eq!(
             [(false, 0), (false, 1), (true, 1), (true, 5), (true, 6)].map(|(again, ms)| ask(again, ms)),
             [true, false, false, true, false]

@@ -15,17 +15,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::figures::Figures;
-use super::account::{Account, No};
-use super::queue::{Parked, Queue, Ticket};
+use super::account::{Account, RejectReason};
+use super::queue::{Queue, QueuedRequest, Ticket};
 use super::report;
 use super::shares::Shares;
-use super::table::{Book, Name};
-use crate::ledger::{Fleet, Holders, ReplicaId, Say, Shared, Totals};
+use super::table::{AccountKey, AccountTable};
+use crate::ledger::{CallerOp, CallerUpdate, Fleet, Holders, ReplicaId, Shared};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
-use crate::wallet::Till;
+use crate::wallet::CallerWallet;
 
 /// How long a rejection by the primary is cached. It applies to requests that need at least as much.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const REJECTION_TTL: Duration = Duration::from_secs(1);
 
 /// Sans-I/O state machine for a set of callers' accounts and their queued requests.
 #[derive(Debug)]
@@ -33,21 +33,21 @@ pub(crate) struct Accounts {
     /// The quota key. Its amount is the default for callers that have no limit of their own.
     key: Key,
     /// Maximum number of callers per window.
-    most: usize,
+    max_callers: usize,
     /// The latest time seen. It never decreases, so a clock that steps back cannot reopen a window.
     now: Timestamp,
     /// The window that contains `now`.
-    running: Window,
-    accounts: Book,
+    current: Window,
+    accounts: AccountTable,
     /// The accounts that have queued requests or debt.
-    waiting: BTreeMap<Name, Queue>,
+    waiting: BTreeMap<AccountKey, Queue>,
     /// The start of the latest window that was prefetched.
-    asked_ahead: Timestamp,
+    last_prefetched: Timestamp,
     shares: Shares,
-    outbox: Vec<(ReplicaId, Totals)>,
+    outbox: Vec<(ReplicaId, CallerUpdate)>,
     /// Low-priority messages, which may wait for the next datagram to their receiver.
-    unhurried: Vec<(ReplicaId, Totals)>,
-    decided: Vec<(Ticket, Result<(), No>)>,
+    deferred: Vec<(ReplicaId, CallerUpdate)>,
+    decided: Vec<(Ticket, Result<(), RejectReason>)>,
     tickets: u64,
     /// External refunds for which no matching charge was found.
     unplaced: u64,
@@ -90,24 +90,24 @@ pub(crate) struct Left {
 pub(crate) enum Admission {
     /// Admitted, and charged to the window that starts at this time.
     Admitted(Timestamp),
-    Parked(Ticket),
-    Denied(No),
+    Queued(Ticket),
+    Denied(RejectReason),
 }
 
 impl Accounts {
     /// Creates an empty shard. `part` is a caller id that represents all callers of the shard.
-    pub(crate) fn new(key: Key, most: usize, part: CallerId) -> Self {
+    pub(crate) fn new(key: Key, max_callers: usize, part: CallerId) -> Self {
         Self {
             key,
-            most,
+            max_callers,
             now: Timestamp::ZERO,
-            running: key.quota.grid().window_at(Timestamp::ZERO),
-            accounts: Book::default(),
+            current: key.quota.grid().window_at(Timestamp::ZERO),
+            accounts: AccountTable::default(),
             waiting: BTreeMap::new(),
-            asked_ahead: Timestamp::ZERO,
+            last_prefetched: Timestamp::ZERO,
             shares: Shares::of(key, part),
             outbox: Vec::new(),
-            unhurried: Vec::new(),
+            deferred: Vec::new(),
             decided: Vec::new(),
             tickets: 0,
             unplaced: 0,
@@ -120,7 +120,7 @@ impl Accounts {
     /// Returns what is known to be left of a caller's limit, if it has an account.
     pub(crate) fn left(&self, caller: CallerId, now: Timestamp) -> Option<Left> {
         let start = self.window_at(self.now.max(now)).start();
-        let name = Name { start, caller };
+        let name = AccountKey { start, caller };
         let account = self.accounts.get(name)?;
         let owed = account.owed().saturating_add(account.owed_by_others(None));
         Some(Left { here: account.spendable(start), elsewhere: account.elsewhere(), owed })
@@ -129,8 +129,8 @@ impl Accounts {
     // Commands.
 
     /// Sets the maximum number of callers per window.
-    pub(crate) const fn set_most(&mut self, most: usize) {
-        self.most = most;
+    pub(crate) const fn set_max_callers(&mut self, max_callers: usize) {
+        self.max_callers = max_callers;
     }
 
     /// Fast path: reserves from local rights, and returns the window's start on success. If a handle's wallet is
@@ -140,20 +140,20 @@ impl Accounts {
         &mut self,
         (caller, limit): (CallerId, u64),
         amount: u64,
-        till: Option<&Arc<Till>>,
+        wallet: Option<&Arc<CallerWallet>>,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        self.pass(now);
-        let start = self.running.start();
-        let name = Name { start, caller };
+        self.advance_clock(now);
+        let start = self.current.start();
+        let name = AccountKey { start, caller };
         let account = self.accounts.get_mut(name)?;
-        account.name_limit(limit);
-        let fits = account.take(amount) || account.take_from_till(start, amount);
-        if let Some(till) = till {
-            account.adopt(start, till);
+        account.apply_limit(limit);
+        let fits = account.take(amount) || account.take_from_wallet(start, amount);
+        if let Some(wallet) = wallet {
+            account.attach_wallet(start, wallet);
         }
         if !self.waiting.contains_key(&name) {
-            account.fill_till(self.running);
+            account.fill_wallet(self.current);
         }
         fits.then_some(start)
     }
@@ -162,46 +162,46 @@ impl Accounts {
     pub(crate) fn admit(&mut self, request: Request, fleet: &Fleet, now: Timestamp) -> Admission {
         let Request { caller, limit, amount, wait } = request;
         let now = self.advance(now);
-        let name = Name { start: self.window_at(now).start(), caller };
+        let name = AccountKey { start: self.window_at(now).start(), caller };
         if !self.open(name, limit, fleet) {
-            return Admission::Denied(No::TooMany);
+            return Admission::Denied(RejectReason::TooMany);
         }
-        let Some(account) = self.accounts.get_mut(name) else { return Admission::Denied(No::TooMany) };
-        account.empty_till(name.start);
-        account.name_limit(limit);
+        let Some(account) = self.accounts.get_mut(name) else { return Admission::Denied(RejectReason::TooMany) };
+        account.drain_wallet(name.start);
+        account.apply_limit(limit);
         if account.take(amount) {
-            self.fill_till(name);
+            self.fill_wallet(name);
             return Admission::Admitted(name.start);
         }
-        if let Some(why) = account.is_refused(amount, now) {
-            self.fill_till(name);
+        if let Some(why) = account.known_rejection(amount, now) {
+            self.fill_wallet(name);
             return Admission::Denied(why);
         }
         self.tickets += 1;
         let ticket = Ticket { start: name.start, number: self.tickets };
         let queue = self.waiting.entry(name).or_insert_with(|| Queue::new(now));
-        queue.parked.push(Parked { ticket, amount, until: now.plus(wait) });
+        queue.requests.push(QueuedRequest { ticket, amount, until: now.plus(wait) });
         self.serve(name, None, false, fleet);
-        self.fill_till(name);
-        let place = self.decided.iter().position(|(decided, _)| *decided == ticket);
-        match place.map(|place| self.decided.swap_remove(place).1) {
+        self.fill_wallet(name);
+        let index = self.decided.iter().position(|(decided, _)| *decided == ticket);
+        match index.map(|index| self.decided.swap_remove(index).1) {
             Some(Ok(())) => Admission::Admitted(ticket.start),
             Some(Err(no)) => Admission::Denied(no),
             None if wait.is_zero() => {
                 // The request may not wait. The rights that were just requested will serve the next one.
                 self.cancel(caller, ticket);
-                Admission::Denied(No::Unanswered)
+                Admission::Denied(RejectReason::Unanswered)
             }
-            None => Admission::Parked(ticket),
+            None => Admission::Queued(ticket),
         }
     }
 
     /// Removes a queued request.
     pub(crate) fn cancel(&mut self, caller: CallerId, ticket: Ticket) {
-        let name = Name { start: ticket.start, caller };
+        let name = AccountKey { start: ticket.start, caller };
         if let Some(queue) = self.waiting.get_mut(&name) {
-            queue.parked.retain(|parked| parked.ticket != ticket);
-            if queue.parked.is_empty() && self.accounts.get(name).is_none_or(|account| account.owed() == 0) {
+            queue.requests.retain(|parked| parked.ticket != ticket);
+            if queue.requests.is_empty() && self.accounts.get(name).is_none_or(|account| account.owed() == 0) {
                 self.waiting.remove(&name);
             }
         }
@@ -211,9 +211,9 @@ impl Accounts {
     pub(crate) fn settle(&mut self, charge: Charge, fleet: &Fleet, now: Timestamp) {
         let Charge { caller, start, reserved, used } = charge;
         self.advance(now);
-        let name = Name { start, caller };
+        let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
-        account.empty_till(start);
+        account.drain_wallet(start);
         account.settle(reserved, used);
         let waits = self.waiting.contains_key(&name) || account.others.iter().any(|other| other.need > 0);
         if waits || account.owed() > 0 {
@@ -222,20 +222,20 @@ impl Accounts {
             // Returning the refund is not urgent if the primary had enough for two more such requests and has not
             // recalled rights since.
             let may_wait = account.left / 2 >= reserved && !account.is_collected;
-            let told = self.outbox.len();
-            self.hand_back(name, reserved.saturating_sub(used), fleet);
+            let first_new = self.outbox.len();
+            self.return_rights(name, reserved.saturating_sub(used), fleet);
             if may_wait {
-                self.unhurried.extend(self.outbox.drain(told..));
+                self.deferred.extend(self.outbox.drain(first_new..));
             }
         }
-        self.fill_till(name);
+        self.fill_wallet(name);
     }
 
     /// Gives up the rights that this replica had before it joined a fleet. The fleet allocates these windows anew,
     /// without this replica.
     pub(crate) fn forfeit(&mut self) {
         for (start, account) in self.accounts.all_mut() {
-            account.empty_till(start);
+            account.drain_wallet(start);
             account.forfeit();
         }
     }
@@ -243,114 +243,117 @@ impl Accounts {
     // Message and timer handling.
 
     /// Handles a peer's message about a caller.
-    pub(crate) fn handle(&mut self, from: ReplicaId, totals: &Totals, fleet: &Fleet, now: Timestamp) {
+    pub(crate) fn handle(&mut self, from: ReplicaId, totals: &CallerUpdate, fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
         let start = totals.window.start();
         let window = self.window_at(start);
         if window.start() != start || now < window.opens() || now >= window.end().plus(EPSILON) {
             return;
         }
-        let name = Name { start, caller: totals.caller };
+        let name = AccountKey { start, caller: totals.caller };
         if let Some(report) = report::decode(totals) {
             if self.reports_usage && self.open(name, totals.key.quota.amount(), fleet) {
-                self.hear_usage(from, name, report, fleet);
+                self.receive_usage(from, name, report, fleet);
             }
             return;
         }
         match totals.say {
-            Say::HandedOver { callers, seats } => return self.hear_handed_over(from, name, (callers, seats), fleet),
-            Say::Received { callers } => return self.hear_received(start, callers),
+            CallerOp::HandedOver { callers, seats } => {
+                return self.hear_handed_over(from, name, (callers, seats), fleet);
+            }
+            CallerOp::Received { callers } => return self.hear_received(start, callers),
             _ => {}
         }
         if !self.open(name, totals.key.quota.amount(), fleet) {
-            if let Say::Ask { .. } = totals.say {
-                self.outbox.push((from, Totals { given: 0, had: 0, owed: 0, say: Say::Full, ..*totals }));
+            if let CallerOp::Ask { .. } = totals.say {
+                self.outbox.push((from, CallerUpdate { given: 0, had: 0, owed: 0, say: CallerOp::Full, ..*totals }));
             }
             return;
         }
         let Some(account) = self.accounts.get_mut(name) else { return };
-        account.empty_till(start);
-        let place = account.place_of(from);
-        account.others[place].is_heard |= !matches!(totals.say, Say::Recall | Say::Unplaced { .. } | Say::Full);
-        let unknown = account.hear(place, totals.given, totals.had);
-        account.others[place].owed = totals.owed;
+        account.drain_wallet(start);
+        let index = account.index_of(from);
+        account.others[index].sends_rights_messages |=
+            !matches!(totals.say, CallerOp::Recall | CallerOp::Unplaced { .. } | CallerOp::Full);
+        let unacknowledged = account.merge_totals(index, totals.given, totals.had);
+        account.others[index].owed = totals.owed;
         let (mut denied, mut again) = (None, false);
         match totals.say {
-            Say::Ask { need, want } => {
+            CallerOp::Ask { need, want } => {
                 // Propagate a retry, except back to our own primary. While one of them leaves, two replicas can each
                 // consider the other the primary, and would retry forever.
                 let basis = fleet.basis(&self.key, start);
-                again = account.others[place].need > 0 && fleet.home(name.caller, basis) != from;
-                account.wait_for(place, need.saturating_sub(unknown), want.saturating_sub(unknown));
-                if unknown >= need {
+                again = account.others[index].need > 0 && fleet.primary(name.caller, basis) != from;
+                account.wait_for(index, need.saturating_sub(unacknowledged), want.saturating_sub(unacknowledged));
+                if unacknowledged >= need {
                     // An earlier transfer covers this request, but was lost or is still in flight. Resend the totals
                     // instead of transferring more.
-                    let say = Say::Give { left: account.known(), denied: 0, alone: !account.is_crowded() };
-                    self.tell(name, place, say, fleet);
+                    let say = CallerOp::Give { left: account.known(), denied: 0, alone: !account.is_contended() };
+                    self.send(name, index, say, fleet);
                 }
             }
-            Say::Recall => {
+            CallerOp::Recall => {
                 (account.is_shared, account.is_collected) = (true, true);
-                let waits = self.waiting.get(&name).is_some_and(|queue| !queue.parked.is_empty());
-                let gift = match self.shares.holders {
+                let waits = self.waiting.get(&name).is_some_and(|queue| !queue.requests.is_empty());
+                let transfer = match self.shares.holders {
                     _ if waits => 0,
                     Holders::Two => u64::MAX,
                     Holders::All => account.free().div_ceil(2),
                 };
-                account.give(place, gift);
+                account.transfer(index, transfer);
                 let left = if waits { 0 } else { account.free() };
-                self.tell(name, place, Say::Return { left }, fleet);
+                self.send(name, index, CallerOp::Return { left }, fleet);
             }
-            Say::Give { left, denied: least, alone } => {
-                account.others[place].asked_at = None;
+            CallerOp::Give { left, denied: least, alone } => {
+                account.others[index].requested_at = None;
                 (account.left, account.is_shared) = (left, !alone);
                 if let Some(reports) = &mut account.reports {
                     reports.came_with_rights = true;
                 }
-                denied = (least > 0).then_some((least, No::Exhausted));
+                denied = (least > 0).then_some((least, RejectReason::Exhausted));
             }
-            Say::Full => {
-                account.others[place].asked_at = None;
-                denied = Some((1, No::TooMany));
+            CallerOp::Full => {
+                account.others[index].requested_at = None;
+                denied = Some((1, RejectReason::TooMany));
             }
-            Say::Unplaced { total, asked } => self.hear_unplaced(name, place, (total, asked), fleet),
-            Say::HandOver => account.others[place].is_handed_over = true,
-            Say::HandedOver { .. } | Say::Received { .. } => {}
-            Say::Return { left } => {
-                let other = &mut account.others[place];
+            CallerOp::Unplaced { total, asked } => self.receive_unplaced(name, index, (total, asked), fleet),
+            CallerOp::HandOver => account.others[index].is_handed_over = true,
+            CallerOp::HandedOver { .. } | CallerOp::Received { .. } => {}
+            CallerOp::Return { left } => {
+                let other = &mut account.others[index];
                 // Only a reply to a recall shows that the other share was collected. An unsolicited refund does not.
-                account.is_collected |= other.asked_at.is_some();
-                (other.asked_at, other.holds) = (None, left > 0 || unknown > 0);
+                account.is_collected |= other.requested_at.is_some();
+                (other.requested_at, other.may_hold_rights) = (None, left > 0 || unacknowledged > 0);
             }
         }
         if let Some((least, why)) = denied
             && let Some(account) = self.accounts.get_mut(name)
         {
-            account.refuse_until(least, why, now.plus(REFUSED_FOR));
+            account.reject_until(least, why, now.plus(REJECTION_TTL));
         }
         self.serve(name, denied, again, fleet);
-        self.fill_till(name);
+        self.fill_wallet(name);
     }
 
     /// Rejects queued requests that have timed out, and retries rights requests with exponential backoff.
     pub(crate) fn handle_timeout(&mut self, fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
-        let names: Vec<Name> = self.waiting.keys().copied().collect();
+        let names: Vec<AccountKey> = self.waiting.keys().copied().collect();
         for name in names {
             let Some(queue) = self.waiting.get_mut(&name) else { continue };
             let decided = &mut self.decided;
-            queue.parked.retain(|parked| {
+            queue.requests.retain(|parked| {
                 let waits = now < parked.until;
                 if !waits {
-                    decided.push((parked.ticket, Err(No::Unanswered)));
+                    decided.push((parked.ticket, Err(RejectReason::Unanswered)));
                 }
                 waits
             });
-            if queue.parked.is_empty() && self.accounts.get(name).is_none_or(|account| account.owed() == 0) {
+            if queue.requests.is_empty() && self.accounts.get(name).is_none_or(|account| account.owed() == 0) {
                 self.waiting.remove(&name);
-            } else if now >= queue.again {
-                queue.pause *= 2;
-                queue.again = now.plus(queue.pause);
+            } else if now >= queue.retry_at {
+                queue.backoff *= 2;
+                queue.retry_at = now.plus(queue.backoff);
                 self.serve(name, None, true, fleet);
             }
         }
@@ -358,8 +361,8 @@ impl Accounts {
 
     /// Rejects all queued requests. Used when no more replies from peers can arrive.
     pub(crate) fn end_waiting(&mut self) {
-        let parked = std::mem::take(&mut self.waiting).into_values().flat_map(|queue| queue.parked);
-        self.decided.extend(parked.map(|parked| (parked.ticket, Err(No::Unanswered))));
+        let parked = std::mem::take(&mut self.waiting).into_values().flat_map(|queue| queue.requests);
+        self.decided.extend(parked.map(|parked| (parked.ticket, Err(RejectReason::Unanswered))));
     }
 
     // Outputs.
@@ -367,17 +370,17 @@ impl Accounts {
     /// Returns when [`Accounts::handle_timeout`] must next be called.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
         let queues = self.waiting.values();
-        queues.map(|queue| queue.parked.iter().map(|parked| parked.until).fold(queue.again, Timestamp::min)).min()
+        queues.map(|queue| queue.requests.iter().map(|parked| parked.until).fold(queue.retry_at, Timestamp::min)).min()
     }
 
     /// Returns the messages to send now.
-    pub(crate) fn take_totals(&mut self) -> Vec<(ReplicaId, Totals)> {
+    pub(crate) fn take_totals(&mut self) -> Vec<(ReplicaId, CallerUpdate)> {
         std::mem::take(&mut self.outbox)
     }
 
     /// Returns the low-priority messages, which must be sent within a tick.
-    pub(crate) fn take_unhurried(&mut self) -> Vec<(ReplicaId, Totals)> {
-        std::mem::take(&mut self.unhurried)
+    pub(crate) fn take_deferred(&mut self) -> Vec<(ReplicaId, CallerUpdate)> {
+        std::mem::take(&mut self.deferred)
     }
 
     /// Returns the external refunds since the last call for which no matching charge was found.
@@ -386,15 +389,15 @@ impl Accounts {
     }
 
     /// Returns the queued requests that have been admitted or rejected.
-    pub(crate) fn take_decided(&mut self) -> Vec<(Ticket, Result<(), No>)> {
+    pub(crate) fn take_decided(&mut self) -> Vec<(Ticket, Result<(), RejectReason>)> {
         std::mem::take(&mut self.decided)
     }
 
     // Internals.
 
     fn window_at(&self, at: Timestamp) -> Window {
-        let is_running = (self.running.start()..self.running.end()).contains(&at);
-        if is_running { self.running } else { self.key.quota.grid().window_at(at) }
+        let is_running = (self.current.start()..self.current.end()).contains(&at);
+        if is_running { self.current } else { self.key.quota.grid().window_at(at) }
     }
 
     fn start_before(&self, start: Timestamp) -> Timestamp {
@@ -403,60 +406,60 @@ impl Accounts {
 
     /// Advances the clock and the current window to `now`.
     #[inline]
-    fn pass(&mut self, now: Timestamp) {
+    fn advance_clock(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
-        if self.now >= self.running.end() {
-            self.running = self.window_at(self.now);
+        if self.now >= self.current.end() {
+            self.current = self.window_at(self.now);
         }
     }
 
     /// Advances to `now`, and drops the accounts of windows that ended at least `EPSILON` ago, which is the maximum
     /// clock error. Those windows are never opened again.
     fn advance(&mut self, now: Timestamp) -> Timestamp {
-        self.pass(now);
+        self.advance_clock(now);
         while let Some(start) = self.accounts.first() {
             if self.now < self.window_at(start).end().plus(EPSILON) {
                 break;
             }
             self.accounts.forget(start);
             while let Some(first) = self.waiting.first_entry().filter(|first| first.key().start <= start) {
-                let parked = first.remove().parked.into_iter();
-                self.decided.extend(parked.map(|parked| (parked.ticket, Err(No::Unanswered))));
+                let parked = first.remove().requests.into_iter();
+                self.decided.extend(parked.map(|parked| (parked.ticket, Err(RejectReason::Unanswered))));
             }
         }
         self.now
     }
 
     /// Refills an account's wallet, if the account is for the current window and has no queued requests.
-    fn fill_till(&mut self, name: Name) {
-        if name.start == self.running.start()
+    fn fill_wallet(&mut self, name: AccountKey) {
+        if name.start == self.current.start()
             && !self.waiting.contains_key(&name)
             && let Some(account) = self.accounts.get_mut(name)
         {
-            account.fill_till(self.running);
+            account.fill_wallet(self.current);
         }
     }
 
     /// Opens an account if necessary and allocates this replica's share. Returns false if there are too many callers.
-    fn open(&mut self, name: Name, limit: u64, fleet: &Fleet) -> bool {
+    fn open(&mut self, name: AccountKey, limit: u64, fleet: &Fleet) -> bool {
         if self.accounts.get(name).is_none() {
-            self.accounts.open(name, self.start_before(name.start), self.most);
+            self.accounts.open(name, self.start_before(name.start), self.max_callers);
         }
         let Some(account) = self.accounts.get_mut(name) else { return false };
         account.limit = account.limit.max(limit);
-        account.deal(self.shares.share(account, (name.caller, name.start), fleet));
+        account.allocate(self.shares.share(account, (name.caller, name.start), fleet));
         true
     }
 
     /// Serves the local requests and waiting peers that fit, and requests rights for the rest. `again` marks a retry.
     /// Waiters whose shortfall is at least the `denied` amount are rejected.
-    fn serve(&mut self, name: Name, denied: Option<(u64, No)>, again: bool, fleet: &Fleet) {
+    fn serve(&mut self, name: AccountKey, denied: Option<(u64, RejectReason)>, again: bool, fleet: &Fleet) {
         let now = self.now;
         let Some(account) = self.accounts.get_mut(name) else { return };
         let mut queue = self.waiting.remove(&name).unwrap_or_else(|| Queue::new(now));
-        account.deal(self.shares.share(account, (name.caller, name.start), fleet));
+        account.allocate(self.shares.share(account, (name.caller, name.start), fleet));
         let decided = &mut self.decided;
-        queue.parked.retain(|parked| {
+        queue.requests.retain(|parked| {
             let fits = account.take(parked.amount);
             if fits {
                 decided.push((parked.ticket, Ok(())));
@@ -464,99 +467,103 @@ impl Accounts {
             !fits
         });
         let mut say = Vec::new();
-        for place in 0..account.others.len() {
-            say.extend(account.serve(place, !queue.parked.is_empty(), self.shares.holders).map(|gift| (place, gift)));
+        for index in 0..account.others.len() {
+            say.extend(
+                account.serve(index, !queue.requests.is_empty(), self.shares.holders).map(|transfer| (index, transfer)),
+            );
         }
-        let mut refused = denied.is_some_and(|denied| queue.refuse(account, denied, decided, &mut say));
-        let parked = queue.parked.iter().map(|parked| parked.amount);
+        let mut refused = denied.is_some_and(|denied| queue.reject(account, denied, decided, &mut say));
+        let parked = queue.requests.iter().map(|parked| parked.amount);
         let is_hopeless =
-            denied.is_some() && queue.parked.is_empty() && account.others.iter().all(|other| other.need == 0);
+            denied.is_some() && queue.requests.is_empty() && account.others.iter().all(|other| other.need == 0);
         let mut waits = false;
-        if let Some((need, want)) = account.short(parked).filter(|_| !is_hopeless) {
-            let at_basis = Name { start: fleet.basis(&self.key, name.start), ..name };
-            waits = seek(account, at_basis, (need, want), (again, now), (fleet, self.shares.holders), &mut say);
+        if let Some((need, want)) = account.missing_rights(parked).filter(|_| !is_hopeless) {
+            let at_basis = AccountKey { start: fleet.basis(&self.key, name.start), ..name };
+            waits =
+                request_rights(account, at_basis, (need, want), (again, now), (fleet, self.shares.holders), &mut say);
             if !waits {
-                refused |= queue.refuse(account, (1, No::Exhausted), decided, &mut say);
+                refused |= queue.reject(account, (1, RejectReason::Exhausted), decided, &mut say);
             }
         }
-        let gives_back = refused && account.is_shared && queue.parked.is_empty();
-        for (place, say) in say {
-            self.tell(name, place, say, fleet);
+        let gives_back = refused && account.is_shared && queue.requests.is_empty();
+        for (index, say) in say {
+            self.send(name, index, say, fleet);
         }
-        if waits && (!queue.parked.is_empty() || self.accounts.get(name).is_some_and(|account| account.owed() > 0)) {
+        if waits && (!queue.requests.is_empty() || self.accounts.get(name).is_some_and(|account| account.owed() > 0)) {
             self.waiting.insert(name, queue);
         }
         if gives_back {
-            self.hand_back(name, u64::MAX, fleet);
+            self.return_rights(name, u64::MAX, fleet);
         }
     }
 
     /// Returns unused rights to the caller's primary, up to the given amount.
-    fn hand_back(&mut self, name: Name, most: u64, fleet: &Fleet) {
-        let home = fleet.home(name.caller, fleet.basis(&self.key, name.start));
+    fn return_rights(&mut self, name: AccountKey, max: u64, fleet: &Fleet) {
+        let primary = fleet.primary(name.caller, fleet.basis(&self.key, name.start));
         let Some(account) = self.accounts.get_mut(name) else { return };
-        if home == fleet.me() || account.free() == 0 || most == 0 {
+        if primary == fleet.me() || account.free() == 0 || max == 0 {
             return;
         }
-        let place = account.place_of(home);
-        account.give(place, most);
+        let index = account.index_of(primary);
+        account.transfer(index, max);
         let left = account.free();
-        self.tell(name, place, Say::Return { left }, fleet);
+        self.send(name, index, CallerOp::Return { left }, fleet);
     }
 
-    fn tell(&mut self, name: Name, place: usize, say: Say, fleet: &Fleet) {
-        self.attach_usage(name, place, say, fleet);
+    fn send(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
+        self.attach_usage(name, index, say, fleet);
         let Some(account) = self.accounts.get(name) else { return };
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
-        let (given, had) = account.totals(place);
-        let elsewhere = if let Say::Give { .. } = say { account.owed_by_others(Some(place)) } else { 0 };
+        let (given, had) = account.totals(index);
+        let elsewhere = if let CallerOp::Give { .. } = say { account.owed_by_others(Some(index)) } else { 0 };
         let owed = account.owed().saturating_add(elsewhere);
         let window = WindowId::starting(name.start);
         self.outbox
-            .push((account.others[place].id, Totals { key, window, caller: name.caller, given, had, owed, say }));
+            .push((account.others[index].id, CallerUpdate { key, window, caller: name.caller, given, had, owed, say }));
     }
 }
 
 /// Requests the missing rights from the caller's primary or, on the primary, recalls spare rights from peers. Returns
 /// whether a reply is expected. `name.start` is the window's basis (docs/algorithm.md section 14), not its start.
-fn seek(
+fn request_rights(
     account: &mut Account,
-    name: Name,
+    name: AccountKey,
     (need, want): (u64, u64),
     (again, now): (bool, Timestamp),
     (fleet, holders): (&Fleet, Holders),
-    say: &mut Vec<(usize, Say)>,
+    say: &mut Vec<(usize, CallerOp)>,
 ) -> bool {
-    let home = fleet.home(name.caller, name.start);
-    if home != fleet.me() {
-        let place = account.place_of(home);
-        if account.others[place].ask(again, now) {
-            say.push((place, Say::Ask { need, want }));
+    let primary = fleet.primary(name.caller, name.start);
+    if primary != fleet.me() {
+        let index = account.index_of(primary);
+        if account.others[index].try_request(again, now) {
+            say.push((index, CallerOp::Ask { need, want }));
         }
         return true;
     }
     let limit = Shared { caller: name.caller, start: name.start, amount: account.limit, holders };
     fleet.holders(limit).into_iter().for_each(|holder| account.expect_share_at(holder));
     // Rights transferred to a replica that has left are now with its handoff target.
-    let left: Vec<usize> = (0..account.others.len()).filter(|place| account.others[*place].holds).collect();
-    for place in left {
-        if let Some(heir) = fleet.heir_of(account.others[place].id) {
-            account.others[place].holds = false;
-            if heir != fleet.me() {
-                let place = account.place_of(heir);
-                account.others[place].holds = true;
+    let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
+    for index in left {
+        if let Some(target) = fleet.handoff_target_of(account.others[index].id) {
+            account.others[index].may_hold_rights = false;
+            if target != fleet.me() {
+                let index = account.index_of(target);
+                account.others[index].may_hold_rights = true;
             }
         }
     }
     // Recall untouched shares first. Rights transferred for requests are mostly spent, and recalling them too would
     // take a third more messages.
-    let shares_first = !again && account.others.iter().any(|other| other.has_its_share() && fleet.answers(other.id));
+    let shares_first =
+        !again && account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
     let mut waits = false;
-    for (place, other) in account.others.iter_mut().enumerate() {
-        if other.holds && fleet.answers(other.id) && (other.has_its_share() || !shares_first) {
+    for (index, other) in account.others.iter_mut().enumerate() {
+        if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {
             waits = true;
-            if other.ask(again, now) {
-                say.push((place, Say::Recall));
+            if other.try_request(again, now) {
+                say.push((index, CallerOp::Recall));
             }
         }
     }

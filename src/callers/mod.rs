@@ -25,7 +25,7 @@ mod table;
 mod tests;
 mod usage;
 
-pub(crate) use self::account::No;
+pub(crate) use self::account::RejectReason;
 pub(crate) use self::accounts::{Accounts, Admission, Charge, Figures, Request};
 pub(crate) use self::queue::Ticket;
 pub(crate) use self::report::Usage;

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use super::account::{Account, No};
-use crate::ledger::Say;
+use super::account::{Account, RejectReason};
+use crate::ledger::CallerOp;
 use crate::quota::Timestamp;
 
 /// Delay before the first retry of a rights request. It doubles with each retry.
-pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(10);
+pub(super) const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Queue {
-    pub(super) parked: Vec<Parked>,
-    pub(super) again: Timestamp,
-    pub(super) pause: Duration,
+    pub(super) requests: Vec<QueuedRequest>,
+    pub(super) retry_at: Timestamp,
+    pub(super) backoff: Duration,
 }
 
 #[derive(Debug)]
-pub(super) struct Parked {
+pub(super) struct QueuedRequest {
     pub(super) ticket: Ticket,
     pub(super) amount: u64,
     pub(super) until: Timestamp,
@@ -32,29 +32,29 @@ pub(crate) struct Ticket {
 
 impl Queue {
     pub(super) fn new(now: Timestamp) -> Self {
-        Self { parked: Vec::new(), again: now.plus(FIRST_PAUSE), pause: FIRST_PAUSE }
+        Self { requests: Vec::new(), retry_at: now.plus(INITIAL_BACKOFF), backoff: INITIAL_BACKOFF }
     }
 
     /// Rejects the local requests and waiting peers whose shortfall is at least the given amount. Returns whether a
     /// local request was rejected.
-    pub(super) fn refuse(
+    pub(super) fn reject(
         &mut self,
         account: &mut Account,
-        (least, why): (u64, No),
-        decided: &mut Vec<(Ticket, Result<(), No>)>,
-        say: &mut Vec<(usize, Say)>,
+        (min_shortfall, why): (u64, RejectReason),
+        decided: &mut Vec<(Ticket, Result<(), RejectReason>)>,
+        say: &mut Vec<(usize, CallerOp)>,
     ) -> bool {
-        let before = self.parked.len();
-        self.parked.retain(|parked| {
-            let is_refused = account.lacks(parked.amount) >= least;
+        let before = self.requests.len();
+        self.requests.retain(|parked| {
+            let is_refused = account.shortfall(parked.amount) >= min_shortfall;
             if is_refused {
                 decided.push((parked.ticket, Err(why)));
             }
             !is_refused
         });
-        for place in 0..account.others.len() {
-            say.extend(account.refuse(place, least, before > 0).map(|refusal| (place, refusal)));
+        for index in 0..account.others.len() {
+            say.extend(account.reject(index, min_shortfall, before > 0).map(|refusal| (index, refusal)));
         }
-        self.parked.len() < before
+        self.requests.len() < before
     }
 }

@@ -1,9 +1,9 @@
 //! Encoding of usage reports as gossip messages (docs/decisions/0061).
 //!
-//! A report is sent as a [`Say::Received`] with a caller count that no real handoff reaches, so earlier releases ignore
+//! A report is sent as a [`CallerOp::Received`] with a caller count that no real handoff reaches, so earlier releases ignore
 //! it. Its three numbers reuse the fields `given`, `had` and `owed`.
 
-use crate::ledger::{Say, Totals};
+use crate::ledger::{CallerOp, CallerUpdate};
 use crate::quota::{CallerId, Key, WindowId};
 
 /// The caller count that encodes the first [`Kind`]. The other kinds follow it.
@@ -43,14 +43,14 @@ pub(super) enum Kind {
     Summary = 3,
 }
 
-pub(super) const fn encode(key: Key, window: WindowId, caller: CallerId, kind: Kind, usage: Usage) -> Totals {
-    let say = Say::Received { callers: FIRST_KIND + kind as u64 };
-    Totals { key, window, caller, given: usage.used, had: usage.left, owed: usage.in_flight, say }
+pub(super) const fn encode(key: Key, window: WindowId, caller: CallerId, kind: Kind, usage: Usage) -> CallerUpdate {
+    let say = CallerOp::Received { callers: FIRST_KIND + kind as u64 };
+    CallerUpdate { key, window, caller, given: usage.used, had: usage.left, owed: usage.in_flight, say }
 }
 
 /// Returns `None` if the message is not a report.
-pub(super) fn decode(totals: &Totals) -> Option<(Kind, Usage)> {
-    let Say::Received { callers } = totals.say else { return None };
+pub(super) fn decode(totals: &CallerUpdate) -> Option<(Kind, Usage)> {
+    let CallerOp::Received { callers } = totals.say else { return None };
     let mut kinds = [Kind::Attached, Kind::Update, Kind::Query, Kind::Summary].into_iter();
     let kind = kinds.find(|kind| FIRST_KIND + *kind as u64 == callers)?;
     Some((kind, Usage { used: totals.given, left: totals.had, in_flight: totals.owed }))

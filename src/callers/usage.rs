@@ -2,7 +2,7 @@
 //!
 //! These numbers are only displayed. They never move rights, so a lost or late report cannot break a limit.
 
-use super::account::{Account, Other, Reports};
+use super::account::{Account, PeerState, Reports};
 use super::report::Usage;
 use crate::ledger::{Fleet, Shared};
 use crate::quota::Timestamp;
@@ -31,16 +31,18 @@ impl Account {
     pub(super) fn sum_reports(&self, except: Option<usize>, limit: Shared, fleet: &Fleet) -> Usage {
         let mut sum = Usage::default();
         for (other, usage) in self.rows(except) {
-            if fleet.answers(other.id) {
+            if fleet.is_reachable(other.id) {
                 sum = sum.plus(usage);
-            } else if !self.is_reported_by_heir(other, fleet) {
+            } else if !self.is_reported_by_handoff_target(other, fleet) {
                 sum.used = sum.used.saturating_add(usage.used);
             }
         }
         // Assume that a holder that has not reported still has its whole share. Skip this after a handoff, because it
         // may have reported to the replica that left.
         if !self.others.iter().any(|other| other.is_handed_over) {
-            let is_heard = |id| self.others.iter().any(|other| other.id == id && (other.is_heard || other.sends_usage));
+            let is_heard = |id| {
+                self.others.iter().any(|other| other.id == id && (other.sends_rights_messages || other.sends_usage))
+            };
             let unused = fleet.other_shares(limit).filter(|(id, contact, _)| !is_heard(*id) && !is_heard(*contact));
             sum.left = unused.fold(sum.left, |sum, (.., share)| sum.saturating_add(share));
         }
@@ -50,12 +52,12 @@ impl Account {
     /// Returns the usage of the whole fleet, as far as this replica knows it. Returns `None` if a participating replica
     /// sends no reports.
     pub(super) fn fleet_usage(&self, start: Timestamp, limit: Shared, fleet: &Fleet) -> Option<Usage> {
-        if self.others.iter().any(|other| other.is_heard && !other.sends_usage) {
+        if self.others.iter().any(|other| other.sends_rights_messages && !other.sends_usage) {
             return None;
         }
         let mut others = self.sum_reports(None, limit, fleet);
         if let Some(received) = self.reports.as_ref().and_then(|reports| reports.received)
-            && fleet.usage_home(limit.caller, limit.start) != fleet.me()
+            && fleet.usage_primary(limit.caller, limit.start) != fleet.me()
         {
             others = Usage { used: received.used.saturating_add(self.inherited(None)).max(others.used), ..received };
         }
@@ -66,14 +68,14 @@ impl Account {
         Some(all)
     }
 
-    fn rows(&self, except: Option<usize>) -> impl Iterator<Item = (&Other, Usage)> {
-        let others = self.others.iter().enumerate().filter(move |(place, _)| Some(*place) != except);
+    fn rows(&self, except: Option<usize>) -> impl Iterator<Item = (&PeerState, Usage)> {
+        let others = self.others.iter().enumerate().filter(move |(index, _)| Some(*index) != except);
         others.filter_map(|(_, other)| Some((other, other.usage?)))
     }
 
     /// Returns whether a departed replica's usage is already included in the report of its handoff target.
-    fn is_reported_by_heir(&self, left: &Other, fleet: &Fleet) -> bool {
+    fn is_reported_by_handoff_target(&self, left: &PeerState, fleet: &Fleet) -> bool {
         let has_reported = |heir| heir == fleet.me() || self.rows(None).any(|(other, _)| other.id == heir);
-        !left.is_handed_over && fleet.heir_of(left.id).is_some_and(has_reported)
+        !left.is_handed_over && fleet.handoff_target_of(left.id).is_some_and(has_reported)
     }
 }

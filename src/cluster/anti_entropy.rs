@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use super::shards::{self, Shards};
 use super::text;
-use super::values::{Fact, absences, absences_value, learned, learned_value, pauses, pauses_value};
+use super::values::{LearnedLimit, absences, absences_value, learned, learned_value, pauses, pauses_value};
 use super::wire::{self, OLDEST_WIRE_VERSION};
 use crate::ledger::{
     Absence, Configuration, Key, LimitId, MAX_TOLD, Message, ReplicaId, RosterMessage, Row, Slot, Timestamp, WindowId,
@@ -49,11 +49,11 @@ const MAX_ROSTER_VALUE: usize = 16_384;
 
 /// How long chitchat remembers dead replicas. This exceeds two one-minute windows plus requests in flight, so that a
 /// new replica still learns their usage.
-const DEAD_FOR: Duration = Duration::from_secs(600);
+const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Capacity of each queue between the gossip loop and chitchat. chitchat replies in microseconds, and initiates at most
 /// 15 messages per interval.
-const QUEUE: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 /// Delay before chitchat is restarted after it stops.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
@@ -81,16 +81,16 @@ pub(crate) struct Membership {
     /// This replica's configuration, to be published.
     configured: Configuration,
     /// Limits that providers reported to this replica.
-    learned: Vec<Fact>,
+    learned: Vec<LearnedLimit>,
     /// The absence timers running on this replica.
     absences: Vec<Absence>,
     /// Round-robin counter that selects the next peer for chitchat to contact.
-    greeted: usize,
+    next_peer: usize,
     /// Number of times chitchat has been started. It is part of our node id, because a peer that remembers the higher
     /// versions and heartbeats of an earlier instance would ignore the new one.
     starts: u8,
     live: usize,
-    crowded: bool,
+    has_too_many_members: bool,
 }
 
 /// The state that this replica has published through chitchat.
@@ -99,7 +99,7 @@ struct Published {
     /// Revision of the roster message.
     roster: Option<u64>,
     /// Rate limit for roster updates: bytes of the last roster that the per-interval allowance has not covered yet.
-    owed: usize,
+    roster_debt: usize,
     shards: Shards,
 }
 
@@ -116,13 +116,13 @@ enum State {
 
 /// Values that peers have published.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Heard {
+pub(crate) struct PeerValues {
     pub(crate) messages: Vec<(ReplicaId, Message)>,
     /// For each limit, the time until which its upstream is paused. The ledger does not see pauses: they move no
     /// rights, and are only trusted for minutes.
     pub(crate) pauses: Vec<(LimitId, Timestamp)>,
     /// The limits that providers currently report.
-    pub(crate) learned: Vec<Fact>,
+    pub(crate) learned: Vec<LearnedLimit>,
     /// The peers' absence timers.
     pub(crate) absences: Vec<Absence>,
     /// The peers' configurations.
@@ -146,7 +146,7 @@ pub(crate) enum Event {
 impl Membership {
     /// Starts chitchat.
     pub(crate) async fn start(identity: Identity, interval: Duration) -> Self {
-        let (outgoing, sent) = mpsc::channel(QUEUE);
+        let (outgoing, sent) = mpsc::channel(QUEUE_CAPACITY);
         let mut membership = Self {
             identity,
             interval: interval * INTERVALS,
@@ -158,10 +158,10 @@ impl Membership {
             configured: Configuration::default(),
             learned: Vec::new(),
             absences: Vec::new(),
-            greeted: 0,
+            next_peer: 0,
             starts: 0,
             live: 0,
-            crowded: false,
+            has_too_many_members: false,
         };
         membership.restart().await;
         membership
@@ -190,7 +190,7 @@ impl Membership {
                     Some((to, bytes)) = self.sent.recv() => return Event::Send(to, bytes),
                 };
                 self.stop();
-                Event::Ended(match std::mem::take(&mut self.crowded) {
+                Event::Ended(match std::mem::take(&mut self.has_too_many_members) {
                     true => format!("it tracks more than {MAX_MEMBERS} replicas, alive or dead"),
                     false => why.unwrap_or_else(|| "it was shut down".into()),
                 })
@@ -228,7 +228,7 @@ impl Membership {
     }
 
     /// Publishes these provider-reported limits from the next exchange on.
-    pub(crate) fn set_learned(&mut self, learned: Vec<Fact>) {
+    pub(crate) fn set_learned(&mut self, learned: Vec<LearnedLimit>) {
         self.learned = learned;
     }
 
@@ -248,18 +248,18 @@ impl Membership {
         rows: &[Row],
         pauses: &[(LimitId, Timestamp)],
         peers: &[(ReplicaId, SocketAddr)],
-    ) -> Heard {
+    ) -> PeerValues {
         let State::Running { handle, .. } = &self.state else {
-            return Heard::default();
+            return PeerValues::default();
         };
-        if let Some((_, addr)) = peers.get(self.greeted % peers.len().max(1)) {
+        if let Some((_, addr)) = peers.get(self.next_peer % peers.len().max(1)) {
             // chitchat has no seed list. The roster discovers peers, and this call introduces them to chitchat.
             let _ = handle.gossip(*addr);
-            self.greeted = self.greeted.wrapping_add(1);
+            self.next_peer = self.next_peer.wrapping_add(1);
         }
         let chitchat = handle.chitchat();
         let Ok(mut chitchat) = chitchat.try_lock() else {
-            return Heard::default();
+            return PeerValues::default();
         };
         let allowance = shards::allowance(self.interval, peers.len());
         publish(&mut chitchat, roster, rows, allowance, &mut self.published);
@@ -269,15 +269,15 @@ impl Membership {
             chitchat.self_node_state().set(ABSENT, absences_value(&self.absences));
         }
         chitchat.self_node_state().set(LIMITS, limits_value(self.identity.me, &self.configured));
-        let heard = collect(&chitchat, &self.identity, &mut self.read);
+        let peer_values = collect(&chitchat, &self.identity, &mut self.read);
         self.live = chitchat.live_nodes().count().saturating_sub(1);
-        self.crowded = chitchat.node_states().len() > MAX_MEMBERS;
+        self.has_too_many_members = chitchat.node_states().len() > MAX_MEMBERS;
         drop(chitchat);
-        if self.crowded {
+        if self.has_too_many_members {
             // A restart clears chitchat's member list, which drops the dead replicas. `next` reports the stop.
             handle.abort();
         }
-        heard
+        peer_values
     }
 
     fn stop(&mut self) {
@@ -289,7 +289,7 @@ impl Membership {
     }
 
     async fn restart(&mut self) {
-        let (incoming, received) = mpsc::channel(QUEUE);
+        let (incoming, received) = mpsc::channel(QUEUE_CAPACITY);
         let transport = Channels { sent: self.outgoing.clone(), received: Mutex::new(Some(received)) };
         self.starts = self.starts.wrapping_add(1);
         self.read.clear();
@@ -310,7 +310,7 @@ impl Membership {
             phi_threshold: 8.0,
             // With the default of 5 s, a new replica that crashed would be considered alive for 20 s.
             initial_interval: self.interval * 2,
-            dead_node_grace_period: DEAD_FOR,
+            dead_node_grace_period: DEAD_NODE_GRACE_PERIOD,
             ..FailureDetectorConfig::default()
         };
         ChitchatConfig {
@@ -320,7 +320,7 @@ impl Membership {
             listen_addr: self.identity.slot.addr,
             seed_nodes: Vec::new(),
             failure_detector_config,
-            marked_for_deletion_grace_period: DEAD_FOR,
+            marked_for_deletion_grace_period: DEAD_NODE_GRACE_PERIOD,
             catchup_callback: None,
             extra_liveness_predicate: None,
         }
@@ -351,9 +351,9 @@ impl fmt::Debug for Membership {
 /// allowance.
 fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowance: usize, published: &mut Published) {
     let own = chitchat.self_node_state();
-    published.owed = published.owed.saturating_sub(allowance);
+    published.roster_debt = published.roster_debt.saturating_sub(allowance);
     // A change of `seen` alone is not published, or every join would make every replica send its roster to all others.
-    if published.roster != Some(roster.revision) && published.owed == 0 {
+    if published.roster != Some(roster.revision) && published.roster_debt == 0 {
         published.roster = Some(roster.revision);
         let mut bytes = Vec::new();
         let message = Message::Roster(Arc::new(roster.clone()));
@@ -361,7 +361,7 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
         wire::encode(OLDEST_WIRE_VERSION, roster.from, [&message], &mut bytes);
         let text = text::encode(&bytes);
         if text.len() <= MAX_ROSTER_VALUE {
-            published.owed = text.len();
+            published.roster_debt = text.len();
             own.set(ROSTER, text);
         }
     }
@@ -395,7 +395,7 @@ fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
 
 /// Decodes a `limits` value. Returns `None` if it is malformed or has too many quotas. Further dot-separated fields are
 /// ignored, so that later releases can add some.
-fn limits(from: ReplicaId, value: &str) -> Option<Configuration> {
+fn decode_limits(from: ReplicaId, value: &str) -> Option<Configuration> {
     let mut fields = value.split('.').map(text::decode);
     let parts = fields.next()??;
     let rows = fields.next()??;
@@ -411,9 +411,9 @@ fn limits(from: ReplicaId, value: &str) -> Option<Configuration> {
 }
 
 /// Returns the values that peers have published since the versions in `read`, and updates `read`.
-fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u64>) -> Heard {
-    let mut heard = Heard::default();
-    let mut still = BTreeMap::new();
+fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u64>) -> PeerValues {
+    let mut peer_values = PeerValues::default();
+    let mut latest_versions = BTreeMap::new();
     for (id, state) in chitchat.node_states() {
         let Some(from) = replica_id(id).filter(|from| *from != us.me) else {
             continue;
@@ -422,10 +422,10 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
             let version = announced.parse().unwrap_or(OLDEST_WIRE_VERSION);
             // Every chitchat instance of a replica announces the version. If they disagree, one is false. Use the
             // lowest, so that a false announcement can only make us write an older format.
-            heard.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
+            peer_values.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
         }
         let before = read.get(id).copied().unwrap_or(0);
-        still.insert(id.clone(), state.max_version());
+        latest_versions.insert(id.clone(), state.max_version());
         if state.max_version() == before {
             continue;
         }
@@ -434,21 +434,23 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         let changed = state.key_values_including_deleted().filter(|(_, value)| value.version > since);
         for (key, value) in changed {
             if key == ROSTER || shards::is_shard(key) {
-                heard.messages.extend(messages(from, us.wire, &value.value).into_iter().map(|message| (from, message)));
+                peer_values
+                    .messages
+                    .extend(messages(from, us.wire, &value.value).into_iter().map(|message| (from, message)));
             } else if key == PAUSES {
-                heard.pauses.extend(pauses(&value.value));
+                peer_values.pauses.extend(pauses(&value.value));
             } else if key == LEARNED {
-                heard.learned.extend(learned(&value.value));
+                peer_values.learned.extend(learned(&value.value));
             } else if key == ABSENT {
-                heard.absences.extend(absences(&value.value));
+                peer_values.absences.extend(absences(&value.value));
             } else if key == LIMITS {
-                heard.configured.extend(limits(from, &value.value).map(|theirs| (from, theirs)));
+                peer_values.configured.extend(decode_limits(from, &value.value).map(|theirs| (from, theirs)));
             }
         }
     }
     // Drop the nodes that chitchat no longer tracks.
-    *read = still;
-    heard
+    *read = latest_versions;
+    peer_values
 }
 
 /// Decodes a value published by `from`, keeping only its own rows and its own roster.

@@ -16,13 +16,13 @@ use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::anti_entropy::{Event, INTERVALS, Membership};
-use super::discovery::{Answer, Asking, Unanswered};
+use super::discovery::{Answer, DiscoveryPoller, Unanswered};
 use super::events;
 use super::fragment::{self, Kind};
 use super::frame::{Frames, KeyRing, MAX_DATAGRAM, Nonce, Rejected};
 use super::inbox::{Content, Inbox};
-use super::log_persistent::{Lasting, Matter};
-use super::log_throttle::Complaints;
+use super::log_persistent::{ProblemKind, ProblemLog};
+use super::log_throttle::LogThrottle;
 use super::outbox::{Outbox, Parcel};
 use super::socket::{Datagrams, Net};
 use super::stats::Shared;
@@ -35,7 +35,7 @@ use crate::limiter::Limiter;
 const BATCH: usize = 64;
 
 /// Maximum number of messages packed in one batch. The rest follow in the next batch.
-const PACK: usize = 1_024;
+const MAX_PACKED: usize = 1_024;
 
 /// Maximum number of source addresses of rejected frames remembered between exchanges. The bound is needed because an
 /// unauthenticated sender can use any number of ports.
@@ -71,24 +71,24 @@ pub(crate) struct Parts<N: Net> {
     pub(crate) frames: Frames,
     pub(crate) inbox: Inbox,
     pub(crate) membership: Membership,
-    pub(crate) asking: Asking,
+    pub(crate) poller: DiscoveryPoller,
     pub(crate) commands: mpsc::Receiver<Command>,
     pub(crate) keys: watch::Receiver<KeyRing>,
     pub(crate) shared: Arc<Shared>,
 }
 
 /// The gossip loop and its state.
-pub(crate) struct Run<N: Net> {
+pub(crate) struct GossipLoop<N: Net> {
     parts: Parts<N>,
     nonces: Nonces,
-    blockers: Lasting,
-    silences: Lasting,
+    blockers: ProblemLog,
+    unreachable_peers: ProblemLog,
     /// Source address and reason of the frames rejected since the last exchange.
     rejected: BTreeMap<SocketAddr, &'static str>,
     /// True until this replica first has its share or starts to leave, so that `share_received` is logged at most once.
     /// A later loss of the share has its own log events.
     awaits_share: bool,
-    complaints: Complaints,
+    log_throttle: LogThrottle,
     next_tick: Instant,
     ticks: u32,
     /// The remaining work of the last ledger tick, and when to resume it.
@@ -96,9 +96,9 @@ pub(crate) struct Run<N: Net> {
     /// Tasks waiting for this replica to leave. If `Some`, the loop ends as soon as it has left.
     leaving: Option<Vec<oneshot::Sender<()>>>,
     /// Receiving failed during this tick, and is suspended until the next one.
-    deaf: bool,
+    receive_failed: bool,
     /// Number of consecutive ticks in which receiving failed.
-    deaf_for: u32,
+    failed_ticks: u32,
     buffer: Box<[u8]>,
 }
 
@@ -113,26 +113,26 @@ enum Wake {
     Datagram(io::Result<(usize, SocketAddr)>),
 }
 
-impl<N: Net> Run<N> {
+impl<N: Net> GossipLoop<N> {
     pub(crate) fn new(parts: Parts<N>) -> Self {
-        let blockers = match parts.asking.discovery().directory() {
-            Directory::Name => Lasting::of(Matter::Share).expected_until(Instant::now() + DNS_CACHE),
-            _ => Lasting::of(Matter::Share),
+        let blockers = match parts.poller.discovery().directory() {
+            Directory::Name => ProblemLog::of(ProblemKind::Share).expected_until(Instant::now() + DNS_CACHE),
+            _ => ProblemLog::of(ProblemKind::Share),
         };
         Self {
             parts,
             nonces: Nonces::new(),
             blockers,
-            silences: Lasting::of(Matter::Peer),
+            unreachable_peers: ProblemLog::of(ProblemKind::Peer),
             rejected: BTreeMap::new(),
             awaits_share: true,
-            complaints: Complaints::default(),
+            log_throttle: LogThrottle::default(),
             next_tick: Instant::now(),
             ticks: 0,
             unfinished: None,
             leaving: None,
-            deaf: false,
-            deaf_for: 0,
+            receive_failed: false,
+            failed_ticks: 0,
             // One byte more than the maximum, so that oversized datagrams can be detected.
             buffer: vec![0; MAX_DATAGRAM + 1].into(),
         }
@@ -155,12 +155,12 @@ impl<N: Net> Run<N> {
                 Wake::Keys => self.rekey(),
                 Wake::Work => {}
                 Wake::Deadline => self.parts.limiter.with_ledger(|ledger, now| ledger.handle_timeout(now)),
-                Wake::Directory(answer) => self.directory(answer),
+                Wake::Directory(answer) => self.handle_lookup(answer),
                 Wake::Membership(event) => self.membership(event).await,
                 Wake::Datagram(datagram) => self.receive(Some(datagram)),
             }
             if self.unfinished.as_ref().is_some_and(|(_, at)| Instant::now() >= *at) {
-                self.go_on();
+                self.resume_tick();
             }
             // Read pending datagrams after every wake-up, so that no other branch can starve them.
             self.receive(None);
@@ -172,16 +172,16 @@ impl<N: Net> Run<N> {
     /// events. The other events are too rare to starve datagrams.
     async fn wake(&mut self) -> Wake {
         let deadline = self.deadline();
-        let Self { parts, buffer, deaf, .. } = self;
+        let Self { parts, buffer, receive_failed, .. } = self;
         tokio::select! {
             biased;
             command = parts.commands.recv() => Wake::Command(command),
             Ok(()) = parts.keys.changed() => Wake::Keys,
             () = poll_fn(|cx| parts.limiter.poll_work(cx)) => Wake::Work,
             () = tokio::time::sleep_until(deadline) => Wake::Deadline,
-            answer = parts.asking.next(|| parts.limiter.now()) => Wake::Directory(answer),
+            answer = parts.poller.next(|| parts.limiter.now()) => Wake::Directory(answer),
             event = parts.membership.next() => Wake::Membership(event),
-            datagram = parts.socket.recv_from(buffer), if !*deaf => Wake::Datagram(datagram),
+            datagram = parts.socket.recv_from(buffer), if !*receive_failed => Wake::Datagram(datagram),
         }
     }
 
@@ -192,7 +192,7 @@ impl<N: Net> Run<N> {
     }
 
     /// Runs the next step of the ledger's tick.
-    fn go_on(&mut self) {
+    fn resume_tick(&mut self) {
         let Some((tick, _)) = self.unfinished.take() else { return };
         let left = self.parts.limiter.with_ledger(|ledger, now| ledger.go_on(tick, now));
         self.unfinished = left.map(|left| (left, Instant::now() + BETWEEN_PARTS));
@@ -206,29 +206,29 @@ impl<N: Net> Run<N> {
             self.next_tick = now + self.parts.interval;
         }
         self.ticks = self.ticks.wrapping_add(1);
-        self.deaf_for = if self.deaf { self.deaf_for + 1 } else { 0 };
-        self.deaf = false;
+        self.failed_ticks = if self.receive_failed { self.failed_ticks + 1 } else { 0 };
+        self.receive_failed = false;
         while self.unfinished.is_some() {
-            self.go_on();
+            self.resume_tick();
         }
         self.unfinished = Some((self.parts.limiter.with_ledger(|ledger, now| ledger.begin_tick(now)), now));
-        self.go_on();
+        self.resume_tick();
         while self.leaving.is_some() && self.unfinished.is_some() {
             // Finish the tick without pauses: no requests are being served, and `has_left` is checked after a complete
             // tick.
-            self.go_on();
+            self.resume_tick();
         }
         if self.ticks.is_multiple_of(INTERVALS) {
             self.exchange();
-            let looks = self.awaits_share;
+            let awaits_share = self.awaits_share;
             let limiter = &self.parts.limiter;
             let rejected = std::mem::take(&mut self.rejected);
             let (blocked, silent, has_share) = limiter.with_ledger(|ledger, now| {
                 ledger.handle_rejected(rejected, now);
-                (ledger.blocked(now), ledger.silent(now), looks && ledger.has_share(now))
+                (ledger.blocked(now), ledger.silent(now), awaits_share && ledger.has_share(now))
             });
-            self.blockers.look(blocked, now);
-            self.silences.look(silent, now);
+            self.blockers.update(blocked, now);
+            self.unreachable_peers.update(silent, now);
             if has_share {
                 self.awaits_share = false;
                 info!(event = "share_received", "this pod has its share of every current window");
@@ -245,7 +245,7 @@ impl<N: Net> Run<N> {
         }
         let peers = self.parts.membership.live();
         let running = self.parts.membership.is_running();
-        let healthy = running && self.deaf_for == 0;
+        let healthy = running && self.failed_ticks == 0;
         let unsent = self.parts.outbox.unsent();
         self.parts.shared.with(|stats| {
             (stats.peers, stats.healthy, stats.messages_unsent) = (peers, healthy, unsent);
@@ -257,7 +257,7 @@ impl<N: Net> Run<N> {
         let limiter = &self.parts.limiter;
         let (roster, rows, peers, configured, absences) = limiter.with_ledger(|ledger, now| {
             (
-                ledger.roster_for_all(),
+                ledger.gossiped_roster(),
                 ledger.own_rows(),
                 ledger.peers(),
                 ledger.configuration(now),
@@ -268,21 +268,21 @@ impl<N: Net> Run<N> {
         self.parts.membership.set_configured(configured);
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
-        let heard = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
-        limiter.with_ledger(|ledger, _| ledger.handle_versions(self.parts.outbox.newest(), &heard.versions));
-        self.parts.outbox.set_versions(heard.versions);
-        heard.pauses.into_iter().for_each(|(limit, until)| limiter.hear_pause(limit, until));
-        heard.learned.into_iter().for_each(|(limit, unit, learned)| limiter.hear_learned(limit, unit, learned));
-        if !heard.messages.is_empty() || !heard.configured.is_empty() || !heard.absences.is_empty() {
+        let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
+        limiter.with_ledger(|ledger, _| ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions));
+        self.parts.outbox.set_versions(incoming.versions);
+        incoming.pauses.into_iter().for_each(|(limit, until)| limiter.receive_pause(limit, until));
+        incoming.learned.into_iter().for_each(|(limit, unit, learned)| limiter.receive_learned(limit, unit, learned));
+        if !incoming.messages.is_empty() || !incoming.configured.is_empty() || !incoming.absences.is_empty() {
             limiter.with_ledger(|ledger, now| {
-                heard.configured.into_iter().for_each(|(from, theirs)| ledger.handle_configured(from, theirs));
-                heard.messages.into_iter().for_each(|(from, message)| ledger.handle_message(from, message, now));
-                ledger.handle_absences(&heard.absences, now);
+                incoming.configured.into_iter().for_each(|(from, theirs)| ledger.handle_configured(from, theirs));
+                incoming.messages.into_iter().for_each(|(from, message)| ledger.handle_message(from, message, now));
+                ledger.handle_absences(&incoming.absences, now);
             });
         }
     }
 
-    fn directory(&mut self, answer: Result<Answer, Unanswered>) {
+    fn handle_lookup(&mut self, answer: Result<Answer, Unanswered>) {
         let Answer { listed, gone } = match answer {
             Ok(answer) => answer,
             Err(error) => {
@@ -293,7 +293,7 @@ impl<N: Net> Run<N> {
             }
         };
         let advertise = self.parts.advertise;
-        let is_fallback = self.parts.asking.discovery().fallback().is_some();
+        let is_fallback = self.parts.poller.discovery().fallback().is_some();
         let settled = self.parts.limiter.with_ledger(|ledger, now| {
             match &listed {
                 Some(addrs) if is_fallback => ledger.handle_fallback_listing(addrs, now),
@@ -306,7 +306,7 @@ impl<N: Net> Run<N> {
             listed.is_some_and(|addrs| addrs.contains(&advertise)) && ledger.unresolved().is_empty()
         });
         if settled {
-            self.parts.asking.settled();
+            self.parts.poller.settled();
         }
     }
 
@@ -329,32 +329,32 @@ impl<N: Net> Run<N> {
 
     /// Processes `first`, if given, and any other pending datagrams, up to `BATCH` in total.
     fn receive(&mut self, first: Option<io::Result<(usize, SocketAddr)>>) {
-        let mut heard: Vec<(Contact, Vec<Message>)> = Vec::new();
+        let mut incoming: Vec<(Contact, Vec<Message>)> = Vec::new();
         let mut next = first;
         for _ in 0..BATCH {
-            if self.deaf {
+            if self.receive_failed {
                 break;
             }
             let datagram = next.take().unwrap_or_else(|| self.parts.socket.try_recv_from(&mut self.buffer));
             match datagram {
-                Ok((length, from)) => heard.extend(self.open(length, from)),
+                Ok((length, from)) => incoming.extend(self.open(length, from)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
                     debug!(%error, "failed to receive a gossip datagram");
-                    self.deaf = true;
+                    self.receive_failed = true;
                 }
             }
         }
-        if heard.is_empty() {
+        if incoming.is_empty() {
             return;
         }
-        for message in heard.iter().flat_map(|(_, messages)| messages) {
+        for message in incoming.iter().flat_map(|(_, messages)| messages) {
             if let Message::Pause(limit, until) = message {
-                self.parts.limiter.hear_pause(*limit, *until);
+                self.parts.limiter.receive_pause(*limit, *until);
             }
         }
         self.parts.limiter.with_ledger(|ledger, now| {
-            for (contact, messages) in heard {
+            for (contact, messages) in incoming {
                 ledger.handle_contact(contact, now);
                 messages.into_iter().for_each(|message| ledger.handle_message(contact.from, message, now));
             }
@@ -385,11 +385,11 @@ impl<N: Net> Run<N> {
             Err(rejected) => *stats.frames_rejected.entry(rejected.reason()).or_default() += 1,
         });
         if let Err(rejected) = &received {
-            if let Some(why) = rejected.apart().filter(|_| self.rejected.len() < MAX_REJECTED) {
+            if let Some(why) = rejected.misconfiguration().filter(|_| self.rejected.len() < MAX_REJECTED) {
                 self.rejected.insert(from, why);
             }
             // Warn, so that a wrong gossip key is noticed, but throttle, so that a flood cannot fill the log.
-            match self.complaints.note(rejected.reason(), Instant::now()) {
+            match self.log_throttle.record(rejected.reason(), Instant::now()) {
                 Some(times) if !rejected.follows_a_restart(times) => {
                     let event = "frame_rejected";
                     warn!(
@@ -409,7 +409,7 @@ impl<N: Net> Run<N> {
         if messages.iter().any(is_addition) {
             // This message proves that the peer reads version 3. chitchat would report that only a second or two later,
             // and until then we could not reply to a new replica about callers.
-            self.parts.outbox.heard_version(contact.from, ADDITIONS);
+            self.parts.outbox.raise_version(contact.from, ADDITIONS);
         }
         Some((contact, messages))
     }
@@ -419,8 +419,8 @@ impl<N: Net> Run<N> {
         loop {
             let outbox = &mut self.parts.outbox;
             let (transmits, notes, now) = self.parts.limiter.with_ledger(|ledger, now| {
-                let transmits: Vec<_> = std::iter::from_fn(|| ledger.poll_transmit()).take(PACK).collect();
-                let notes: Vec<_> = std::iter::from_fn(|| ledger.poll_note()).take(PACK).collect();
+                let transmits: Vec<_> = std::iter::from_fn(|| ledger.poll_transmit()).take(MAX_PACKED).collect();
+                let notes: Vec<_> = std::iter::from_fn(|| ledger.poll_note()).take(MAX_PACKED).collect();
                 if !transmits.is_empty() {
                     outbox.set_peers(&ledger.peers());
                 }
@@ -432,12 +432,12 @@ impl<N: Net> Run<N> {
                 (transmits, notes, now)
             });
             for note in notes {
-                events::say(&note, now);
+                events::log_note(&note, now);
             }
             if transmits.is_empty() {
                 return;
             }
-            let last = transmits.len() < PACK;
+            let last = transmits.len() < MAX_PACKED;
             let parcels = self.parts.outbox.pack(transmits);
             self.send(parcels).await;
             if last {
@@ -525,7 +525,7 @@ impl<N: Net> Run<N> {
     }
 
     fn is_lost(&self) -> bool {
-        let lost = self.deaf_for >= LOST_AFTER;
+        let lost = self.failed_ticks >= LOST_AFTER;
         if lost {
             warn!(
                 event = "gossip_lost",
@@ -537,7 +537,7 @@ impl<N: Net> Run<N> {
     }
 }
 
-impl<N: Net> Drop for Run<N> {
+impl<N: Net> Drop for GossipLoop<N> {
     /// Stops admitting requests. The socket is a field, so it is closed only after this has run.
     fn drop(&mut self) {
         self.parts.shared.with(|stats| (stats.healthy, stats.peers) = (false, 0));

@@ -7,14 +7,14 @@ use tracing::{debug, info, warn};
 use crate::ledger::{Note, ReplicaId, RosterNote, Timestamp};
 
 /// Logs a note as one line with its event name, the replica it concerns, and its message.
-pub(crate) fn say(note: &Note, now: Timestamp) {
+pub(crate) fn log_note(note: &Note, now: Timestamp) {
     // These notes repeat, and the `share_blocked` event already reports them once.
     if let Note::Roster(RosterNote::NotListed | RosterNote::Full) = note {
         debug!("{note}");
         return;
     }
     let event = name(note);
-    let replica = about(note).map(|replica| replica.to_string());
+    let replica = related_peer(note).map(|replica| replica.to_string());
     match note {
         Note::Roster(RosterNote::Joined { first }) => {
             let from = first.since(now).as_secs_f64();
@@ -52,7 +52,7 @@ fn name(note: &Note) -> &'static str {
 }
 
 /// Returns the peer that the note concerns, if any.
-fn about(note: &Note) -> Option<ReplicaId> {
+fn related_peer(note: &Note) -> Option<ReplicaId> {
     match note {
         Note::Roster(RosterNote::Gone { replica, .. } | RosterNote::DuplicateNode { replica, .. }) => Some(*replica),
         Note::Mismatch { peer, .. } => Some(*peer),

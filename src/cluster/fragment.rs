@@ -157,7 +157,7 @@ impl Assembler {
             return Err(Rejected::Fragment);
         }
         if !self.partials.contains_key(&(from, id)) {
-            self.make_room(from, now);
+            self.evict(from, now);
             self.arrivals += 1;
             let arrival = self.arrivals;
             let parts = vec![None; count];
@@ -182,7 +182,7 @@ impl Assembler {
     }
 
     /// Evicts expired messages, then the oldest ones, until one more fits both the per-sender and the total limit.
-    fn make_room(&mut self, from: ReplicaId, now: Timestamp) {
+    fn evict(&mut self, from: ReplicaId, now: Timestamp) {
         self.partials.retain(|_, partial| now.since(partial.since) <= MAX_PARTIAL_AGE);
         let of_sender = self.partials.range((from, 0)..=(from, u32::MAX));
         if of_sender.clone().count() >= MAX_PARTIALS_PER_SENDER {

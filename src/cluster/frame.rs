@@ -248,13 +248,13 @@ impl Frames {
             return Err(Rejected::Truncated);
         };
         let (payload, tag) = sealed.split_at_mut(length);
-        self.unseal(&fields, header, payload, tag)?;
+        self.decrypt(&fields, header, payload, tag)?;
         self.check(&fields, now)?;
         let contact = Contact { from: fields.sender, sent_at: fields.sent_at, echo: fields.echo };
         Ok(Opened { contact, to: fields.receiver, version: fields.version, payload })
     }
 
-    fn unseal(&self, fields: &Fields, header: &[u8], payload: &mut [u8], tag: &[u8]) -> Result<(), Rejected> {
+    fn decrypt(&self, fields: &Fields, header: &[u8], payload: &mut [u8], tag: &[u8]) -> Result<(), Rejected> {
         let tag = Tag::try_from(tag).map_err(|_| Rejected::Truncated)?;
         let mut known = false;
         // Two keys share an id with probability 2^-32, so try every match. A failed attempt leaves the payload intact,
@@ -375,7 +375,7 @@ impl Rejected {
 
     /// If this rejection suggests that the sender is configured differently, returns an explanation for the operator.
     /// "It" in the text refers to the sender's gossip.
-    pub(crate) const fn apart(self) -> Option<&'static str> {
+    pub(crate) const fn misconfiguration(self) -> Option<&'static str> {
         Some(match self {
             Self::Version => "it uses a wire version that this release does not support",
             Self::Unsealed => "it is sent without a gossip key",

@@ -12,11 +12,11 @@ use tracing::{info, warn};
 use crate::ledger::Blocked;
 
 /// How long a problem must last to be logged. This is longer than peers normally take to reply.
-const LASTS: Duration = Duration::from_secs(2);
+const MIN_DURATION: Duration = Duration::from_secs(2);
 
 /// The kind of problem that is tracked.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Matter {
+pub(crate) enum ProblemKind {
     /// Something prevents this replica from getting its share.
     Share,
     /// A peer is unreachable.
@@ -25,8 +25,8 @@ pub(crate) enum Matter {
 
 /// Tracks the problems found by the last check.
 #[derive(Debug)]
-pub(crate) struct Lasting {
-    matter: Matter,
+pub(crate) struct ProblemLog {
+    kind: ProblemKind,
     /// When each problem began and whether it was logged, keyed by its subject and its fix. The reason is not part of
     /// the key, because it may include a changing number of seconds.
     known: BTreeMap<(String, String), (Instant, bool)>,
@@ -35,10 +35,10 @@ pub(crate) struct Lasting {
     expected_until: Option<Instant>,
 }
 
-impl Lasting {
+impl ProblemLog {
     /// Creates an empty tracker.
-    pub(crate) const fn of(matter: Matter) -> Self {
-        Self { matter, known: BTreeMap::new(), expected_until: None }
+    pub(crate) const fn of(kind: ProblemKind) -> Self {
+        Self { kind, known: BTreeMap::new(), expected_until: None }
     }
 
     /// Suppresses warnings until `until`.
@@ -47,11 +47,11 @@ impl Lasting {
     }
 
     /// Takes the current problems, and logs those that have persisted and those that are resolved.
-    pub(crate) fn look(&mut self, blocked: Vec<Blocked>, now: Instant) {
-        let (news, over) = self.news(blocked, now);
+    pub(crate) fn update(&mut self, blocked: Vec<Blocked>, now: Instant) {
+        let (news, resolved) = self.changes(blocked, now);
         for Blocked { who, why, resolve } in news {
-            match self.matter {
-                Matter::Share if self.expected_until.is_some() => {
+            match self.kind {
+                ProblemKind::Share if self.expected_until.is_some() => {
                     info!(
                         event = "share_blocked",
                         who,
@@ -60,7 +60,7 @@ impl Lasting {
                         "this pod's share of the quota is held up by {who}: {why}. If this persists: {resolve}"
                     );
                 }
-                Matter::Share => {
+                ProblemKind::Share => {
                     warn!(
                         event = "share_blocked",
                         who,
@@ -69,18 +69,18 @@ impl Lasting {
                         "this pod's share of the quota is held up by {who}: {why}. To fix: {resolve}"
                     );
                 }
-                Matter::Peer => warn!(
+                ProblemKind::Peer => warn!(
                     event = "peer_silent",
                     who, why, resolve, "problem with replica {who}: {why}. To fix: {resolve}"
                 ),
             }
         }
-        for who in over {
-            match self.matter {
-                Matter::Share => {
+        for who in resolved {
+            match self.kind {
+                ProblemKind::Share => {
                     info!(event = "share_unblocked", who, "this pod's share of the quota is no longer held up by {who}")
                 }
-                Matter::Peer => {
+                ProblemKind::Peer => {
                     info!(event = "peer_back", who, "replica {who} is reachable again, or has been confirmed dead")
                 }
             }
@@ -88,23 +88,23 @@ impl Lasting {
     }
 
     /// Returns what to log: the problems that have persisted, and the subjects whose problems are resolved.
-    fn news(&mut self, blocked: Vec<Blocked>, now: Instant) -> (Vec<Blocked>, Vec<String>) {
+    fn changes(&mut self, blocked: Vec<Blocked>, now: Instant) -> (Vec<Blocked>, Vec<String>) {
         let mut known = BTreeMap::new();
         let mut news = Vec::new();
         let is_overdue = self.expected_until.take_if(|until| now >= *until).is_some();
         for block in blocked {
             let key = (block.who.clone(), block.resolve.clone());
-            let (since, said) = self.known.remove(&key).unwrap_or((now, false));
-            let lasts = now.duration_since(since) >= LASTS;
-            known.insert(key, (since, said || lasts));
-            if lasts && (!said || is_overdue) {
+            let (since, logged) = self.known.remove(&key).unwrap_or((now, false));
+            let lasts = now.duration_since(since) >= MIN_DURATION;
+            known.insert(key, (since, logged || lasts));
+            if lasts && (!logged || is_overdue) {
                 news.push(block);
             }
         }
         let before = std::mem::replace(&mut self.known, known);
         // A replica that is still blocked, for another reason, is not reported as resolved.
-        let said = before.into_iter().filter(|(_, (_, said))| *said).map(|((who, _), _)| who);
-        (news, said.filter(|who| !self.known.keys().any(|(other, _)| other == who)).collect())
+        let logged = before.into_iter().filter(|(_, (_, logged))| *logged).map(|((who, _), _)| who);
+        (news, logged.filter(|who| !self.known.keys().any(|(other, _)| other == who)).collect())
     }
 }
 
@@ -119,19 +119,19 @@ mod tests {
     #[test]
     fn a_block_that_outlasts_the_start_is_reported_again_as_a_warning() {
         let start = Instant::now();
-        let mut lasting = Lasting::of(Matter::Share).expected_until(start + Duration::from_secs(35));
+        let mut problems = ProblemLog::of(ProblemKind::Share).expected_until(start + Duration::from_secs(35));
         let reports = [0, 2, 34, 35, 36].map(|second| {
-            let (news, _) = lasting.news(vec![blocked("a", "")], start + Duration::from_secs(second));
-            (!news.is_empty()).then_some(lasting.expected_until.map_or("warn", |_| "info"))
+            let (news, _) = problems.changes(vec![blocked("a", "")], start + Duration::from_secs(second));
+            (!news.is_empty()).then_some(problems.expected_until.map_or("warn", |_| "info"))
         });
         assert_eq!(reports, [None, Some("info"), None, Some("warn"), None]);
     }
 
     #[test]
     fn persistent_problem_and_its_end_are_logged_once() {
-        let (mut lasting, start) = (Lasting::of(Matter::Share), Instant::now());
+        let (mut problems, start) = (ProblemLog::of(ProblemKind::Share), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let mut look = |blocked, ms| lasting.news(blocked, at(ms));
+        let mut look = |blocked, ms| problems.changes(blocked, at(ms));
         assert_eq!(look(vec![blocked("a", "1"), blocked("b", "")], 0), (vec![], vec![]));
         assert_eq!(look(vec![blocked("a", "2")], 1_999), (vec![], vec![]), "b ended before it was logged");
         assert_eq!(look(vec![blocked("a", "3")], 2_000), (vec![blocked("a", "3")], vec![]));

@@ -8,25 +8,25 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Minimum interval between log lines for one reason.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// For each reason, when it was last logged and how often it has occurred since.
 #[derive(Debug, Default)]
-pub(crate) struct Complaints(BTreeMap<&'static str, (Instant, u64)>);
+pub(crate) struct LogThrottle(BTreeMap<&'static str, (Instant, u64)>);
 
-impl Complaints {
+impl LogThrottle {
     /// Records an occurrence. If it should be logged now, returns the number of occurrences since the last log line,
     /// including this one.
-    pub(crate) fn note(&mut self, reason: &'static str, now: Instant) -> Option<u64> {
-        let Some((said, since)) = self.0.get_mut(reason) else {
+    pub(crate) fn record(&mut self, reason: &'static str, now: Instant) -> Option<u64> {
+        let Some((logged, since)) = self.0.get_mut(reason) else {
             self.0.insert(reason, (now, 0));
             return Some(1);
         };
         *since += 1;
-        if now.duration_since(*said) < QUIET {
+        if now.duration_since(*logged) < LOG_INTERVAL {
             return None;
         }
-        *said = now;
+        *logged = now;
         Some(std::mem::take(since))
     }
 }
@@ -37,13 +37,13 @@ mod tests {
 
     #[test]
     fn a_flood_is_one_line_a_minute_for_each_reason() {
-        let (mut complaints, start) = (Complaints::default(), Instant::now());
-        let mut said = Vec::new();
+        let (mut throttle, start) = (LogThrottle::default(), Instant::now());
+        let mut logged = Vec::new();
         for ms in (0..120_001).step_by(10) {
             let now = start + Duration::from_millis(ms);
-            said.extend(complaints.note("key", now).map(|count| (ms, count)));
+            logged.extend(throttle.record("key", now).map(|count| (ms, count)));
         }
-        assert_eq!(said, [(0, 1), (60_000, 6_000), (120_000, 6_000)]);
-        assert_eq!(complaints.note("seal", start), Some(1), "each reason is throttled separately");
+        assert_eq!(logged, [(0, 1), (60_000, 6_000), (120_000, 6_000)]);
+        assert_eq!(throttle.record("seal", start), Some(1), "each reason is throttled separately");
     }
 }

@@ -40,8 +40,8 @@ pub use self::frame::{KeyFileError, KeyRing, Rejected};
 pub use self::socket::{Datagrams, Net, UdpDatagrams, UdpNet};
 
 use self::anti_entropy::{Identity, Membership};
-use self::discovery::Asking;
-use self::driver::{Command, Run};
+use self::discovery::DiscoveryPoller;
+use self::driver::{Command, GossipLoop};
 use self::frame::Frames;
 use self::inbox::Inbox;
 use self::outbox::Outbox;
@@ -266,7 +266,7 @@ impl Cluster {
         let shared = Arc::new(Shared::default());
         let (commands, received) = mpsc::channel(COMMANDS);
         let (keys, changed) = watch::channel(config.keys);
-        let run = Run::<N>::new(driver::Parts {
+        let run = GossipLoop::<N>::new(driver::Parts {
             limiter: limiter.clone(),
             interval: config.interval,
             outbox: Outbox::new(me, config.wire),
@@ -275,7 +275,7 @@ impl Cluster {
             inbox: Inbox::new(frames.clone()),
             frames,
             membership: Membership::start(identity, config.interval).await,
-            asking: Asking::new(Arc::clone(&discovery), config.absent_for),
+            poller: DiscoveryPoller::new(Arc::clone(&discovery), config.absent_for),
             commands: received,
             keys: changed,
             shared: Arc::clone(&shared),
@@ -398,7 +398,7 @@ async fn advertise<N: Net>(
     let addr = match config.advertise {
         Some(addr) if addr.port() == 0 => SocketAddr::new(addr.ip(), bound.port()),
         Some(addr) => addr,
-        None => found(net, discovery, config, bound).await?,
+        None => detect_address(net, discovery, config, bound).await?,
     };
     let addr = socket::canonical(addr);
     if addr.ip().is_unspecified() {
@@ -413,7 +413,7 @@ async fn advertise<N: Net>(
 
 /// Detects the address to advertise, with retries. A headless Service has no DNS record until the platform knows its
 /// first pod, which takes a few seconds after that pod starts.
-async fn found<N: Net>(
+async fn detect_address<N: Net>(
     net: &N,
     discovery: &dyn Discovery,
     config: &ClusterConfig,

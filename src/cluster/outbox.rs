@@ -21,7 +21,7 @@ use crate::ledger::{Message, ReplicaId, Target, Timestamp, Transmit};
 pub const HEARTBEAT_TICKS: u32 = 2;
 
 /// Maximum number of replicas whose latest send time is remembered: the bound on |U| in docs/algorithm.md section 1.
-const MAX_HEARD: usize = 4_096;
+const MAX_ECHOES: usize = 4_096;
 
 /// An addressed payload, ready to be encrypted and sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl Outbox {
 
     /// Records the arrival of a frame that `from` sent at `sent_at`.
     pub fn heard(&mut self, from: ReplicaId, sent_at: Timestamp) {
-        if self.heard.len() >= MAX_HEARD && !self.heard.contains_key(&from) {
+        if self.heard.len() >= MAX_ECHOES && !self.heard.contains_key(&from) {
             let stalest = self.heard.iter().min_by_key(|(_, at)| **at).map(|(id, _)| *id);
             stalest.and_then(|id| self.heard.remove(&id));
         }
@@ -117,7 +117,7 @@ impl Outbox {
     }
 
     /// Raises a peer's wire version after it has sent a message that only exists from `version` on.
-    pub(crate) fn heard_version(&mut self, from: ReplicaId, version: u8) {
+    pub(crate) fn raise_version(&mut self, from: ReplicaId, version: u8) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.version = peer.version.max(version).min(self.newest);
         }
@@ -214,10 +214,10 @@ impl Outbox {
             Target::Everyone => self.peers.iter().map(Destination::of_peer).collect(),
             Target::Replica(id) => {
                 let peer = self.peers.get_key_value(&id).map(Destination::of_peer);
-                let other = self.others.get(&id).map(|addr| Destination::unread(Some(id), *addr));
+                let other = self.others.get(&id).map(|addr| Destination::unknown_version(Some(id), *addr));
                 peer.or(other).into_iter().collect()
             }
-            Target::Address(addr) => vec![Destination::unread(None, addr)],
+            Target::Address(addr) => vec![Destination::unknown_version(None, addr)],
         }
     }
 }
@@ -245,7 +245,7 @@ impl Destination {
     }
 
     /// Returns the destination of a replica whose wire version is not known.
-    fn unread(receiver: Option<ReplicaId>, addr: SocketAddr) -> Self {
+    fn unknown_version(receiver: Option<ReplicaId>, addr: SocketAddr) -> Self {
         Self { receiver, addr, version: OLDEST_WIRE_VERSION }
     }
 }

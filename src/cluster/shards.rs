@@ -47,7 +47,7 @@ pub(crate) fn is_shard(key: &str) -> bool {
 
 /// Identifies one of a replica's rows. The last field distinguishes the parts of a row that was split because it has
 /// many transfers.
-type Place = (Key, WindowId, Option<ReplicaId>);
+type RowId = (Key, WindowId, Option<ReplicaId>);
 
 /// The published value of each shard, and the state of the round-robin.
 #[derive(Debug)]
@@ -56,19 +56,19 @@ pub(crate) struct Shards {
     /// The next shard to publish.
     turn: usize,
     /// Bytes that may still be published.
-    room: usize,
+    budget: usize,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Published {
     value: Option<String>,
     /// The row at which the next value starts, if the shard's rows do not all fit in one.
-    next: Option<Place>,
+    next: Option<RowId>,
 }
 
 impl Default for Shards {
     fn default() -> Self {
-        Self { published: vec![Published::default(); SHARDS], turn: 0, room: 0 }
+        Self { published: vec![Published::default(); SHARDS], turn: 0, budget: 0 }
     }
 }
 
@@ -77,7 +77,7 @@ impl Shards {
     /// exceeds it by more than one value.
     pub(crate) fn publish(&mut self, rows: &[Row], allowance: usize) -> Vec<(usize, String)> {
         // Carry over unused allowance, but at most enough for one value.
-        self.room = self.room.min(MAX_SHARD + VALUE_OVERHEAD).saturating_add(allowance);
+        self.budget = self.budget.min(MAX_SHARD + VALUE_OVERHEAD).saturating_add(allowance);
         let mut spread: Vec<Vec<&Row>> = vec![Vec::new(); SHARDS];
         rows.iter().for_each(|row| spread[shard_of(row)].push(row));
         let mut values = Vec::new();
@@ -88,11 +88,11 @@ impl Shards {
                 continue;
             }
             let cost = value.len() + VALUE_OVERHEAD;
-            if cost > self.room {
+            if cost > self.budget {
                 self.turn = shard;
                 return values;
             }
-            self.room -= cost;
+            self.budget -= cost;
             *published = Published { value: Some(value.clone()), next };
             values.push((shard, value));
         }
@@ -113,10 +113,10 @@ fn shard_of(row: &Row) -> usize {
 
 /// Encodes as many rows as fit in one value, starting at `first` and wrapping around. Also returns the first row that
 /// did not fit.
-fn value(rows: &mut [&Row], first: Option<Place>) -> (String, Option<Place>) {
+fn value(rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
     // Sort, so that unchanged rows give an identical value, which is not published again.
-    rows.sort_by_key(|row| place(row));
-    let begin = first.map_or(0, |first| rows.partition_point(|row| place(row) < first));
+    rows.sort_by_key(|row| row_id(row));
+    let begin = first.map_or(0, |first| rows.partition_point(|row| row_id(row) < first));
     let mut bytes = Vec::new();
     for row in rows[begin..].iter().chain(&rows[..begin]) {
         let before = bytes.len();
@@ -124,13 +124,13 @@ fn value(rows: &mut [&Row], first: Option<Place>) -> (String, Option<Place>) {
         wire::encode(OLDEST_WIRE_VERSION, row.replica, [&Message::Row((*row).clone())], &mut bytes);
         if text::encoded_len(bytes.len()) > MAX_SHARD && before > 0 {
             bytes.truncate(before);
-            return (text::encode(&bytes), Some(place(row)));
+            return (text::encode(&bytes), Some(row_id(row)));
         }
     }
     (text::encode(&bytes), None)
 }
 
-fn place(row: &Row) -> Place {
+fn row_id(row: &Row) -> RowId {
     (row.key, row.window, row.given.first().map(|(to, _)| *to))
 }
 

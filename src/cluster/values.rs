@@ -14,7 +14,7 @@ pub(super) const MAX_LEARNED: usize = 128;
 pub(super) const MAX_ABSENCES: usize = 128;
 
 /// The limit that a provider reported, for one unit of one of our limits.
-pub(crate) type Fact = (LimitId, Unit, Learned);
+pub(crate) type LearnedLimit = (LimitId, Unit, Learned);
 
 /// Encodes the `pauses` value: a limit id and an end time per pause, 8 bytes each.
 pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
@@ -32,7 +32,7 @@ pub(super) fn pauses(value: &str) -> Vec<(LimitId, Timestamp)> {
 }
 
 /// Encodes the `learned` value: a limit id, a unit, four amounts and a time per entry, 8 bytes each.
-pub(super) fn learned_value(learned: &[Fact]) -> String {
+pub(super) fn learned_value(learned: &[LearnedLimit]) -> String {
     let mut learned = learned.to_vec();
     learned.sort_by_key(|(limit, unit, learned)| (std::cmp::Reverse(learned.at), *limit, *unit));
     learned.truncate(MAX_LEARNED);
@@ -44,7 +44,7 @@ pub(super) fn learned_value(learned: &[Fact]) -> String {
 }
 
 /// Decodes a `learned` value, skipping units added by later releases. A malformed one gives an empty list.
-pub(super) fn learned(value: &str) -> Vec<Fact> {
+pub(super) fn learned(value: &str) -> Vec<LearnedLimit> {
     let facts = decode::<7>(value, MAX_LEARNED);
     let known = facts.iter().filter_map(|[limit, unit, amount, others, used, left, at]| {
         let unit = Unit::ALL.into_iter().find(|known| *known as u64 == *unit)?;
@@ -82,8 +82,8 @@ fn encode(words: impl Iterator<Item = u64>) -> String {
 }
 
 /// Decodes records of `N` words. Returns none if the value is malformed or has more than `max` records.
-fn decode<const N: usize>(value: &str, most: usize) -> Vec<[u64; N]> {
-    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(8 * N) && bytes.len() <= 8 * N * most);
+fn decode<const N: usize>(value: &str, max: usize) -> Vec<[u64; N]> {
+    let bytes = text::decode(value).filter(|bytes| bytes.len().is_multiple_of(8 * N) && bytes.len() <= 8 * N * max);
     let bytes = bytes.unwrap_or_default();
     let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
     words.as_chunks::<N>().0.to_vec()

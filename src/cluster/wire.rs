@@ -71,14 +71,14 @@ pub struct Writer {
     sender: ReplicaId,
     before: Option<(Key, WindowId)>,
     /// The key and window of the previous [`Message::Totals`].
-    told: Option<(Key, WindowId)>,
+    previous_update: Option<(Key, WindowId)>,
 }
 
 impl Writer {
     /// Creates a writer for a new payload that `sender` will send. `version` is between [`OLDEST_WIRE_VERSION`] and
     /// [`WIRE_VERSION`].
     pub const fn new(version: u8, sender: ReplicaId) -> Self {
-        Self { version, sender, before: None, told: None }
+        Self { version, sender, before: None, previous_update: None }
     }
 
     /// Appends a message.
@@ -93,8 +93,8 @@ impl Writer {
             Message::Roster(roster) => put_roster(roster, out),
             Message::Digest(digest) => self.write_addition(TAG_DIGEST, &digest.to_be_bytes(), out),
             Message::Totals(totals) => {
-                self.write_addition(TAG_TOTALS, &totals::fields(totals, self.told), out);
-                self.told = Some((totals.key, totals.window));
+                self.write_addition(TAG_TOTALS, &totals::fields(totals, self.previous_update), out);
+                self.previous_update = Some((totals.key, totals.window));
             }
             Message::Seat(seat) => self.write_addition(TAG_SEAT, &seat::seat(seat), out),
             Message::Heir(of) => self.write_addition(TAG_HEIR, &seat::heir(of), out),
@@ -165,7 +165,7 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
         return Err(WireError::Version(version));
     }
     let mut reader = Reader(payload);
-    let (mut messages, mut before, mut told) = (Vec::new(), None, None);
+    let (mut messages, mut before, mut previous_update) = (Vec::new(), None, None);
     while !reader.0.is_empty() {
         let message = match reader.byte()? {
             TAG_ROW if version < SHORT_ROWS => Message::Row(reader.row()?),
@@ -180,7 +180,7 @@ pub fn decode(version: u8, sender: ReplicaId, payload: &[u8]) -> Result<Vec<Mess
                 let mut fields = reader.addition()?;
                 match tag {
                     TAG_DIGEST => Message::Digest(u64::from_be_bytes(fields.array()?)),
-                    TAG_TOTALS => match fields.totals(&mut told)? {
+                    TAG_TOTALS => match fields.totals(&mut previous_update)? {
                         Some(totals) => Message::Totals(totals),
                         None => continue,
                     },
@@ -344,12 +344,12 @@ impl<'a> Reader<'a> {
     }
 
     fn short_row(&mut self, tag: u8, sender: ReplicaId, before: Option<(Key, WindowId)>) -> Result<Row, WireError> {
-        let says = |flag| tag & flag == 0;
+        let includes = |flag| tag & flag == 0;
         let known = before.ok_or(WireError::LeftOut(tag));
-        let replica = if says(OF_SENDER) { self.replica()? } else { sender };
-        let limit = if says(SAME_LIMIT) { self.limit()? } else { known?.0.limit };
-        let quota = if says(SAME_QUOTA) { self.quota()? } else { known?.0.quota };
-        let window = if says(SAME_WINDOW) { self.window()? } else { known?.1 };
+        let replica = if includes(OF_SENDER) { self.replica()? } else { sender };
+        let limit = if includes(SAME_LIMIT) { self.limit()? } else { known?.0.limit };
+        let quota = if includes(SAME_QUOTA) { self.quota()? } else { known?.0.quota };
+        let window = if includes(SAME_WINDOW) { self.window()? } else { known?.1 };
         let key = Key { limit, quota };
         if left_out(sender, before, replica, key, window) != tag & LEFT_OUT {
             return Err(WireError::LeftOut(tag));

@@ -9,19 +9,19 @@ use quotum::pod::terminal;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::{is_read, print, show};
+use crate::{print, show, try_print};
 
 /// Timeout for a request. A healthy pod responds within milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fetches a pod's status and formats it as JSON or as human-readable text.
 async fn status(admin: &str, as_json: bool) -> anyhow::Result<String> {
-    let admin = base(admin);
-    let answer = in_time(&admin, Client::new().get(&format!("{admin}/status"))).await?;
+    let admin = base_url(admin);
+    let response = with_timeout(&admin, Client::new().get(&format!("{admin}/status"))).await?;
     if as_json {
-        return Ok(terminal::json(String::from_utf8_lossy(&answer).trim_end()));
+        return Ok(terminal::json(String::from_utf8_lossy(&response).trim_end()));
     }
-    let status = serde_json::from_slice(&answer)
+    let status = serde_json::from_slice(&response)
         .with_context(|| format!("{admin} did not return a quotum status. Check that --admin is a pod's admin port"))?;
     Ok(show::show(&status))
 }
@@ -35,7 +35,7 @@ pub(crate) async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyh
     let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
     loop {
         let shown = status(admin, as_json).await.unwrap_or_else(|error| format!("quotum: {error:#}"));
-        if !is_read(clear, format_args!("{shown}"))? {
+        if !try_print(clear, format_args!("{shown}"))? {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -44,28 +44,31 @@ pub(crate) async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyh
 
 /// Declares a replica dead. The pod at `admin` must still have it on its roster.
 pub(crate) async fn forget(replica: &str, admin: &str) -> anyhow::Result<()> {
-    let admin = base(admin);
+    let admin = base_url(admin);
     let url = format!("{admin}/forget");
     let body = json!({"replica": replica}).to_string();
-    let (status, answer) = in_time(&admin, Client::new().ask(Method::POST, &url, body.into())).await?;
-    let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
+    let (status, response) = with_timeout(&admin, Client::new().fetch(Method::POST, &url, body.into())).await?;
+    let response: Value = serde_json::from_slice(&response).unwrap_or_default();
     if !status.is_success() {
-        anyhow::bail!("{status}: {}", terminal::line(answer["error"]["message"].as_str().unwrap_or("no reason given")));
+        anyhow::bail!(
+            "{status}: {}",
+            terminal::line(response["error"]["message"].as_str().unwrap_or("no reason given"))
+        );
     }
-    Ok(print(format_args!("{} was declared dead", terminal::line(answer["forgotten"].as_str().unwrap_or(replica))))?)
+    Ok(print(format_args!("{} was declared dead", terminal::line(response["forgotten"].as_str().unwrap_or(replica))))?)
 }
 
 /// Returns the base URL of a pod's admin endpoints. A bare `host:port` gets `http://`.
-fn base(admin: &str) -> String {
+fn base_url(admin: &str) -> String {
     let scheme = if admin.contains("://") { "" } else { "http://" };
     format!("{scheme}{}", admin.trim_end_matches('/'))
 }
 
 /// Awaits a response with a timeout, and adds advice to timeout and connection errors.
-async fn in_time<T>(admin: &str, answer: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let answered = tokio::time::timeout(RESPONSE_TIMEOUT, answer).await;
-    let answered = answered.map(|answer| answer.map_err(|error| with_advice(admin, error)));
-    answered.unwrap_or_else(|_| {
+async fn with_timeout<T>(admin: &str, response: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+    let result = result.map(|response| response.map_err(|error| with_advice(admin, error)));
+    result.unwrap_or_else(|_| {
         Err(anyhow::anyhow!(
             "{admin} did not respond within {RESPONSE_TIMEOUT:?}. The pod may be stopped, overloaded or \
              unreachable from here. Check its state from another pod with --admin, and restart it if it does not \
@@ -96,24 +99,27 @@ mod tests {
         // Connections succeed but get no response, as with a stopped process.
         let stopped = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let admin = stopped.local_addr().unwrap().to_string();
-        for asked in [show_status(&admin, true, false).await, forget("10.0.0.9:7946", &admin).await] {
-            let told = asked.unwrap_err().to_string();
-            assert!(told.starts_with(&format!("http://{admin} did not respond within 5s. ")), "{told}");
+        for result in [show_status(&admin, true, false).await, forget("10.0.0.9:7946", &admin).await] {
+            let message = result.unwrap_err().to_string();
+            assert!(message.starts_with(&format!("http://{admin} did not respond within 5s. ")), "{message}");
         }
     }
 
     #[tokio::test]
     async fn connection_error_includes_advice() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let told = status(&free, false).await.unwrap_err().to_string();
-        assert!(told.starts_with(&format!("cannot connect to a pod at http://{free} (Connection refused")), "{told}");
-        assert!(told.ends_with("set --admin to the admin port of a running one."), "{told}");
+        let message = status(&free, false).await.unwrap_err().to_string();
+        assert!(
+            message.starts_with(&format!("cannot connect to a pod at http://{free} (Connection refused")),
+            "{message}"
+        );
+        assert!(message.ends_with("set --admin to the admin port of a running one."), "{message}");
     }
 
     #[test]
     fn admin_address_defaults_to_http() {
-        assert_eq!(base("127.0.0.1:9090"), "http://127.0.0.1:9090");
-        assert_eq!(base("http://pod:9090/"), "http://pod:9090");
-        assert_eq!(base("https://pod"), "https://pod");
+        assert_eq!(base_url("127.0.0.1:9090"), "http://127.0.0.1:9090");
+        assert_eq!(base_url("http://pod:9090/"), "http://pod:9090");
+        assert_eq!(base_url("https://pod"), "https://pod");
     }
 }

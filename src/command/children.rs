@@ -15,10 +15,10 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
 /// Timeout for a child to print its listen addresses.
-const STARTS_WITHIN: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Number of attempts to start the pods, since another process can take a chosen port first.
-pub(crate) const TRIES: u32 = 5;
+pub(crate) const START_ATTEMPTS: u32 = 5;
 
 /// The exit code of `serve` if a port is in use.
 const PORT_IN_USE: i32 = 69;
@@ -38,7 +38,7 @@ pub(crate) fn url(address: &Value) -> Result<String> {
 pub(crate) struct Process {
     pub(crate) child: Child,
     /// The JSON line that it printed at startup, with its listen addresses.
-    pub(crate) line: Value,
+    pub(crate) startup_line: Value,
     /// The child exits when this pipe closes. It is stored separately because `Child::wait` would close it.
     _input: Option<ChildStdin>,
 }
@@ -69,12 +69,12 @@ impl Process {
         let out = child.stdout.take().context("no standard output")?;
         let mut out = BufReader::new(out);
         let mut line = String::new();
-        let read = tokio::time::timeout(STARTS_WITHIN, out.read_line(&mut line)).await;
+        let read = tokio::time::timeout(START_TIMEOUT, out.read_line(&mut line)).await;
         match read {
             Ok(Ok(length)) if length > 0 => {
                 let line = serde_json::from_str(&line)
                     .with_context(|| format!("the startup line of {name} is not valid JSON"))?;
-                Ok(Some(Self { _input: child.stdin.take(), child, line }))
+                Ok(Some(Self { _input: child.stdin.take(), child, startup_line: line }))
             }
             Ok(_) => {
                 let ended = child.wait().await?;
@@ -83,7 +83,7 @@ impl Process {
                 }
                 bail!("{name} ended with {ended}{}", tail(log.as_deref()))
             }
-            Err(_) => bail!("{name} did not start within {STARTS_WITHIN:?}{}", tail(log.as_deref())),
+            Err(_) => bail!("{name} did not start within {START_TIMEOUT:?}{}", tail(log.as_deref())),
         }
     }
 }

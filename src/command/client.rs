@@ -13,7 +13,7 @@ use hyper_util::rt::TokioExecutor;
 use serde::de::DeserializeOwned;
 
 /// Maximum size of a response body, in bytes.
-const MAX_ANSWER: usize = 256 << 20;
+const MAX_RESPONSE: usize = 256 << 20;
 
 /// The client; cheap to clone.
 #[derive(Clone, Debug)]
@@ -50,17 +50,17 @@ impl Client {
     }
 
     /// Sends a request and reads the complete response body.
-    pub(crate) async fn ask(&self, method: Method, url: &str, body: Bytes) -> Result<(StatusCode, Bytes)> {
+    pub(crate) async fn fetch(&self, method: Method, url: &str, body: Bytes) -> Result<(StatusCode, Bytes)> {
         let response = self.send(method, url, HeaderMap::new(), body).await?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!("cannot read the response from {url}: {error}"))?;
         Ok((status, body.to_bytes()))
     }
 
     /// Sends a GET request and returns the body. A status other than 2xx is an error.
     pub(crate) async fn get(&self, url: &str) -> Result<Bytes> {
-        let (status, body) = self.ask(Method::GET, url, Bytes::new()).await?;
+        let (status, body) = self.fetch(Method::GET, url, Bytes::new()).await?;
         anyhow::ensure!(status.is_success(), "{url} returned {status}");
         Ok(body)
     }

@@ -16,12 +16,12 @@ use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::children::{Folder, Process, TRIES, free_ports, url};
+use crate::children::{Folder, Process, START_ATTEMPTS, free_ports, url};
 use crate::client::Client;
-use crate::{NO_PORT, complain, demo, print};
+use crate::{NO_PORT, demo, print, print_error};
 
 /// Timeout for every pod to get its share of the limits. That normally takes only a few gossip rounds.
-const SHARES_WITHIN: Duration = Duration::from_secs(15);
+const SHARE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The default admin address of `quotum status`.
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
@@ -56,7 +56,7 @@ pub(crate) async fn run(options: Options) -> ExitCode {
     let listener = match bind_at(options.listen).await {
         Ok(listener) => listener,
         Err(error) => {
-            complain(format_args!(
+            print_error(format_args!(
                 "quotum: cannot listen on {}: {error}. Free the port, or give --listen another port.",
                 options.listen
             ));
@@ -64,25 +64,25 @@ pub(crate) async fn run(options: Options) -> ExitCode {
         }
     };
     // Dropping a pod kills its process.
-    let mut living = JoinSet::new();
+    let mut pod_tasks = JoinSet::new();
     let ended = tokio::select! {
         biased;
         _ = demo::interrupted() => Ok(()),
-        ended = serve(&options, listener, &mut living) => ended,
+        ended = serve(&options, listener, &mut pod_tasks) => ended,
     };
-    living.shutdown().await;
+    pod_tasks.shutdown().await;
     // Wait for all pods to exit, so that an immediate restart finds the default admin port free.
     while rustix::process::wait(WaitOptions::empty()).is_ok() {}
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(format_args!("quotum: {error:#}"));
+            print_error(format_args!("quotum: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
-async fn serve(options: &Options, listener: TcpListener, living: &mut JoinSet<()>) -> Result<()> {
+async fn serve(options: &Options, listener: TcpListener, pod_tasks: &mut JoinSet<()>) -> Result<()> {
     let folder = Folder::new()?;
     let pods = start(options, &folder).await?;
     wait_for_shares(&pods).await?;
@@ -90,19 +90,19 @@ async fn serve(options: &Options, listener: TcpListener, living: &mut JoinSet<()
     print(format_args!("{}", if options.json { as_json(at, &pods) } else { as_text(at, &pods) }))?;
     let proxies: Vec<SocketAddr> = pods.iter().map(|pod| pod.proxy).collect();
     for pod in pods {
-        living.spawn(say_when_ended(pod));
+        pod_tasks.spawn(report_exit(pod));
     }
     balance(&listener, &proxies).await
 }
 
 /// Starts the pods as one cluster, retrying if a port was taken.
 async fn start(options: &Options, folder: &Folder) -> Result<Vec<Pod>> {
-    for _ in 0..TRIES {
+    for _ in 0..START_ATTEMPTS {
         if let Some(pods) = start_once(options, folder).await? {
             return Ok(pods);
         }
     }
-    bail!("other processes took the ports chosen for the pods {TRIES} times in a row. Try again.");
+    bail!("other processes took the ports chosen for the pods {START_ATTEMPTS} times in a row. Try again.");
 }
 
 /// Starts the pods; `None` if a port was taken.
@@ -130,8 +130,9 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
             variables.push(("RUST_LOG".into(), "warn".into()));
         }
         let Some(process) = Process::start(None, &name, &arguments, variables).await? else { return Ok(None) };
-        let proxy = process.line["proxy"].as_str().context("the pod did not print its proxy address")?.parse()?;
-        let admin = url(&process.line["admin"])?;
+        let proxy =
+            process.startup_line["proxy"].as_str().context("the pod did not print its proxy address")?.parse()?;
+        let admin = url(&process.startup_line["admin"])?;
         pods.push(Pod { name, proxy, admin, process });
     }
     Ok(Some(pods))
@@ -144,7 +145,7 @@ async fn wait_for_shares(pods: &[Pod]) -> Result<()> {
     for pod in pods {
         loop {
             let status: PodStatus = client.json(&format!("{}/status", pod.admin)).await?;
-            if (status.ready && status.has_share) || began.elapsed() > SHARES_WITHIN {
+            if (status.ready && status.has_share) || began.elapsed() > SHARE_TIMEOUT {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -173,9 +174,9 @@ fn as_text(at: SocketAddr, pods: &[Pod]) -> String {
 }
 
 /// Prints a message when a pod exits or is killed. The other pods keep running.
-async fn say_when_ended(mut pod: Pod) {
+async fn report_exit(mut pod: Pod) {
     if let Ok(status) = pod.process.child.wait().await {
-        complain(format_args!("{} exited ({status}). The other pods keep running.", pod.name));
+        print_error(format_args!("{} exited ({status}). The other pods keep running.", pod.name));
     }
 }
 

@@ -11,7 +11,7 @@ use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::debug_fn;
 
 /// The log filter used when `RUST_LOG` is not set.
-const USUAL: &str = "info,chitchat=warn";
+const DEFAULT_FILTER: &str = "info,chitchat=warn";
 
 /// Writes JSON events to stderr with control characters escaped, because `kubectl logs` prints them to a terminal. Each
 /// write is one complete event.
@@ -34,12 +34,12 @@ impl Write for JsonLog {
 /// reported when the configuration is loaded.
 pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
     let variable = |name| environment(name).filter(|_| is_ratelimit);
-    let usual = variable("LOG_LEVEL").and_then(|level| ratelimit::log_filter(&level)).unwrap_or(USUAL);
+    let usual = variable("LOG_LEVEL").and_then(|level| ratelimit::log_filter(&level)).unwrap_or(DEFAULT_FILTER);
     let is_terminal = io::stderr().is_terminal();
     let is_json = variable("LOG_FORMAT").and_then(|format| ratelimit::is_json_log(&format)).unwrap_or(!is_terminal);
     let read = filter.map(EnvFilter::try_new).transpose();
     // An invalid filter must not prevent the pod from starting.
-    let (filter, unread) = match read {
+    let (filter, filter_error) = match read {
         Ok(filter) => (filter, None),
         Err(error) => (None, Some(error)),
     };
@@ -54,7 +54,7 @@ pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
         let fields = debug_fn(|out, field, value| terminal::log_field(out, field.name(), value));
         logs.fmt_fields(fields.delimited(" ")).with_writer(io::stderr).try_init()
     };
-    if let Some(error) = unread {
+    if let Some(error) = filter_error {
         tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG is invalid; using the default filter {usual}");
     }
 }

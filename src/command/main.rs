@@ -67,7 +67,7 @@ enum Command {
         offline: bool,
     },
     /// Show limits, usage, peers and problems, as seen by one pod.
-    #[command(after_help = help::ASK)]
+    #[command(after_help = help::ADMIN_COMMAND)]
     Status {
         /// URL or host:port of the pod's admin port.
         #[arg(long, default_value = "http://127.0.0.1:9090")]
@@ -83,12 +83,12 @@ enum Command {
     #[command(after_help = help::HELP)]
     Help {
         /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, providers,
-        /// litellm-config, cloud-identity, envoy, envoy-settings, networks, operating, metrics, troubleshooting,
+        /// routing, litellm-config, cloud-identity, envoy, envoy-settings, networks, operating, metrics, troubleshooting,
         /// performance.
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
-    #[command(after_help = help::ASK)]
+    #[command(after_help = help::ADMIN_COMMAND)]
     Forget {
         /// The replica's id, or the address of an unreachable entry in the seed list.
         replica: String,
@@ -99,7 +99,7 @@ enum Command {
 }
 
 /// Manual pages embedded in the binary, because `docs/` is not installed with it.
-const PAGES: [(&str, &str); 16] = [
+const PAGES: [(&str, &str); 17] = [
     ("quickstart", include_str!("../../docs/quickstart.md")),
     ("how-it-works", include_str!("../../docs/how-it-works.md")),
     ("configuration", include_str!("../../docs/configuration.md")),
@@ -107,6 +107,7 @@ const PAGES: [(&str, &str); 16] = [
     ("http-api", include_str!("../../docs/http-api.md")),
     ("caller-limits", include_str!("../../docs/caller-limits.md")),
     ("providers", include_str!("../../docs/providers.md")),
+    ("routing", include_str!("../../docs/routing.md")),
     ("litellm-config", include_str!("../../docs/litellm-config.md")),
     ("cloud-identity", include_str!("../../docs/cloud-identity.md")),
     ("envoy", include_str!("../../docs/envoy.md")),
@@ -166,7 +167,7 @@ Exit codes: 0 valid; 64 invalid flags or configuration; 69 the only problem is a
 
     pub(crate) const HELP: &str = "Exit codes: 0 success; 64 unknown command or page.";
 
-    pub(crate) const ASK: &str =
+    pub(crate) const ADMIN_COMMAND: &str =
         "Exit codes: 0 success; 64 invalid flags; 1 the pod is unreachable or rejected the request.";
 }
 
@@ -262,7 +263,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            complain(format_args!("quotum: cannot start the async runtime: {error}"));
+            print_error(format_args!("quotum: cannot start the async runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };
@@ -285,9 +286,9 @@ async fn run(command: Command) -> ExitCode {
         Command::Demo(options) => demo::run(options).await,
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, offline } => check_config(&file, offline),
-        Command::Status { admin, json, watch } => done(ask::show_status(&admin, json, watch).await),
+        Command::Status { admin, json, watch } => to_exit_code(ask::show_status(&admin, json, watch).await),
         Command::Help { topic } => help(topic.as_deref()),
-        Command::Forget { replica, admin } => done(ask::forget(&replica, &admin).await),
+        Command::Forget { replica, admin } => to_exit_code(ask::forget(&replica, &admin).await),
     }
 }
 
@@ -301,20 +302,20 @@ fn help(topic: Option<&str>) -> ExitCode {
         Some(topic) => Some(command.find_subcommand_mut(topic)?.render_long_help().to_string()),
     });
     match text {
-        Some(text) => done(print(format_args!("{}", text.trim_end())).map_err(Into::into)),
+        Some(text) => to_exit_code(print(format_args!("{}", text.trim_end())).map_err(Into::into)),
         None => {
             let pages = PAGES.map(|(name, _)| name).join(", ");
-            complain(format_args!("quotum: unknown command or manual page. Available pages: {pages}"));
+            print_error(format_args!("quotum: unknown command or manual page. Available pages: {pages}"));
             ExitCode::from(BAD_CONFIG)
         }
     }
 }
 
-fn done(result: anyhow::Result<()>) -> ExitCode {
+fn to_exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(format_args!("quotum: {error:#}"));
+            print_error(format_args!("quotum: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -322,11 +323,11 @@ fn done(result: anyhow::Result<()>) -> ExitCode {
 
 /// Prints a line to stdout. A closed pipe, as in `quotum status | head -1`, is not an error.
 fn print(text: std::fmt::Arguments<'_>) -> std::io::Result<()> {
-    is_read("", text).map(drop)
+    try_print("", text).map(drop)
 }
 
 /// Prints a terminal control sequence followed by escaped text. Returns `false` if the pipe is closed.
-fn is_read(control: &'static str, text: std::fmt::Arguments<'_>) -> std::io::Result<bool> {
+fn try_print(control: &'static str, text: std::fmt::Arguments<'_>) -> std::io::Result<bool> {
     let text = format!("{control}{}\n", terminal::lines(&text.to_string()));
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -347,7 +348,7 @@ fn end_with_stdin() -> std::io::Result<()> {
 }
 
 /// Prints a line to stderr. Write errors are ignored, because the exit code still reports the failure.
-fn complain(what: std::fmt::Arguments<'_>) {
+fn print_error(what: std::fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{}", terminal::lines(&what.to_string()));
 }
 
@@ -363,7 +364,7 @@ async fn serve(serve: Serve) -> ExitCode {
     if serve.end_with_stdin
         && let Err(error) = end_with_stdin()
     {
-        return done(Err(error.into()));
+        return to_exit_code(Err(error.into()));
     }
     let flags = Flags {
         node: serve.node,
@@ -380,14 +381,14 @@ async fn serve(serve: Serve) -> ExitCode {
     let config = match source.load() {
         Ok(config) => config,
         Err(error) => {
-            complain(format_args!("{error}"));
+            print_error(format_args!("{error}"));
             return ExitCode::from(error.exit_code());
         }
     };
     match server::serve(config, source).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(format_args!("quotum: {error}"));
+            print_error(format_args!("quotum: {error}"));
             ExitCode::from(error.exit_code())
         }
     }
@@ -395,10 +396,10 @@ async fn serve(serve: Serve) -> ExitCode {
 
 async fn serve_stub(options: Stub) -> ExitCode {
     match server::listen::bind_at(options.listen).await {
-        Ok(listener) => done(serve_stub_at(options, listener).await),
+        Ok(listener) => to_exit_code(serve_stub_at(options, listener).await),
         Err(error) => {
             let at = options.listen;
-            complain(format_args!(
+            print_error(format_args!(
                 "quotum: cannot listen on {at}: {error}. Free the port, or choose another with --listen."
             ));
             ExitCode::from(NO_PORT)
@@ -411,7 +412,7 @@ async fn serve_stub_at(options: Stub, listener: tokio::net::TcpListener) -> anyh
         end_with_stdin()?;
     }
     if let Err(error) = print(format_args!("{}", json!({"stub": listener.local_addr()?.to_string()}))) {
-        complain(format_args!("quotum: {error}. The stub keeps running."));
+        print_error(format_args!("quotum: {error}. The stub keeps running."));
     }
     let behaviour = stub::Behaviour {
         first_byte: Duration::from_millis(options.first_byte_ms),
@@ -433,9 +434,9 @@ async fn serve_stub_at(options: Stub, listener: tokio::net::TcpListener) -> anyh
 fn check_config(file: &Path, offline: bool) -> ExitCode {
     let file = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
     match config::check_path(file, offline) {
-        Ok(lines) => done(print(format_args!("{}", lines.join("\n"))).map_err(Into::into)),
+        Ok(lines) => to_exit_code(print(format_args!("{}", lines.join("\n"))).map_err(Into::into)),
         Err(error) => {
-            complain(format_args!("{error}"));
+            print_error(format_args!("{error}"));
             ExitCode::from(error.exit_code())
         }
     }

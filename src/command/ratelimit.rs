@@ -12,14 +12,14 @@ pub(crate) fn arguments(mut given: Vec<OsString>, commands: &[&str]) -> Vec<OsSt
     if name.is_none_or(|name| name != "ratelimit") || given.get(1).is_some_and(is_known) {
         return given;
     }
-    let ignored = without_values(&given.split_off(1));
+    let ignored = redact_values(&given.split_off(1));
     given.extend(["serve", "--is-ratelimit"].map(Into::into));
     given.extend(ignored.iter().map(|argument| format!("--ignored={argument}").into()));
     given
 }
 
 /// Returns the arguments for logging, with flag values redacted because they may be secrets.
-fn without_values(arguments: &[OsString]) -> Vec<String> {
+fn redact_values(arguments: &[OsString]) -> Vec<String> {
     let mut follows_flag = false;
     let shown = arguments.iter().map(|argument| {
         let argument = argument.to_string_lossy();

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use quotum::pod::terminal;
 use quotum::telemetry::{
-    Asked, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, Peer, PodStatus, QuotaStatus, ShownMode,
+    CallerUsage, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, Peer, PodStatus, QuotaStatus, ShownMode,
 };
 use serde_json::Value;
 
 /// Maximum number of peers listed by name. The rest are only counted.
-const NAMED: usize = 12;
+const MAX_NAMED_PEERS: usize = 12;
 
 /// Formats a status as text.
 pub(crate) fn show(status: &PodStatus) -> String {
@@ -52,13 +52,13 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     let at = status.addr.as_deref().unwrap_or("alone");
     writeln!(lines, "{} ({at}) {}", status.node, condition(status))?;
     if status.addr.is_some() {
-        writeln!(lines, "shares its limits with {}", sharers(status))?;
+        writeln!(lines, "shares its limits with {}", format_peers(status))?;
     }
-    wrong(status, lines)?;
+    write_problems(status, lines)?;
     let only = this_pod_only(status);
-    let all_answer = status.peers.iter().all(|peer| peer.reachable);
+    let all_reachable = status.peers.iter().all(|peer| peer.reachable);
     for limit in &status.limits {
-        show_limit(limit, all_answer, &only, lines)?;
+        show_limit(limit, all_reachable, &only, lines)?;
         for other in &limit.mismatches {
             let peer = status.peers.iter().find(|peer| peer.replica == other.peer);
             let who = peer.map_or(&other.peer, |peer| &peer.node);
@@ -71,15 +71,15 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
 fn show_callers(kind: &CallersStatus, only: &str, lines: &mut String) -> Result {
     let (total, each) =
         if only.is_empty() { ("since this pod started", "") } else { ("since it started", " on this pod") };
-    writeln!(lines, "\nper {}{only}: {} {total}", kind.each, did(&kind.total))?;
+    writeln!(lines, "\nper {}{only}: {} {total}", kind.each, format_usage(&kind.total))?;
     for caller in &kind.busiest {
-        writeln!(lines, "  {}: {}{each} in the last 10 to 20 minutes", caller.who, did(&caller.asked))?;
+        writeln!(lines, "  {}: {}{each} in the last 10 to 20 minutes", caller.who, format_usage(&caller.asked))?;
     }
     Ok(())
 }
 
-fn did(asked: &Asked) -> String {
-    let Asked { requests, tokens, refused } = *asked;
+fn format_usage(usage: &CallerUsage) -> String {
+    let CallerUsage { requests, tokens, refused } = *usage;
     format!("{} requests, {} tokens, {} rejected", grouped(requests), grouped(tokens), grouped(refused))
 }
 
@@ -90,25 +90,26 @@ fn condition(status: &PodStatus) -> String {
         _ if !status.ready => "is not ready: waiting for the first exchange with its peers".into(),
         _ if status.has_share => "is ready".into(),
         _ => match status.joined_at_unix_ms {
-            Some(at) => format!("is ready, but only has a share of windows that start at or after {}", instant(at)),
+            Some(at) => format!("is ready, but only has a share of windows that start at or after {}", format_time(at)),
             None => "is ready, but has no share of the limits yet".into(),
         },
     }
 }
 
-fn sharers(status: &PodStatus) -> String {
+fn format_peers(status: &PodStatus) -> String {
     let mut live: Vec<&Peer> =
         status.peers.iter().filter(|peer| peer.reachable && peer.gone_from_unix_ms.is_none()).collect();
     live.sort_by(|one, other| one.node.cmp(&other.node));
-    let named: Vec<String> = live.iter().take(NAMED).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
+    let named: Vec<String> =
+        live.iter().take(MAX_NAMED_PEERS).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
     match live.len() {
         0 => "no other pod".into(),
-        all if all > NAMED => format!("{} and {} more", named.join(", "), all - NAMED),
+        all if all > MAX_NAMED_PEERS => format!("{} and {} more", named.join(", "), all - MAX_NAMED_PEERS),
         _ => named.join(", "),
     }
 }
 
-fn wrong(status: &PodStatus, lines: &mut String) -> Result {
+fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for other in &status.duplicate_node {
         writeln!(lines, "duplicate name: replica {other} is also named {}. Give each pod a unique name.", status.node)?;
     }
@@ -132,7 +133,7 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "  Fix the file, and the pod reloads it. The log and `quotum check-config` have the details.")?;
     }
     if let Some(fallback) = &status.discovery_fallback {
-        let since = instant(fallback.since_unix_ms);
+        let since = format_time(fallback.since_unix_ms);
         writeln!(
             lines,
             "discovery is degraded since {since}: {}; {}; {}",
@@ -142,12 +143,13 @@ fn wrong(status: &PodStatus, lines: &mut String) -> Result {
     Ok(())
 }
 
-fn show_limit(limit: &Limit, all_answer: bool, only: &str, lines: &mut String) -> Result {
+fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String) -> Result {
     let refused: u64 = limit.refused.values().sum();
     let refused =
         if refused > 0 { format!("; {} requests rejected by this pod", grouped(refused)) } else { String::new() };
-    let paused =
-        limit.upstream_paused_ms.map(|left| format!("; the upstream asked to pause for another {}", length(left)));
+    let paused = limit
+        .upstream_paused_ms
+        .map(|left| format!("; the upstream asked to pause for another {}", format_duration(left)));
     let mode = match limit.mode {
         ShownMode::Strict => "",
         ShownMode::Observe => " (observe mode: requests are counted but never rejected)",
@@ -157,7 +159,7 @@ fn show_limit(limit: &Limit, all_answer: bool, only: &str, lines: &mut String) -
     };
     writeln!(lines, "\n{}{mode}{refused}{}", limit.limit_id, paused.unwrap_or_default())?;
     for quota in &limit.quotas {
-        show_quota(quota, all_answer, lines)?;
+        show_quota(quota, all_reachable, lines)?;
     }
     if let Some(percent) = limit.underused_percent {
         let advice = "Consider `reserve: learned` or a lower `max_tokens`.";
@@ -175,7 +177,7 @@ fn show_limit(limit: &Limit, all_answer: bool, only: &str, lines: &mut String) -
     limit.classes.iter().try_for_each(|class| show_class(class, only, lines))?;
     for switch in &limit.switches {
         let from = switch.from.as_deref().unwrap_or("no limit");
-        writeln!(lines, "  changes from {from} to {} at {}", switch.to, instant(switch.at_unix_ms))?;
+        writeln!(lines, "  changes from {from} to {} at {}", switch.to, format_time(switch.at_unix_ms))?;
     }
     Ok(())
 }
@@ -197,17 +199,17 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
     writeln!(lines, " {} queued, {} rejected{scope}", class.waiting, grouped(class.refused_total))
 }
 
-fn show_quota(quota: &QuotaStatus, all_answer: bool, lines: &mut String) -> Result {
+fn show_quota(quota: &QuotaStatus, all_reachable: bool, lines: &mut String) -> Result {
     let percent = u128::from(quota.used) * 100 / u128::from(quota.limit.max(1));
     let limit = grouped(quota.limit);
     let unit = quota.unit.replace('_', " ");
-    write!(lines, "  {percent}% of {limit} {unit} used, resets in {}", length(quota.resets_in_ms))?;
+    write!(lines, "  {percent}% of {limit} {unit} used, resets in {}", format_duration(quota.resets_in_ms))?;
     write!(lines, " ({}", quota.quota)?;
     if quota.vested < quota.limit {
         write!(lines, "; {} released so far", grouped(quota.vested))?;
     }
     // If all peers are reachable, this margin is only recent usage that they have not reported yet.
-    if quota.margin_unreachable > 0 && !all_answer {
+    if quota.margin_unreachable > 0 && !all_reachable {
         write!(lines, "; {} held by unreachable pods", grouped(quota.margin_unreachable))?;
     }
     writeln!(lines, ")")
@@ -222,7 +224,7 @@ fn grouped(number: u64) -> String {
 }
 
 /// Formats a duration in milliseconds, with a decimal only below 10 s.
-fn length(ms: u64) -> String {
+fn format_duration(ms: u64) -> String {
     let seconds = Duration::from_millis(ms).as_secs();
     match seconds {
         0..10 => format!("{}.{} s", seconds, ms % 1_000 / 100),
@@ -234,7 +236,7 @@ fn length(ms: u64) -> String {
 }
 
 /// Formats a Unix time in milliseconds as UTC.
-fn instant(unix_ms: u64) -> String {
+fn format_time(unix_ms: u64) -> String {
     let at = i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     at.map_or_else(|| "an unknown time".into(), |at| at.strftime("%F %T UTC").to_string())
 }
@@ -306,9 +308,9 @@ mod tests {
         let prod = Class { name: "prod".into(), weight: 7, waiting: 3, refused_total: 1_204, quotas: vec![part] };
         let limit = Limit { limit_id: "gpt".into(), classes: vec![prod], ..Limit::default() };
         let lines = show(&PodStatus { limits: vec![limit], ..PodStatus::default() });
-        let said = "prod (weight 7): 320,000 tokens used (class share 700,000, 12% of it lent to other classes); 3 \
+        let expected = "prod (weight 7): 320,000 tokens used (class share 700,000, 12% of it lent to other classes); 3 \
              queued, 1,204 rejected by this pod";
-        assert!(lines.ends_with(said), "{lines}");
+        assert!(lines.ends_with(expected), "{lines}");
     }
 
     #[test]
@@ -324,7 +326,7 @@ mod tests {
 
     #[test]
     fn per_pod_figures_are_labelled() {
-        let asked = Asked { requests: 10, tokens: 1_000, refused: 0 };
+        let asked = CallerUsage { requests: 10, tokens: 1_000, refused: 0 };
         let busiest = vec![CallerStatus { who: "data".into(), asked }];
         let gone = Peer { gone_from_unix_ms: Some(5), ..Peer::default() };
         let lines = show(&PodStatus {
@@ -362,7 +364,7 @@ mod tests {
 
     #[test]
     fn status_lists_busiest_callers() {
-        let asked = |requests, tokens, refused| Asked { requests, tokens, refused };
+        let asked = |requests, tokens, refused| CallerUsage { requests, tokens, refused };
         let alice = CallerStatus { who: "alice".into(), asked: asked(31, 20_000, 12) };
         let users = CallersStatus { each: "user".into(), total: asked(1_204, 90_000, 73), busiest: vec![alice] };
         let lines = show(&PodStatus { callers: vec![users], ..PodStatus::default() });

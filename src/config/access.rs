@@ -87,7 +87,7 @@ pub struct Access {
     pub wildcard: Option<Wildcard>,
     /// Whether to reject requests that ask for guardrails. Set if the LiteLLM file defines some, since quotum runs
     /// none.
-    pub refuses_guardrails: bool,
+    pub rejects_guardrails: bool,
     /// The fallback rules of the LiteLLM file that lists the deployment; `None` in quotum's own file.
     pub litellm: Option<Arc<Fallbacks>>,
     /// Whether this is a fallback that is served under the name of a model whose limit is 0.
@@ -97,7 +97,7 @@ pub struct Access {
 }
 
 /// The parameters that can have a default, each with the endpoints that accept it.
-const KNOWN: [(&str, &[&str]); 33] = [
+const DEFAULTABLE_PARAMETERS: [(&str, &[&str]); 33] = [
     ("temperature", &["chat", "completions", "responses", "messages"]),
     ("top_p", &["chat", "completions", "responses", "messages"]),
     ("user", &["chat", "completions", "responses", "embeddings"]),
@@ -149,7 +149,7 @@ pub(super) fn azure_responses(resource: &str, version: &str) -> String {
 
 /// Returns whether a parameter can have a default.
 pub(super) fn is_parameter(name: &str) -> bool {
-    KNOWN.iter().any(|(known, _)| *known == name)
+    DEFAULTABLE_PARAMETERS.iter().any(|(known, _)| *known == name)
 }
 
 impl Access {
@@ -160,7 +160,7 @@ impl Access {
     }
 
     /// Returns the settings implied by an upstream URL. Azure serves `/responses` outside the deployment's own path.
-    pub(super) fn of_address(upstream: &Uri) -> Arc<Self> {
+    pub(super) fn from_url(upstream: &Uri) -> Arc<Self> {
         let text = upstream.to_string();
         let Some((resource, rest)) = text.split_once("/openai/deployments/") else { return Self::none() };
         let version =
@@ -186,13 +186,13 @@ impl Access {
 
     /// Returns the request body with the deployment's defaults added for parameters that the caller did not set. `path`
     /// is relative to the base URL.
-    pub(crate) fn completed(&self, path: &str, body: Bytes) -> Bytes {
+    pub(crate) fn with_defaults(&self, path: &str, body: Bytes) -> Bytes {
         if self.parameters.is_empty() {
             return body;
         }
         let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let fields = self.parameters.iter().filter(|(name, _)| {
-            let known = KNOWN.iter().find(|(known, _)| known == name);
+            let known = DEFAULTABLE_PARAMETERS.iter().find(|(known, _)| known == name);
             // An unknown parameter is specific to this upstream, so it is sent to every endpoint.
             known.is_none_or(|(_, endpoints)| endpoints.contains(&endpoint))
         });

@@ -16,8 +16,8 @@ pub type KeyHash = [u8; 32];
 /// The contents of the callers file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Callers {
-    pub templates: Vec<Template>,
-    pub keys: BTreeMap<KeyHash, Arc<Known>>,
+    pub rules: Vec<PerCallerRule>,
+    pub keys: BTreeMap<KeyHash, Arc<KeyEntry>>,
 }
 
 impl Callers {
@@ -30,7 +30,7 @@ impl Callers {
         let label_sets: BTreeSet<BTreeSet<&str>> = self.keys.values().map(|known| known.label_names()).collect();
         let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
         let in_use = Vec::from_iter(in_use).join(", ");
-        let warning = |(i, template): (usize, &Template)| {
+        let warning = |(i, template): (usize, &PerCallerRule)| {
             let matches = |labels: &BTreeSet<&str>| template.labels.iter().all(|label| labels.contains(label.as_str()));
             (!label_sets.iter().any(matches)).then(|| {
                 let labels = template.labels.join("` together with `");
@@ -40,20 +40,20 @@ impl Callers {
                 )
             })
         };
-        self.templates.iter().enumerate().filter_map(warning).collect()
+        self.rules.iter().enumerate().filter_map(warning).collect()
     }
 }
 
 /// Limits that apply separately to each value of a label (each team), or to each combination of several labels.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Template {
+pub struct PerCallerRule {
     pub labels: Vec<String>,
     pub quotas: Vec<Quota>,
 }
 
 /// The labels and limits of one API key.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Known {
+pub struct KeyEntry {
     pub labels: Labels,
     /// This key's own limits, which replace those of the `each: key` rule.
     pub quotas: Vec<Quota>,
@@ -61,7 +61,7 @@ pub struct Known {
     pub headers: BTreeMap<String, HeaderName>,
 }
 
-impl Known {
+impl KeyEntry {
     /// Returns the labels that requests with this key can have.
     fn label_names(&self) -> BTreeSet<&str> {
         let own = self.labels.0.iter().map(|(name, _)| name).chain(self.headers.keys()).map(String::as_str);

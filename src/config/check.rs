@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::cluster::{ClusterConfig, KeyRing, Seeds};
 use crate::ledger::MAX_LEAD;
-use crate::pod::kubernetes::{self, NoServer};
+use crate::pod::kubernetes::{self, ApiServerError};
 use crate::pod::settings;
 use serde_saphyr::{Location, Spanned};
 
@@ -50,9 +50,9 @@ pub(super) fn check(
     check.problems.extend(litellm.problems);
     let names = failover::ModelNames::take(&mut check, &mut file.deployments);
     let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
-    let own: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
+    let own_ids: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
     for deployment in litellm.deployments {
-        if own.contains(&deployment.id) {
+        if own_ids.contains(&deployment.id) {
             let message = format!(
                 "its deployment `{}` is also listed in this file. Give one of them a different id",
                 deployment.id
@@ -62,7 +62,7 @@ pub(super) fn check(
         deployments.push(deployment);
     }
     weights.extend(litellm.weights);
-    deployment::weigh(&mut deployments, &weights);
+    deployment::fill_weights(&mut deployments, &weights);
     names.apply(&mut check, &mut deployments, knows_all_models);
     deployment::share_paired_buckets(&mut deployments);
     let mut rls = check.envoy(file.rls, flags.is_ratelimit);
@@ -81,7 +81,7 @@ pub(super) fn check(
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
     let admin_default = if loopback_by_default { loopback(ADMIN_PORT) } else { Listen::Everywhere(ADMIN_PORT) };
     let admin = check.listen(admin).unwrap_or(admin_default);
-    let mut remarks = litellm.remarks;
+    let mut remarks = litellm.warnings;
     if let Some(rls) = &mut rls {
         rls.metrics = check.metrics(admin, &mut remarks);
     }
@@ -89,7 +89,7 @@ pub(super) fn check(
         return Err(ConfigError { problems: check.problems });
     }
     remarks.extend(litellm.network_warnings);
-    remarks.append(&mut check.remarks);
+    remarks.append(&mut check.warnings);
     remarks.extend(warnings.into_iter().filter(|_| !deployments.is_empty()));
     remarks.extend(proxy.network.blocked(deployments.iter().map(|deployment| &deployment.upstream)));
     if is_open && (proxy.callers_file.is_some() || proxy.credentials_file.is_some()) {
@@ -101,9 +101,9 @@ pub(super) fn check(
     if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
         remarks.extend(proxy.callers.warnings(path));
     }
-    check.unseen.extend(litellm.unseen);
-    if !check.unseen.is_empty() {
-        remarks.push(format!("{name}: not checked offline: {}", check.unseen.join(", ")));
+    check.unchecked.extend(litellm.unchecked);
+    if !check.unchecked.is_empty() {
+        remarks.push(format!("{name}: not checked offline: {}", check.unchecked.join(", ")));
     }
     let mut deployments: Vec<_> = deployments.into_iter().map(Arc::new).collect();
     // `collect` reuses the allocation of the much larger `Deployment` values, and this vector is long-lived.
@@ -116,9 +116,9 @@ impl Check<'_> {
     /// Reads LiteLLM's file.
     fn litellm(&mut self, path: Spanned<String>) -> Option<litellm::Read> {
         let setting = self.written(path, "litellm_config");
-        if self.is_unseen(&setting.field, &setting.text) {
+        if self.skip_if_offline(&setting.field, &setting.text) {
             // The file may contain a master key, so assume that the proxy port requires authentication.
-            return Some(litellm::Read { credentials: vec![unseen_credential()], ..litellm::Read::default() });
+            return Some(litellm::Read { credentials: vec![placeholder_credential()], ..litellm::Read::default() });
         }
         let own = (PathBuf::from(&setting.text), super::stamp_of(Path::new(&setting.text)));
         let text = self.read(&setting)?;
@@ -133,12 +133,12 @@ impl Check<'_> {
     }
 
     fn gossip(&mut self, file: super::file::Gossip, flags: &Flags) -> Gossip {
-        let usual = ClusterConfig::new(Seeds::Alone);
+        let defaults = ClusterConfig::new(Seeds::Alone);
         let cluster = self.pick(&flags.cluster, "--cluster", "QUOTUM_CLUSTER", file.cluster, "gossip.cluster");
-        let cluster = self.parsed(cluster, name).unwrap_or(usual.cluster);
+        let cluster = self.parsed(cluster, name).unwrap_or(defaults.cluster);
         let listen =
             self.pick(&flags.gossip_listen, "--gossip-listen", "QUOTUM_GOSSIP_LISTEN", file.listen, "gossip.listen");
-        let listen = self.listen(listen).unwrap_or(Listen::Everywhere(usual.listen.port()));
+        let listen = self.listen(listen).unwrap_or(Listen::Everywhere(defaults.listen.port()));
         let advertise = self.pick(
             &flags.gossip_advertise,
             "--gossip-advertise",
@@ -188,14 +188,14 @@ impl Check<'_> {
             advertise,
             seeds,
             pods,
-            interval: self.duration(file.interval, "gossip.interval", usual.interval, (ms(10), ms(10_000))),
+            interval: self.duration(file.interval, "gossip.interval", defaults.interval, (ms(10), ms(10_000))),
             keys,
             key_file: path,
             insecure: file.insecure,
-            absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(usual.absent_for),
-            on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(usual.on_silence),
-            patience: self.parsed(patience, settings::patience).unwrap_or(usual.patience),
-            first_window: self.parsed(first_window, settings::first_window).unwrap_or(usual.first_window),
+            absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(defaults.absent_for),
+            on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(defaults.on_silence),
+            patience: self.parsed(patience, settings::patience).unwrap_or(defaults.patience),
+            first_window: self.parsed(first_window, settings::first_window).unwrap_or(defaults.first_window),
         }
     }
 
@@ -232,28 +232,28 @@ impl Check<'_> {
         let before = self.problems.len();
         for entry in &entries {
             if let Err(error) = Seeds::parse(&[&entry.text]) {
-                self.wrong(entry, error.to_string());
+                self.reject(entry, error.to_string());
             }
         }
         if self.problems.len() > before {
             return (Seeds::Alone, advertise);
         }
         let texts: Vec<&str> = entries.iter().map(|entry| entry.text.as_str()).collect();
-        let seeds = Seeds::parse(&texts).map_err(|error| self.wrong(&whole, error.to_string()));
+        let seeds = Seeds::parse(&texts).map_err(|error| self.reject(&whole, error.to_string()));
         let seeds = seeds.unwrap_or(Seeds::Alone);
         let Seeds::Static(addresses) = &seeds else { return (seeds, advertise) };
         let advertise = advertise.or_else(|| seeds.own(address_of(listen)));
         match advertise {
             // The pod's environment may set its address at run time.
             None if self.is_offline() => {}
-            None => self.wrong(
+            None => self.reject(
                 &whole,
                 "cannot identify this pod in the static list: exactly one entry must be an address of this \
                  machine with the port of gossip.listen. Set gossip.advertise (or QUOTUM_GOSSIP_ADVERTISE) to \
                  this pod's entry",
             ),
             Some(own) if !addresses.contains(&own) => {
-                self.wrong(
+                self.reject(
                     &whole,
                     format!(
                         "a static list must include every pod, but gossip.advertise ({own}) is not in it. Add \
@@ -262,7 +262,7 @@ impl Check<'_> {
                 );
             }
             Some(_) if matches!(listen, Listen::At(at) if at.port() == 0) => {
-                self.wrong(
+                self.reject(
                     &whole,
                     "a static list needs a fixed port. Set the port of gossip.listen to the one in the list, not 0",
                 );
@@ -276,21 +276,21 @@ impl Check<'_> {
     fn pods(&mut self, file: Text, seeds: &Seeds) -> Option<Pods> {
         let setting = self.pick(&None, "", "QUOTUM_PODS", file, "gossip.pods")?;
         if matches!(seeds, Seeds::Static(_)) {
-            self.wrong(
+            self.reject(
                 &setting,
                 "cannot be combined with a static list of addresses in gossip.seeds. Remove one of the two",
             );
             return None;
         }
         if let Err(message) = kubernetes::check_selector(&setting.text, "quotum") {
-            self.wrong(&setting, message);
+            self.reject(&setting, message);
             return None;
         }
         match Pods::find(setting.text.clone(), self.env?) {
             Ok(pods) => Some(pods),
-            Err(NoServer::Namespace(error)) => self.usable(&setting, Err(error)),
-            Err(error @ NoServer::Elsewhere) => {
-                self.wrong(&setting, error.to_string());
+            Err(ApiServerError::Namespace(error)) => self.usable(&setting, Err(error)),
+            Err(error @ ApiServerError::NotInKubernetes) => {
+                self.reject(&setting, error.to_string());
                 None
             }
         }
@@ -310,7 +310,7 @@ fn address_of(listen: Listen) -> SocketAddr {
 }
 
 /// Returns a placeholder for the credentials in a file that an offline check does not read.
-fn unseen_credential() -> Secret {
+fn placeholder_credential() -> Secret {
     Secret::new("unseen")
 }
 

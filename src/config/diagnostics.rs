@@ -7,17 +7,17 @@ use std::borrow::Cow;
 use serde::de::DeserializeOwned;
 use serde_saphyr::{DuplicateKeyPolicy, Error, Location};
 
-use super::{Deployment, Failing, Problem, location, yaml};
+use super::{Deployment, FailoverSettings, Problem, location, yaml};
 
 /// Maximum number of errors reported in one run.
-const MOST: usize = 20;
+const MAX_ERRORS: usize = 20;
 
 /// Above this size in bytes, only the first error is reported, with line and column but no field path. Each further
 /// error, and each path, would take another pass over the text.
-const LARGE: usize = 1 << 20;
+const LARGE_FILE_BYTES: usize = 1 << 20;
 
 /// Field names that other programs use, each with quotum's equivalent.
-const ELSEWHERE: [(&str, &str); 13] = [
+const FOREIGN_FIELDS: [(&str, &str); 13] = [
     ("num_retries", "retries"),
     ("max_retries", "retries"),
     ("allowed_fails", "allowed_failures"),
@@ -38,7 +38,7 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Re
     let options = yaml::options(text, DuplicateKeyPolicy::Error);
     let mut problems = Vec::new();
     let mut rest = Cow::from(text);
-    while problems.len() < MOST {
+    while problems.len() < MAX_ERRORS {
         let read: Result<Option<T>, _> = serde_saphyr::from_str_with_options(&rest, options.clone());
         let error = match read {
             Ok(file) if problems.is_empty() => return Ok(file.unwrap_or_default()),
@@ -51,15 +51,15 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str, name: &str) -> Re
             break;
         }
         problems.push(problem);
-        if text.len() > LARGE {
+        if text.len() > LARGE_FILE_BYTES {
             break;
         }
-        if at.is_some_and(|at| foreign(&rest, at.line()).is_some()) {
+        if at.is_some_and(|at| paste_error(&rest, at.line()).is_some()) {
             // The rest of the file would be misparsed because of this line.
             break;
         }
         // The parser stops at the first error. To find the next one, remove the invalid field and parse again.
-        match at.and_then(|at| without(&rest, at)) {
+        match at.and_then(|at| without_field(&rest, at)) {
             Some(shorter) => rest = shorter.into(),
             None => break,
         }
@@ -71,16 +71,18 @@ fn problem(text: &str, name: &str, error: &Error, at: Option<Location>) -> Probl
     use Error::{DuplicateMappingKey, SerdeUnknownField};
     let place = at.map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line(), at.column()));
     let is_name = matches!(error.without_snippet(), SerdeUnknownField { .. } | DuplicateMappingKey { .. });
-    let path = |at| if text.len() > LARGE { Some("(this line)".into()) } else { location::field_at(text, at, is_name) };
+    let path = |at| {
+        if text.len() > LARGE_FILE_BYTES { Some("(this line)".into()) } else { location::field_at(text, at, is_name) }
+    };
     let field = at.and_then(path).unwrap_or_else(|| "(the file)".into());
-    let message = plain(&yaml::message(error), &field);
-    let message = at.and_then(|at| foreign(text, at.line())).unwrap_or(message);
+    let message = explain(&yaml::message(error), &field);
+    let message = at.and_then(|at| paste_error(text, at.line())).unwrap_or(message);
     Problem { place, field, message, unreadable: false }
 }
 
 /// Looks for copy-and-paste errors (non-breaking spaces, tabs, Markdown fences) on this line and its neighbors, and
 /// describes the one it finds. The next line is included because the parser reports a tab at the preceding value.
-pub(super) fn foreign(text: &str, line: u64) -> Option<String> {
+pub(super) fn paste_error(text: &str, line: u64) -> Option<String> {
     let last = usize::try_from(line).ok()?;
     let mut lines = text.lines().enumerate().take(last + 1).skip(last.saturating_sub(2)).collect::<Vec<_>>();
     lines.reverse();
@@ -100,7 +102,7 @@ pub(super) fn foreign(text: &str, line: u64) -> Option<String> {
 }
 
 /// Returns the text with the field that starts on this line, and its value, blanked out.
-fn without(text: &str, at: Location) -> Option<String> {
+fn without_field(text: &str, at: Location) -> Option<String> {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     let first = usize::try_from(at.line()).ok()?.checked_sub(1)?;
     let line = lines.get(first)?;
@@ -124,7 +126,7 @@ fn without(text: &str, at: Location) -> Option<String> {
 }
 
 /// Rewrites a YAML parser message in plain words, with a suggested fix.
-pub(super) fn plain(message: &str, field: &str) -> String {
+pub(super) fn explain(message: &str, field: &str) -> String {
     let name = field.rsplit('.').next().unwrap_or(field);
     if message.starts_with("invalid i64") || message.starts_with("invalid u64") || message.starts_with("invalid f64") {
         return "is not a number. Write only digits, such as 100000".into();
@@ -147,18 +149,18 @@ pub(super) fn plain(message: &str, field: &str) -> String {
         return "duplicate: this field appears twice. Remove one of them".into();
     }
     let Some((_, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
-    let other = ELSEWHERE
+    let other = FOREIGN_FIELDS
         .iter()
         .find(|(other, right)| *other == name && known.contains(right.split(':').next().unwrap_or_default()));
     if let Some((_, right)) = other {
         return format!("{message}. Write {right} instead");
     }
-    let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_alike(known, name));
+    let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_similar(known, name));
     alike.map_or_else(|| message.to_owned(), |known| format!("{message}; did you mean {known}?"))
 }
 
 /// Returns whether two names differ by at most one substituted, missing or extra letter.
-pub(super) fn is_alike(one: &str, other: &str) -> bool {
+pub(super) fn is_similar(one: &str, other: &str) -> bool {
     let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
     let same = short.bytes().zip(long.bytes()).take_while(|(one, other)| one == other).count();
     short.len() > 2
@@ -170,7 +172,7 @@ pub(super) fn is_alike(one: &str, other: &str) -> bool {
 }
 
 /// Returns a one-line summary of a deployment. It never includes an API key or the URL's query.
-pub(super) fn understood(deployment: &Deployment) -> String {
+pub(super) fn describe_deployment(deployment: &Deployment) -> String {
     let Deployment { id, model, upstream, upstream_model, quotas, access, api_key, .. } = deployment;
     let host = upstream.authority().map_or("", |authority| authority.as_str());
     let address = format!("{}://{host}{}", upstream.scheme_str().unwrap_or_default(), upstream.path());
@@ -200,7 +202,7 @@ pub(super) fn understood(deployment: &Deployment) -> String {
 }
 
 /// Returns the retry, cooldown and fallback settings that are not the default.
-fn failover(Failing { retries, retries_after, allowed, cooldown, fallbacks }: &Failing) -> String {
+fn failover(FailoverSettings { retries, retries_after, allowed, cooldown, fallbacks }: &FailoverSettings) -> String {
     let mut parts = Vec::from_iter((*retries > 0).then(|| format!(", retries {retries}")));
     parts.extend(retries_after.iter().map(|(status, retries)| format!(", retries after {status}: {retries}")));
     parts.extend(allowed.map(|allowed| format!(", allowed failures {allowed}")));

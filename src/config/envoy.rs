@@ -30,10 +30,10 @@ pub struct Service {
     /// The xDS control plane that supplies the rules instead of files.
     pub xds: Option<Xds>,
     /// TLS settings of the gRPC port, if TLS is enabled.
-    pub secured: Option<Secured>,
+    pub grpc_tls: Option<GrpcTls>,
     /// How long a connection to the gRPC port may last, if that is limited.
     pub connection_age: Option<ConnectionAge>,
-    pub answers: Answers,
+    pub response_options: ResponseOptions,
     pub metrics: Metrics,
     pub health: Health,
 }
@@ -112,7 +112,7 @@ pub struct ConnectionAge {
 
 /// TLS on the service's own port.
 #[derive(Clone, Debug)]
-pub struct Secured {
+pub struct GrpcTls {
     pub tls: Tls,
     /// The CAs used to verify client certificates. Empty if clients need no certificate.
     pub authorities: Vec<CertificateDer<'static>>,
@@ -122,7 +122,7 @@ pub struct Secured {
 
 /// Options for charging requests and building responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answers {
+pub struct ResponseOptions {
     /// The charging mode of each domain that has one of its own.
     pub charges: BTreeMap<String, Charge>,
     /// The charging mode of all other domains.

@@ -26,12 +26,12 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     let name = path.display().to_string();
     if path.is_dir() {
         let mut check = Check::new(&name, env);
-        let merges = check.is_set("MERGE_DOMAIN_CONFIG");
+        let merges = check.is_enabled("MERGE_DOMAIN_CONFIG");
         let selection = check.selection(false);
         if !check.problems.is_empty() {
             return Err(ConfigError { problems: check.problems });
         }
-        return Ok([check.remarks, rules_at(path, selection, merges)?].concat());
+        return Ok([check.warnings, rules_at(path, selection, merges)?].concat());
     }
     // A pipe can be read only once.
     let bytes = secret_files::read(path).map_err(|error| file_error(path, error))?;
@@ -98,7 +98,7 @@ fn describe_rules(path: &Path, (rules, reports): (Rules, Vec<Report>)) -> Result
 }
 
 fn describe_callers(path: &Path, callers: &Callers) -> String {
-    let (keys, rules) = (count(callers.keys.len(), "key"), count(callers.templates.len(), "rule"));
+    let (keys, rules) = (count(callers.keys.len(), "key"), count(callers.rules.len(), "rule"));
     format!("{}: fine, callers file with {keys} and {rules}", path.display())
 }
 

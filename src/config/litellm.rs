@@ -31,7 +31,7 @@ use serde_saphyr::{Location, Spanned};
 
 use self::section::{Map, text_of};
 use super::access::{CLAUDE_ON_VERTEX, is_parameter};
-use super::check::deployment::{Shared, default_id, tokenizer_of};
+use super::check::deployment::{SharedLimits, default_id, tokenizer_of};
 use super::network::TlsFiles;
 use super::tree::Tree;
 use super::{
@@ -82,9 +82,9 @@ pub(super) struct Read {
     pub(super) weights: Vec<Option<u32>>,
     pub(super) credentials: Vec<Secret>,
     /// Warnings about entries and settings that were not applied.
-    pub(super) remarks: Vec<String>,
+    pub(super) warnings: Vec<String>,
     /// Settings that an offline check could not resolve.
-    pub(super) unseen: Vec<String>,
+    pub(super) unchecked: Vec<String>,
     /// The included and referenced files, each with a hash of its content.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
     pub(super) problems: Vec<Problem>,
@@ -110,7 +110,7 @@ const SECTIONS: [&str; 8] = [
 ];
 
 /// Returns whether a YAML or JSON text is a LiteLLM file rather than quotum's own.
-pub(super) fn is_one(text: &str) -> bool {
+pub(super) fn is_litellm_file(text: &str) -> bool {
     // Decide by the top-level keys. If the text does not parse, look at how its lines start.
     match include::parse(text, "") {
         Ok(tree) => {
@@ -134,14 +134,14 @@ fn has_line(text: &str, name: &str) -> bool {
 /// Reads the text of a LiteLLM file. Without `env`, each variable is replaced by a valid placeholder.
 pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read {
     let is_offline = env.is_none();
-    let whole = match include::whole(text, name, is_offline) {
+    let whole = match include::merge_includes(text, name, is_offline) {
         Ok(whole) => whole,
         Err(problem) => return Read { problems: vec![problem], ..Read::default() },
     };
     let file = Map::of(&whole.tree);
     let mut variables = variables::of(file, env);
     let ignored = variables::disable_proxy_switch(file, &mut variables).into_iter().collect();
-    let read = Read { unseen: whole.unseen, files: whole.files, ..Read::default() };
+    let read = Read { unchecked: whole.unchecked, files: whole.files, ..Read::default() };
     let mut reader = Reader {
         name,
         origins: &whole.origins,
@@ -150,9 +150,9 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
         file: &file,
         read,
         ids: BTreeMap::new(),
-        shared: Shared::default(),
+        shared: SharedLimits::default(),
         tokens: Vec::new(),
-        refuses_guardrails: false,
+        rejects_guardrails: false,
         ignored,
         tls_files: TlsFiles::default(),
         fallbacks: Arc::default(),
@@ -168,11 +168,11 @@ pub(super) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read
 #[derive(Clone, Copy)]
 struct Entry<'a> {
     number: usize,
-    whole: Map<'a>,
+    root: Map<'a>,
     params: Map<'a>,
     defaults: Map<'a>,
     credential: Map<'a>,
-    about: Map<'a>,
+    model_info: Map<'a>,
 }
 
 impl<'a> Entry<'a> {
@@ -192,11 +192,11 @@ struct Reader<'a> {
     read: Read,
     /// The deployment ids in use, each with the last numeric suffix given to a duplicate of it.
     ids: BTreeMap<String, u32>,
-    shared: Shared,
+    shared: SharedLimits,
     /// The token source of each provider, from `quotum.tokens`.
     tokens: Vec<(String, TokenSource)>,
     /// Whether requests that ask for guardrails are rejected.
-    refuses_guardrails: bool,
+    rejects_guardrails: bool,
     ignored: BTreeSet<String>,
     tls_files: TlsFiles,
     fallbacks: Arc<Fallbacks>,
@@ -222,8 +222,8 @@ impl<'a> Reader<'a> {
         self.read_fallbacks();
         let mut skipped = Vec::new();
         let mut unlimited = Vec::new();
-        let mut one_api = Vec::new();
-        let mut answering = Vec::new();
+        let mut anthropic_only = Vec::new();
+        let mut responses_only = Vec::new();
         let mut last = None;
         let defaults = file.map("router_settings").map("default_litellm_params");
         for (number, entry) in file.list("model_list").iter().enumerate() {
@@ -231,7 +231,8 @@ impl<'a> Reader<'a> {
             let whole = Map::of(entry);
             let params = whole.map("litellm_params");
             let credential = self.named_credential(params);
-            let entry = Entry { number, whole, params, defaults, credential, about: whole.map("model_info") };
+            let entry =
+                Entry { number, root: whole, params, defaults, credential, model_info: whole.map("model_info") };
             self.note_ignored(&entry);
             match self.entry(&entry) {
                 Ok((deployments, weight)) => {
@@ -240,13 +241,13 @@ impl<'a> Reader<'a> {
                     }
                     let path = deployments[0].upstream.path();
                     if path.ends_with("/anthropic/v1") || path.ends_with(CLAUDE_ON_VERTEX) {
-                        one_api.push(deployments[0].model.clone());
+                        anthropic_only.push(deployments[0].model.clone());
                     }
                     let text = |written: Option<&Spanned<Tree>>| self.scalar(written?);
                     if text(entry.param("model")).is_some_and(|model| model.contains("/responses/"))
-                        || text(entry.about.get("mode")).as_deref() == Some("responses")
+                        || text(entry.model_info.get("mode")).as_deref() == Some("responses")
                     {
-                        answering.push(deployments[0].model.clone());
+                        responses_only.push(deployments[0].model.clone());
                     }
                     self.read.weights.extend(vec![weight; deployments.len()]);
                     self.read.deployments.extend(deployments);
@@ -255,8 +256,8 @@ impl<'a> Reader<'a> {
                     let model = whole.get("model_name").and_then(|name| text_of(&name.value));
                     let model = model.map_or_else(String::new, |model| format!("{model}: "));
                     // Consecutive entries are often skipped for the same reason.
-                    let told = if last.as_ref() == Some(&why) { "same reason" } else { &why };
-                    skipped.push(format!("{} ({model}{told})", entry.field("")));
+                    let reason = if last.as_ref() == Some(&why) { "same reason" } else { &why };
+                    skipped.push(format!("{} ({model}{reason})", entry.field("")));
                     last = Some(why);
                 }
                 // The error is already in `problems`.
@@ -264,12 +265,11 @@ impl<'a> Reader<'a> {
             }
         }
         self.name = name;
-        if file.list("model_list").is_empty() && self.is_offline && !self.read.unseen.is_empty() {
+        if file.list("model_list").is_empty() && self.is_offline && !self.read.unchecked.is_empty() {
             // The models may be in an included file, which an offline check does not open.
         } else if file.list("model_list").is_empty() {
             let general = file.map("general_settings");
-            let is_stored =
-                matches!(general.any("store_model_in_db").map(|is_so| &is_so.value), Some(Tree::Flag(true)));
+            let is_stored = matches!(general.any("store_model_in_db").map(|flag| &flag.value), Some(Tree::Flag(true)));
             let message = match is_stored || general.get("database_url").is_some() {
                 true => {
                     "no model is listed. quotum does not read models from LiteLLM's database, so list them in \
@@ -284,46 +284,47 @@ impl<'a> Reader<'a> {
         }
         self.spread_weights();
         self.names();
-        self.credential();
+        self.read_master_key();
         self.note_settings();
         let remark = |what: &str, list: Vec<String>| {
             (!list.is_empty()).then(|| format!("{}: {what}: {}", self.name, list.join(", ")))
         };
         unlimited.dedup();
-        one_api.dedup();
-        answering.dedup();
+        anthropic_only.dedup();
+        responses_only.dedup();
         let ignored: Vec<String> = std::mem::take(&mut self.ignored).into_iter().collect();
         let remarks = [
             remark("models that are not served", skipped),
             remark("models without a limit (set tpm or rpm)", unlimited),
-            remark("models that support only Anthropic's API (/v1/messages)", one_api),
+            remark("models that support only Anthropic's API (/v1/messages)", anthropic_only),
             remark(
                 "models that LiteLLM calls through /v1/responses alone, and that are not translated here",
-                answering,
+                responses_only,
             ),
             remark("settings that are not read", ignored),
         ];
-        self.read.remarks = remarks.into_iter().flatten().collect();
+        self.read.warnings = remarks.into_iter().flatten().collect();
     }
 
     /// Returns an entry's deployments and routing weight. A wildcard entry can produce one deployment per provider.
     ///
     /// `Err(Some(reason))` means that the entry is skipped. `Err(None)` means that an error was added to `problems`.
     fn entry(&mut self, entry: &Entry<'a>) -> Result<(Vec<Deployment>, Option<u32>), Option<String>> {
-        if let Some(why) = self.unset(entry) {
+        if let Some(why) = self.unset_variable(entry) {
             return Err(Some(why));
         }
         let before = self.read.problems.len();
-        let model = self.text(entry.whole.get("model_name"), &entry.field(".model_name"));
+        let model = self.text(entry.root.get("model_name"), &entry.field(".model_name"));
         let named = self.text(entry.param("model"), &entry.field(".litellm_params.model"));
         for (field, text) in [(".model_name", &model), (".litellm_params.model", &named)] {
             if text.as_ref().is_none_or(String::is_empty) && self.read.problems.len() == before {
-                self.problem(entry.whole.at, entry.field(field), "is missing");
+                self.problem(entry.root.at, entry.field(field), "is missing");
             }
         }
         let (Some(model), Some(named)) = (model, named) else { return Err(None) };
-        if let Some(why) =
-            endpoint::withheld(entry).or_else(|| self.elsewhere(entry)).or_else(|| self.tagged(entry, &model))
+        if let Some(why) = endpoint::access_restriction(entry)
+            .or_else(|| self.excluded_by_environment(entry))
+            .or_else(|| self.excluded_by_tags(entry, &model))
         {
             return Err(Some(why));
         }
@@ -332,9 +333,9 @@ impl<'a> Reader<'a> {
             self.read.has_paused = true;
             return Err(Some(format!("its {limit} is 0")));
         }
-        let mut ways = self.ways(entry, &model, &named)?;
+        let mut ways = self.resolve_upstreams(entry, &model, &named)?;
         for way in &mut ways {
-            way.access.refuses_guardrails = self.refuses_guardrails;
+            way.access.rejects_guardrails = self.rejects_guardrails;
             way.access.litellm = Some(Arc::clone(&self.fallbacks));
         }
         let way = ways.remove(0);
@@ -342,12 +343,12 @@ impl<'a> Reader<'a> {
         let timeouts = self.timeouts(entry);
         let failing = self.failing(entry, &model);
         let weight = self.number(entry.param("weight"), &entry.field(".litellm_params.weight"), (0.0, 1_000.0));
-        let order = entry.param("order").or_else(|| entry.about.get("order"));
+        let order = entry.param("order").or_else(|| entry.model_info.get("order"));
         let order = self.number(order, &entry.field(".litellm_params.order"), (-1_000_000.0, 1_000_000.0));
-        let id = self.text(entry.about.get("id"), &entry.field(".model_info.id"));
+        let id = self.text(entry.model_info.get("id"), &entry.field(".model_info.id"));
         let max_tokens = entry.param("max_tokens").or_else(|| entry.param("max_completion_tokens"));
         let max_tokens = self.number(max_tokens, &entry.field(".litellm_params.max_tokens"), MAX_TOKENS);
-        let base_model = self.text(entry.about.get("base_model"), &entry.field(".model_info.base_model"));
+        let base_model = self.text(entry.model_info.get("base_model"), &entry.field(".model_info.base_model"));
         if self.read.problems.len() > before {
             return Err(None);
         }
@@ -358,7 +359,7 @@ impl<'a> Reader<'a> {
             None => tokenizer_of(&way.upstream_model, &way.base),
         };
         let deployment = Deployment {
-            id: self.unique(entry, id)?,
+            id: self.unique_id(entry, id)?,
             upstream_model: Some(way.upstream_model).filter(|upstream| *upstream != model),
             model,
             upstream: way.base,
@@ -395,7 +396,7 @@ impl<'a> Reader<'a> {
         }
         let (limits, mode) = self.shared.differences(&deployment);
         for message in [limits, mode].into_iter().flatten() {
-            self.problem(entry.about.at, entry.field(".model_info.quotum.limit_id"), message);
+            self.problem(entry.model_info.at, entry.field(".model_info.quotum.limit_id"), message);
         }
         if self.read.problems.len() > before {
             return Err(None);
@@ -416,7 +417,7 @@ impl<'a> Reader<'a> {
 
     /// Returns a reason to skip an entry that refers to an unset variable. Like LiteLLM, quotum still serves the
     /// others.
-    fn unset(&self, entry: &Entry<'a>) -> Option<String> {
+    fn unset_variable(&self, entry: &Entry<'a>) -> Option<String> {
         let written = entry.sections().into_iter().flat_map(Map::entries).map(|(name, _)| name);
         written.filter(|name| !self.is_offline && is_read(name)).find_map(|name| {
             let value = entry.param(name)?;
@@ -429,32 +430,32 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a reason to skip an entry if LiteLLM's tag filtering would send it no untagged requests.
-    fn tagged(&self, entry: &Entry<'a>, model: &str) -> Option<String> {
+    fn excluded_by_tags(&self, entry: &Entry<'a>, model: &str) -> Option<String> {
         let file = *self.file;
-        let filtered = entry.about.any("enable_tag_filtering");
+        let filtered = entry.model_info.any("enable_tag_filtering");
         let filtered = filtered.or_else(|| file.map("router_settings").any("enable_tag_filtering"))?;
-        let is_usual =
+        let has_default_tag =
             |params: Map<'_>| params.list("tags").iter().any(|tag| text_of(&tag.value).as_deref() == Some("default"));
         let mut others = file.list("model_list").iter().map(Map::of);
         let is_left_out = matches!(filtered.value, Tree::Flag(true))
-            && !is_usual(entry.params)
+            && !has_default_tag(entry.params)
             && others.any(|other| {
                 other.get("model_name").and_then(|name| text_of(&name.value)).as_deref() == Some(model)
-                    && is_usual(other.map("litellm_params"))
+                    && has_default_tag(other.map("litellm_params"))
             });
         is_left_out.then(|| "serves only tagged requests, and quotum does not support tag routing".to_owned())
     }
 
     /// Returns a reason to skip an entry whose `supported_environments` does not include `LITELLM_ENVIRONMENT`.
-    fn elsewhere(&mut self, entry: &Entry<'a>) -> Option<String> {
-        entry.about.get("supported_environments")?;
-        let names = entry.about.list("supported_environments").iter().filter_map(|name| text_of(&name.value));
+    fn excluded_by_environment(&mut self, entry: &Entry<'a>) -> Option<String> {
+        entry.model_info.get("supported_environments")?;
+        let names = entry.model_info.list("supported_environments").iter().filter_map(|name| text_of(&name.value));
         let names: Vec<String> = names.collect();
         match (self.env)("LITELLM_ENVIRONMENT") {
             Some(ours) if names.contains(&ours) => None,
             None if self.is_offline => {
                 self.read
-                    .unseen
+                    .unchecked
                     .push(format!("{} (LITELLM_ENVIRONMENT)", entry.field(".model_info.supported_environments")));
                 None
             }
@@ -465,12 +466,12 @@ impl<'a> Reader<'a> {
 
     /// Makes an id unique. Ids must not be derived from secrets, so entries that differ only in their API key get a
     /// numeric suffix. A duplicate explicit id is an error.
-    fn unique(&mut self, entry: &Entry<'a>, id: String) -> Result<String, Option<String>> {
+    fn unique_id(&mut self, entry: &Entry<'a>, id: String) -> Result<String, Option<String>> {
         let Some(&last) = self.ids.get(&id) else {
             self.ids.insert(id.clone(), 1);
             return Ok(id);
         };
-        if let Some(named) = entry.about.get("id") {
+        if let Some(named) = entry.model_info.get("id") {
             let message = format!("`{id}` is already used by an earlier entry. Give each entry a unique id");
             self.problem(named.referenced, entry.field(".model_info.id"), message);
             return Err(None);
@@ -494,7 +495,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn credential(&mut self) {
+    fn read_master_key(&mut self) {
         let general = self.file.map("general_settings");
         if general.any("master_key").is_none() {
             self.read.credentials.extend(self.variable(&["LITELLM_MASTER_KEY"]).map(Secret::new));
@@ -518,8 +519,8 @@ impl<'a> Reader<'a> {
         let Some(variable) = text.strip_prefix("os.environ/") else { return Some(text) };
         let found = (self.env)(variable);
         if found.is_none() && self.is_offline {
-            self.read.unseen.push(format!("{field} ({text})"));
-            return Some(stand_in(variable, field));
+            self.read.unchecked.push(format!("{field} ({text})"));
+            return Some(offline_placeholder(variable, field));
         }
         if found.is_none() {
             let message = format!("the environment variable {variable} is not set. Set it or name another one");
@@ -530,9 +531,9 @@ impl<'a> Reader<'a> {
 
     /// Returns a number within `range`. As in Python, it may be quoted and contain underscores.
     fn number(&mut self, written: Option<&Spanned<Tree>>, field: &str, range: (f64, f64)) -> Option<f64> {
-        let unseen = self.read.unseen.len();
+        let unseen = self.read.unchecked.len();
         let text = self.text(written, field)?;
-        if self.read.unseen.len() > unseen {
+        if self.read.unchecked.len() > unseen {
             return Some(range.0);
         }
         let number: Option<f64> = text.replace('_', "").trim().parse().ok();
@@ -554,7 +555,7 @@ fn is_read(name: &str) -> bool {
 }
 
 /// Returns a valid placeholder for a variable that an offline check cannot read.
-fn stand_in(variable: &str, field: &str) -> String {
+fn offline_placeholder(variable: &str, field: &str) -> String {
     match field.rsplit('.').next() {
         Some("api_base") => format!("https://variable.invalid/{variable}"),
         Some("model") => format!("openai/{variable}"),
@@ -565,7 +566,7 @@ fn stand_in(variable: &str, field: &str) -> String {
 }
 
 /// Returns the name of an ignored setting for the warning, with a hint if there is one.
-fn unread(section: &str, name: &str) -> String {
+fn describe_ignored(section: &str, name: &str) -> String {
     match name {
         "stream_timeout" => {
             format!("{section}.{name} (use timeout, which applies to both streaming and non-streaming responses)")

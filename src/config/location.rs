@@ -16,7 +16,7 @@ pub(super) fn field_at(text: &str, at: Location, is_name: bool) -> Option<String
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
     let root: Node = serde_saphyr::from_str_with_options(text, options).ok()?;
     let mut search = Search { at: (at.line(), at.column()), is_name, found: None };
-    search.look(&root, "");
+    search.visit(&root, "");
     search.found
 }
 
@@ -28,7 +28,7 @@ struct Search {
 
 impl Search {
     /// Visits fields in document order, so that the last one to start at or before `at` is the nearest.
-    fn look(&mut self, node: &Node, path: &str) {
+    fn visit(&mut self, node: &Node, path: &str) {
         match node {
             Node::Scalar => {}
             Node::List(list) => {
@@ -53,7 +53,7 @@ impl Search {
 
     fn enter(&mut self, node: &Spanned<Node>, at: Location, path: String) {
         self.begin(at, &path);
-        self.look(&node.value, &path);
+        self.visit(&node.value, &path);
     }
 
     fn begin(&mut self, at: Location, path: &str) {

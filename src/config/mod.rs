@@ -246,14 +246,14 @@ pub struct Deployment {
     pub weight: u32,
     /// Deployments with a lower order are tried first.
     pub order: i32,
-    pub failing: Failing,
+    pub failing: FailoverSettings,
 }
 
 impl Deployment {
     /// Returns the model name that per-caller limits are charged under, for a request that named the model `requested`.
-    pub(crate) fn charged_model<'a>(&'a self, asked: &'a str) -> Cow<'a, str> {
-        let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(asked));
-        of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(asked).into(), Cow::from)
+    pub(crate) fn charged_model<'a>(&'a self, requested: &'a str) -> Cow<'a, str> {
+        let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(requested));
+        of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(requested).into(), Cow::from)
     }
 
     /// Returns a copy of this deployment of `model` that is served as `alias`. Both share one limit.
@@ -304,7 +304,7 @@ pub enum ClassFrom {
 
 /// Retries, cooldown and fallbacks. By default a request that may have been executed is never sent again.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Failing {
+pub struct FailoverSettings {
     /// Number of retries for a request that the upstream may already have executed.
     pub retries: u32,
     /// Overrides `retries` for specific response statuses. A timeout counts as 408.
@@ -472,7 +472,7 @@ pub fn check_here(path: &Path) -> Result<Checked, ConfigError> {
 }
 
 fn checked(config: Config) -> Checked {
-    let understood = config.deployments.iter().map(|deployment| diagnostics::understood(deployment));
+    let understood = config.deployments.iter().map(|deployment| diagnostics::describe_deployment(deployment));
     let missing = profile::missing(config.deployments.iter().map(|deployment| &**deployment));
     let understood = understood.chain(missing).collect();
     let egress = config.proxy.network.describe(config.deployments.iter().map(|deployment| &deployment.upstream));
@@ -503,7 +503,7 @@ fn file_error(path: &Path, error: secret_files::FileError) -> ConfigError {
 }
 
 fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flags) -> Result<Config, ConfigError> {
-    if litellm::is_one(text) {
+    if litellm::is_litellm_file(text) {
         let read = litellm::read(text, name, env);
         return check::check(file::File::default(), Some(read), name, env, flags);
     }

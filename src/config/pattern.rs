@@ -19,21 +19,21 @@ impl Wildcard {
     /// Creates a pattern. Returns `None` if `name` has no wildcard, or if `upstream` has some but fewer than `name`, so
     /// that different models would map to the same name.
     pub fn new(name: &str, upstream: &str, provider: Option<&str>) -> Option<Self> {
-        let asked = name.matches('*').count();
-        let sent = upstream.matches('*').count();
-        let is_clear = asked > 0 && (sent == 0 || sent >= asked);
+        let name_wildcards = name.matches('*').count();
+        let upstream_wildcards = upstream.matches('*').count();
+        let is_clear = name_wildcards > 0 && (upstream_wildcards == 0 || upstream_wildcards >= name_wildcards);
         is_clear.then(|| Self { name: name.into(), upstream: upstream.into(), provider: provider.map(Into::into) })
     }
 
     /// Returns the upstream model name for a requested name, or `None` if the pattern does not match.
-    pub fn upstream_model(&self, asked: &str) -> Option<String> {
-        self.named(asked).or_else(|| self.named(&with_provider(asked)?))
+    pub fn upstream_model(&self, requested: &str) -> Option<String> {
+        self.named(requested).or_else(|| self.named(&with_provider(requested)?))
     }
 
     /// As [`Wildcard::upstream_model`], without adding the provider's name.
-    fn named(&self, asked: &str) -> Option<String> {
+    fn named(&self, requested: &str) -> Option<String> {
         let mut upstream = self.upstream.clone();
-        for segment in segments(&self.name, asked)? {
+        for segment in segments(&self.name, requested)? {
             upstream = upstream.replacen('*', segment, 1);
         }
         let Some(meant) = &self.provider else { return Some(upstream) };
@@ -42,20 +42,20 @@ impl Wildcard {
     }
 
     /// Returns the canonical form shared by all names that map to the same upstream model as `requested`.
-    pub(crate) fn canonical(&self, asked: &str) -> Option<String> {
+    pub(crate) fn canonical(&self, requested: &str) -> Option<String> {
         if self.provider.is_some() {
-            return self.upstream_model(asked);
+            return self.upstream_model(requested);
         }
         if !self.upstream.contains('*') {
             return Some(self.name.clone());
         }
-        let prefixed = with_provider(asked);
-        let segments = segments(&self.name, asked).or_else(|| segments(&self.name, prefixed.as_deref()?))?;
+        let prefixed = with_provider(requested);
+        let segments = segments(&self.name, requested).or_else(|| segments(&self.name, prefixed.as_deref()?))?;
         Some(segments.into_iter().fold(self.name.clone(), |name, segment| name.replacen('*', segment, 1)))
     }
 
     /// Returns whether two patterns match the same names.
-    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+    pub(crate) fn matches_same_names(&self, other: &Self) -> bool {
         (&self.name, &self.provider) == (&other.name, &other.provider)
     }
 
@@ -81,12 +81,12 @@ impl Wildcard {
 }
 
 /// Returns the first pattern that matches a model name. If none does, tries again with the provider prefix added.
-pub(crate) fn find<'a, T>(patterns: &'a [(Wildcard, T)], asked: &str) -> Option<&'a (Wildcard, T)> {
-    first(patterns, asked).or_else(|| first(patterns, &with_provider(asked)?))
+pub(crate) fn find<'a, T>(patterns: &'a [(Wildcard, T)], requested: &str) -> Option<&'a (Wildcard, T)> {
+    first(patterns, requested).or_else(|| first(patterns, &with_provider(requested)?))
 }
 
-fn first<'a, T>(patterns: &'a [(Wildcard, T)], asked: &str) -> Option<&'a (Wildcard, T)> {
-    patterns.iter().find(|(wildcard, _)| wildcard.named(asked).is_some())
+fn first<'a, T>(patterns: &'a [(Wildcard, T)], requested: &str) -> Option<&'a (Wildcard, T)> {
+    patterns.iter().find(|(wildcard, _)| wildcard.named(requested).is_some())
 }
 
 /// Adds the provider prefix to a model name, as in `openai/gpt-4o`, if the provider can be inferred.

@@ -157,10 +157,10 @@ impl Rules {
     pub fn find<'a>(&'a self, domain: &str, entries: &[(&str, &str)]) -> Option<Found<'a>> {
         let mut level = self.0.get(domain)?;
         let mut shared = Vec::new();
-        for (place, (key, value)) in entries.iter().enumerate() {
+        for (index, (key, value)) in entries.iter().enumerate() {
             let (wildcard, rule) = level.0.get(*key)?.find(value)?;
-            shared.extend(wildcard.filter(|_| rule.is_shared).map(|wildcard| (place, wildcard)));
-            if place + 1 == entries.len() {
+            shared.extend(wildcard.filter(|_| rule.is_shared).map(|wildcard| (index, wildcard)));
+            if index + 1 == entries.len() {
                 return rule.limit.as_ref().map(|limit| Found { limit, shared });
             }
             level = &rule.next;
@@ -257,8 +257,8 @@ mod tests {
     #[test]
     fn wildcard_parts_do_not_overlap() {
         let cases = [("ab*ba", "aba", false), ("ab*ba", "abba", true), ("*", "", true), ("a*b*c", "a-b-c", true)];
-        for (pattern, value, is_so) in cases {
-            assert_eq!(matches(pattern, value), is_so, "{pattern} {value}");
+        for (pattern, value, expected) in cases {
+            assert_eq!(matches(pattern, value), expected, "{pattern} {value}");
         }
     }
 

@@ -58,19 +58,19 @@ pub(crate) fn placeholder(key: &str) -> Option<String> {
 
 /// Parses a size in bytes: `512`, `512KiB`, `32MiB` or `1GiB`.
 pub fn size(text: &str) -> Result<usize, String> {
-    let (number, unit) = split(text).ok_or_else(|| no_size(text))?;
+    let (number, unit) = split(text).ok_or_else(|| size_error(text))?;
     let shift = match unit {
         "" | "B" => 0,
         "KiB" => 10,
         "MiB" => 20,
         "GiB" => 30,
-        _ => return Err(no_size(text)),
+        _ => return Err(size_error(text)),
     };
     let bytes = number.checked_mul(1 << shift).and_then(|bytes| usize::try_from(bytes).ok());
     bytes.filter(|bytes| *bytes > 0).ok_or_else(|| format!("`{text}` is zero or too large"))
 }
 
-fn no_size(text: &str) -> String {
+fn size_error(text: &str) -> String {
     format!("`{text}` is not a size. Write a whole number and a unit, such as 512KiB, 32MiB or 1GiB")
 }
 

@@ -18,7 +18,7 @@ pub(crate) use crate::pod::file::{FileError, keys, read, text};
 /// is not a regular file (a pipe can be read only once).
 pub(crate) fn stamp_of(path: &Path) -> Option<u64> {
     static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    if std::fs::metadata(path).is_ok_and(|about| !about.is_file()) {
+    if std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
         return None;
     }
     std::fs::read(path).ok().map(|bytes| KEY.hash_one(bytes))

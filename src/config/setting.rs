@@ -32,10 +32,10 @@ pub(super) struct Check<'a> {
     /// `None` in an offline check, which reads neither environment variables nor other files.
     pub(super) env: Option<Environment<'a>>,
     /// The settings that an offline check had to skip.
-    pub(super) unseen: Vec<String>,
+    pub(super) unchecked: Vec<String>,
     pub(super) problems: Vec<Problem>,
     /// Warnings, which do not prevent startup.
-    pub(super) remarks: Vec<String>,
+    pub(super) warnings: Vec<String>,
     pub(super) tls_files: TlsFiles,
     /// The files whose change reloads the configuration.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
@@ -46,9 +46,9 @@ impl<'a> Check<'a> {
         Self {
             name,
             env,
-            unseen: Vec::new(),
+            unchecked: Vec::new(),
             problems: Vec::new(),
-            remarks: Vec::new(),
+            warnings: Vec::new(),
             tls_files: TlsFiles::default(),
             files: Vec::new(),
         }
@@ -65,9 +65,9 @@ impl Check<'_> {
     }
 
     /// Returns whether this is an offline check. If so, records the setting in `unchecked`.
-    pub(super) fn is_unseen(&mut self, field: &str, names: &str) -> bool {
+    pub(super) fn skip_if_offline(&mut self, field: &str, names: &str) -> bool {
         if self.is_offline() {
-            self.unseen.push(format!("{field} ({names})"));
+            self.unchecked.push(format!("{field} ({names})"));
         }
         self.is_offline()
     }
@@ -81,7 +81,7 @@ impl Check<'_> {
         self.problems.push(Problem { place, field: field.into(), message: message.into(), unreadable: false });
     }
 
-    pub(super) fn wrong(&mut self, setting: &Setting, message: impl Into<String>) {
+    pub(super) fn reject(&mut self, setting: &Setting, message: impl Into<String>) {
         self.problems.push(Problem {
             place: setting.place.clone(),
             field: setting.field.clone(),
@@ -119,7 +119,7 @@ impl Check<'_> {
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
         let setting = setting?;
-        parse(&setting.text).map_err(|message| self.wrong(&setting, message)).ok()
+        parse(&setting.text).map_err(|message| self.reject(&setting, message)).ok()
     }
 
     /// Parses a duration from the file, which must be in `range`.
@@ -140,17 +140,17 @@ impl Check<'_> {
     }
 
     /// Validates a weight or an order: an integer from `min` to 1,000,000.
-    pub(super) fn small<T: TryFrom<i64>>(
+    pub(super) fn bounded_integer<T: TryFrom<i64>>(
         &mut self,
         written: Option<&Spanned<i64>>,
         field: &str,
-        least: i64,
+        min: i64,
     ) -> Option<T> {
         let written = written?;
-        let number = Some(written.value).filter(|number| (least..=1_000_000).contains(number));
+        let number = Some(written.value).filter(|number| (min..=1_000_000).contains(number));
         let number = number.and_then(|number| number.try_into().ok());
         if number.is_none() {
-            let message = format!("{} is out of range; it must lie between {least} and 1000000", written.value);
+            let message = format!("{} is out of range; it must lie between {min} and 1000000", written.value);
             self.problem(written.referenced, field, message);
         }
         number
@@ -166,16 +166,16 @@ impl Check<'_> {
     }
 
     /// Records an error if a field is missing. `hint` completes the sentence "Write ...".
-    pub(super) fn required<T>(&mut self, written: Option<T>, at: Location, field: &str, what: &str) -> Option<T> {
+    pub(super) fn required<T>(&mut self, written: Option<T>, at: Location, field: &str, hint: &str) -> Option<T> {
         if written.is_none() {
-            self.problem(at, field, format!("is missing. Write {what}"));
+            self.problem(at, field, format!("is missing. Write {hint}"));
         }
         written
     }
 
     /// Reads a gossip key file. Error messages never include its contents.
     pub(super) fn keys(&mut self, setting: &Setting) -> Option<KeyRing> {
-        if self.is_unseen(&setting.field, &setting.text) {
+        if self.skip_if_offline(&setting.field, &setting.text) {
             return None;
         }
         let path = Path::new(&setting.text);

@@ -22,7 +22,7 @@ pub(crate) enum Tree {
 
 impl Tree {
     /// Returns whether this is a boolean or null.
-    pub(crate) fn is_other(&self) -> bool {
+    pub(crate) fn is_bool_or_null(&self) -> bool {
         matches!(self, Self::Flag(_) | Self::Nothing)
     }
 }
@@ -35,7 +35,7 @@ pub(super) fn json_of(tree: &Tree) -> serde_json::Value {
         // Keep whole numbers as integers: `64.0` is not a valid token count.
         Tree::Number(number) if number.fract() == 0.0 && number.abs() < 1e15 => Value::from(*number as i64),
         Tree::Number(number) => Value::from(*number),
-        Tree::Flag(is_so) => Value::from(*is_so),
+        Tree::Flag(flag) => Value::from(*flag),
         Tree::Nothing => Value::Null,
         Tree::List(list) => list.iter().map(|value| json_of(&value.value)).collect(),
         Tree::Map(map) => map.iter().map(|(name, value)| (name.clone(), json_of(&value.value))).collect(),
@@ -86,8 +86,8 @@ impl<'de> Deserialize<'de> for Tree {
                 Ok(Tree::Number(number))
             }
 
-            fn visit_bool<E>(self, is_so: bool) -> Result<Tree, E> {
-                Ok(Tree::Flag(is_so))
+            fn visit_bool<E>(self, flag: bool) -> Result<Tree, E> {
+                Ok(Tree::Flag(flag))
             }
 
             fn visit_unit<E>(self) -> Result<Tree, E> {

@@ -5,24 +5,24 @@ use prost_types::{ListValue, Struct};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::message::{Answer, Code, Descriptor, Entry, Override, Request, Status};
+use super::message::{Code, Descriptor, Entry, Override, RateLimitResponse, Request, Status};
 use crate::config::rules::Period;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "camelCase")]
 #[derive(Default)]
-struct Asked {
+struct JsonRequest {
     domain: String,
-    descriptors: Vec<AskedDescriptor>,
+    descriptors: Vec<JsonDescriptor>,
     #[serde(alias = "hits_addend")]
     hits_addend: Number,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "camelCase")]
-struct AskedDescriptor {
-    entries: Vec<AskedEntry>,
-    limit: Option<AskedLimit>,
+struct JsonDescriptor {
+    entries: Vec<JsonEntry>,
+    limit: Option<JsonLimit>,
     #[serde(alias = "hits_addend")]
     hits_addend: Option<Number>,
     #[serde(alias = "is_negative_hits")]
@@ -31,14 +31,14 @@ struct AskedDescriptor {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct AskedEntry {
+struct JsonEntry {
     key: String,
     value: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default, rename_all = "camelCase")]
-struct AskedLimit {
+struct JsonLimit {
     #[serde(alias = "requests_per_unit")]
     requests_per_unit: Number,
     unit: Name,
@@ -83,8 +83,8 @@ impl Default for Name {
 
 /// Parses a JSON rate limit request. Returns `None` if it is invalid.
 pub(super) fn read(text: &[u8]) -> Option<Request> {
-    let asked: Asked = serde_json::from_slice(text).ok()?;
-    let descriptors = asked.descriptors.into_iter().map(|descriptor| {
+    let request: JsonRequest = serde_json::from_slice(text).ok()?;
+    let descriptors = request.descriptors.into_iter().map(|descriptor| {
         let limit = match descriptor.limit {
             None => None,
             Some(limit) => Some(Override {
@@ -103,22 +103,22 @@ pub(super) fn read(text: &[u8]) -> Option<Request> {
         let is_negative_hits = descriptor.is_negative_hits;
         Some(Descriptor { entries: entries.collect(), limit, hits_addend, is_negative_hits })
     });
-    let hits_addend = u32::try_from(asked.hits_addend.read()?).ok()?;
-    Some(Request { domain: asked.domain, descriptors: descriptors.collect::<Option<_>>()?, hits_addend })
+    let hits_addend = u32::try_from(request.hits_addend.read()?).ok()?;
+    Some(Request { domain: request.domain, descriptors: descriptors.collect::<Option<_>>()?, hits_addend })
 }
 
 /// Converts a response to JSON. Fields with default values are omitted.
-pub(super) fn write(answer: &Answer) -> Value {
-    let mut all = Map::from_iter([("overallCode".to_owned(), json!(code(answer.overall_code)))]);
-    if !answer.statuses.is_empty() {
-        all.insert("statuses".into(), answer.statuses.iter().map(status).collect());
+pub(super) fn write(response: &RateLimitResponse) -> Value {
+    let mut all = Map::from_iter([("overallCode".to_owned(), json!(code(response.overall_code)))]);
+    if !response.statuses.is_empty() {
+        all.insert("statuses".into(), response.statuses.iter().map(status).collect());
     }
-    if !answer.response_headers_to_add.is_empty() {
-        let headers = answer.response_headers_to_add.iter();
+    if !response.response_headers_to_add.is_empty() {
+        let headers = response.response_headers_to_add.iter();
         let headers = headers.map(|header| json!({ "key": header.key, "value": header.value }));
         all.insert("responseHeadersToAdd".into(), headers.collect());
     }
-    if let Some(metadata) = &answer.dynamic_metadata {
+    if let Some(metadata) = &response.dynamic_metadata {
         all.insert("dynamicMetadata".into(), Value::Object(from_struct(metadata)));
     }
     Value::Object(all)

@@ -46,7 +46,7 @@ pub(super) struct Override {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Answer {
+pub(super) struct RateLimitResponse {
     #[prost(enumeration = "Code", tag = "1")]
     pub(super) overall_code: i32,
     #[prost(message, repeated, tag = "2")]
@@ -104,7 +104,7 @@ pub(super) struct HealthRequest {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct HealthAnswer {
+pub(super) struct HealthResponse {
     #[prost(enumeration = "Health", tag = "1")]
     pub(super) status: i32,
 }
@@ -130,7 +130,7 @@ pub(super) struct DiscoveryRequest {
     #[prost(string, tag = "5")]
     pub(super) response_nonce: String,
     #[prost(message, optional, tag = "6")]
-    pub(super) error_detail: Option<Refusal>,
+    pub(super) error_detail: Option<ErrorDetail>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -142,7 +142,7 @@ pub(super) struct Node {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Refusal {
+pub(super) struct ErrorDetail {
     #[prost(int32, tag = "1")]
     pub(super) code: i32,
     #[prost(string, tag = "2")]
@@ -150,7 +150,7 @@ pub(super) struct Refusal {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct DiscoveryAnswer {
+pub(super) struct DiscoveryResponse {
     #[prost(string, tag = "1")]
     pub(super) version_info: String,
     #[prost(message, repeated, tag = "2")]

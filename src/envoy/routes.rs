@@ -11,7 +11,7 @@ use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 
 use super::json;
-use super::message::{Answer, Code, Health, HealthAnswer, HealthRequest};
+use super::message::{Code, Health, HealthRequest, HealthResponse, RateLimitResponse};
 use super::metrics::Method;
 use super::service::Service;
 
@@ -31,7 +31,7 @@ pub(crate) fn grpc(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
         )
         .route(
             "/grpc.health.v1.Health/Check",
-            post(move |request| answer_health(checked.clone(), is_healthy.clone(), request)),
+            post(move |request| serve_health(checked.clone(), is_healthy.clone(), request)),
         )
         .fallback(|| async { tonic::Status::unimplemented("unknown method").into_http::<Body>() })
 }
@@ -41,21 +41,21 @@ async fn answer(service: Arc<Service>, request: Request) -> Response<Body> {
         let service = service.clone();
         async move {
             let _call = service.metrics.begin_call(Method::ShouldRateLimit);
-            let answer = service.answer(request.get_ref()).await;
+            let answer = service.should_rate_limit(request.get_ref()).await;
             answer.map(tonic::Response::new).map_err(|why| tonic::Status::unknown(why.to_string()))
         }
     });
-    let codec = ProstCodec::<Answer, super::message::Request>::default();
+    let codec = ProstCodec::<RateLimitResponse, super::message::Request>::default();
     Grpc::new(codec).max_decoding_message_size(MAX_REQUEST).unary(answer, request).await.map(Body::new)
 }
 
-async fn answer_health(service: Arc<Service>, is_healthy: IsHealthy, request: Request) -> Response<Body> {
+async fn serve_health(service: Arc<Service>, is_healthy: IsHealthy, request: Request) -> Response<Body> {
     let _call = service.metrics.begin_call(Method::Check);
     let status = if is_healthy() { Health::Serving } else { Health::NotServing }.into();
     let answer = tower::service_fn(move |_: tonic::Request<HealthRequest>| async move {
-        Ok::<_, tonic::Status>(tonic::Response::new(HealthAnswer { status }))
+        Ok::<_, tonic::Status>(tonic::Response::new(HealthResponse { status }))
     });
-    Grpc::new(ProstCodec::<HealthAnswer, HealthRequest>::default()).unary(answer, request).await.map(Body::new)
+    Grpc::new(ProstCodec::<HealthResponse, HealthRequest>::default()).unary(answer, request).await.map(Body::new)
 }
 
 /// Returns the router for the HTTP endpoints `/json` and `/healthcheck`.
@@ -65,28 +65,32 @@ pub(crate) fn http(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
     });
     Router::new()
         .route("/healthcheck", health)
-        .route("/json", post(move |request| async move { answer_json(&service, request).await }))
+        .route("/json", post(move |request| async move { serve_json(&service, request).await }))
 }
 
-async fn answer_json(service: &Service, request: Request) -> Response<Body> {
+async fn serve_json(service: &Service, request: Request) -> Response<Body> {
     let Ok(body) = to_bytes(request.into_body(), MAX_REQUEST).await else {
-        return told(StatusCode::PAYLOAD_TOO_LARGE, "text/plain", "The request body is larger than 1 MiB.\n".into());
+        return text_response(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "text/plain",
+            "The request body is larger than 1 MiB.\n".into(),
+        );
     };
     let Some(request) = json::read(&body) else {
         let message = "Invalid request. Send a RateLimitRequest of envoy.service.ratelimit.v3 as JSON.\n";
-        return told(StatusCode::BAD_REQUEST, "text/plain", message.into());
+        return text_response(StatusCode::BAD_REQUEST, "text/plain", message.into());
     };
-    match service.answer(&request).await {
+    match service.should_rate_limit(&request).await {
         Ok(answer) => {
             let is_over = answer.overall_code == i32::from(Code::OverLimit);
             let status = if is_over { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
-            told(status, "application/json", json::write(&answer).to_string())
+            text_response(status, "application/json", json::write(&answer).to_string())
         }
-        Err(why) => told(StatusCode::BAD_REQUEST, "text/plain", format!("{why}\n")),
+        Err(why) => text_response(StatusCode::BAD_REQUEST, "text/plain", format!("{why}\n")),
     }
 }
 
-fn told(status: StatusCode, kind: &'static str, text: String) -> Response<Body> {
+fn text_response(status: StatusCode, kind: &'static str, text: String) -> Response<Body> {
     let answer = Response::builder().status(status).header(header::CONTENT_TYPE, kind);
     answer.body(Body::from(text)).unwrap_or_default()
 }

@@ -12,17 +12,17 @@ use tokio::time::Instant;
 use super::charge::Reservation;
 use super::json;
 use super::loader::{Loader, Provider};
-use super::message::{Answer, Code, CurrentLimit, Descriptor, Header, Request, Status};
+use super::message::{Code, CurrentLimit, Descriptor, Header, RateLimitResponse, Request, Status};
 use super::metrics::{Charged, Metrics};
-use crate::config::envoy::{Answers, Health};
+use crate::config::envoy::{Health, ResponseOptions};
 use crate::config::rules::merge::Document;
 use crate::config::rules::{Found, Limit, Period, Rate, Rules};
-use crate::telemetry::{Asked, ReloadState, Telemetry};
+use crate::telemetry::{CallerUsage, ReloadState, Telemetry};
 use crate::{Caller, Callers, CallersError, Limiter, Quota};
 
 /// Time from the start of a call after which it stops waiting for fleet-wide usage figures. Half of Envoy's default
 /// timeout.
-const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(10);
+const USAGE_REFRESH_DEADLINE: std::time::Duration = std::time::Duration::from_millis(10);
 
 /// The rate limit service of one pod.
 pub(crate) struct Service {
@@ -31,14 +31,14 @@ pub(crate) struct Service {
     /// The result of the latest update from a control plane.
     pub(super) xds_state: ReloadState,
     loader: Loader,
-    answers: Answers,
+    answers: ResponseOptions,
     pub(crate) metrics: Metrics,
     /// `None` until the first rule set arrives, which may be empty.
-    known: RwLock<Option<Arc<Known>>>,
+    active: RwLock<Option<Arc<ActiveRules>>>,
 }
 
 /// The active rules, and the accounts of each domain.
-struct Known {
+struct ActiveRules {
     rules: Rules,
     accounts: BTreeMap<String, Accounts>,
 }
@@ -48,7 +48,7 @@ type Accounts = [Callers; Period::ALL.len()];
 
 /// An error returned instead of a decision. Envoy then acts according to its `failure_mode_deny` setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unanswered {
+pub(super) enum ServiceError {
     #[error("no rate limit rules have been loaded yet")]
     NoRules,
     #[error("rate limit domain must not be empty")]
@@ -60,7 +60,7 @@ pub(super) enum Unanswered {
 }
 
 /// A descriptor's matched limit, and the values that identify its account.
-struct Limited<'a> {
+struct MatchedLimit<'a> {
     limit: Cow<'a, Limit>,
     values: Vec<String>,
 }
@@ -77,7 +77,11 @@ impl Service {
     ///
     /// # Errors
     /// If the limiter cannot create the per-caller limits.
-    pub(crate) fn new(limiter: Limiter, telemetry: Arc<Telemetry>, answers: Answers) -> Result<Self, CallersError> {
+    pub(crate) fn new(
+        limiter: Limiter,
+        telemetry: Arc<Telemetry>,
+        answers: ResponseOptions,
+    ) -> Result<Self, CallersError> {
         // Register all four window lengths with the ledger up front. Domains added later use the same lengths.
         accounts(&limiter, "")?;
         let xds_state = telemetry.reload_states().add();
@@ -89,7 +93,7 @@ impl Service {
             loader,
             answers,
             metrics: Metrics::default(),
-            known: RwLock::default(),
+            active: RwLock::default(),
         })
     }
 
@@ -115,13 +119,13 @@ impl Service {
     pub(crate) fn replace(&self, rules: Rules) -> Result<(), CallersError> {
         let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), accounts(&self.limiter, domain)?)));
         let accounts = accounts.collect::<Result<_, CallersError>>()?;
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(Known { rules, accounts }));
+        *self.active.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(ActiveRules { rules, accounts }));
         Ok(())
     }
 
     /// Returns whether at least one domain has rules.
     pub(crate) fn has_rules(&self) -> bool {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.active.read().unwrap_or_else(PoisonError::into_inner);
         known.as_ref().is_some_and(|known| !known.rules.0.is_empty())
     }
 
@@ -129,7 +133,7 @@ impl Service {
     pub(crate) fn is_healthy(&self, requirement: Health) -> bool {
         match requirement {
             Health::Always => true,
-            Health::AfterFirstSnapshot => self.known.read().unwrap_or_else(PoisonError::into_inner).is_some(),
+            Health::AfterFirstSnapshot => self.active.read().unwrap_or_else(PoisonError::into_inner).is_some(),
             Health::WithRules => self.has_rules(),
         }
     }
@@ -138,18 +142,18 @@ impl Service {
     ///
     /// # Errors
     /// If the request is invalid or no rules are loaded. Nothing is charged then.
-    pub(super) async fn answer(&self, request: &Request) -> Result<Answer, Unanswered> {
+    pub(super) async fn should_rate_limit(&self, request: &Request) -> Result<RateLimitResponse, ServiceError> {
         self.decide(request).await.inspect_err(|_| self.metrics.count_error())
     }
 
-    async fn decide(&self, request: &Request) -> Result<Answer, Unanswered> {
+    async fn decide(&self, request: &Request) -> Result<RateLimitResponse, ServiceError> {
         let began = Instant::now();
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(Unanswered::NoRules)?;
+        let known = self.active.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(ServiceError::NoRules)?;
         if request.domain.is_empty() {
-            return Err(Unanswered::NoDomain);
+            return Err(ServiceError::NoDomain);
         }
         if request.descriptors.is_empty() {
-            return Err(Unanswered::NoDescriptors);
+            return Err(ServiceError::NoDescriptors);
         }
         if !known.accounts.contains_key(&request.domain) {
             self.metrics.count_unknown_domain(&request.domain, request.descriptors.len());
@@ -170,7 +174,7 @@ impl Service {
         let (fit, is_admitted) = self.charge(&known.rules, request, &counted, &is_unlimited).await;
         let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
         let shown: Vec<&Caller> = shown.filter(|it| it.rate.hits > 0).map(|counted| &counted.caller).collect();
-        Caller::refresh_all(&shown, FIGURES_WITHIN.saturating_sub(began.elapsed())).await;
+        Caller::refresh_all(&shown, USAGE_REFRESH_DEADLINE.saturating_sub(began.elapsed())).await;
         let statuses = counted.iter().zip(fit).zip(&request.descriptors);
         let statuses = statuses.map(|((counted, fits), descriptor)| match counted {
             Some(counted) => {
@@ -184,7 +188,7 @@ impl Service {
             None => Status { code: Code::Ok.into(), ..Status::default() },
         });
         let statuses = statuses.collect();
-        Ok(self.conclude(request, &counted, &is_unlimited, statuses, is_admitted))
+        Ok(self.build_response(request, &counted, &is_unlimited, statuses, is_admitted))
     }
 
     /// Charges a call. Returns whether each descriptor is within its limit, and whether the request is admitted.
@@ -204,10 +208,10 @@ impl Service {
         // Concurrently, so that a call waits one round trip however many descriptors it has.
         join_all(reservations.iter_mut().flatten().map(Reservation::acquire)).await;
         let fit: Vec<bool> = reservations.iter().map(|it| it.as_ref().is_none_or(Reservation::fits)).collect();
-        for (place, descriptor) in request.descriptors.iter().enumerate().filter(|(at, _)| counted[*at].is_some()) {
-            let admitted = if fit[place] { hits(request, descriptor) } else { 0 };
-            self.note(&request.domain, descriptor, admitted, fit[place]);
-            if let (Some(counted), Some(reservation), false) = (&counted[place], &reservations[place], fit[place]) {
+        for (index, descriptor) in request.descriptors.iter().enumerate().filter(|(at, _)| counted[*at].is_some()) {
+            let admitted = if fit[index] { hits(request, descriptor) } else { 0 };
+            self.record_usage(&request.domain, descriptor, admitted, fit[index]);
+            if let (Some(counted), Some(reservation), false) = (&counted[index], &reservations[index], fit[index]) {
                 let charged = counted.charged(hits(request, descriptor), false, reservation.remaining());
                 self.metrics.count_hits(rules, &request.domain, descriptor, charged);
             }
@@ -228,8 +232,8 @@ impl Service {
     /// apply.
     fn admits(&self, counted: &[Option<Counted<'_>>], is_unlimited: &[bool], fit: &[bool]) -> bool {
         let mut any_quota_passes = None;
-        for (place, counted) in counted.iter().enumerate().filter(|(place, _)| !is_unlimited[*place]) {
-            let passes = fit[place] || counted.as_ref().is_some_and(|counted| counted.limit.shadow_mode);
+        for (index, counted) in counted.iter().enumerate().filter(|(index, _)| !is_unlimited[*index]) {
+            let passes = fit[index] || counted.as_ref().is_some_and(|counted| counted.limit.shadow_mode);
             if self.is_quota(counted.as_ref()) {
                 *any_quota_passes.get_or_insert(false) |= passes;
             } else if !passes {
@@ -245,36 +249,36 @@ impl Service {
 
     /// Records a descriptor's hits and rejections for the list of busiest callers. Only its keys are recorded, because
     /// a value may be a credential.
-    fn note(&self, domain: &str, descriptor: &Descriptor, hits: u64, fits: bool) {
+    fn record_usage(&self, domain: &str, descriptor: &Descriptor, hits: u64, fits: bool) {
         let who = descriptor.entries.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>().join(", ");
-        let asked = Asked { requests: hits, tokens: 0, refused: u64::from(!fits) };
-        self.telemetry.callers().note(domain, &who, asked);
+        let asked = CallerUsage { requests: hits, tokens: 0, refused: u64::from(!fits) };
+        self.telemetry.callers().record(domain, &who, asked);
     }
 
     /// Builds the response from the statuses of the descriptors.
-    fn conclude(
+    fn build_response(
         &self,
         request: &Request,
         counted: &[Option<Counted<'_>>],
         is_unlimited: &[bool],
         statuses: Vec<Status>,
         is_admitted: bool,
-    ) -> Answer {
-        let mut ordinary = statuses.iter().enumerate().filter(|(place, _)| !self.is_quota(counted[*place].as_ref()));
+    ) -> RateLimitResponse {
+        let mut ordinary = statuses.iter().enumerate().filter(|(index, _)| !self.is_quota(counted[*index].as_ref()));
         let refusing = ordinary.rfind(|(_, status)| is_over(status));
         let shown = refusing.map(|(_, status)| status).or_else(|| {
             let with_limit = statuses.iter().filter(|status| status.current_limit.is_some());
             with_limit.min_by_key(|status| status.limit_remaining)
         });
         let headers = self.answers.headers.as_ref().zip(shown).map(|(names, status)| headers(names, status));
-        let passed = statuses.iter().enumerate().filter(|(place, status)| !is_unlimited[*place] && !is_over(status));
-        let passed = passed.filter_map(|(place, _)| counted[place].as_ref());
+        let passed = statuses.iter().enumerate().filter(|(index, status)| !is_unlimited[*index] && !is_over(status));
+        let passed = passed.filter_map(|(index, _)| counted[index].as_ref());
         let metadata = self.answers.metadata.then(|| metadata(request, passed.map(|counted| &counted.limit.metadata)));
         let statuses = statuses.into_iter().zip(is_unlimited).map(|(status, is_unlimited)| match is_unlimited {
             true => Status { code: Code::Ok.into(), limit_remaining: u32::MAX, ..Status::default() },
             false => status,
         });
-        Answer {
+        RateLimitResponse {
             overall_code: if is_admitted { Code::Ok } else { Code::OverLimit }.into(),
             statuses: statuses.collect(),
             response_headers_to_add: headers.unwrap_or_default(),
@@ -307,30 +311,30 @@ impl Counted<'_> {
     }
 }
 
-impl Known {
+impl ActiveRules {
     /// Returns the limit of a descriptor, if it has one.
-    fn limit_of<'a>(&'a self, domain: &str, descriptor: &Descriptor) -> Result<Option<Limited<'a>>, Unanswered> {
+    fn limit_of<'a>(&'a self, domain: &str, descriptor: &Descriptor) -> Result<Option<MatchedLimit<'a>>, ServiceError> {
         if !self.accounts.contains_key(domain) {
             return Ok(None);
         }
         let mut values: Vec<String> =
             descriptor.entries.iter().flat_map(|entry| [entry.key.clone(), format!("={}", entry.value)]).collect();
         if let Some(other) = &descriptor.limit {
-            let per = Period::numbered(other.unit).map_err(Unanswered::Unit)?;
+            let per = Period::numbered(other.unit).map_err(ServiceError::Unit)?;
             let rate = Some(Rate { hits: other.requests_per_unit, per });
-            return Ok(Some(Limited { limit: Cow::Owned(Limit { rate, ..Limit::default() }), values }));
+            return Ok(Some(MatchedLimit { limit: Cow::Owned(Limit { rate, ..Limit::default() }), values }));
         }
         let entries: Vec<(&str, &str)> =
             descriptor.entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str())).collect();
         let Some(Found { limit, shared }) = self.rules.find(domain, &entries) else { return Ok(None) };
-        for (place, wildcard) in shared {
-            values[2 * place + 1] = format!("~{wildcard}");
+        for (index, wildcard) in shared {
+            values[2 * index + 1] = format!("~{wildcard}");
         }
-        Ok(Some(Limited { limit: Cow::Borrowed(limit), values }))
+        Ok(Some(MatchedLimit { limit: Cow::Borrowed(limit), values }))
     }
 
     /// Looks up the account for a matched limit. Returns `None` if the limit is unlimited.
-    fn counted<'a>(&self, domain: &str, Limited { limit, values }: Limited<'a>) -> Option<Counted<'a>> {
+    fn counted<'a>(&self, domain: &str, MatchedLimit { limit, values }: MatchedLimit<'a>) -> Option<Counted<'a>> {
         let rate = limit.rate?;
         let accounts = &self.accounts.get(domain)?[rate.per as usize - 1];
         let caller = accounts.of_amount(rate.hits.max(1).into()).caller(values);

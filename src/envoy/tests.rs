@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tower::ServiceExt;
 
 use super::charge::Reservation;
-use super::message::{Answer, Code, Descriptor, Entry, HealthAnswer};
+use super::message::{Code, Descriptor, Entry, HealthResponse, RateLimitResponse};
 use super::{Service, grpc, http};
-use crate::config::envoy::{Answers, Charge, Health};
+use crate::config::envoy::{Charge, Health, ResponseOptions};
 use crate::config::read_rules;
 use crate::config::rules::Rules;
 use crate::telemetry::Telemetry;
@@ -40,9 +40,9 @@ descriptors:
 ";
 
 #[derive(Clone, Default)]
-struct Hand(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_unix_ms(NOW + self.0.load(Ordering::Relaxed))
     }
@@ -51,13 +51,13 @@ impl Clock for Hand {
 struct Pod {
     json: Router,
     grpc: Router,
-    clock: Hand,
+    clock: ManualClock,
     service: Arc<Service>,
 }
 
 impl Pod {
-    fn new(answers: Answers) -> Self {
-        let clock = Hand::default();
+    fn new(answers: ResponseOptions) -> Self {
+        let clock = ManualClock::default();
         let limiter = Limiter::builder().clock(clock.clone()).seed(1).build().unwrap();
         let service = Arc::new(Service::new(limiter, Arc::new(Telemetry::new()), answers).unwrap());
         assert!(!service.has_rules());
@@ -73,9 +73,9 @@ impl Pod {
 
     async fn ask(&self, request: Value) -> (u16, Value) {
         let request = Request::post("/json").body(Body::from(request.to_string())).unwrap();
-        let answer = self.json.clone().oneshot(request).await.unwrap();
-        let status = answer.status().as_u16();
-        let body = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let response = self.json.clone().oneshot(request).await.unwrap();
+        let status = response.status().as_u16();
+        let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         (status, serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).into()))
     }
 
@@ -83,8 +83,8 @@ impl Pod {
     async fn each(&self, descriptors: &[Value]) -> Vec<(bool, u64)> {
         let mut all = Vec::new();
         for descriptor in descriptors {
-            let (status, answer) = self.ask(json!({ "domain": "d", "descriptors": [descriptor] })).await;
-            all.push((status == 200, answer["statuses"][0]["limitRemaining"].as_u64().unwrap_or(0)));
+            let (status, response) = self.ask(json!({ "domain": "d", "descriptors": [descriptor] })).await;
+            all.push((status == 200, response["statuses"][0]["limitRemaining"].as_u64().unwrap_or(0)));
         }
         all
     }
@@ -94,11 +94,11 @@ impl Pod {
         body.extend_from_slice(&(message.encoded_len() as u32).to_be_bytes());
         body.extend(message.encode_to_vec());
         let request = Request::post(method).header(header::CONTENT_TYPE, "application/grpc").body(Body::from(body));
-        let answer = self.grpc.clone().oneshot(request.unwrap()).await.unwrap();
-        if let Some(why) = answer.headers().get("grpc-message") {
+        let response = self.grpc.clone().oneshot(request.unwrap()).await.unwrap();
+        if let Some(why) = response.headers().get("grpc-message") {
             return Err(why.to_str().unwrap().to_owned());
         }
-        let body = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         Ok(A::decode(&body[5..]).unwrap())
     }
 }
@@ -116,28 +116,28 @@ fn hits(hits: u64) -> Value {
 
 #[tokio::test]
 async fn descriptor_hits_override_request_hits() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     let tenant = |more| of("tenant", "t", more);
-    let told = pod.each(&[tenant(hits(4)), tenant(json!({})), tenant(hits(0)), tenant(hits(5))]).await;
-    assert_eq!(told, [(true, 6), (true, 5), (true, 5), (true, 0)]);
+    let results = pod.each(&[tenant(hits(4)), tenant(json!({})), tenant(hits(0)), tenant(hits(5))]).await;
+    assert_eq!(results, [(true, 6), (true, 5), (true, 5), (true, 0)]);
     // A zero-hit check passes when usage is exactly at the limit, and fails once usage is above it.
-    let told = pod.each(&[tenant(hits(0)), tenant(hits(1)), tenant(hits(0))]).await;
-    assert_eq!(told, [(true, 0), (false, 0), (false, 0)]);
-    let (_, answer) =
+    let results = pod.each(&[tenant(hits(0)), tenant(hits(1)), tenant(hits(0))]).await;
+    assert_eq!(results, [(true, 0), (false, 0), (false, 0)]);
+    let (_, response) =
         pod.ask(json!({ "domain": "d", "hits_addend": 7, "descriptors": [of("tenant", "u", json!({}))] })).await;
     let limit = json!({ "requestsPerUnit": 10, "unit": "MINUTE" });
     let status = json!({ "code": "OK", "currentLimit": limit, "limitRemaining": 3, "durationUntilReset": "30s" });
-    assert_eq!(answer, json!({ "overallCode": "OK", "statuses": [status] }));
+    assert_eq!(response, json!({ "overallCode": "OK", "statuses": [status] }));
     pod.clock.0.store(30_000, Ordering::Relaxed);
     assert_eq!(pod.each(&[tenant(hits(1))]).await, [(true, 9)], "the limit resets in the next minute");
 }
 
 #[tokio::test]
 async fn rejected_hits_are_charged_except_in_reserve_mode() {
-    for (charge, told) in [(Charge::Always, [(false, 0), (false, 0)]), (Charge::Reserve, [(false, 0), (true, 1)])] {
-        let pod = Pod::new(Answers { charges: [("d".into(), charge)].into(), ..Answers::default() });
+    for (charge, results) in [(Charge::Always, [(false, 0), (false, 0)]), (Charge::Reserve, [(false, 0), (true, 1)])] {
+        let pod = Pod::new(ResponseOptions { charges: [("d".into(), charge)].into(), ..ResponseOptions::default() });
         let asked = [hits(8), hits(5), hits(1)].map(|hits| of("tenant", "t", hits));
-        assert_eq!(pod.each(&asked).await[1..], told, "{charge:?}");
+        assert_eq!(pod.each(&asked).await[1..], results, "{charge:?}");
     }
 }
 
@@ -154,7 +154,7 @@ async fn the_charging_mode_decides_which_descriptors_a_rejected_request_uses() {
         (Charge::Exceeded, [(true, 8), (false, 0)]),
         (Charge::Reserve, [(true, 8), (true, 1)]),
     ] {
-        let pod = Pod::new(Answers { default_charge, ..Answers::default() });
+        let pod = Pod::new(ResponseOptions { default_charge, ..ResponseOptions::default() });
         assert_eq!([narrow_and_wide(&pod, "team", 2).await, narrow_and_wide(&pod, "team", 2).await], [200, 429]);
         let checks = [of("tenant", "t", hits(0)), of("team", "b1", hits(0))];
         assert_eq!(pod.each(&checks).await, expected, "{default_charge:?}");
@@ -163,7 +163,7 @@ async fn the_charging_mode_decides_which_descriptors_a_rejected_request_uses() {
 
 #[tokio::test]
 async fn an_admitted_request_is_charged_to_a_shadow_rule_that_it_exceeds() {
-    let pod = Pod::new(Answers { default_charge: Charge::Reserve, ..Answers::default() });
+    let pod = Pod::new(ResponseOptions { default_charge: Charge::Reserve, ..ResponseOptions::default() });
     assert_eq!(narrow_and_wide(&pod, "shadow", 2).await, 200);
     let checks = [of("tenant", "t", hits(0)), of("shadow", "b1", hits(0))];
     assert_eq!(pod.each(&checks).await, [(true, 8), (true, 0)]);
@@ -172,7 +172,7 @@ async fn an_admitted_request_is_charged_to_a_shadow_rule_that_it_exceeds() {
 #[tokio::test]
 async fn huge_charges_and_equal_refunds_leave_usage_as_it_was() {
     for amount in [1 << 40, 1 << 62, 1 << 63, u64::MAX] {
-        let pod = Pod::new(Answers::default());
+        let pod = Pod::new(ResponseOptions::default());
         let huge = |back| of("tenant", "t", json!({ "hitsAddend": amount.to_string(), "isNegativeHits": back }));
         let calls =
             [of("tenant", "t", hits(4)), huge(false), huge(false), huge(false), huge(true), huge(true), huge(true)];
@@ -184,7 +184,7 @@ async fn huge_charges_and_equal_refunds_leave_usage_as_it_was() {
 
 #[test]
 fn a_call_that_is_cancelled_before_its_verdict_is_charged() {
-    let limiter = Limiter::builder().clock(Hand::default()).build().unwrap();
+    let limiter = Limiter::builder().clock(ManualClock::default()).build().unwrap();
     let caller = limiter.callers("d", [Quota::requests(10).per_minute()]).unwrap().caller(["t"]);
     drop(Reservation::new(&caller, 10, 3));
     assert_eq!(caller.standings()[0].remaining(), 7);
@@ -192,7 +192,8 @@ fn a_call_that_is_cancelled_before_its_verdict_is_charged() {
 
 #[test]
 fn health_depends_on_rules_only_if_that_is_required() {
-    let service = Service::new(Limiter::builder().build().unwrap(), Arc::new(Telemetry::new()), Answers::default());
+    let service =
+        Service::new(Limiter::builder().build().unwrap(), Arc::new(Telemetry::new()), ResponseOptions::default());
     let service = service.unwrap();
     let health = || [Health::Always, Health::AfterFirstSnapshot, Health::WithRules].map(|it| service.is_healthy(it));
     assert_eq!(health(), [true, false, false]);
@@ -204,41 +205,41 @@ fn health_depends_on_rules_only_if_that_is_required() {
 
 #[tokio::test]
 async fn an_empty_rule_set_admits_everything() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     pod.service.replace(Rules::default()).unwrap();
     assert_eq!(pod.each(&[of("none", "x", hits(1))]).await, [(true, 0)]);
 }
 
 #[tokio::test]
 async fn a_refund_never_gives_more_than_was_charged() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     let back = |hits: u64| of("tenant", "t", json!({ "hitsAddend": hits.to_string(), "isNegativeHits": true }));
     let take = |more| of("tenant", "t", hits(more));
-    let told = pod.each(&[back(50), take(8), back(5), take(7), back(99), take(10), take(1)]).await;
-    assert_eq!(told, [(true, 10), (true, 2), (true, 7), (true, 0), (true, 10), (true, 0), (false, 0)]);
+    let results = pod.each(&[back(50), take(8), back(5), take(7), back(99), take(10), take(1)]).await;
+    assert_eq!(results, [(true, 10), (true, 2), (true, 7), (true, 0), (true, 10), (true, 0), (false, 0)]);
 }
 
 #[tokio::test]
 async fn rule_matching_follows_reference_service() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     let one = json!({});
     // A descriptor without a rule is admitted, and its status has no limit.
-    let (_, answer) = pod.ask(json!({ "domain": "d", "descriptors": [of("other", "x", one.clone())] })).await;
-    assert_eq!(answer, json!({ "overallCode": "OK", "statuses": [{ "code": "OK" }] }));
-    let (_, answer) = pod.ask(json!({ "domain": "other", "descriptors": [of("tenant", "x", hits(99))] })).await;
-    assert_eq!(answer["overallCode"], "OK");
+    let (_, response) = pod.ask(json!({ "domain": "d", "descriptors": [of("other", "x", one.clone())] })).await;
+    assert_eq!(response, json!({ "overallCode": "OK", "statuses": [{ "code": "OK" }] }));
+    let (_, response) = pod.ask(json!({ "domain": "other", "descriptors": [of("tenant", "x", hits(99))] })).await;
+    assert_eq!(response["overallCode"], "OK");
     // With `share_threshold`, all values that match a wildcard share one counter. Without it, each has its own.
-    let told = pod.each(&[of("team", "a1", hits(3)), of("team", "a2", one.clone())]).await;
-    assert_eq!(told, [(true, 0), (false, 0)]);
-    let told = pod.each(&[of("team", "b1", hits(3)), of("team", "b2", one.clone())]).await;
-    assert_eq!(told, [(true, 0), (true, 2)]);
+    let results = pod.each(&[of("team", "a1", hits(3)), of("team", "a2", one.clone())]).await;
+    assert_eq!(results, [(true, 0), (false, 0)]);
+    let results = pod.each(&[of("team", "b1", hits(3)), of("team", "b2", one.clone())]).await;
+    assert_eq!(results, [(true, 0), (true, 2)]);
     // The rule that matches the descriptor's last entry applies.
     let both = json!({ "entries": [{ "key": "tenant", "value": "t" }, { "key": "path", "value": "/" }] });
     assert_eq!(pod.each(&[both.clone(), both.clone(), both]).await, [(true, 1), (true, 0), (false, 0)]);
     // A limit override in the descriptor replaces the rule's limit.
     let own = |per: &str, amount: u32| json!({ "limit": { "requestsPerUnit": amount, "unit": per }, "hitsAddend": 3 });
-    let told = pod.each(&[of("tenant", "o", own("MINUTE", 4)), of("other", "o", own("SECOND", 2))]).await;
-    assert_eq!(told, [(true, 1), (false, 0)]);
+    let results = pod.each(&[of("tenant", "o", own("MINUTE", 4)), of("other", "o", own("SECOND", 2))]).await;
+    assert_eq!(results, [(true, 1), (false, 0)]);
     let (status, why) = pod.ask(json!({ "domain": "d", "descriptors": [of("tenant", "o", own("WEEK", 4))] })).await;
     assert!(status == 400 && why.as_str().unwrap().contains("per week is not supported"), "{why}");
     assert_eq!(pod.each(&[of("none", "x", hits(0)), of("none", "x", one)]).await, [(true, 0), (false, 0)]);
@@ -246,24 +247,24 @@ async fn rule_matching_follows_reference_service() {
 
 #[tokio::test]
 async fn all_descriptors_are_charged_and_replaces_applies() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     let one = || json!({});
     let ask = |first: &'static str, second| json!({ "domain": "d", "descriptors": [of("tenant", first, one()), of("all", second, one())] });
-    let codes = |answer: &Value| [0, 1].map(|place| answer["statuses"][place]["code"].as_str().unwrap().to_owned());
+    let codes = |response: &Value| [0, 1].map(|place| response["statuses"][place]["code"].as_str().unwrap().to_owned());
     assert_eq!(codes(&pod.ask(ask("t", "x")).await.1), ["OK", "OK"]);
-    let (status, answer) = pod.ask(ask("t", "x")).await;
-    assert_eq!((status, codes(&answer)), (429, ["OK".into(), "OVER_LIMIT".into()]));
-    assert_eq!(answer["statuses"][0]["limitRemaining"], 8, "charged although the other descriptor is over its limit");
+    let (status, response) = pod.ask(ask("t", "x")).await;
+    assert_eq!((status, codes(&response)), (429, ["OK".into(), "OVER_LIMIT".into()]));
+    assert_eq!(response["statuses"][0]["limitRemaining"], 8, "charged although the other descriptor is over its limit");
     // The `vip` rule replaces the exhausted `all` rule. An unlimited rule reports no limit.
-    let (status, answer) = pod.ask(ask("vip", "x")).await;
-    assert_eq!((status, &answer["statuses"][1]), (200, &json!({ "code": "OK" })));
-    let (_, answer) = pod.ask(ask("free", "y")).await;
-    assert_eq!(answer["statuses"][0], json!({ "code": "OK", "limitRemaining": u32::MAX }));
+    let (status, response) = pod.ask(ask("vip", "x")).await;
+    assert_eq!((status, &response["statuses"][1]), (200, &json!({ "code": "OK" })));
+    let (_, response) = pod.ask(ask("free", "y")).await;
+    assert_eq!(response["statuses"][0], json!({ "code": "OK", "limitRemaining": u32::MAX }));
 }
 
 #[tokio::test]
 async fn shadow_rules_never_reject_and_quota_rules_reject_together() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     let one = || json!({});
     assert_eq!(pod.each(&[of("shadow", "x", one()), of("shadow", "x", one())]).await, [(true, 0), (true, 0)]);
     let ask = |values: &[&str]| {
@@ -271,27 +272,27 @@ async fn shadow_rules_never_reject_and_quota_rules_reject_together() {
         json!({ "domain": "d", "descriptors": descriptors })
     };
     assert_eq!(pod.ask(ask(&["a"])).await.0, 200);
-    let (status, answer) = pod.ask(ask(&["a", "b"])).await;
+    let (status, response) = pod.ask(ask(&["a", "b"])).await;
     assert_eq!(
-        (status, &answer["statuses"][0]["code"]),
+        (status, &response["statuses"][0]["code"]),
         (200, &json!("OVER_LIMIT")),
         "the other quota rule has capacity"
     );
     assert_eq!(pod.ask(ask(&["a", "b"])).await.0, 429);
-    let pod = Pod::new(Answers { shadow_mode: true, ..Answers::default() });
+    let pod = Pod::new(ResponseOptions { shadow_mode: true, ..ResponseOptions::default() });
     assert_eq!(pod.each(&[of("all", "x", one()), of("all", "x", one())]).await, [(true, 0), (true, 0)]);
 }
 
 #[tokio::test]
 async fn headers_and_metadata_are_added_when_enabled() {
     let headers = Some(["Limit", "Remaining", "Reset"].map(str::to_owned));
-    let pod = Pod::new(Answers { headers, metadata: true, ..Answers::default() });
+    let pod = Pod::new(ResponseOptions { headers, metadata: true, ..ResponseOptions::default() });
     let descriptors = [of("tenant", "t", json!({})), of("quota", "q", json!({}))];
-    let (_, answer) = pod.ask(json!({ "domain": "d", "hitsAddend": 1, "descriptors": descriptors })).await;
+    let (_, response) = pod.ask(json!({ "domain": "d", "hitsAddend": 1, "descriptors": descriptors })).await;
     let header = |key: &str, value: &str| json!({ "key": key, "value": value });
     let expected = json!([header("Limit", "1"), header("Remaining", "0"), header("Reset", "30")]);
-    assert_eq!(answer["responseHeadersToAdd"], expected, "headers describe the descriptor with the least remaining");
-    let shown = &answer["dynamicMetadata"];
+    assert_eq!(response["responseHeadersToAdd"], expected, "headers describe the descriptor with the least remaining");
+    let shown = &response["dynamicMetadata"];
     assert_eq!(shown["descriptors"], json!([{ "entries": ["tenant=t"] }, { "entries": ["quota=q"] }]));
     assert_eq!((&shown["domain"], &shown["hitsAddend"]), (&json!("d"), &json!(1.0)));
     assert_eq!(shown["metadata"], json!({ "model": { "of": "x" } }));
@@ -299,7 +300,7 @@ async fn headers_and_metadata_are_added_when_enabled() {
 
 #[tokio::test]
 async fn grpc_requests_are_served() {
-    let pod = Pod::new(Answers::default());
+    let pod = Pod::new(ResponseOptions::default());
     let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
     let entry = Entry { key: "tenant".into(), value: "t".into() };
     let descriptor = Descriptor { entries: vec![entry], hits_addend: Some(0), ..Descriptor::default() };
@@ -307,14 +308,14 @@ async fn grpc_requests_are_served() {
     let mut left = Vec::new();
     for hits_addend in [Some(0), None, Some(2)] {
         request.descriptors[0].hits_addend = hits_addend;
-        let answer: Answer = pod.call(path, &request).await.unwrap();
-        left.push((answer.overall_code, answer.statuses[0].limit_remaining));
+        let response: RateLimitResponse = pod.call(path, &request).await.unwrap();
+        left.push((response.overall_code, response.statuses[0].limit_remaining));
     }
     let (ok, over) = (Code::Ok.into(), Code::OverLimit.into());
     assert_eq!(left, [(ok, 10), (ok, 1), (over, 0)], "an explicit 0 differs from an absent hits_addend");
     request.domain.clear();
-    assert!(pod.call::<Answer>(path, &request).await.unwrap_err().contains("domain"));
-    let health: HealthAnswer = pod.call("/grpc.health.v1.Health/Check", &request).await.unwrap();
+    assert!(pod.call::<RateLimitResponse>(path, &request).await.unwrap_err().contains("domain"));
+    let health: HealthResponse = pod.call("/grpc.health.v1.Health/Check", &request).await.unwrap();
     assert_eq!(health.status, 1);
-    assert!(pod.call::<Answer>("/other", &request).await.unwrap_err().contains("unknown%20method"));
+    assert!(pod.call::<RateLimitResponse>("/other", &request).await.unwrap_err().contains("unknown%20method"));
 }

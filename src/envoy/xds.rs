@@ -22,7 +22,7 @@ use tonic_prost::ProstCodec;
 
 use super::json;
 use super::loader::Provider;
-use super::message::{DiscoveryAnswer, DiscoveryRequest, Node, Refusal};
+use super::message::{DiscoveryRequest, DiscoveryResponse, ErrorDetail, Node};
 use super::resource::{self, TYPE_URL as RULES};
 use super::service::Service;
 use crate::config::envoy::Xds;
@@ -106,22 +106,22 @@ where
     T: GrpcService<tonic::body::Body>,
     T::ResponseBody: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
-    let (tell, told) = mpsc::channel(1);
-    let ask = |version: &str, nonce: String, error_detail: Option<Refusal>| DiscoveryRequest {
+    let (sender, receiver) = mpsc::channel(1);
+    let ask = |version: &str, nonce: String, error_detail: Option<ErrorDetail>| DiscoveryRequest {
         version_info: version.into(),
         node: Some(node(from)),
         type_url: RULES.into(),
         response_nonce: nonce,
         error_detail,
     };
-    tell.send(ask(version, String::new(), None)).await.map_err(has_ended)?;
+    sender.send(ask(version, String::new(), None)).await.map_err(has_ended)?;
     let mut grpc = Grpc::with_origin(client, from.server.clone()).max_decoding_message_size(from.client.max_message);
     grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.into().to_string()))?;
-    let codec = ProstCodec::<DiscoveryRequest, DiscoveryAnswer>::default();
-    let mut request = tonic::Request::new(ReceiverStream::new(told));
+    let codec = ProstCodec::<DiscoveryRequest, DiscoveryResponse>::default();
+    let mut request = tonic::Request::new(ReceiverStream::new(receiver));
     *request.metadata_mut() = tonic::metadata::MetadataMap::from_headers(from.client.headers.clone());
-    let mut answers = grpc.streaming(request, PathAndQuery::from_static(METHOD), codec).await?.into_inner();
-    while let Some(answer) = answers.message().await? {
+    let mut responses = grpc.streaming(request, PathAndQuery::from_static(METHOD), codec).await?.into_inner();
+    while let Some(answer) = responses.message().await? {
         let documents = answer.resources.iter().map(resource::parse).collect();
         let taken = service.load(Provider::Xds, documents, merges).map_err(|error| error.to_string());
         let refusal = match taken {
@@ -145,10 +145,10 @@ where
                 let shown = format!("xds: version {:?} of the control plane's rules is invalid", answer.version_info);
                 service.xds_state.reject("xds", shown);
                 tokio::time::sleep(NACK_DELAY).await;
-                Some(Refusal { code: tonic::Code::InvalidArgument as i32, message })
+                Some(ErrorDetail { code: tonic::Code::InvalidArgument as i32, message })
             }
         };
-        tell.send(ask(version, answer.nonce, refusal)).await.map_err(has_ended)?;
+        sender.send(ask(version, answer.nonce, refusal)).await.map_err(has_ended)?;
     }
     Ok(())
 }
@@ -169,47 +169,48 @@ mod tests {
     use super::super::message::{self, Descriptor, Entry, Rule as Told, RuleLimit, RuleSet};
     use super::*;
     use crate::telemetry::Telemetry;
-    use crate::{Limiter, config::envoy::Answers};
+    use crate::{Limiter, config::envoy::ResponseOptions};
 
     /// Returns a fake control plane that sends one response per request and closes the stream after the last. It
     /// forwards the requests it receives to the channel.
-    fn control_plane(answers: Vec<DiscoveryAnswer>, heard: mpsc::UnboundedSender<DiscoveryRequest>) -> Router {
+    fn control_plane(responses: Vec<DiscoveryResponse>, received: mpsc::UnboundedSender<DiscoveryRequest>) -> Router {
         let ask = move |request: Request| {
-            let (answers, heard) = (answers.clone(), heard.clone());
+            let (responses, received) = (responses.clone(), received.clone());
             let follow = tower::service_fn(move |request: tonic::Request<tonic::Streaming<DiscoveryRequest>>| {
-                let (mut answers, heard) = (answers.clone().into_iter(), heard.clone());
-                let (tell, told) = mpsc::channel(1);
+                let (mut responses, received) = (responses.clone().into_iter(), received.clone());
+                let (sender, receiver) = mpsc::channel(1);
                 tokio::spawn(async move {
-                    let mut asked = request.into_inner();
-                    while let Ok(Some(request)) = asked.message().await {
-                        heard.send(request).unwrap();
-                        let Some(answer) = answers.next() else { return };
-                        tell.send(Ok(answer)).await.unwrap();
+                    let mut requests = request.into_inner();
+                    while let Ok(Some(request)) = requests.message().await {
+                        received.send(request).unwrap();
+                        let Some(answer) = responses.next() else { return };
+                        sender.send(Ok(answer)).await.unwrap();
                     }
                 });
-                async { Ok::<_, tonic::Status>(tonic::Response::new(ReceiverStream::new(told))) }
+                async { Ok::<_, tonic::Status>(tonic::Response::new(ReceiverStream::new(receiver))) }
             });
             async move {
-                let mut grpc = tonic::server::Grpc::new(ProstCodec::<DiscoveryAnswer, DiscoveryRequest>::default());
+                let mut grpc = tonic::server::Grpc::new(ProstCodec::<DiscoveryResponse, DiscoveryRequest>::default());
                 grpc.streaming(follow, request).await.map(Body::new)
             }
         };
         Router::new().route(METHOD, post(ask))
     }
 
-    fn answer(version: &str, unit: i32, requests_per_unit: u32) -> DiscoveryAnswer {
+    fn answer(version: &str, unit: i32, requests_per_unit: u32) -> DiscoveryResponse {
         let rate_limit = Some(RuleLimit { unit, requests_per_unit, ..RuleLimit::default() });
         let rule = Told { key: "tenant".into(), rate_limit, ..Told::default() };
         let set = RuleSet { name: "first".into(), domain: "d".into(), descriptors: vec![rule] };
         let resource = Any { type_url: RULES.into(), value: set.encode_to_vec() };
         let (version_info, nonce) = (version.into(), format!("n{version}"));
-        DiscoveryAnswer { version_info, resources: vec![resource], type_url: RULES.into(), nonce }
+        DiscoveryResponse { version_info, resources: vec![resource], type_url: RULES.into(), nonce }
     }
 
     #[tokio::test]
     async fn rejected_rules_are_reported_until_valid_ones_arrive() {
         let telemetry = Arc::new(Telemetry::new());
-        let service = Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), Answers::default()).unwrap();
+        let service =
+            Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), ResponseOptions::default()).unwrap();
         let server = "http://control-plane.invalid".parse().unwrap();
         let from =
             Xds { server, node: "n".into(), pair: None, authority: None, name: None, client: Default::default() };
@@ -225,7 +226,7 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_with_an_invalid_rule_is_acknowledged() {
         let limiter = Limiter::builder().build().unwrap();
-        let service = Service::new(limiter, Arc::new(Telemetry::new()), Answers::default()).unwrap();
+        let service = Service::new(limiter, Arc::new(Telemetry::new()), ResponseOptions::default()).unwrap();
         let from = Xds {
             server: "http://control-plane.invalid".parse().unwrap(),
             node: "envoy-ratelimit".into(),
@@ -234,30 +235,31 @@ mod tests {
             name: None,
             client: Default::default(),
         };
-        let (heard, mut asked) = mpsc::unbounded_channel();
-        let answers = vec![answer("1", 2, 5), answer("2", 6, 5), answer("3", 3, 7)];
+        let (received, mut requests) = mpsc::unbounded_channel();
+        let responses = vec![answer("1", 2, 5), answer("2", 6, 5), answer("3", 3, 7)];
         let mut version = String::new();
-        session(&service, (&from, false), control_plane(answers, heard), &mut version).await.unwrap();
+        session(&service, (&from, false), control_plane(responses, received), &mut version).await.unwrap();
         assert_eq!(version, "3");
 
-        let mut said = Vec::new();
-        while let Ok(request) = asked.try_recv() {
+        let mut acks = Vec::new();
+        while let Ok(request) = requests.try_recv() {
             assert_eq!((request.node.unwrap().id, &*request.type_url), ("envoy-ratelimit".into(), RULES));
-            said.push((request.version_info, request.response_nonce, request.error_detail.map(|why| why.message)));
+            acks.push((request.version_info, request.response_nonce, request.error_detail.map(|why| why.message)));
         }
         let expected = [("", "", None), ("1", "n1", None), ("2", "n2", None), ("3", "n3", None)];
-        assert_eq!(said, expected.map(|(version, nonce, why)| (version.to_owned(), nonce.to_owned(), why)));
+        assert_eq!(acks, expected.map(|(version, nonce, why)| (version.to_owned(), nonce.to_owned(), why)));
 
         let entries = vec![Entry { key: "tenant".into(), value: "a".into() }];
         let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
         let request = message::Request { domain: "d".into(), descriptors, hits_addend: 1 };
-        assert_eq!(service.answer(&request).await.unwrap().statuses[0].limit_remaining, 6);
+        assert_eq!(service.should_rate_limit(&request).await.unwrap().statuses[0].limit_remaining, 6);
     }
 
     #[tokio::test]
     async fn an_invalid_rule_or_resource_affects_only_itself_across_reconnects() {
         let telemetry = Arc::new(Telemetry::new());
-        let service = Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), Answers::default()).unwrap();
+        let service =
+            Service::new(Limiter::builder().build().unwrap(), telemetry.clone(), ResponseOptions::default()).unwrap();
         let server = "http://control-plane.invalid".parse().unwrap();
         let from =
             Xds { server, node: "n".into(), pair: None, authority: None, name: None, client: Default::default() };
@@ -281,13 +283,13 @@ mod tests {
             (vec![resource("b", 2, 8)], [None, Some(8)], 0),
         ] {
             let (sender, _requests) = mpsc::unbounded_channel();
-            let snapshot = DiscoveryAnswer { resources, ..answer("1", 2, 1) };
+            let snapshot = DiscoveryResponse { resources, ..answer("1", 2, 1) };
             session(&service, (&from, false), control_plane(vec![snapshot], sender), &mut String::new()).await.unwrap();
             for (domain, limit) in ["a", "b"].into_iter().zip(limits) {
                 let entries = vec![Entry { key: "key".into(), value: "SECRET".into() }];
                 let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
                 let request = message::Request { domain: domain.into(), descriptors, hits_addend: 1 };
-                let status = service.answer(&request).await.unwrap().statuses.remove(0);
+                let status = service.should_rate_limit(&request).await.unwrap().statuses.remove(0);
                 assert_eq!(status.current_limit.map(|limit| limit.requests_per_unit), limit, "{limits:?}");
             }
             let shown = telemetry.reload_states().summary().unwrap_or_default();

@@ -18,9 +18,9 @@ const MAX_KEPT: usize = 128 << 10;
 
 /// Shortens a JSON document incrementally as its bytes arrive.
 #[derive(Debug, Default)]
-pub struct Abridged {
+pub struct JsonElider {
     kept: Vec<u8>,
-    at: At,
+    state: State,
     depth: usize,
     /// Where the outermost open array begins in `kept`, and at which depth.
     array: Option<(usize, usize)>,
@@ -31,7 +31,7 @@ pub struct Abridged {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum At {
+enum State {
     #[default]
     Value,
     /// Inside a string that begins at `start` in `kept`.
@@ -42,26 +42,26 @@ enum At {
 
 /// Returns how many bytes a JSON text has without its long strings and arrays.
 pub(super) fn without_bulk(text: &[u8]) -> u64 {
-    let mut abridged = Abridged::default();
-    abridged.push(text);
-    abridged.kept.len() as u64
+    let mut elided = JsonElider::default();
+    elided.push(text);
+    elided.kept.len() as u64
 }
 
-impl Abridged {
+impl JsonElider {
     /// Adds the next bytes of the text.
     pub fn push(&mut self, mut bytes: &[u8]) {
         while let Some(&first) = bytes.first() {
-            let taken = match self.at {
-                At::Value => {
+            let taken = match self.state {
+                State::Value => {
                     self.value(first);
                     1
                 }
-                At::Escape { start } => {
+                State::Escape { start } => {
                     self.string(start, &bytes[..1]);
-                    self.at = At::String { start };
+                    self.state = State::String { start };
                     1
                 }
-                At::String { start } => {
+                State::String { start } => {
                     let plain = bytes.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(bytes.len());
                     self.string(start, &bytes[..plain]);
                     if let Some(&end) = bytes.get(plain) {
@@ -87,7 +87,7 @@ impl Abridged {
 
     fn value(&mut self, byte: u8) {
         match byte {
-            b'"' => self.at = At::String { start: self.kept.len() },
+            b'"' => self.state = State::String { start: self.kept.len() },
             b'[' | b'{' => {
                 self.depth += 1;
                 match (self.array, byte, self.depth) {
@@ -120,24 +120,24 @@ impl Abridged {
     }
 
     /// Appends part of a string. A string that grows too long is replaced by an empty one.
-    fn string(&mut self, start: usize, piece: &[u8]) {
+    fn string(&mut self, start: usize, chunk: &[u8]) {
         if self.leaving_out || self.kept.len() == start {
             return;
         }
-        if self.kept.len() - start + piece.len() > MAX_STRING {
+        if self.kept.len() - start + chunk.len() > MAX_STRING {
             self.kept.truncate(start);
             return;
         }
-        self.keep(piece);
+        self.keep(chunk);
     }
 
     fn end_of_plain(&mut self, start: usize, end: u8) {
         if end == b'\\' {
             self.string(start, &[end]);
-            self.at = At::Escape { start };
+            self.state = State::Escape { start };
             return;
         }
-        self.at = At::Value;
+        self.state = State::Value;
         let is_left_empty = self.kept.len() == start;
         self.keep(if is_left_empty { b"\"\"" } else { b"\"" });
     }
@@ -147,10 +147,10 @@ impl Abridged {
 mod tests {
     use super::*;
 
-    fn abridged<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> String {
-        let mut abridged = Abridged::default();
-        pieces.into_iter().for_each(|piece| abridged.push(piece));
-        String::from_utf8(abridged.text().to_vec()).unwrap()
+    fn elided<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> String {
+        let mut elided = JsonElider::default();
+        chunks.into_iter().for_each(|chunk| elided.push(chunk));
+        String::from_utf8(elided.text().to_vec()).unwrap()
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
         let left =
             r#"{"b":"","s":"a\"]b","data":[{"x":[1]},""],"all":[],"usage":{"total_tokens":7,"iterations":[{"n":1}]}}"#;
         for size in [1, 2, 3, 7, 1_000, text.len()] {
-            assert_eq!(abridged(text.as_bytes().chunks(size)), left, "chunks of {size}");
+            assert_eq!(elided(text.as_bytes().chunks(size)), left, "chunks of {size}");
         }
     }
 
@@ -171,13 +171,13 @@ mod tests {
         let many = format!(r#"{{{}"z":0}}"#, r#""a":{"b":"c"},"#.repeat(20_000));
         let text = format!(r#"{{"metadata":{many},"response":{{"schema":{many},"usage":{{"n":1}}}},"usage":7}}"#);
         let left = r#"{"metadata":{},"response":{"schema":{},"usage":{"n":1}},"usage":7}"#;
-        assert_eq!(abridged(text.as_bytes().chunks(999)), left);
+        assert_eq!(elided(text.as_bytes().chunks(999)), left);
     }
 
     #[test]
     fn output_is_bounded_for_any_input() {
         for endless in ["[", "{", "\"a\":1,", "\\", "\"", "1"] {
-            assert!(abridged([endless.repeat(3 * MAX_KEPT).as_bytes()]).len() <= MAX_KEPT, "{endless}");
+            assert!(elided([endless.repeat(3 * MAX_KEPT).as_bytes()]).len() <= MAX_KEPT, "{endless}");
         }
     }
 }

@@ -71,21 +71,21 @@ pub use tokenizer::Tokenizer;
 pub mod parts {
     pub use super::date::parse_go_duration;
     pub use super::dialect::{
-        Bulk, MAX_INLINE, Prompt, boundary, field, mend, outline, read, with_model, with_unset, without,
+        Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
     };
     pub use super::estimate::demand::Demand;
     pub use super::estimate::meter::Meter;
     pub use super::estimate::prompt_bound::Prompts;
     pub use super::estimate::slots::Slots;
-    pub use super::json_elide::Abridged;
-    pub use super::offload::{LARGE, Turns, offload};
+    pub use super::json_elide::JsonElider;
+    pub use super::offload::{LARGE, OffloadSlots, offload};
     pub use super::provider::accounting::{Counted, Counting};
-    pub use super::provider::limit_headers::Says;
+    pub use super::provider::limit_headers::LimitFormat;
     pub use super::provider::profile::{Profile, Shortage, is_paired_bucket, paired_bucket};
     pub use super::refusal;
     pub use super::rejected::Rejected;
     pub use super::response::body::{Form, Metered};
-    pub use super::response::caller_charge::{Paid, Payer, Shown, reserve};
+    pub use super::response::caller_charge::{CallerLabels, CallerReservation, Payer, reserve};
     pub use super::response::charge::Charge;
     pub use super::response::format::{encoding, form, media_type};
     pub use super::response::reader::{Reader, Receipt};
@@ -227,8 +227,8 @@ impl Shared {
         B::Error: Into<BoxError>,
         A: Body<Data = Bytes> + Unpin,
     {
-        let (mut head, body) = request.into_parts();
-        let (call, mut charge) = match self.reserve(&head.headers, body).await {
+        let (mut parts, body) = request.into_parts();
+        let (call, mut charge) = match self.reserve(&parts.headers, body).await {
             Ok(reserved) => reserved,
             Err(refusal) => {
                 let mut response = refusal.response::<Full<Bytes>>(self.dialect.family()).map(Either::Right);
@@ -236,22 +236,22 @@ impl Shared {
                 return Ok(response);
             }
         };
-        head.headers.remove(header::TRANSFER_ENCODING);
-        head.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(call.body.len()));
+        parts.headers.remove(header::TRANSFER_ENCODING);
+        parts.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(call.body.len()));
         // From here on tokens may be used.
         charge.start();
-        let answer = match service.call(Request::from_parts(head, B::from(call.body.clone()))).await {
+        let answer = match service.call(Request::from_parts(parts, B::from(call.body.clone()))).await {
             Ok(answer) => answer,
             Err(error) => {
-                charge.settle_unanswered();
+                charge.settle_without_response();
                 return Err(error);
             }
         };
-        let (mut head, body) = answer.into_parts();
-        let form = format::form(head.status, &mut head.headers, &mut charge, &call);
-        self.set_standings(&mut head.headers);
+        let (mut parts, body) = answer.into_parts();
+        let form = format::form(parts.status, &mut parts.headers, &mut charge, &call);
+        self.set_standings(&mut parts.headers);
         let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle);
-        Ok(Response::from_parts(head, Either::Left(metered)))
+        Ok(Response::from_parts(parts, Either::Left(metered)))
     }
 
     /// Parses a request and reserves quota for it.
@@ -280,7 +280,7 @@ impl Shared {
         B::Error: Into<BoxError>,
     {
         if let Some(encoding) = format::encoding(headers) {
-            return Err(refusal::encoded(encoding));
+            return Err(refusal::unsupported_encoding(encoding));
         }
         match Limited::new(body, self.max_body).collect().await {
             Ok(body) => Ok(body.to_bytes()),

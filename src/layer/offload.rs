@@ -17,9 +17,9 @@ static LANES: LazyLock<[Semaphore; 2]> = LazyLock::new(|| [*WIDTH; 2].map(Semaph
 /// Per-caller semaphore that admits only as many of a caller's jobs as one lane can run. The rest of its backlog waits
 /// behind other callers.
 #[derive(Clone, Debug)]
-pub struct Turns(Arc<Semaphore>);
+pub struct OffloadSlots(Arc<Semaphore>);
 
-impl Default for Turns {
+impl Default for OffloadSlots {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(*WIDTH)))
     }
@@ -29,16 +29,16 @@ impl Default for Turns {
 /// shutting down.
 pub async fn offload<T: Send + 'static>(
     bytes: usize,
-    turns: Option<Turns>,
+    turns: Option<OffloadSlots>,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let turn = match turns {
-        Some(Turns(turns)) => Some(turns.acquire_owned().await.ok()?),
+        Some(OffloadSlots(turns)) => Some(turns.acquire_owned().await.ok()?),
         None => None,
     };
-    let place = LANES[usize::from(bytes > LARGE)].acquire().await.ok()?;
+    let lane_permit = LANES[usize::from(bytes > LARGE)].acquire().await.ok()?;
     let done = tokio::task::spawn_blocking(move || {
-        let _until_done = (turn, place);
+        let _until_done = (turn, lane_permit);
         job()
     });
     done.await.ok()

@@ -121,7 +121,7 @@ pub fn invalid<B: From<String>>(
 }
 
 /// Returns the 415 for a request body with an unsupported content encoding.
-pub fn encoded(encoding: &[u8]) -> Refusal {
+pub fn unsupported_encoding(encoding: &[u8]) -> Refusal {
     let message = format!(
         "The request body is encoded as {}, which is not supported. Send it uncompressed, without \
          content-encoding.",
@@ -146,7 +146,7 @@ pub(crate) fn denied_in_flight(
     refundable: Claim,
 ) -> Refusal {
     let refundable = refundable.amount(denied.by().unit());
-    refused(denied, model, (Scope::Deployment { refundable }, deployment), claim)
+    rate_limit_error(denied, model, (Scope::Deployment { refundable }, deployment), claim)
 }
 
 /// Returns the 429 for a request that a per-caller limit rejected.
@@ -156,7 +156,7 @@ pub fn denied_caller(
     claim: Claim,
     family: Family,
 ) -> Refusal {
-    let mut refusal = refused(&denied.denied, model, (Scope::Caller, &denied.template), claim);
+    let mut refusal = rate_limit_error(&denied.denied, model, (Scope::Caller, &denied.template), claim);
     refusal.message.extend(explanation.iter().flat_map(|explanation| [" ", *explanation]));
     // Unreachable quota does not count as remaining.
     let standing = denied.denied.standing();
@@ -166,16 +166,17 @@ pub fn denied_caller(
 }
 
 /// Builds the 429 for a deployment's limit or a per-caller limit.
-fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim) -> Refusal {
-    let (label, what) = if of == Scope::Caller { ("limit for each", "each") } else { ("deployment", "deployment") };
+fn rate_limit_error(denied: &Denied, model: &str, (limit_scope, name): (Scope, &str), claim: Claim) -> Refusal {
+    let (label, header_key) =
+        if limit_scope == Scope::Caller { ("limit for each", "each") } else { ("deployment", "deployment") };
     let quota = denied.by();
     let standing = denied.standing();
     let kind = if quota.unit() == Unit::Requests { "requests" } else { "tokens" };
-    let on = scope(&quota, standing.limit);
+    let on = describe_quota(&quota, standing.limit);
     let limit = standing.limit;
     let used = standing.used;
     let requested = claim.amount(quota.unit());
-    let retry_after = shortfall::retry_after(denied, requested, of);
+    let retry_after = shortfall::retry_after(denied, requested, limit_scope);
     let message = match denied {
         Denied::TooLarge { .. } => format!(
             "Request too large for {model} ({label} {name}) on {on}: Limit {limit}, Requested {requested}. \
@@ -184,7 +185,7 @@ fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim
         _ => format!(
             "Rate limit reached for {model} ({label} {name}) on {on}: Limit {limit}, Used {used}, Requested \
              {requested}{}. Please try again in {}.",
-            shortfall::explain(denied, requested, of),
+            shortfall::explain(denied, requested, limit_scope),
             go_duration(retry_after.unwrap_or_default())
         ),
     };
@@ -193,9 +194,9 @@ fn refused(denied: &Denied, model: &str, (of, name): (Scope, &str), claim: Claim
     let amount = quota.amount();
     let window = quota.window();
     let slice = if limit == amount { String::new() } else { format!(";at_once={limit}") };
-    let which = format!("{}={amount};window={window:?}{slice};{what}={name}", quota.unit());
-    if let Ok(which) = HeaderValue::from_str(&which) {
-        headers.insert(LIMIT, which);
+    let limit_header = format!("{}={amount};window={window:?}{slice};{header_key}={name}", quota.unit());
+    if let Ok(limit_header) = HeaderValue::from_str(&limit_header) {
+        headers.insert(LIMIT, limit_header);
     }
     let code = Some("rate_limit_exceeded");
     // Use 429 even if the request can never fit. After a 413, Claude Code tells its user to remove images.
@@ -223,7 +224,7 @@ pub fn over_upstreams_limit(model: &str) -> Refusal {
 }
 
 /// Describes a quota for the 429 message: its window and, if lower than the quota, the most that can be used at once.
-fn scope(quota: &Quota, at_once: u64) -> String {
+fn describe_quota(quota: &Quota, at_once: u64) -> String {
     if at_once == quota.amount() {
         return format!("{} per {}", quota.unit(), quota.window().readable());
     }
@@ -231,7 +232,7 @@ fn scope(quota: &Quota, at_once: u64) -> String {
 }
 
 /// Returns the 429 for a request that is not sent because the upstream requested a backoff.
-pub fn cooling(model: &str, deployment: &str, after: Duration) -> Refusal {
+pub fn upstream_backoff(model: &str, deployment: &str, after: Duration) -> Refusal {
     let message = format!(
         "The upstream of {model} (deployment {deployment}) is rejecting requests and has asked clients to back \
          off, so nothing was sent to it. Please try again in {}.",
@@ -245,7 +246,7 @@ pub fn cooling(model: &str, deployment: &str, after: Duration) -> Refusal {
 }
 
 /// Returns the 502 for a request that is not sent because the upstream was recently unreachable.
-pub fn down(model: &str, deployment: &str, after: Duration) -> Refusal {
+pub fn upstream_unreachable(model: &str, deployment: &str, after: Duration) -> Refusal {
     let message = format!(
         "The upstream of {model} (deployment {deployment}) cannot be reached, so nothing was sent to it. Please \
          try again in {}.",
@@ -282,13 +283,15 @@ pub fn is_rate_limit(name: &HeaderName) -> bool {
 ///
 /// If a unit has several quotas, the one with the least remaining is shown.
 pub fn set_standings(headers: &mut HeaderMap, standings: &[Standing], family: Family) {
-    for (unit, ours, theirs) in &HEADERS {
+    for (unit, openai_names, anthropic_names) in &HEADERS {
         let of_unit = standings.iter().filter(|standing| standing.quota.unit() == *unit);
         let Some(standing) = of_unit.min_by_key(|standing| standing.remaining()) else { continue };
         if family == Family::Anthropic {
-            set(headers, theirs, standing, |text| text.push_str(&date::rfc3339(standing.window_end.unix_ms())));
+            set(headers, anthropic_names, standing, |text| {
+                text.push_str(&date::rfc3339(standing.window_end.unix_ms()))
+            });
         }
-        set(headers, ours, standing, |text| write_duration(text, standing.resets_in));
+        set(headers, openai_names, standing, |text| write_duration(text, standing.resets_in));
         set_period(headers, standing);
     }
 }
@@ -420,9 +423,9 @@ mod tests {
     use crate::{Clock, Limiter, Obstacle, Timestamp};
 
     /// A clock stopped 20 minutes into a one-hour window.
-    struct Third;
+    struct FixedClock;
 
-    impl Clock for Third {
+    impl Clock for FixedClock {
         fn now(&self) -> Timestamp {
             Timestamp::from_unix_ms(500_000 * 3_600_000 + 1_200_000)
         }
@@ -431,10 +434,10 @@ mod tests {
     #[test]
     fn gradual_release_is_explained() {
         let hour = Quota::tokens(100_000).per(Duration::from_secs(3_600));
-        let limiter = Limiter::builder().clock(Third).deployment("d", [hour]).build().unwrap();
+        let limiter = Limiter::builder().clock(FixedClock).deployment("d", [hour]).build().unwrap();
         let claim = Claim::tokens(90_000);
-        let refused = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
-        let message = denied(&refused, "m", "d", claim).message;
+        let rate_limit_error = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
+        let message = denied(&rate_limit_error, "m", "d", claim).message;
         // 25% is released at the start, and three of the six steps of the remainder have followed.
         assert!(
             message.contains("Limit 100000, Used 0, Requested 90000; the limit is released gradually, and 62500"),
@@ -457,10 +460,10 @@ mod tests {
                 "tokens=1000;window=60s;at_once=200;deployment=d",
             ),
         ] {
-            let limiter = Limiter::builder().clock(Third).deployment("d", [quota]).build().unwrap();
+            let limiter = Limiter::builder().clock(FixedClock).deployment("d", [quota]).build().unwrap();
             let claim = Claim::tokens(1_001);
-            let refused = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
-            let refusal = denied(&refused, "m", "d", claim);
+            let rate_limit_error = limiter.handle("d").unwrap().try_acquire(claim).unwrap_err();
+            let refusal = denied(&rate_limit_error, "m", "d", claim);
             assert!(refusal.message.contains(on), "{}", refusal.message);
             assert_eq!(refusal.headers[LIMIT], which);
         }
@@ -469,7 +472,7 @@ mod tests {
     /// Returns the status of a quota of 3,000 tokens per hour, with the given amounts.
     fn standing([used, spendable, margin_reachable, margin_unreachable]: [u64; 4]) -> Box<Standing> {
         let hour = Quota::tokens(3_000).per(Duration::from_secs(3_600)).at_once();
-        let limiter = Limiter::builder().clock(Third).deployment("d", [hour]).build().unwrap();
+        let limiter = Limiter::builder().clock(FixedClock).deployment("d", [hour]).build().unwrap();
         let standing = limiter.handle("d").unwrap().standings()[0];
         Box::new(Standing { used, spendable, margin_reachable, margin_unreachable, ..standing })
     }
@@ -486,8 +489,9 @@ mod tests {
             ([2_000, 1_000, 0, 0], "Requested 100; the remaining quota is held for requests that are queued"),
             ([2_000, 10, 0, 990], "Requested 100; 990 of the remaining quota is in transit"),
         ] {
-            let refused = Denied::Exhausted { standing: standing(figures), retry_after: Duration::from_secs(1) };
-            let message = denied(&refused, "m", "d", Claim::tokens(100)).message;
+            let rate_limit_error =
+                Denied::Exhausted { standing: standing(figures), retry_after: Duration::from_secs(1) };
+            let message = denied(&rate_limit_error, "m", "d", Claim::tokens(100)).message;
             assert!(message.contains(text), "{message}");
         }
     }
@@ -495,8 +499,9 @@ mod tests {
     #[test]
     fn in_flight_reservations_are_mentioned_if_refunds_can_help() {
         let standing = standing([3_000, 0, 0, 0]);
-        let refused = Denied::Exhausted { retry_after: standing.resets_in, standing };
-        let text = |held| denied_in_flight(&refused, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
+        let rate_limit_error = Denied::Exhausted { retry_after: standing.resets_in, standing };
+        let text =
+            |held| denied_in_flight(&rate_limit_error, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
         assert!(text(99).ends_with("Requested 100. Please try again in 40m0s."), "{}", text(99));
         assert!(text(100).ends_with("in flight, whose unused part is refunded. Please try again in 1m6s."));
     }
@@ -504,8 +509,9 @@ mod tests {
     #[test]
     fn unreachable_caller_quota_is_neither_used_nor_remaining() {
         let denied = Denied::Exhausted { standing: standing([0, 0, 0, 3_000]), retry_after: Duration::from_secs(1) };
-        let refused = crate::CallerDenied { template: "team".into(), denied }.into();
-        let Refusal { message, headers, .. } = denied_caller(&refused, "m", Claim::tokens(100), Family::Anthropic);
+        let rate_limit_error = crate::CallerDenied { template: "team".into(), denied }.into();
+        let Refusal { message, headers, .. } =
+            denied_caller(&rate_limit_error, "m", Claim::tokens(100), Family::Anthropic);
         assert!(
             message.contains("Used 0, Requested 100; 3000 of the remaining quota is held or was used by pods"),
             "{message}"
@@ -518,8 +524,8 @@ mod tests {
     fn unreachable_quota_gives_a_short_retry_after() {
         for (why, seconds) in [(Obstacle::Leaving, "1"), (Obstacle::NotJoined, "1"), (Obstacle::PeersSilent, "5")] {
             let standing = standing([0, 0, 0, 3_000]);
-            let refused = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
-            let refusal = denied(&refused, "m", "d", Claim::tokens(100));
+            let rate_limit_error = Denied::Unreachable { retry_after: standing.resets_in, standing, why };
+            let refusal = denied(&rate_limit_error, "m", "d", Claim::tokens(100));
             assert_eq!(refusal.headers[header::RETRY_AFTER], seconds);
             assert!(refusal.message.ends_with(&format!("try again in {seconds}s.")), "{}", refusal.message);
         }

@@ -94,12 +94,12 @@ fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
         return "; the remaining quota is held by other pods and has not arrived yet".to_owned();
     }
     let for_classes = for_classes(standing);
-    let out_of_reach = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
+    let unreachable_amount = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
     let mut text = String::new();
     if for_classes > 0 {
         text += &format!("; {for_classes} of the remaining quota is reserved for other classes");
     }
-    if out_of_reach > 0 {
+    if unreachable_amount > 0 {
         let cause = match scope {
             Scope::Caller => "is held or was used by pods that are restarting, have stopped or cannot be reached",
             Scope::Deployment { .. } => {
@@ -107,7 +107,7 @@ fn unavailable(standing: &Standing, requested: u64, scope: Scope) -> String {
                  margin or to match the upstream's own limit"
             }
         };
-        text += &format!("; {out_of_reach} of the remaining quota {cause}");
+        text += &format!("; {unreachable_amount} of the remaining quota {cause}");
     }
     text + &standing.vesting()
 }

@@ -46,11 +46,11 @@ const MODELS: [(&str, Tokenizer); 16] = [
 
 /// Divisor of the safety margin: 1/16 is added to each count, because OpenAI calls its own method for counting messages
 /// an estimate. The upstream may join adjacent texts or change line endings, which shifts the count by a few tokens.
-const ALLOWANCE: usize = 16;
+const MARGIN_DIVISOR: usize = 16;
 
 /// Maximum bytes tokenized in one call. Tokenizing text without spaces takes superlinear time, and chunking keeps the
 /// total linear.
-pub(super) const PIECE: usize = 4 << 10;
+pub(super) const CHUNK_BYTES: usize = 4 << 10;
 
 /// Maximum bytes tokenized per request. The rest counts as one token per byte. 256 KiB of ASCII (60,000 tokens or more)
 /// takes at most 40 ms of CPU time. See [`cost`] for non-ASCII text.
@@ -58,7 +58,7 @@ pub(super) const MAX_COUNTED: usize = 256 << 10;
 
 /// Weight of a non-ASCII byte against [`MAX_COUNTED`]. A mix of all scripts takes 4,500 us/kB, while ASCII takes at
 /// most 152 (docs/decisions/0010). With this weight, at most 51 KiB of worst-case text is tokenized, in 240 ms.
-const OTHER_TEXT: usize = 5;
+const NON_ASCII_WEIGHT: usize = 5;
 
 impl Tokenizer {
     /// Whether the Cargo feature `tokenizer` is enabled. Without it, every tokenizer counts bytes.
@@ -104,14 +104,14 @@ impl Tokenizer {
         let mut tokens = 0;
         let mut uncounted = 0;
         while !rest.is_empty() {
-            let (piece, after) = rest.split_at(end_of_piece(rest));
-            match left.checked_sub(cost(piece)) {
-                Some(fewer) => (*left, tokens) = (fewer, tokens + self.count(piece)),
-                None => uncounted += piece.len(),
+            let (chunk, after) = rest.split_at(end_of_chunk(rest));
+            match left.checked_sub(cost(chunk)) {
+                Some(fewer) => (*left, tokens) = (fewer, tokens + self.count(chunk)),
+                None => uncounted += chunk.len(),
             }
             rest = after;
         }
-        (tokens + tokens.div_ceil(ALLOWANCE) + uncounted).min(text.len()) as u64
+        (tokens + tokens.div_ceil(MARGIN_DIVISOR) + uncounted).min(text.len()) as u64
     }
 
     #[cfg(feature = "tokenizer")]
@@ -134,18 +134,18 @@ impl Tokenizer {
 }
 
 /// Returns how much of the tokenizing budget a chunk consumes.
-fn cost(piece: &str) -> usize {
-    let other = piece.bytes().filter(|byte| !byte.is_ascii()).count();
-    piece.len() + other * (OTHER_TEXT - 1)
+fn cost(chunk: &str) -> usize {
+    let other = chunk.bytes().filter(|byte| !byte.is_ascii()).count();
+    chunk.len() + other * (NON_ASCII_WEIGHT - 1)
 }
 
 /// Returns the end of a text's first chunk. Splits before a space if possible, because the encodings attach a space to
 /// the following word.
-fn end_of_piece(text: &str) -> usize {
-    if text.len() <= PIECE {
+fn end_of_chunk(text: &str) -> usize {
+    if text.len() <= CHUNK_BYTES {
         return text.len();
     }
-    let end = (0..=PIECE).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
+    let end = (0..=CHUNK_BYTES).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
     text[..end].rfind(' ').filter(|space| *space > end / 2).unwrap_or(end)
 }
 

@@ -1,15 +1,15 @@
 //! Tuning constants of usage estimates, each with its unit and the workload or reason that chose it.
 //!
-//! The workloads are in `tests/reserve.rs` and `tests/waits.rs` (docs/decisions/0028, 0046 and 0047). Add a constant
+//! The workloads are in `tests/reserve.rs` and `tests/waits.rs` (docs/decisions/0028 and 0037). Add a constant
 //! only with a workload that it was not tuned on.
 
 /// Divisor of the limit: with `reserve: auto`, a request of at most 5% reserves its upper bound, because reserving less
 /// would gain little. Workload: responses of 50 to 250 tokens with `max_tokens` of 300, under a limit of 10,000.
-pub(super) const SMALL: u64 = 20;
+pub(super) const SMALL_REQUEST_DIVISOR: u64 = 20;
 
 /// Divisor of the limit: with no usage history, a large request's output is estimated at no more than 2% of the limit.
 /// Workload: 30 simultaneous chats at a new fleet with a limit of 4,000.
-pub(super) const AT_FIRST: u64 = 50;
+pub(super) const FIRST_OUTPUT_DIVISOR: u64 = 50;
 
 /// Maximum output estimate with no usage history, in tokens. Workload: chats with a median output of 130 tokens, most
 /// of which stay below this.
@@ -17,15 +17,15 @@ pub(super) const FIRST_OUTPUT: u64 = 500;
 
 /// Divisor of the limit: input stored at the upstream is estimated at no more than a third of the limit. Workload: one
 /// long conversation with `previous_response_id`, which must not block all others.
-pub(super) const UNSEEN: u64 = 3;
+pub(super) const UNSEEN_INPUT_DIVISOR: u64 = 3;
 
 /// Divisor of a prompt estimate: a request is still attempted if 80% of its estimate fits the limit, because estimates
 /// are slightly above the mean. Not tuned on a workload.
-pub(super) const DOUBT: u64 = 5;
+pub(super) const PROMPT_TOLERANCE_DIVISOR: u64 = 5;
 
 /// Divisor of a per-caller limit: while 10% of it remains, a request that reserves an estimate is admitted even if the
 /// estimate is larger. A caller that sends one request at a time can thus reach 90% with requests of any size.
-pub(super) const LAST_PART: u64 = 10;
+pub(super) const REMAINDER_DIVISOR: u64 = 10;
 
 /// Maximum output tokens per choice that a deployment is charged when the client disconnects. Few models generate more,
 /// and one request with an absurd `max_tokens` must not use up the shared limit.
@@ -42,11 +42,11 @@ pub(super) const RELEARN_EVERY: u64 = 16;
 
 /// Weight of the initial estimate, in responses, until the history is full. Workload: a new fleet's first window, in
 /// which the short responses end first.
-pub(super) const GUESSED: f64 = 4.0;
+pub(super) const PRIOR_WEIGHT: f64 = 4.0;
 
 /// Prompt size assumed for the initial estimate, in the unit of its content kind (bytes for text). Workload: coding
 /// agents, whose first real prompts must outweigh it.
-pub(super) const GUESSED_PROMPT: f64 = 1_000.0;
+pub(super) const PRIOR_PROMPT_SIZE: f64 = 1_000.0;
 
 /// Mean output tokens assumed before any response has ended. Workload: a burst at a new fleet. It is deliberately low,
 /// because a queued request can still be rejected once more is known.

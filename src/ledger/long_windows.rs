@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::message::ReplicaId;
-use super::message::caller_update::{Say, Totals};
+use super::message::caller_update::{CallerOp, CallerUpdate};
 use super::roster::{Basis, Holders, WindowKey};
 use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 
@@ -15,7 +15,7 @@ use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 const MAX_WINDOWS: usize = 4_096;
 
 /// Marks a [`Totals`] as a [`Probe`]. No handoff has this many callers, so earlier releases ignore it.
-const PROBE: Say = Say::Received { callers: u64::MAX };
+const PROBE: CallerOp = CallerOp::Received { callers: u64::MAX };
 
 /// A message about which replicas hold a window. It travels as a [`Totals`], with its kind in `caller` and its
 /// instant in `had`.
@@ -33,7 +33,7 @@ pub(super) enum Probe {
 
 impl Probe {
     /// Returns the probe that a message carries, if any.
-    pub(super) fn read(totals: &Totals) -> Option<(Self, Timestamp)> {
+    pub(super) fn read(totals: &CallerUpdate) -> Option<(Self, Timestamp)> {
         let kinds = [Self::Query, Self::Vacant, Self::Holds, Self::Handoff];
         let kind = kinds.into_iter().find(|kind| totals.say == PROBE && *kind as u128 == totals.caller.bits())?;
         Some((kind, Timestamp::from_unix_ms(totals.had)))
@@ -89,13 +89,13 @@ impl LongWindow {
     }
 
     /// Returns a probe about this window.
-    pub(super) fn probe(&self, probe: Probe) -> Totals {
+    pub(super) fn probe(&self, probe: Probe) -> CallerUpdate {
         let at = match probe {
             Probe::Query | Probe::Vacant => self.proposal,
             Probe::Holds | Probe::Handoff => self.basis,
         };
         let (window, caller) = (WindowId::starting(self.window.start()), CallerId::from_bits(probe as u128));
-        Totals { key: self.key, window, caller, given: 0, had: at.unix_ms(), owed: 0, say: PROBE }
+        CallerUpdate { key: self.key, window, caller, given: 0, had: at.unix_ms(), owed: 0, say: PROBE }
     }
 }
 
@@ -136,7 +136,7 @@ impl LongWindows {
     }
 
     /// Returns the long window that a peer's message is about, and opens it if there is room.
-    pub(super) fn named_by(&mut self, totals: &Totals, now: Timestamp) -> Option<WindowKey> {
+    pub(super) fn named_by(&mut self, totals: &CallerUpdate, now: Timestamp) -> Option<WindowKey> {
         let (key, start) = (totals.key, totals.window.start());
         if Holders::of(key.quota.window()) != Holders::All {
             return None;

@@ -47,22 +47,22 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::limits::provider::{Learned, Mark, Told};
-pub use self::message::caller_update::{Say, Totals};
+pub use self::limits::provider::{Learned, ProviderLimit, UsageSnapshot};
+pub use self::message::caller_update::{CallerOp, CallerUpdate};
 pub use self::message::{
     ClassShare, Contact, Counted, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage, Row, Seat,
     Shares, Slot, Target, Transmit,
 };
 use self::note::Notes;
 pub use self::note::{Ignored, Note};
-pub(crate) use self::ops::callers::Work;
+pub(crate) use self::ops::callers::CallerWork;
 pub use self::ops::fair_share::{ClassPart, ClassStatus};
 pub use self::ops::status::{LimitStatus, Mismatch, Overshoot, PeerStatus, Status};
 pub use self::ops::tick::Tick;
-pub use self::persist::Keep;
+pub use self::persist::StateStore;
 pub use self::persist::format::{Boot, PART, Rights, Saved};
-pub(crate) use self::queue::estimate::InBurst;
-pub use self::queue::estimate::Outlook;
+pub(crate) use self::queue::estimate::BurstWait;
+pub use self::queue::estimate::UsageEstimate;
 #[cfg(test)]
 pub(crate) use self::roster::Seats;
 pub use self::roster::{
@@ -79,18 +79,27 @@ pub use crate::quota::{
 use self::limits::Limits;
 pub use self::limits::{Counters, MAX_QUOTAS, Switch};
 use self::long_windows::LongWindows;
-use self::peers::caller_mailbox::Post;
-use self::peers::config::Configured;
+use self::peers::caller_mailbox::CallerMailbox;
+use self::peers::config::PeerConfigs;
 pub use self::peers::config::{Configuration, MAX_TOLD};
-use self::peers::index::{Actor, Actors};
+
+// Names of earlier releases.
+use self::peers::index::{ReplicaIndex, ReplicaIndices};
 use self::peers::liveness::Peers;
-use self::peers::outbox::Sending;
-use self::persist::Kept;
-use self::queue::Waiting;
-pub(crate) use self::queue::{Admission, Ask, Ticket, WaitPolicy};
+use self::peers::outbox::SendQueue;
+use self::persist::Checkpoint;
+use self::queue::WaitQueues;
+pub(crate) use self::queue::{Admission, AdmissionRequest, Ticket, WaitPolicy};
 use self::random::SplitMix64;
 use self::time::Time;
-pub(crate) use self::tuning::FETCH;
+pub(crate) use self::tuning::MAX_TRANSFER_WAIT;
+#[doc(hidden)]
+pub use self::{
+    limits::provider::{ProviderLimit as Told, UsageSnapshot as Mark},
+    message::caller_update::{CallerOp as Say, CallerUpdate as Totals},
+    persist::StateStore as Keep,
+    queue::estimate::UsageEstimate as Outlook,
+};
 use crate::quota::LimitNo;
 use crate::wallet::Counter;
 
@@ -98,24 +107,24 @@ use crate::wallet::Counter;
 #[derive(Debug)]
 pub struct Ledger {
     /// Whether [`Ledger::attach`] has been called. It may be called only once.
-    joined: bool,
+    was_attached: bool,
     /// Whether this replica has peers or is discovering them.
     attached: bool,
     time: Time,
     random: SplitMix64,
     roster: Roster,
     /// The problem with the latest discovery lookup, if there was one.
-    trouble: Option<Blocked>,
+    discovery_problem: Option<Blocked>,
     limits: Limits,
-    actors: Actors,
+    actors: ReplicaIndices,
     peers: Peers,
-    configured: Configured,
+    configured: PeerConfigs,
     /// State that is persisted for a restarted process, if a state store is configured.
-    kept: Option<Kept>,
-    waiting: Waiting,
-    sending: Sending,
-    post: Post,
-    long: LongWindows,
+    checkpoint: Option<Checkpoint>,
+    queues: WaitQueues,
+    outbox: SendQueue,
+    mailbox: CallerMailbox,
+    long_windows: LongWindows,
     notes: Notes,
 }
 
@@ -132,21 +141,21 @@ impl Ledger {
     /// `seed` determines all random choices: which peer to request rights from, and the jitter of retry times.
     pub fn new(me: ReplicaId, node: &str, seed: u64, now: Timestamp) -> Self {
         Self {
-            joined: false,
+            was_attached: false,
             attached: false,
             time: Time::starting(now),
             random: SplitMix64(seed),
             roster: Roster::alone(me, node, now),
-            trouble: None,
+            discovery_problem: None,
             limits: Limits::none(),
-            actors: Actors::alone(me),
+            actors: ReplicaIndices::alone(me),
             peers: Peers::default(),
-            configured: Configured::default(),
-            kept: None,
-            waiting: Waiting::none(),
-            sending: Sending::nothing(),
-            post: Post::default(),
-            long: LongWindows::default(),
+            configured: PeerConfigs::default(),
+            checkpoint: None,
+            queues: WaitQueues::none(),
+            outbox: SendQueue::new(),
+            mailbox: CallerMailbox::default(),
+            long_windows: LongWindows::default(),
             notes: Notes::default(),
         }
     }
@@ -165,7 +174,7 @@ impl Ledger {
             let _ = self.actor(contact.from);
         }
         self.peers.handle_contact(contact, self.time);
-        self.tell_unaware(contact.from, now);
+        self.notify_declared_dead(contact.from, now);
     }
 
     /// Handles a message. `from` is the authenticated sender of the frame, which may be relaying another replica's row
@@ -179,12 +188,12 @@ impl Ledger {
             Message::Row(row) => self.handle_row(from, &row, now),
             Message::Request(request) => self.handle_request(from, &request, None, now),
             Message::RequestFor(class, request) => self.handle_request(from, &request, Some(class), now),
-            Message::Shares(shares) => self.hear_shares(from, &shares, now),
+            Message::Shares(shares) => self.receive_class_report(from, &shares, now),
             Message::Roster(message) => self.handle_roster(&message, now),
             Message::Digest(digest) => self.roster.handle_digest(from, digest),
             Message::Totals(totals) => self.hear_totals(from, totals, now),
-            Message::Seat(seat) => self.hear_seat(from, seat),
-            Message::Heir(of) => self.hear_heir(from, &of),
+            Message::Seat(seat) => self.receive_assignment(from, seat),
+            Message::Heir(of) => self.receive_takeovers(from, &of),
             Message::Pause(..) => {}
         }
     }
@@ -192,23 +201,24 @@ impl Ledger {
     /// Handles a discovery result that lists all addresses. A result without this replica's own address may predate its
     /// registration, so it is used only to find a running member to join through.
     pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
-        self.take_listing(addresses, true, now);
+        self.apply_listing(addresses, true, now);
     }
 
     /// Like [`Ledger::handle_listing`], for a result from a fallback source, such as DNS while the Kubernetes API is
     /// unreachable. Peers that still reach the API may consider this replica absent, so the result does not postpone
     /// self-fencing.
     pub fn handle_fallback_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
-        self.take_listing(addresses, false, now);
+        self.apply_listing(addresses, false, now);
     }
 
-    fn take_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
+    fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         let now = self.time.advance(now);
         let own = self.roster.slot().addr;
-        self.trouble = (self.attached && !addresses.contains(&own)).then(|| Blocked::unlisted(own, addresses));
-        self.roster.take_listing(addresses, confirms, now);
-        self.roster_moved(now);
-        self.greet(self.roster.strangers(addresses));
+        self.discovery_problem =
+            (self.attached && !addresses.contains(&own)).then(|| Blocked::unlisted(own, addresses));
+        self.roster.apply_listing(addresses, confirms, now);
+        self.on_roster_change(now);
+        self.greet(self.roster.unknown_listed(addresses));
     }
 
     /// Returns this replica's running absence timers, which every peer passes to [`Ledger::handle_absences`].
@@ -220,14 +230,14 @@ impl Ledger {
     pub fn handle_absences(&mut self, absences: &[Absence], now: Timestamp) {
         let now = self.time.advance(now);
         absences.iter().for_each(|absence| self.roster.handle_absence(absence));
-        self.roster_moved(now);
+        self.on_roster_change(now);
     }
 
     /// Records why a discovery lookup failed and how to fix it. The status shows this until the next result. It has no
     /// other effect.
     pub fn handle_no_listing(&mut self, why: String, resolve: String, now: Timestamp) {
         self.time.advance(now);
-        self.trouble = Some(Blocked { who: self.roster.slot().addr.to_string(), why, resolve });
+        self.discovery_problem = Some(Blocked { who: self.roster.slot().addr.to_string(), why, resolve });
     }
 
     /// Records the addresses whose frames were rejected since the last call, with the reasons. The status uses them to
@@ -243,20 +253,20 @@ impl Ledger {
     pub fn handle_gone(&mut self, gone: &[Gone], now: Timestamp) {
         let now = self.time.advance(now);
         gone.iter().for_each(|gone| self.roster.handle_gone(gone, now));
-        self.roster_moved(now);
+        self.on_roster_change(now);
     }
 
     /// Rejects queued requests that have timed out, and requests rights from peers again for the others.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
-        for limit in self.waiting.limits() {
+        for limit in self.queues.limits() {
             self.serve(limit, now);
             self.expire(limit, now);
-            if self.waiting.is_review_due(limit, now) {
-                self.review(limit, now);
+            if self.queues.is_review_due(limit, now) {
+                self.review_burst(limit, now);
             }
-            if self.waiting.asks_again(limit, now) {
-                self.ask_for_parked(limit, now);
+            if self.queues.is_retry_due(limit, now) {
+                self.request_for_queue(limit, now);
             }
         }
     }
@@ -278,21 +288,21 @@ impl Ledger {
         now: Timestamp,
     ) -> Result<(), JoinedBefore> {
         let now = self.time.advance(now);
-        if std::mem::replace(&mut self.joined, true) {
+        if std::mem::replace(&mut self.was_attached, true) {
             return Err(JoinedBefore(()));
         }
         self.roster = Roster::new(me, slot, settings, now);
-        if let Some(kept) = &self.kept {
-            self.roster.go_on_after(kept.frozen());
+        if let Some(checkpoint) = &self.checkpoint {
+            self.roster.resume_after(checkpoint.frozen());
         }
-        self.trouble = None;
+        self.discovery_problem = None;
         self.attached = settings.directory != Directory::Alone;
-        self.waiting.is_driven = true;
+        self.queues.is_driven = true;
         self.time.interval = interval;
         self.actors.rename_me(me);
-        self.long.reset();
+        self.long_windows.reset();
         for key in self.limits.active.clone() {
-            self.write_off(key);
+            self.discard_persisted(key);
             let state = &mut self.limits.keys[key];
             for account in state.open.values_mut() {
                 // The share stays marked as allocated. Part of it may have been spent, so allocating a second share
@@ -303,26 +313,26 @@ impl Ledger {
                 carry.forfeit();
             }
         }
-        self.roster_moved(now);
+        self.on_roster_change(now);
         Ok(())
     }
 
     /// Enables request queuing in a standalone ledger. The caller must then call [`Ledger::handle_timeout`] at the
     /// times that [`Ledger::poll_timeout`] returns, as a cluster does.
     pub fn drive(&mut self) {
-        self.waiting.is_driven = true;
+        self.queues.is_driven = true;
     }
 
     /// Rejects all queued requests and disables queuing.
     pub fn detach(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         self.attached = false;
-        self.waiting.is_driven = false;
-        for limit in self.waiting.limits() {
+        self.queues.is_driven = false;
+        for limit in self.queues.limits() {
             self.expire_all(limit, now);
         }
         if self.roster.is_leaving() {
-            self.write_all_down();
+            self.persist_all();
         }
     }
 
@@ -362,7 +372,7 @@ impl Ledger {
     pub fn retire(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         if self.roster.peers().any(|(id, _)| self.is_reachable(id, now)) {
-            self.fix_end(now);
+            self.schedule_departure(now);
             self.announce(now);
         }
     }
@@ -371,14 +381,14 @@ impl Ledger {
     /// at every tick.
     pub fn leave(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
-        self.fix_end(now);
+        self.schedule_departure(now);
         self.roster.leave();
         for limit in self.limits.numbers() {
             self.expire_all(limit, now);
-            self.mark_parked(limit);
+            self.update_queued_bits(limit);
         }
-        self.hand_over(now);
-        self.hand_callers_over(now);
+        self.hand_off_rights(now);
+        self.hand_off_callers(now);
         self.publish_rows();
         self.announce(now);
     }
@@ -391,7 +401,7 @@ impl Ledger {
     pub fn forget(&mut self, target: &str, now: Timestamp) -> Result<String, ForgetError> {
         let now = self.time.advance(now);
         let forgotten = self.roster.forget(target, now)?;
-        self.roster_moved(now);
+        self.on_roster_change(now);
         Ok(forgotten)
     }
 
@@ -404,12 +414,12 @@ impl Ledger {
 
     /// Returns the next message to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        self.sending.next()
+        self.outbox.next()
     }
 
     /// Returns whether any messages are waiting to be sent.
     pub fn has_transmits(&self) -> bool {
-        !self.sending.is_empty()
+        !self.outbox.is_empty()
     }
 
     /// Returns the next event to log.
@@ -419,28 +429,28 @@ impl Ledger {
 
     /// Returns when [`Ledger::handle_timeout`] must be called next, apart from regular ticks.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
-        self.waiting.limits().into_iter().filter_map(|limit| self.next_deadline(limit)).chain(self.post.due()).min()
+        self.queues.limits().into_iter().filter_map(|limit| self.next_deadline(limit)).chain(self.mailbox.due()).min()
     }
 
     /// Returns the next decision on a queued request.
     pub(crate) fn poll_served(&mut self) -> Option<(Ticket, Admission)> {
-        self.waiting.next_decision()
+        self.queues.next_decision()
     }
 
     /// Reacts to a roster change: completes the join if possible, then allocates the shares that are due and serves the
     /// queues.
-    fn roster_moved(&mut self, now: Timestamp) {
+    fn on_roster_change(&mut self, now: Timestamp) {
         let joined = self.roster.first().is_some();
-        let running = match joined {
+        let earliest_start = match joined {
             true => now,
-            false => self.post.running(now).chain(self.limits.first_start(now)).min().unwrap_or(now),
+            false => self.mailbox.current_starts(now).chain(self.limits.first_start(now)).min().unwrap_or(now),
         };
-        self.roster.handle_answers(running, now);
+        self.roster.try_join(earliest_start, now);
         if !joined && self.roster.first().is_some() {
             for key in self.limits.active.clone() {
-                self.freeze_open(key, now);
+                self.allocate_due_shares(key, now);
             }
-            for limit in self.waiting.limits() {
+            for limit in self.queues.limits() {
                 self.serve(limit, now);
             }
         }
@@ -450,7 +460,7 @@ impl Ledger {
     }
 
     /// Returns a replica's compact index, assigning one if needed. `None` if all indices are in use.
-    fn actor(&mut self, id: ReplicaId) -> Option<Actor> {
+    fn actor(&mut self, id: ReplicaId) -> Option<ReplicaIndex> {
         let actor = self.actors.number(id);
         self.notes.ignored.too_many_replicas += u64::from(actor.is_none());
         actor
@@ -459,6 +469,6 @@ impl Ledger {
     /// Returns whether rights can be exchanged with a peer. Messages must get through in both directions, and the peer
     /// must either not be gone or still be running after announcing its own departure.
     fn is_reachable(&self, id: ReplicaId, now: Timestamp) -> bool {
-        self.peers.is_heard(id, now, self.time) && !self.roster.is_unaware(id)
+        self.peers.is_reachable(id, now, self.time) && !self.roster.is_unaware(id)
     }
 }

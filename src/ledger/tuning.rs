@@ -1,31 +1,31 @@
 //! Tuning constants of the wait policy, each with its unit and the workload or reason behind its value.
 //!
-//! The workloads are in `tests/limiter/waits.rs` (docs/decisions/0037 and 0046). No guarantee depends on these values.
+//! The workloads are in `tests/limiter/waits.rs` (docs/decisions/0037). No guarantee depends on these values.
 //! Add a constant only with a workload that it was not tuned on.
 
 use std::time::Duration;
 
 /// The maximum wait for a transfer from peers. A request with a longer wait may also wait for refunds. Chosen to cover
 /// two intercontinental round trips.
-pub(crate) const FETCH: Duration = Duration::from_millis(250);
+pub(crate) const MAX_TRANSFER_WAIT: Duration = Duration::from_millis(250);
 
 /// The minimum wait for a transfer from peers before a request moves on to another deployment. Chosen for nearby peers.
-pub(super) const FETCH_NEAR: Duration = Duration::from_millis(20);
+pub(super) const MIN_TRANSFER_WAIT: Duration = Duration::from_millis(20);
 
 /// The maximum interval between rights requests while waiting for refunds, in milliseconds. Matches the default gossip
 /// interval.
-pub(super) const LONGEST_PAUSE_MS: u64 = 100;
+pub(super) const MAX_RETRY_INTERVAL_MS: u64 = 100;
 
 /// The maximum number of queued requests per limit. It bounds memory and was not tuned on a workload. In a full queue
 /// each class can still use its part of this number.
-pub(super) const MAX_PARKED: usize = 1_000;
+pub(super) const MAX_QUEUED: usize = 1_000;
 
 /// The maximum number of queued requests per limit during a burst. Workload: 200-token requests that fill a limit of
 /// 1,000,000 on one pod.
 pub(super) const MAX_IN_BURST: usize = 5_000;
 
 /// The interval at which the requests in a burst are re-evaluated. Workload: bursts with responses of 2 to 6 s.
-pub(super) const REVIEW: Duration = Duration::from_millis(250);
+pub(super) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The fraction of reserved tokens that is expected to be refunded while there is no earlier window to learn from.
 /// Workload: responses of 50 to 250 tokens with `max_tokens` of 300.
@@ -37,7 +37,7 @@ pub(super) const BURST_REFUND_RATIO: (u128, u128) = (2, 3);
 
 /// Once the first queued request of a burst has waited this many milliseconds, new requests count as steady load
 /// instead. Workload: steady load with 20 s responses, which would otherwise keep a queue of `burst_wait` forever.
-pub(super) const LASTING_MS: u64 = 20_000;
+pub(super) const MAX_BURST_AGE_MS: u64 = 20_000;
 
 /// The time without rejections after which a new burst can begin. Workload: a job that sends a burst every minute.
-pub(super) const CALM: Duration = Duration::from_secs(20);
+pub(super) const BURST_RESET_AFTER: Duration = Duration::from_secs(20);

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use super::permit::Permit;
 use super::shared::{Handle, Waiter};
-use crate::ledger::{Admission, Claim, Denied, FETCH, InBurst, Outlook, Ticket, Timestamp, WaitPolicy};
+use crate::ledger::{
+    Admission, BurstWait, Claim, Denied, MAX_TRANSFER_WAIT, Ticket, Timestamp, UsageEstimate, WaitPolicy,
+};
 
 /// The future returned by [`Handle::acquire`].
 ///
@@ -24,11 +26,11 @@ pub struct Acquire<'a> {
     claim: Claim,
     policy: WaitPolicy,
     state: Waiting,
-    asked_at: Timestamp,
-    in_bursts: Option<(Duration, &'a Foresee<'a>)>,
+    requested_at: Timestamp,
+    wait_in_burst: Option<(Duration, &'a EstimateFn<'a>)>,
 }
 
-type Foresee<'a> = dyn Fn() -> Outlook + Sync + 'a;
+type EstimateFn<'a> = dyn Fn() -> UsageEstimate + Sync + 'a;
 
 enum Waiting {
     NotAsked,
@@ -43,8 +45,8 @@ impl<'a> Acquire<'a> {
             claim,
             policy: WaitPolicy::Only,
             state: Waiting::NotAsked,
-            asked_at: Timestamp::ZERO,
-            in_bursts: None,
+            requested_at: Timestamp::ZERO,
+            wait_in_burst: None,
         }
     }
 
@@ -58,29 +60,41 @@ impl<'a> Acquire<'a> {
     /// Use this for the last deployment you will try. If [`Policy::wait`](crate::Policy::wait) exceeds 250 ms, the
     /// request may also wait for refunds or the next window, provided that it is likely to be admitted in time. A
     /// rejection is not counted in the metrics (see [`Handle::count_refusal`]).
-    pub fn at_last(mut self) -> Self {
+    pub fn wait_for_refunds(mut self) -> Self {
         self.policy = WaitPolicy::Last;
         self
     }
 
-    /// Like [`at_last`](Self::at_last), but waits up to `wait` during a burst. In a burst, the limit is full of
+    /// Earlier name of [`Self::wait_for_refunds`].
+    #[doc(hidden)]
+    pub fn at_last(self) -> Self {
+        self.wait_for_refunds()
+    }
+
+    /// Like [`wait_for_refunds`](Self::wait_for_refunds), but waits up to `wait` during a burst. In a burst, the limit is full of
     /// reservations whose refunds are likely to make room. A `wait` of 250 ms or less has no additional effect.
     ///
     /// The callback returns the request's current usage estimate. It is called only if the request does not fit
     /// immediately, and then four times per second while it waits. Each call during a burst wait replaces the claim, so
     /// use [`Permit::claim`] to find out what was reserved.
-    pub fn in_bursts(mut self, wait: Duration, outlook: &'a (impl Fn() -> Outlook + Sync)) -> Self {
-        self.in_bursts = (wait > FETCH).then_some((wait, outlook));
-        self.at_last()
+    pub fn wait_in_burst(mut self, wait: Duration, estimate: &'a (impl Fn() -> UsageEstimate + Sync)) -> Self {
+        self.wait_in_burst = (wait > MAX_TRANSFER_WAIT).then_some((wait, estimate));
+        self.wait_for_refunds()
+    }
+
+    /// Earlier name of [`Self::wait_in_burst`].
+    #[doc(hidden)]
+    pub fn in_bursts(self, wait: Duration, estimate: &'a (impl Fn() -> UsageEstimate + Sync)) -> Self {
+        self.wait_in_burst(wait, estimate)
     }
 
     /// Passes the queued request's latest usage estimate to the ledger.
     fn revise(&mut self, ticket: Ticket) {
-        let Some((_, outlook)) = self.in_bursts else { return };
-        let (outlook, deployment) = (outlook(), &self.handle.deployment);
+        let Some((_, estimate)) = self.wait_in_burst else { return };
+        let (estimate, deployment) = (estimate(), &self.handle.deployment);
         let mut core = deployment.inner.lock();
-        if core.ledger.revise(deployment.limit, ticket, outlook, deployment.inner.clock.now()) {
-            self.claim = outlook.claim;
+        if core.ledger.revise(deployment.limit, ticket, estimate, deployment.inner.clock.now()) {
+            self.claim = estimate.claim;
         }
         let wake = core.take_served();
         drop(core);
@@ -94,7 +108,7 @@ impl<'a> Future for Acquire<'a> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let handle = this.handle;
-        let (asked_at, admission) = match this.state {
+        let (requested_at, admission) = match this.state {
             Waiting::NotAsked => {
                 let handle = handle.current();
                 this.handle = handle;
@@ -103,24 +117,24 @@ impl<'a> Future for Acquire<'a> {
                     this.state = Waiting::Done;
                     return Poll::Ready(Ok(handle.permit(this.claim, now)));
                 }
-                let policy = this.in_bursts.map_or(this.policy, |(wait, outlook)| {
-                    WaitPolicy::Burst(InBurst { wait, outlook: outlook(), is_last: this.policy.is_last() })
+                let policy = this.wait_in_burst.map_or(this.policy, |(wait, estimate)| {
+                    WaitPolicy::Burst(BurstWait { wait, estimate: estimate(), is_last: this.policy.is_last() })
                 });
-                let (handle, asked_at, admission) = handle.admit(this.claim, Some(cx.waker()), policy);
+                let (handle, requested_at, admission) = handle.admit(this.claim, Some(cx.waker()), policy);
                 this.handle = handle;
                 // NotAsked => Parked
-                if let Admission::Parked(ticket) = admission {
+                if let Admission::Queued(ticket) = admission {
                     this.state = Waiting::Parked(ticket);
-                    this.asked_at = asked_at;
+                    this.requested_at = requested_at;
                     return Poll::Pending;
                 }
-                (asked_at, admission)
+                (requested_at, admission)
             }
             Waiting::Parked(ticket) => {
                 this.revise(ticket);
                 let mut core = handle.deployment.inner.lock();
                 match core.waiters.remove(&ticket) {
-                    Some(Waiter::Decided(admission)) => (this.asked_at, admission),
+                    Some(Waiter::Decided(admission)) => (this.requested_at, admission),
                     _ => {
                         core.waiters.insert(ticket, Waiter::Waiting(cx.waker().clone()));
                         return Poll::Pending;
@@ -134,12 +148,12 @@ impl<'a> Future for Acquire<'a> {
         Poll::Ready(match admission {
             Admission::Admitted(at, charged) => {
                 let mut permit = this.handle.permit_charged(this.claim, at, charged);
-                let waited = handle.deployment.inner.clock.now().since(asked_at);
+                let waited = handle.deployment.inner.clock.now().since(requested_at);
                 permit.waited_ms = waited.as_millis().min(u128::from(u32::MAX)) as u32;
                 Ok(permit)
             }
             Admission::Denied(denied) => Err(denied),
-            Admission::Parked(_) => unreachable!("handled above"),
+            Admission::Queued(_) => unreachable!("handled above"),
         })
     }
 }

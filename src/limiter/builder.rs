@@ -123,8 +123,8 @@ impl Builder {
     /// must therefore fit in both windows, or wait. The default and the maximum is each deployment's [`Policy::edge`].
     /// With zero, only the end of each window is guarded.
     #[must_use]
-    pub const fn clock_ahead(mut self, most: Duration) -> Self {
-        self.clock_ahead = Some(most);
+    pub const fn clock_ahead(mut self, max: Duration) -> Self {
+        self.clock_ahead = Some(max);
         self
     }
 
@@ -154,8 +154,8 @@ impl Builder {
     /// Only limits in [`Mode::Strict`] and [`Mode::Elastic`] are persisted. Buckets are not, because they refill within
     /// seconds.
     #[must_use]
-    pub fn state_dir(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.state = Some(folder.into());
+    pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.state = Some(dir.into());
         self
     }
 
@@ -169,7 +169,7 @@ impl Builder {
         let node = std::mem::take(&mut self.node);
         let state = self.state.take();
         let clock_ahead = self.clock_ahead;
-        let deployments = self.settled()?;
+        let deployments = self.validate()?;
         let clock = clock.map_or(ClockSource::System, ClockSource::Injected);
         let now = clock.now();
         let seed = match seed {
@@ -177,8 +177,8 @@ impl Builder {
             None => getrandom::u64().map_err(|_| BuildError::NoEntropy)?,
         };
         let mut ledger = Ledger::new(ReplicaId::new(now, u128::from(seed)), &node, seed, now);
-        if let Some(folder) = state {
-            let (file, saved, boot) = StateFile::open(&folder, now)?;
+        if let Some(dir) = state {
+            let (file, saved, boot) = StateFile::open(&dir, now)?;
             ledger.keep(saved, boot, Box::new(file), now);
         }
         let core = Core {
@@ -189,15 +189,15 @@ impl Builder {
             driver: None,
             parked: false,
         };
-        core.check_room(&deployments)?;
-        let clock_ahead_ms = clock_ahead.map_or(u64::MAX, |most| most.as_millis().try_into().unwrap_or(u64::MAX));
+        core.check_capacity(&deployments)?;
+        let clock_ahead_ms = clock_ahead.map_or(u64::MAX, |max| max.as_millis().try_into().unwrap_or(u64::MAX));
         let inner = Arc::new(Inner { clock, clock_ahead_ms, core: Mutex::new(core), callers: Registry::default() });
         let handles = Arc::new(inner.lock().apply(&inner, deployments));
         Ok(Limiter { inner, handles })
     }
 
     /// Validates the whole configuration before anything is built or changed.
-    pub(super) fn settled(self) -> Result<BTreeMap<String, Settled>, BuildError> {
+    pub(super) fn validate(self) -> Result<BTreeMap<String, ValidDeployment>, BuildError> {
         let mut deployments = BTreeMap::new();
         let mut limits: BTreeMap<String, (String, Vec<Quota>, Mode)> = BTreeMap::new();
         for (id, mut quotas, policy) in self.deployments {
@@ -213,19 +213,19 @@ impl Builder {
                 let modes = (*mode, policy.mode);
                 return Err(BuildError::SharedMode { limit, first: first.clone(), second: id, modes });
             }
-            let settled = Settled { limit, quotas, policy, classes: Vec::new(), guarantees: Vec::new() };
+            let settled = ValidDeployment { limit, quotas, policy, classes: Vec::new(), guarantees: Vec::new() };
             if deployments.insert(id.clone(), settled).is_some() {
                 return Err(BuildError::DuplicateDeployment(id));
             }
         }
         for (id, classes) in self.classes {
-            let wrong = |why| BuildError::Classes { deployment: id.clone(), why };
-            check_classes(&classes).map_err(wrong)?;
-            let limit = deployments.get(&id).map(|settled: &Settled| settled.limit.clone());
-            let limit = limit.ok_or_else(|| wrong("no deployment has this id".into()))?;
+            let invalid = |why| BuildError::Classes { deployment: id.clone(), why };
+            check_classes(&classes).map_err(invalid)?;
+            let limit = deployments.get(&id).map(|settled: &ValidDeployment| settled.limit.clone());
+            let limit = limit.ok_or_else(|| invalid("no deployment has this id".into()))?;
             for (other, settled) in deployments.iter_mut().filter(|(_, settled)| settled.limit == limit) {
                 if !settled.classes.is_empty() && settled.classes != classes {
-                    return Err(wrong(format!(
+                    return Err(invalid(format!(
                         "it shares its limit with {other:?}, which has different classes. Give both the same classes"
                     )));
                 }
@@ -233,12 +233,12 @@ impl Builder {
             }
         }
         for (id, percents) in self.guarantees {
-            let wrong = |why| BuildError::Classes { deployment: id.clone(), why };
-            let own = deployments.get(&id).ok_or_else(|| wrong("no deployment has this id".into()))?;
-            let (limit, guarantees) = (own.limit.clone(), guarantees(percents, &own.classes).map_err(wrong)?);
+            let invalid = |why| BuildError::Classes { deployment: id.clone(), why };
+            let own = deployments.get(&id).ok_or_else(|| invalid("no deployment has this id".into()))?;
+            let (limit, guarantees) = (own.limit.clone(), guarantees(percents, &own.classes).map_err(invalid)?);
             for (other, settled) in deployments.iter_mut().filter(|(_, settled)| settled.limit == limit) {
                 if !settled.guarantees.is_empty() && settled.guarantees != guarantees {
-                    return Err(wrong(format!(
+                    return Err(invalid(format!(
                         "it shares its limit with {other:?}, which has different guarantees. Give both the same \
                          guarantees"
                     )));
@@ -251,7 +251,7 @@ impl Builder {
 }
 
 /// A validated deployment configuration.
-pub(super) struct Settled {
+pub(super) struct ValidDeployment {
     /// The name of its limit.
     pub(super) limit: String,
     pub(super) quotas: Vec<Quota>,
@@ -272,7 +272,7 @@ fn check_classes(classes: &[Class]) -> Result<(), String> {
     let twice = classes
         .iter()
         .enumerate()
-        .find(|(place, class)| classes[..*place].iter().any(|other| other.name == class.name));
+        .find(|(index, class)| classes[..*index].iter().any(|other| other.name == class.name));
     if let Some((_, class)) = twice {
         return Err(format!("the class {:?} is listed twice", class.name));
     }

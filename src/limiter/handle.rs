@@ -13,7 +13,9 @@ use super::acquire::Acquire;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
 use super::shared::{Deployment, Handle, Waiter};
-use crate::ledger::{Admission, Ask, Claim, Denied, Mark, Quota, Standing, Timestamp, Told, WaitPolicy};
+use crate::ledger::{
+    Admission, AdmissionRequest, Claim, Denied, ProviderLimit, Quota, Standing, Timestamp, UsageSnapshot, WaitPolicy,
+};
 use crate::wallet::Counter;
 
 impl Handle {
@@ -48,7 +50,7 @@ impl Handle {
     /// once no other deployment has admitted the request either.
     pub fn count_refusal(&self, denied: &Denied) {
         let deployment = &self.current().deployment;
-        deployment.inner.lock().ledger.count_refusal(deployment.limit, deployment.class, denied);
+        deployment.inner.lock().ledger.count_rejection(deployment.limit, deployment.class, denied);
     }
 
     /// Reserves `claim`, waiting up to [`Policy::wait`] for quota from peers.
@@ -70,9 +72,9 @@ impl Handle {
     /// A pause does not block reservations. Routing code must check [`Handle::paused_until`].
     pub fn pause(&self, until: Timestamp) {
         let Deployment { inner, pause, .. } = &*self.deployment;
-        let Some(until) = pause.ask(until, inner.clock.now()) else { return };
+        let Some(until) = pause.apply_local(until, inner.clock.now()) else { return };
         let mut core = inner.lock();
-        core.ledger.tell_pause(pause.limit(), until);
+        core.ledger.broadcast_pause(pause.limit(), until);
         let driver = core.driver.take();
         drop(core);
         driver.into_iter().for_each(Waker::wake);
@@ -86,17 +88,17 @@ impl Handle {
 
     /// Takes a snapshot of fleet-wide usage for [`Handle::learn`]. Call it before sending a request whose response may
     /// have rate-limit headers. Two snapshots per second are enough, so other calls return `None`.
-    pub fn mark(&self) -> Option<Mark> {
+    pub fn mark(&self) -> Option<UsageSnapshot> {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
-        deployment.pause.is_mark_due(now).then(|| self.mark_now())
+        deployment.pause.is_snapshot_due(now).then(|| self.mark_now())
     }
 
     /// Like [`Handle::mark`], but always takes a snapshot. Use it when the upstream rejects a request.
-    pub fn mark_now(&self) -> Mark {
+    pub fn mark_now(&self) -> UsageSnapshot {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
-        deployment.inner.lock().ledger.mark(deployment.limit, now)
+        deployment.inner.lock().ledger.usage_snapshot(deployment.limit, now)
     }
 
     /// Adapts to the limits that the upstream reported in its response to the request for which the snapshot was taken.
@@ -104,7 +106,7 @@ impl Handle {
     ///
     /// The fleet may then use less, starting with the next window or slice. It never uses more than the configured
     /// limit.
-    pub fn learn(&self, mark: Mark, told: &[Told]) {
+    pub fn learn(&self, mark: UsageSnapshot, told: &[ProviderLimit]) {
         let deployment = &self.current().deployment;
         deployment.inner.lock().ledger.learn(deployment.limit, mark, told);
     }
@@ -137,9 +139,9 @@ impl Handle {
     /// callers are treated equally.
     pub fn for_caller(&self, caller: impl AsRef<[u8]>, claim: Claim) -> &Self {
         let deployment = &self.deployment;
-        let Some((crowd, heavy)) = &deployment.crowd else { return self };
+        let Some((heavy_hitters, heavy)) = &deployment.heavy_hitters else { return self };
         let amount = deployment.counters.first().map_or(1, |counter| claim.amount(counter.unit));
-        if crowd.ask(caller.as_ref(), amount, deployment.inner.clock.now()) { heavy } else { self }
+        if heavy_hitters.record(caller.as_ref(), amount, deployment.inner.clock.now()) { heavy } else { self }
     }
 
     /// Returns the current time on the limiter's clock.
@@ -167,10 +169,10 @@ impl Handle {
     #[inline(always)]
     pub(super) fn take(&self, claim: Claim, now: Timestamp) -> bool {
         let deployment = &self.deployment;
-        let reach_ms = deployment.hot_reach_ms.load(Ordering::Relaxed);
+        let reach_ms = deployment.fast_path_margin_ms.load(Ordering::Relaxed);
         for counter in deployment.counters.iter() {
             let amount = claim.amount(counter.unit);
-            let (number, left_ms) = counter.place_at(now.unix_ms(), deployment.edge.early_ms);
+            let (number, left_ms) = counter.position_at(now.unix_ms(), deployment.edge.early_ms);
             let rule = left_ms > reach_ms;
             if !(rule && counter.ring.reserve(number, amount)) {
                 return self.take_out_of_line(claim, now, counter);
@@ -185,19 +187,19 @@ impl Handle {
     #[cold]
     fn take_out_of_line(&self, claim: Claim, now: Timestamp, stuck: &Counter) -> bool {
         let counters = &self.deployment.counters;
-        let place = counters.iter().take_while(|counter| !std::ptr::eq(*counter, stuck)).count();
-        let taken = counters[..place].iter();
-        let taken = taken.map(|counter| (counter, counter.place_at(now.unix_ms(), 0).0, claim.amount(counter.unit)));
+        let index = counters.iter().take_while(|counter| !std::ptr::eq(*counter, stuck)).count();
+        let taken = counters[..index].iter();
+        let taken = taken.map(|counter| (counter, counter.position_at(now.unix_ms(), 0).0, claim.amount(counter.unit)));
         // Fall back to the ledger if the deployment was reconfigured, or if the clock stepped back to before this quota
         // was added. The ledger's time never goes back, so it knows which quotas apply.
         if self.deployment.successor.get().is_some() || now < stuck.listed_at {
-            self.put_back(taken);
+            self.roll_back(taken);
             return false;
         }
-        let charges = self.charges_from(place, claim, now);
+        let charges = self.charges_from(index, claim, now);
         for (done, (counter, number, amount)) in charges.clone().enumerate() {
             if counter.ring.take(number, amount).is_err() {
-                self.put_back(taken.chain(charges.take(done)));
+                self.roll_back(taken.chain(charges.take(done)));
                 return false;
             }
         }
@@ -205,13 +207,13 @@ impl Handle {
     }
 
     /// Rolls back the charges of a reservation that only partly succeeded.
-    fn put_back<'a>(&'a self, charges: impl Iterator<Item = (&'a Counter, u64, u64)>) {
+    fn roll_back<'a>(&'a self, charges: impl Iterator<Item = (&'a Counter, u64, u64)>) {
         let mut parked = false;
         for (counter, number, amount) in charges {
-            parked |= counter.ring.refund(number, amount).is_some_and(|after| after.parked);
+            parked |= counter.ring.refund(number, amount).is_some_and(|after| after.queued);
         }
         if parked {
-            self.look_again();
+            self.recheck();
         }
     }
 
@@ -227,12 +229,12 @@ impl Handle {
     /// Like `charges`, but skips the first `index` counters.
     fn charges_from<'a>(
         &'a self,
-        place: usize,
+        index: usize,
         claim: Claim,
         at: Timestamp,
     ) -> impl Iterator<Item = (&'a Counter, u64, u64)> + Clone + use<'a> {
         let edge = self.deployment.edge;
-        self.deployment.counters[place..].iter().flat_map(move |counter| {
+        self.deployment.counters[index..].iter().flat_map(move |counter| {
             let amount = claim.amount(counter.unit);
             counter.windows(at, edge).map(move |number| (counter, number, amount))
         })
@@ -256,7 +258,7 @@ impl Handle {
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),
             Admission::Denied(denied) => Err(denied),
-            Admission::Parked(_) => unreachable!("a request that cannot wait is never queued"),
+            Admission::Queued(_) => unreachable!("a request that cannot wait is never queued"),
         }
     }
 
@@ -292,15 +294,15 @@ impl Handle {
         let handle = self.current();
         let deployment = &handle.deployment;
         let now = deployment.inner.clock.now();
-        let ask = Ask {
+        let request = AdmissionRequest {
             claim,
             class: deployment.class,
             edge: deployment.edge,
             wait: waker.map_or(Duration::ZERO, |_| deployment.policy.wait),
             policy,
         };
-        let admission = core.ledger.admit(deployment.limit, ask, now);
-        if let (Admission::Parked(ticket), Some(waker)) = (&admission, waker) {
+        let admission = core.ledger.admit(deployment.limit, request, now);
+        if let (Admission::Queued(ticket), Some(waker)) = (&admission, waker) {
             core.waiters.insert(*ticket, Waiter::Waiting(waker.clone()));
             core.parked = true;
         }
@@ -316,36 +318,36 @@ impl Handle {
     /// can stay in registers.
     #[inline(never)]
     pub(super) fn replace(&self, reserved: Claim, at: Timestamp, actual: Claim) {
-        let mut look = false;
+        let mut needs_recheck = false;
         for (counter, number, reserved) in self.charges(reserved, at) {
             let used = actual.amount(counter.unit);
             if used < reserved {
                 let after = counter.ring.refund(number, reserved - used);
-                look |= after.is_some_and(|after| after.parked);
+                needs_recheck |= after.is_some_and(|after| after.queued);
             } else if used > reserved {
                 match counter.ring.charge(number, used - reserved) {
-                    Some(after) => look |= after.balance < 0,
+                    Some(after) => needs_recheck |= after.balance < 0,
                     None => self.overdrawn_late(counter, at, used - reserved),
                 }
             }
         }
-        if look {
-            self.look_again();
+        if needs_recheck {
+            self.recheck();
         }
     }
 
     /// Records usage above a reservation whose window has closed, so that no peer can cover it.
     #[cold]
     fn overdrawn_late(&self, counter: &Counter, at: Timestamp, excess: u64) {
-        self.deployment.inner.lock().ledger.note_late_excess(counter.number, at, excess);
+        self.deployment.inner.lock().ledger.record_late_excess(counter.number, at, excess);
     }
 
     /// Makes the ledger recheck this limit after a refund or overdraft, and wakes any requests that it decides.
     #[cold]
-    pub(super) fn look_again(&self) {
+    pub(super) fn recheck(&self) {
         let now = self.deployment.inner.clock.now();
         let mut core = self.deployment.inner.lock();
-        core.ledger.look_again(self.deployment.limit, now);
+        core.ledger.recheck(self.deployment.limit, now);
         let wake = core.take_served();
         drop(core);
         wake.into_iter().for_each(Waker::wake);

@@ -136,14 +136,14 @@ impl Limiter {
         interval: Duration,
     ) -> Result<(), JoinedBefore> {
         self.with_ledger(|ledger, now| ledger.attach(me, slot, settings, interval, now))?;
-        self.inner.begin_to_ask();
+        self.inner.enable_waiting();
         Ok(())
     }
 
     /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger.
     pub fn detach(&self) {
         self.with_ledger(|ledger, now| ledger.detach(now));
-        self.inner.end_asking();
+        self.inner.disable_waiting();
     }
 
     /// Returns the active pauses that upstreams requested from this replica directly, by limit. They are gossiped to
@@ -151,16 +151,22 @@ impl Limiter {
     pub fn own_pauses(&self) -> Vec<(LimitId, Timestamp)> {
         let now = self.now();
         let core = self.inner.lock();
-        let own = core.pauses.values().filter_map(|pause| Some((pause.limit(), pause.asked_here(now)?)));
+        let own = core.pauses.values().filter_map(|pause| Some((pause.limit(), pause.local_until(now)?)));
         own.collect()
     }
 
     /// Applies a pause that a peer reported for a limit's upstream. It is ignored if the limit is not configured here,
     /// or if `until` is further away than a pause can last.
-    pub fn hear_pause(&self, limit: LimitId, until: Timestamp) {
+    pub fn receive_pause(&self, limit: LimitId, until: Timestamp) {
         let now = self.now();
         let core = self.inner.lock();
-        core.pauses.values().filter(|pause| pause.limit() == limit).for_each(|pause| pause.hear(until, now));
+        core.pauses.values().filter(|pause| pause.limit() == limit).for_each(|pause| pause.apply_from_peer(until, now));
+    }
+
+    /// Earlier name of [`Self::receive_pause`].
+    #[doc(hidden)]
+    pub fn hear_pause(&self, limit: LimitId, until: Timestamp) {
+        self.receive_pause(limit, until);
     }
 
     /// Returns the upstream limits learned so far, by limit and unit. The flag is true if this replica learned the
@@ -171,9 +177,15 @@ impl Limiter {
     }
 
     /// Applies an upstream limit that a peer has learned.
-    pub fn hear_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
+    pub fn receive_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
         let now = self.now();
-        self.inner.lock().ledger.hear_learned(limit, unit, learned, now);
+        self.inner.lock().ledger.receive_learned(limit, unit, learned, now);
+    }
+
+    /// Earlier name of [`Self::receive_learned`].
+    #[doc(hidden)]
+    pub fn hear_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
+        self.receive_learned(limit, unit, learned);
     }
 
     /// Returns `Ready` when the ledger has a message to send immediately, or a new deadline.

@@ -15,7 +15,7 @@ use crate::ledger::{EPSILON, LimitId, Timestamp};
 pub const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// The furthest in the future that a pause may end. It allows for a peer's clock being ahead while ours is behind.
-const BELIEVED: Duration = MAX_PAUSE.saturating_add(EPSILON).saturating_add(EPSILON);
+const MAX_AHEAD: Duration = MAX_PAUSE.saturating_add(EPSILON).saturating_add(EPSILON);
 
 /// The pause of one limit's upstream.
 #[derive(Debug)]
@@ -24,23 +24,23 @@ pub(super) struct Pause {
     /// The end of the pause in Unix milliseconds on the limiter's clock, or zero if there is none.
     until: AtomicU64,
     /// Like `until`, but only for pauses that the upstream requested from this replica directly.
-    asked_here: AtomicU64,
+    local_until: AtomicU64,
     /// When the last usage snapshot was taken for comparison with the upstream's rate-limit headers.
-    marked: AtomicU64,
+    last_snapshot_ms: AtomicU64,
     #[cfg(feature = "tower")]
     pub(super) rejections: super::rejections::Rejections,
 }
 
 /// The interval between usage snapshots: half of the shortest period for which rights are allocated.
-const MARK_EVERY_MS: u64 = 500;
+const SNAPSHOT_INTERVAL_MS: u64 = 500;
 
 impl Pause {
     pub(super) fn new(limit: &str) -> Self {
         Self {
             limit: LimitId::of(limit),
             until: AtomicU64::new(0),
-            asked_here: AtomicU64::new(0),
-            marked: AtomicU64::new(0),
+            local_until: AtomicU64::new(0),
+            last_snapshot_ms: AtomicU64::new(0),
             #[cfg(feature = "tower")]
             rejections: Default::default(),
         }
@@ -51,24 +51,28 @@ impl Pause {
     }
 
     /// Returns whether a usage snapshot is due, and if so restarts the interval.
-    pub(super) fn is_mark_due(&self, now: Timestamp) -> bool {
-        let marked = self.marked.load(Ordering::Relaxed);
-        let is_due = now.unix_ms().abs_diff(marked) >= MARK_EVERY_MS;
-        is_due && self.marked.compare_exchange(marked, now.unix_ms(), Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    pub(super) fn is_snapshot_due(&self, now: Timestamp) -> bool {
+        let last_snapshot_ms = self.last_snapshot_ms.load(Ordering::Relaxed);
+        let is_due = now.unix_ms().abs_diff(last_snapshot_ms) >= SNAPSHOT_INTERVAL_MS;
+        is_due
+            && self
+                .last_snapshot_ms
+                .compare_exchange(last_snapshot_ms, now.unix_ms(), Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok()
     }
 
     /// Applies a pause that the upstream requested from this replica. Returns its end only if it starts a new pause,
     /// which peers need to know immediately. Every request in flight may extend a pause, so extensions return `None`.
-    pub(super) fn ask(&self, until: Timestamp, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn apply_local(&self, until: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let was_paused = self.until(now).is_some();
         let until = until.min(now.plus(MAX_PAUSE));
         extend(&self.until, until, now);
-        extend(&self.asked_here, until, now);
-        self.asked_here(now).filter(|_| !was_paused)
+        extend(&self.local_until, until, now);
+        self.local_until(now).filter(|_| !was_paused)
     }
 
     /// Applies a pause that a peer reported.
-    pub(super) fn hear(&self, until: Timestamp, now: Timestamp) {
+    pub(super) fn apply_from_peer(&self, until: Timestamp, now: Timestamp) {
         extend(&self.until, until, now);
     }
 
@@ -76,26 +80,26 @@ impl Pause {
         read(&self.until, now)
     }
 
-    pub(super) fn asked_here(&self, now: Timestamp) -> Option<Timestamp> {
-        read(&self.asked_here, now)
+    pub(super) fn local_until(&self, now: Timestamp) -> Option<Timestamp> {
+        read(&self.local_until, now)
     }
 }
 
 fn read(word: &AtomicU64, now: Timestamp) -> Option<Timestamp> {
-    believed(word.load(Ordering::Relaxed), now)
+    if_plausible(word.load(Ordering::Relaxed), now)
 }
 
-fn believed(until_ms: u64, now: Timestamp) -> Option<Timestamp> {
+fn if_plausible(until_ms: u64, now: Timestamp) -> Option<Timestamp> {
     let until = Timestamp::from_unix_ms(until_ms);
-    (now < until && until <= now.plus(BELIEVED)).then_some(until)
+    (now < until && until <= now.plus(MAX_AHEAD)).then_some(until)
 }
 
 /// Extends the pause in `word` to `until`. Values in the past or too far in the future are treated as no pause.
 fn extend(word: &AtomicU64, until: Timestamp, now: Timestamp) {
-    let Some(until) = believed(until.unix_ms(), now) else { return };
+    let Some(until) = if_plausible(until.unix_ms(), now) else { return };
     // An error means that the existing pause is at least as long.
     let _ = word.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| {
-        (believed(old, now) < Some(until)).then_some(until.unix_ms())
+        (if_plausible(old, now) < Some(until)).then_some(until.unix_ms())
     });
 }
 
@@ -113,40 +117,44 @@ mod tests {
     fn longest_pause_wins_and_expires() {
         let pause = Pause::new("a");
         assert_eq!(pause.until(NOW), None);
-        assert_eq!(pause.ask(after(7), NOW), Some(after(7)));
-        assert_eq!([pause.ask(after(5), NOW), pause.ask(after(6), NOW)], [None, None], "the pause is not new");
+        assert_eq!(pause.apply_local(after(7), NOW), Some(after(7)));
+        assert_eq!(
+            [pause.apply_local(after(5), NOW), pause.apply_local(after(6), NOW)],
+            [None, None],
+            "the pause is not new"
+        );
         assert_eq!(pause.until(NOW), Some(after(7)));
         assert_eq!(pause.until(after(7)), None);
-        assert_eq!(pause.ask(after(9), after(8)), Some(after(9)));
+        assert_eq!(pause.apply_local(after(9), after(8)), Some(after(9)));
         assert_eq!(pause.until(after(8)), Some(after(9)));
     }
 
     #[test]
     fn pause_from_a_peer_is_applied_but_not_forwarded() {
         let pause = Pause::new("a");
-        pause.hear(after(7), NOW);
-        assert_eq!((pause.until(NOW), pause.asked_here(NOW)), (Some(after(7)), None));
-        pause.ask(after(5), NOW);
-        assert_eq!((pause.until(NOW), pause.asked_here(NOW)), (Some(after(7)), Some(after(5))));
+        pause.apply_from_peer(after(7), NOW);
+        assert_eq!((pause.until(NOW), pause.local_until(NOW)), (Some(after(7)), None));
+        pause.apply_local(after(5), NOW);
+        assert_eq!((pause.until(NOW), pause.local_until(NOW)), (Some(after(7)), Some(after(5))));
     }
 
     #[test]
     fn overlong_pause_is_capped_from_upstream_and_ignored_from_peer() {
         let pause = Pause::new("a");
-        pause.hear(after(700), NOW);
-        pause.hear(Timestamp::NEVER, NOW);
-        pause.hear(Timestamp::ZERO, NOW);
+        pause.apply_from_peer(after(700), NOW);
+        pause.apply_from_peer(Timestamp::NEVER, NOW);
+        pause.apply_from_peer(Timestamp::ZERO, NOW);
         assert_eq!(pause.until(NOW), None);
-        pause.ask(Timestamp::NEVER, NOW);
+        pause.apply_local(Timestamp::NEVER, NOW);
         assert_eq!(pause.until(NOW), Some(NOW.plus(MAX_PAUSE)));
     }
 
     #[test]
     fn backward_clock_step_cancels_a_pause_too_far_ahead() {
         let pause = Pause::new("a");
-        pause.ask(after(3_600 + 7), after(3_600));
+        pause.apply_local(after(3_600 + 7), after(3_600));
         assert_eq!(pause.until(NOW), None);
-        pause.ask(after(7), NOW);
+        pause.apply_local(after(7), NOW);
         assert_eq!(pause.until(NOW), Some(after(7)));
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use super::builder::{Builder, Settled};
+use super::builder::{Builder, ValidDeployment};
 use super::error::BuildError;
 use super::pause::Pause;
 use super::shared::{Core, Deployment, Handle, Handles, Inner, Limiter};
@@ -60,9 +60,9 @@ impl Limiter {
     /// # }
     /// ```
     pub fn reconfigure(&self, builder: Builder) -> Result<Self, BuildError> {
-        let deployments = builder.settled()?;
+        let deployments = builder.validate()?;
         let mut core = self.inner.lock();
-        core.check_room(&deployments)?;
+        core.check_capacity(&deployments)?;
         // Deliver pending decisions first, because they were made under the old limits.
         let mut wake = core.take_served();
         let handles = core.apply(&self.inner, deployments);
@@ -75,17 +75,17 @@ impl Limiter {
 
 impl Core {
     /// Checks that the quotas of these deployments fit within `MAX_QUOTAS`.
-    pub(super) fn check_room(&self, deployments: &BTreeMap<String, Settled>) -> Result<(), BuildError> {
+    pub(super) fn check_capacity(&self, deployments: &BTreeMap<String, ValidDeployment>) -> Result<(), BuildError> {
         let limits: BTreeMap<&str, &[Quota]> =
             deployments.values().map(|settled| (settled.limit.as_str(), &settled.quotas[..])).collect();
-        match self.ledger.limits().places_with(limits) {
+        match self.ledger.limits().quota_count_with(limits) {
             needed if needed > MAX_QUOTAS => Err(BuildError::TooManyQuotas { needed, most: MAX_QUOTAS }),
             _ => Ok(()),
         }
     }
 
     /// Installs `deployments` as the current configuration and returns their handles.
-    pub(super) fn apply(&mut self, inner: &Arc<Inner>, deployments: BTreeMap<String, Settled>) -> Handles {
+    pub(super) fn apply(&mut self, inner: &Arc<Inner>, deployments: BTreeMap<String, ValidDeployment>) -> Handles {
         let now = inner.clock.now();
         let mut limits = BTreeMap::<Arc<str>, _>::new();
         for deployment in deployments.values() {
@@ -112,7 +112,7 @@ impl Core {
             let next = Deployment::new(inner, id.clone(), name, limit, counters, deployment.policy, pause);
             handles.insert(id, self.replace_all(next));
         }
-        self.follow();
+        self.follow_switches();
         self.pauses.retain(|_, pause| Arc::strong_count(pause) > 1);
         handles
     }
@@ -124,7 +124,7 @@ impl Core {
         let mut handles = Vec::new();
         for (class, name) in classes {
             let limits = self.ledger.limits();
-            let crowd = limits[next.limit].classes.crowd(class).cloned();
+            let crowd = limits[next.limit].classes.heavy_hitters(class).cloned();
             let [light, heavy] = [class, class.heavy()].map(|class| {
                 let counters = limits.counters_of(next.limit, class);
                 Deployment { class, ..next.charging(counters) }
@@ -132,8 +132,8 @@ impl Core {
             let heavy = self.replace(heavy);
             let crowd = crowd.map(|crowd| (crowd, heavy));
             match class == next.class {
-                true => next.crowd = crowd,
-                false => handles.push((name, self.replace(Deployment { crowd, ..light }))),
+                true => next.heavy_hitters = crowd,
+                false => handles.push((name, self.replace(Deployment { heavy_hitters: crowd, ..light }))),
             }
         }
         next.classes = handles.into();
@@ -143,8 +143,8 @@ impl Core {
     /// Makes `next` the successor of the deployment with the same id and class. Reuses the existing one if nothing
     /// changed.
     fn replace(&mut self, next: Deployment) -> Handle {
-        let place = (Arc::clone(&next.id), next.class);
-        let before = self.known.get(&place).and_then(Weak::upgrade);
+        let key = (Arc::clone(&next.id), next.class);
+        let before = self.known.get(&key).and_then(Weak::upgrade);
         if let Some(deployment) = before.as_ref().filter(|before| before.is_same(&next)) {
             return Handle { deployment: Arc::clone(deployment) };
         }
@@ -152,12 +152,12 @@ impl Core {
         if let Some(before) = before {
             before.retire(handle.clone());
         }
-        self.known.insert(place, Arc::downgrade(&handle.deployment));
+        self.known.insert(key, Arc::downgrade(&handle.deployment));
         handle
     }
 
     /// Creates a successor for each deployment whose limit has switched to different quotas.
-    pub(super) fn follow(&mut self) {
+    pub(super) fn follow_switches(&mut self) {
         let ledger = &self.ledger;
         self.known.retain(|_, known| {
             let Some(deployment) = known.upgrade() else { return false };
@@ -179,7 +179,12 @@ impl Deployment {
         let pause = Arc::clone(&self.pause);
         let same =
             Self::new(inner, self.id.clone(), self.name.clone(), self.limit, counters, self.policy.clone(), pause);
-        Self { class: self.class, classes: Arc::clone(&self.classes), crowd: self.crowd.clone(), ..same }
+        Self {
+            class: self.class,
+            classes: Arc::clone(&self.classes),
+            heavy_hitters: self.heavy_hitters.clone(),
+            ..same
+        }
     }
 
     /// Returns whether this deployment's handles behave the same as those of `next`.
@@ -188,13 +193,13 @@ impl Deployment {
         self.limit == next.limit
             && Arc::ptr_eq(&self.counters, &next.counters)
             && self.policy == next.policy
-            && self.of_heavy() == next.of_heavy()
+            && self.heavy_hitter_deployment() == next.heavy_hitter_deployment()
             && same_classes.eq(next.classes.iter().map(|(name, of)| (name, Arc::as_ptr(&of.deployment))))
     }
 
     /// Returns the address of the deployment that serves this class's heavy hitters, for comparison.
-    fn of_heavy(&self) -> Option<*const Self> {
-        self.crowd.as_ref().map(|(_, heavy)| Arc::as_ptr(&heavy.deployment))
+    fn heavy_hitter_deployment(&self) -> Option<*const Self> {
+        self.heavy_hitters.as_ref().map(|(_, heavy)| Arc::as_ptr(&heavy.deployment))
     }
 
     /// Forwards future requests to `next`. A concurrent request may still take from the old wallets, which is safe
@@ -202,6 +207,6 @@ impl Deployment {
     fn retire(&self, next: Handle) {
         let _ = self.successor.set(next);
         // No window has this much time left, so every reservation leaves the fast path.
-        self.hot_reach_ms.store(u64::MAX, Ordering::Release);
+        self.fast_path_margin_ms.store(u64::MAX, Ordering::Release);
     }
 }

@@ -11,7 +11,7 @@ use super::pause::Pause;
 use super::policy::Policy;
 use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
 use crate::quota::{ClassNo, LimitNo};
-use crate::wallet::{Counter, Crowd, Edge};
+use crate::wallet::{BoundaryGuard, Counter, HeavyHitters};
 
 /// A source of wall-clock time.
 ///
@@ -99,18 +99,18 @@ pub(super) struct Deployment {
     /// The class whose requests this instance serves.
     pub(super) class: ClassNo,
     pub(super) counters: Arc<[Counter]>,
-    pub(super) edge: Edge,
+    pub(super) edge: BoundaryGuard,
     /// The fast path applies only if more than this much of the window remains after the request's earliest possible
     /// arrival. It is the sum of both sides of the boundary guard, or `u64::MAX` once there is a successor, so that one
     /// load checks both.
-    pub(super) hot_reach_ms: AtomicU64,
+    pub(super) fast_path_margin_ms: AtomicU64,
     pub(super) policy: Policy,
     /// Shared by all deployments of a limit, because the upstream counts them together.
     pub(super) pause: Arc<Pause>,
     /// This deployment's handle for each class, by class name.
     pub(super) classes: Arc<[(Arc<str>, Handle)]>,
     /// The heavy-hitter detector for this class, and the lower-priority handle that heavy hitters use.
-    pub(super) crowd: Option<(Arc<Crowd>, Handle)>,
+    pub(super) heavy_hitters: Option<(Arc<HeavyHitters>, Handle)>,
     /// The deployment that replaced this one in a reconfiguration.
     pub(super) successor: OnceLock<Handle>,
 }
@@ -126,13 +126,27 @@ impl Deployment {
         pause: Arc<Pause>,
     ) -> Self {
         let late_ms = policy.edge.as_millis() as u64;
-        let edge = Edge { early_ms: late_ms.min(inner.clock_ahead_ms), late_ms };
-        let hot_reach_ms = AtomicU64::new(edge.early_ms + edge.late_ms);
+        let edge = BoundaryGuard { early_ms: late_ms.min(inner.clock_ahead_ms), late_ms };
+        let fast_path_margin_ms = AtomicU64::new(edge.early_ms + edge.late_ms);
         let class = ClassNo::DEFAULT;
         let classes = Arc::default();
         let successor = OnceLock::new();
-        let crowd = None;
-        Self { inner, id, name, limit, class, counters, edge, hot_reach_ms, policy, pause, classes, crowd, successor }
+        let heavy_hitters = None;
+        Self {
+            inner,
+            id,
+            name,
+            limit,
+            class,
+            counters,
+            edge,
+            fast_path_margin_ms,
+            policy,
+            pause,
+            classes,
+            heavy_hitters,
+            successor,
+        }
     }
 }
 
@@ -149,14 +163,14 @@ impl Core {
         let mut wake = Vec::new();
         while let Some((ticket, admission)) = self.ledger.poll_served() {
             let Some(waiter) = self.waiters.get_mut(&ticket) else { continue };
-            if let (Admission::Parked(_), Waiter::Waiting(waker)) = (&admission, &*waiter) {
+            if let (Admission::Queued(_), Waiter::Waiting(waker)) = (&admission, &*waiter) {
                 wake.push(waker.clone());
             } else if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(admission)) {
                 wake.push(waker);
             }
         }
         if self.ledger.take_switched() {
-            self.follow();
+            self.follow_switches();
         }
         if self.parked || self.ledger.has_transmits() {
             wake.extend(self.driver.take());

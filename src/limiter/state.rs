@@ -16,7 +16,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use super::error::BuildError;
-use crate::ledger::{Boot, Keep, PART, Saved, Timestamp};
+use crate::ledger::{Boot, PART, Saved, StateStore, Timestamp};
 
 /// The file's name in its directory.
 const NAME: &str = "quotum.state";
@@ -39,21 +39,21 @@ impl StateFile {
     /// id.
     pub(super) fn open(folder: &Path, now: Timestamp) -> Result<(Self, Option<Saved>, Boot), BuildError> {
         let unusable = |why: String| BuildError::State { folder: folder.display().to_string(), why };
-        let said = |error: std::io::Error| unusable(error.to_string());
+        let io_error = |error: std::io::Error| unusable(error.to_string());
         let boot = fs::read_to_string(BOOT_ID).map_err(|error| unusable(format!("{BOOT_ID}: {error}")))?;
         let boot = boot_of(&boot).ok_or_else(|| unusable(format!("{BOOT_ID} does not contain a valid boot id")))?;
-        fs::create_dir_all(folder).map_err(said)?;
+        fs::create_dir_all(folder).map_err(io_error)?;
         let (mut file, is_new) = open_locked(folder, boot).map_err(|error| match error {
             TryLockError::WouldBlock => {
                 unusable("another process has it locked. Give each pod its own state directory".into())
             }
-            TryLockError::Error(error) => said(error),
+            TryLockError::Error(error) => io_error(error),
         })?;
         let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(said)?;
+        file.read_to_end(&mut bytes).map_err(io_error)?;
         let saved = Saved::read(&bytes, boot).or_else(|| {
-            let is_void = is_new || Saved::is_readable(&bytes) || predates_boot(&file);
-            (!is_void).then(|| Saved::unreadable(now))
+            let is_ignored = is_new || Saved::is_readable(&bytes) || predates_boot(&file);
+            (!is_ignored).then(|| Saved::unreadable(now))
         });
         Ok((Self(file), saved, boot))
     }
@@ -90,9 +90,9 @@ fn predates_boot(file: &File) -> bool {
     booted.zip(file.metadata().ok()).is_some_and(|(booted, file)| file.mtime() < booted)
 }
 
-impl Keep for StateFile {
-    fn write(&mut self, place: usize, part: &[u8; PART]) -> bool {
-        let is_written = self.0.write_all_at(part, (place * PART) as u64).is_ok();
+impl StateStore for StateFile {
+    fn write(&mut self, index: usize, part: &[u8; PART]) -> bool {
+        let is_written = self.0.write_all_at(part, (index * PART) as u64).is_ok();
         if !is_written {
             // The old record would overstate the remaining quota, so truncate the file. That works even on a full disk.
             let _ = self.0.set_len(0);

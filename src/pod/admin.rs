@@ -27,14 +27,14 @@ pub(crate) const OPENMETRICS_TEXT: &str = "application/openmetrics-text; version
 pub(crate) const CLASSIC_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Interval at which usage is sampled for the admin page's chart.
-const NOTE_USE: Duration = Duration::from_secs(5);
+const HISTORY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The admin page's Content Security Policy: inline styles and scripts, and requests to this pod only.
-const PAGE_MAY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
+const PAGE_CSP: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
                         base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The interface through which the admin endpoints access a pod.
-pub trait Shown: Send + Sync {
+pub trait AdminPod: Send + Sync {
     /// Returns the limiter for the current configuration.
     fn limiter(&self) -> Limiter;
 
@@ -59,7 +59,7 @@ pub trait Shown: Send + Sync {
 }
 
 /// Returns the router for a pod's admin endpoints.
-pub fn router(pod: Arc<dyn Shown>) -> Router {
+pub fn router(pod: Arc<dyn AdminPod>) -> Router {
     Router::new()
         .route("/", get(page))
         .route("/history", get(history))
@@ -73,20 +73,20 @@ pub fn router(pod: Arc<dyn Shown>) -> Router {
 }
 
 /// Periodically samples the usage of each limit, for the admin page's chart of the last hour. Never returns.
-pub async fn keep_history(pod: Arc<dyn Shown>) {
-    let mut turns = tokio::time::interval(NOTE_USE);
+pub async fn keep_history(pod: Arc<dyn AdminPod>) {
+    let mut turns = tokio::time::interval(HISTORY_INTERVAL);
     turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         turns.tick().await;
         let (usage, now) = pod.limiter().with_ledger(|ledger, now| (ledger.in_use(now), now));
         let usage = usage.into_iter();
         let usage = usage.map(|(limit, quota, used, most)| (limit.to_string(), quota.to_string(), used, most));
-        pod.telemetry().history().note(now.unix_ms(), usage);
+        pod.telemetry().history().record(now.unix_ms(), usage);
     }
 }
 
 /// Returns why the pod is not ready for traffic, or `None` if it is ready.
-pub fn unready(pod: &dyn Shown) -> Option<&'static str> {
+pub fn unready(pod: &dyn AdminPod) -> Option<&'static str> {
     let status = health(pod);
     if pod.is_draining() || status.leaving {
         Some("shutting down")
@@ -98,16 +98,16 @@ pub fn unready(pod: &dyn Shown) -> Option<&'static str> {
 }
 
 /// Returns the pod's status, as `/status` shows it.
-pub fn status(pod: &dyn Shown) -> PodStatus {
+pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let limiter = pod.limiter();
     let mut shown = PodStatus::from(&limiter.status());
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();
     let pauses = pauses(&limiter);
-    let sharers = sharers(&limiter);
-    let mut learned = LearnedLimit::all(&limiter, sharers.keys().copied());
+    let deployments_by_limit = deployments_by_limit(&limiter);
+    let mut learned = LearnedLimit::all(&limiter, deployments_by_limit.keys().copied());
     for limit in &mut shown.limits {
-        let all = sharers.get(limit.limit_id.as_str());
+        let all = deployments_by_limit.get(limit.limit_id.as_str());
         limit.deployments = all.map(|all| all.iter().map(|handle| handle.deployment().to_owned()).collect());
         limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
         limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
@@ -128,25 +128,26 @@ pub fn status(pod: &dyn Shown) -> PodStatus {
 }
 
 /// Returns the pod's metrics as OpenMetrics text.
-pub fn metrics(pod: &dyn Shown) -> String {
+pub fn metrics(pod: &dyn AdminPod) -> String {
     let limiter = pod.limiter();
     let telemetry = pod.telemetry();
     let cluster = pod.cluster();
     if let Some(cluster) = &cluster {
-        telemetry.fell_back(cluster.fallback().is_some());
+        telemetry.set_discovery_fallback(cluster.fallback().is_some());
     }
     telemetry.unplaced(limiter.unplaced());
-    telemetry.learned(LearnedLimit::all(&limiter, sharers(&limiter).into_keys()));
-    let shared = sharers(&limiter).into_iter().map(|(limit, all)| (limit.to_owned(), classes(&limiter, all[0])));
-    telemetry.shared(shared.filter(|(_, classes)| !classes.is_empty()).collect());
+    telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
+    let shared =
+        deployments_by_limit(&limiter).into_iter().map(|(limit, all)| (limit.to_owned(), classes(&limiter, all[0])));
+    telemetry.set_classes(shared.filter(|(_, classes)| !classes.is_empty()).collect());
     let stats = cluster.map(|cluster| cluster.stats());
-    telemetry.carried(stats.as_ref().map(traffic).unwrap_or_default());
+    telemetry.set_gossip_traffic(stats.as_ref().map(traffic).unwrap_or_default());
     let rejected = stats.map(|stats| stats.frames_rejected).unwrap_or_default();
     telemetry.render(&limiter.status(), &pauses(&limiter), &rejected)
 }
 
 /// Returns the status without its limits, so that the cost of a health probe does not grow with their number.
-fn health(pod: &dyn Shown) -> Status {
+fn health(pod: &dyn AdminPod) -> Status {
     pod.limiter().with_ledger(|ledger, now| ledger.status_without_limits(now))
 }
 
@@ -161,12 +162,12 @@ fn pauses(limiter: &Limiter) -> BTreeMap<String, Duration> {
 }
 
 /// Returns the deployments that share each limit, by limit id.
-fn sharers(limiter: &Limiter) -> BTreeMap<&str, Vec<&Handle>> {
-    let mut sharers = BTreeMap::<&str, Vec<&Handle>>::new();
+fn deployments_by_limit(limiter: &Limiter) -> BTreeMap<&str, Vec<&Handle>> {
+    let mut deployments_by_limit = BTreeMap::<&str, Vec<&Handle>>::new();
     for handle in limiter.deployments().filter_map(|id| limiter.get(id).ok()) {
-        sharers.entry(limit_of(handle)).or_default().push(handle);
+        deployments_by_limit.entry(limit_of(handle)).or_default().push(handle);
     }
-    sharers
+    deployments_by_limit
 }
 
 /// Returns the caller classes of a deployment's limit, with their usage and shares.
@@ -183,21 +184,21 @@ fn limit_of(handle: &Handle) -> &str {
     handle.policy().limit_id.as_deref().unwrap_or(handle.deployment())
 }
 
-async fn livez(State(pod): State<Arc<dyn Shown>>) -> Response<Body> {
+async fn livez(State(pod): State<Arc<dyn AdminPod>>) -> Response<Body> {
     match health(&*pod).stuck() {
         None => text(StatusCode::OK, "text/plain", "alive\n".into()),
         Some(why) => text(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{why}\n")),
     }
 }
 
-async fn readyz(State(pod): State<Arc<dyn Shown>>) -> Response<Body> {
+async fn readyz(State(pod): State<Arc<dyn AdminPod>>) -> Response<Body> {
     match unready(&*pod) {
         None => text(StatusCode::OK, "text/plain", "ready\n".into()),
         Some(why) => text(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{why}\n")),
     }
 }
 
-async fn show_metrics(State(pod): State<Arc<dyn Shown>>, headers: HeaderMap) -> Response<Body> {
+async fn show_metrics(State(pod): State<Arc<dyn AdminPod>>, headers: HeaderMap) -> Response<Body> {
     let metrics = metrics(&*pod);
     if accepts_openmetrics(&headers) {
         return text(StatusCode::OK, OPENMETRICS_TEXT, metrics);
@@ -230,7 +231,7 @@ fn traffic(stats: &ClusterStats) -> Vec<Traffic> {
     vec![direct, chitchat]
 }
 
-async fn show_status(State(pod): State<Arc<dyn Shown>>, request: Request) -> Response<Body> {
+async fn show_status(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> Response<Body> {
     let mut status = status(&*pod);
     if !is_trusted(&*pod, &request) {
         // Untrusted clients see the totals for each kind of caller, but not the names of individual callers.
@@ -241,7 +242,7 @@ async fn show_status(State(pod): State<Arc<dyn Shown>>, request: Request) -> Res
 }
 
 /// Returns whether a request comes from loopback or carries a credential that the pod accepts.
-fn is_trusted(pod: &dyn Shown, request: &Request) -> bool {
+fn is_trusted(pod: &dyn AdminPod, request: &Request) -> bool {
     let caller =
         request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(addr)| addr.ip().to_canonical());
     caller.is_some_and(|ip| ip.is_loopback()) || pod.trusts(request.headers())
@@ -249,16 +250,16 @@ fn is_trusted(pod: &dyn Shown, request: &Request) -> bool {
 
 async fn page() -> Response<Body> {
     let mut page = text(StatusCode::OK, "text/html; charset=utf-8", include_str!("page.html").to_owned());
-    page.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_MAY));
+    page.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_CSP));
     page
 }
 
-async fn history(State(pod): State<Arc<dyn Shown>>) -> Response<Body> {
+async fn history(State(pod): State<Arc<dyn AdminPod>>) -> Response<Body> {
     let hours = pod.telemetry().history().hours(pod.limiter().now().unix_ms());
     text(StatusCode::OK, "application/json", serde_json::to_string(&hours).expect("all map keys are strings"))
 }
 
-async fn forget(State(pod): State<Arc<dyn Shown>>, request: Request) -> Response<Body> {
+async fn forget(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> Response<Body> {
     if !is_trusted(&*pod, &request) {
         let message =
             "Not authorized to forget a replica. Connect from loopback, or send a credential that this pod accepts.";

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use crate::Limiter;
-use crate::cluster::events::say;
+use crate::cluster::events::log_note;
 
 /// How often old windows are closed.
 const CLOSE_EVERY: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ pub async fn drive(limiter: Limiter) {
                     ledger.close_all_old(now);
                     (std::iter::from_fn(|| ledger.poll_note()).collect::<Vec<_>>(), now)
                 });
-                notes.iter().for_each(|note| say(note, now));
+                notes.iter().for_each(|note| log_note(note, now));
             }
             () = poll_fn(|cx| limiter.poll_work(cx)) => {}
             () = tokio::time::sleep(due.unwrap_or(Duration::MAX)) => {

@@ -12,17 +12,17 @@ use crate::Denied;
 pub const WAIT: Duration = Duration::from_secs(5);
 
 /// Default of `burst_wait` if `wait` is not set either. Load balancers commonly time out after 60 s
-/// (docs/decisions/0046).
+/// (docs/decisions/0037).
 pub const BURST_WAIT: Duration = Duration::from_secs(50);
 
 /// Maximum duration of a [`Step::Wait`].
-pub const STEP_WAIT: Duration = crate::ledger::FETCH;
+pub const STEP_WAIT: Duration = crate::ledger::MAX_TRANSFER_WAIT;
 
 /// The next attempt for a request that no deployment has admitted yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<D> {
     /// Try to reserve at this deployment without waiting.
-    Ask(D),
+    Probe(D),
     /// Try to reserve at this deployment, waiting a few milliseconds for quota from peers if needed.
     Wait(D),
 }
@@ -33,7 +33,7 @@ pub struct Steps<L, I: Iterator> {
     levels: L,
     level: Option<I>,
     /// The first deployment of this level that was full but may have capacity soon.
-    short: Option<I::Item>,
+    wait_candidate: Option<I::Item>,
 }
 
 impl<L, I> Steps<L, I>
@@ -43,15 +43,15 @@ where
 {
     /// Creates the iterator for these levels, in order of preference.
     pub fn new(levels: L) -> Self {
-        Self { levels, level: None, short: None }
+        Self { levels, level: None, wait_candidate: None }
     }
 
     /// Records that the deployment of `step` rejected the request. Returns `true` if the rejection is final, and
     /// `false` if a later step will wait at that deployment.
-    pub fn refused(&mut self, step: Step<I::Item>, denied: &Denied) -> bool {
+    pub fn record_rejection(&mut self, step: Step<I::Item>, denied: &Denied) -> bool {
         match step {
-            Step::Ask(deployment) if self.short.is_none() && !matches!(denied, Denied::TooLarge { .. }) => {
-                self.short = Some(deployment);
+            Step::Probe(deployment) if self.wait_candidate.is_none() && !matches!(denied, Denied::TooLarge { .. }) => {
+                self.wait_candidate = Some(deployment);
                 false
             }
             _ => true,
@@ -69,9 +69,9 @@ where
     fn next(&mut self) -> Option<Step<I::Item>> {
         loop {
             if let Some(deployment) = self.level.as_mut().and_then(Iterator::next) {
-                return Some(Step::Ask(deployment));
+                return Some(Step::Probe(deployment));
             }
-            if let Some(short) = self.short.take() {
+            if let Some(short) = self.wait_candidate.take() {
                 return Some(Step::Wait(short));
             }
             let mut level = self.levels.next()?.into_iter();
@@ -90,9 +90,9 @@ mod tests {
     use crate::{Claim, Clock, Limiter, Quota, Timestamp};
 
     /// A clock stopped in the middle of a minute.
-    struct Still;
+    struct StoppedClock;
 
-    impl Clock for Still {
+    impl Clock for StoppedClock {
         fn now(&self) -> Timestamp {
             Timestamp::from_unix_ms(1_700_000_010_000)
         }
@@ -103,7 +103,7 @@ mod tests {
         let mut steps = Steps::new(levels.iter().map(|level| level.iter().copied()));
         let mut taken = Vec::new();
         while let Some(step) = steps.next() {
-            steps.refused(step, denied);
+            steps.record_rejection(step, denied);
             taken.push(step);
         }
         taken
@@ -111,18 +111,21 @@ mod tests {
 
     #[test]
     fn request_waits_at_most_once_per_level() {
-        use Step::{Ask, Wait};
+        use Step::{Probe, Wait};
         let limiter =
-            Limiter::builder().deployment("a", [Quota::tokens(10).per_minute()]).clock(Still).build().unwrap();
+            Limiter::builder().deployment("a", [Quota::tokens(10).per_minute()]).clock(StoppedClock).build().unwrap();
         let handle = limiter.handle("a").unwrap();
         let never = handle.try_acquire(Claim::tokens(11)).unwrap_err();
         handle.try_acquire(Claim::tokens(10)).unwrap().settle(10);
         let full = handle.try_acquire(Claim::tokens(1)).unwrap_err();
         let levels: [&[char]; 3] = [&['a', 'b'], &['c'], &['d', 'e']];
-        assert_eq!(steps(&levels, &full), [Ask('a'), Ask('b'), Wait('a'), Wait('c'), Ask('d'), Ask('e'), Wait('d')]);
+        assert_eq!(
+            steps(&levels, &full),
+            [Probe('a'), Probe('b'), Wait('a'), Wait('c'), Probe('d'), Probe('e'), Wait('d')]
+        );
         assert_eq!(
             steps(&levels, &never),
-            [Ask('a'), Ask('b'), Wait('c'), Ask('d'), Ask('e')],
+            [Probe('a'), Probe('b'), Wait('c'), Probe('d'), Probe('e')],
             "waiting cannot help a request that is larger than the limit"
         );
     }

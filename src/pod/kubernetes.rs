@@ -20,12 +20,12 @@ pub struct Pods {
 
 /// Failure to determine the API server's address or the pod's namespace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoServer {
+pub enum ApiServerError {
     /// This process is not running in Kubernetes.
     #[error(
         "KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, so this process is in no pod of Kubernetes"
     )]
-    Elsewhere,
+    NotInKubernetes,
     /// The file that names the pod's namespace cannot be read.
     #[error(transparent)]
     Namespace(#[from] FileError),
@@ -49,9 +49,9 @@ impl Pods {
     ///
     /// # Errors
     /// If this process is not running in Kubernetes, or its namespace cannot be read.
-    pub fn find(selector: String, env: Environment<'_>) -> Result<Self, NoServer> {
+    pub fn find(selector: String, env: Environment<'_>) -> Result<Self, ApiServerError> {
         let (Some(host), Some(port)) = (env("KUBERNETES_SERVICE_HOST"), env("KUBERNETES_SERVICE_PORT")) else {
-            return Err(NoServer::Elsewhere);
+            return Err(ApiServerError::NotInKubernetes);
         };
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let namespace = match env("QUOTUM_NAMESPACE") {

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::telemetry::{ReloadState, Telemetry};
 
 /// Polling interval. Kubernetes itself takes up to a minute to update a mounted Secret.
-const EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reads the files and applies them. Returns `None` if they have not changed.
 type Poll = dyn FnMut(&RandomState) -> Option<Result<(), FileError>> + Send;
@@ -93,7 +93,7 @@ impl Files {
     /// Creates the set and immediately applies the current contents of its files.
     pub fn new(all: Vec<Reread>, report: Report) -> Arc<Self> {
         let files = Self { all: Mutex::new(all), hasher: RandomState::new(), report };
-        files.look();
+        files.reload_blocking();
         Arc::new(files)
     }
 
@@ -105,7 +105,7 @@ impl Files {
     }
 
     /// Reads all files and applies those that changed. Does blocking I/O.
-    pub fn look(&self) {
+    pub fn reload_blocking(&self) {
         for one in &mut *self.all.lock().unwrap_or_else(PoisonError::into_inner) {
             let Some(applied) = (one.poll)(&self.hasher) else { continue };
             let is_first = std::mem::take(&mut one.is_first);
@@ -120,9 +120,9 @@ impl Files {
     }
 
     /// Runs [`Files::look`] on tokio's blocking thread pool.
-    pub async fn read_again(self: &Arc<Self>) {
+    pub async fn reload(self: &Arc<Self>) {
         let files = self.clone();
-        let _ = tokio::task::spawn_blocking(move || files.look()).await;
+        let _ = tokio::task::spawn_blocking(move || files.reload_blocking()).await;
     }
 
     /// Polls the files periodically while `are_needed` returns true.
@@ -131,8 +131,8 @@ impl Files {
             return;
         }
         while are_needed() {
-            tokio::time::sleep(EVERY).await;
-            self.read_again().await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.reload().await;
         }
     }
 }

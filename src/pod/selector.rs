@@ -102,7 +102,7 @@ impl Rejection<'_> {
 
 /// How long a reservation may wait.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Patience {
+enum WaitPolicy {
     None,
     /// A few milliseconds, for quota from peers.
     Peers,
@@ -151,19 +151,19 @@ where
     /// Reserves at the next candidate that has capacity. Returns `None` if no remaining candidate does.
     pub async fn next(&mut self) -> Option<Granted<'a, C>> {
         while let Some(step) = self.steps.next() {
-            let (candidate, patience) = match step {
-                Step::Ask(candidate) => (candidate, Patience::None),
-                Step::Wait(candidate) if self.is_sole_option => (candidate, Patience::Full),
-                Step::Wait(candidate) => (candidate, Patience::Peers),
+            let (candidate, wait_policy) = match step {
+                Step::Probe(candidate) => (candidate, WaitPolicy::None),
+                Step::Wait(candidate) if self.is_sole_option => (candidate, WaitPolicy::Full),
+                Step::Wait(candidate) => (candidate, WaitPolicy::Peers),
             };
-            if !self.note(candidate, candidate.availability(&self.request)) {
+            if !self.check_availability(candidate, candidate.availability(&self.request)) {
                 continue;
             }
-            match self.reserve(candidate, patience).await {
+            match self.reserve(candidate, wait_policy).await {
                 Ok(granted) if self.enter(candidate) => return Some(granted),
                 // Dropping the permit refunds it.
                 Ok(_) => {}
-                Err((handle, claim, denied)) if self.steps.refused(step, &denied) => {
+                Err((handle, claim, denied)) if self.steps.record_rejection(step, &denied) => {
                     self.reject(candidate, Rejection::Denied(handle, claim, denied));
                 }
                 Err(_) => {}
@@ -202,12 +202,12 @@ where
 
     /// Reserves at one candidate regardless of its health, waiting only for quota from peers.
     pub async fn again(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
-        self.reserve_or_reject(candidate, Patience::Peers).await
+        self.reserve_or_reject(candidate, WaitPolicy::Peers).await
     }
 
     /// Reserves at one candidate regardless of its health, waiting as long as its settings allow.
     pub async fn wait_at(&mut self, candidate: &'a C) -> Option<Granted<'a, C>> {
-        self.reserve_or_reject(candidate, Patience::Full).await
+        self.reserve_or_reject(candidate, WaitPolicy::Full).await
     }
 
     /// Returns the rejection that expires first, or `None` if there was none. A rejection by a limit is counted in the
@@ -220,8 +220,8 @@ where
         Some((candidate, rejection))
     }
 
-    async fn reserve_or_reject(&mut self, candidate: &'a C, patience: Patience) -> Option<Granted<'a, C>> {
-        let reserved = self.reserve(candidate, patience).await;
+    async fn reserve_or_reject(&mut self, candidate: &'a C, wait_policy: WaitPolicy) -> Option<Granted<'a, C>> {
+        let reserved = self.reserve(candidate, wait_policy).await;
         reserved
             .map_err(|(handle, claim, denied)| self.reject(candidate, Rejection::Denied(handle, claim, denied)))
             .ok()
@@ -230,28 +230,28 @@ where
     async fn reserve(
         &mut self,
         candidate: &'a C,
-        patience: Patience,
+        wait_policy: WaitPolicy,
     ) -> Result<Granted<'a, C>, (&'a Handle, Claim, Denied)> {
         let (deployment, Request { call, prompts, caller, .. }) = (candidate.deployment(), self.request);
         let claim = deployment.meter.claim(call, prompts);
         let handle = deployment.handle_for(candidate.class(&self.request), caller, claim);
-        let outlook = || deployment.meter.outlook(call, prompts);
-        let decision = if patience == Patience::None {
+        let estimate = || deployment.meter.outlook(call, prompts);
+        let decision = if wait_policy == WaitPolicy::None {
             let begun = std::time::Instant::now();
             let decision = handle.probe(claim);
             self.telemetry.inspect(|telemetry| telemetry.decided(begun.elapsed()));
             decision.map(Permit::into_owned)
         } else {
-            let acquire = match patience {
-                Patience::Full => {
-                    handle.acquire(claim).in_bursts(deployment.burst_wait.saturating_sub(self.waited), &outlook)
+            let acquire = match wait_policy {
+                WaitPolicy::Full => {
+                    handle.acquire(claim).wait_in_burst(deployment.burst_wait.saturating_sub(self.waited), &estimate)
                 }
                 _ => handle.acquire(claim).tentative(),
             };
             self.timed(acquire).await
         };
         let permit = decision.map_err(|denied| (handle, claim, denied))?;
-        self.forget(candidate);
+        self.clear_rejection(candidate);
         Ok(Granted { candidate, handle, permit })
     }
 
@@ -263,20 +263,20 @@ where
             self.telemetry.inspect(|telemetry| telemetry.decided(begun.elapsed()));
             return decision.map(Permit::into_owned);
         }
-        let parked = Instant::now();
+        let queued_at = Instant::now();
         let decision = acquire.await;
-        let waited = parked.elapsed();
+        let waited = queued_at.elapsed();
         self.telemetry.inspect(|telemetry| telemetry.waited(waited));
         self.waited += waited;
         decision.map(Permit::into_owned)
     }
 
     fn enter(&mut self, candidate: &'a C) -> bool {
-        self.note(candidate, candidate.enter(&self.request, !self.waited.is_zero()))
+        self.check_availability(candidate, candidate.enter(&self.request, !self.waited.is_zero()))
     }
 
     /// Returns whether a candidate is available, and records the reason if it is not.
-    fn note(&mut self, candidate: &'a C, availability: Availability) -> bool {
+    fn check_availability(&mut self, candidate: &'a C, availability: Availability) -> bool {
         match availability {
             Availability::Available => return true,
             Availability::Cooldown => _ = self.last_resort.get_or_insert(candidate),
@@ -287,13 +287,13 @@ where
     }
 
     fn reject(&mut self, candidate: &'a C, rejection: Rejection<'a>) {
-        self.forget(candidate);
+        self.clear_rejection(candidate);
         let end = candidate.deployment().handle.now().plus(rejection.ends_in());
         let later = self.rejections.iter().position(|(.., other)| *other > end.plus(TIE));
         self.rejections.insert(later.unwrap_or(self.rejections.len()), (candidate, rejection, end));
     }
 
-    fn forget(&mut self, candidate: &C) {
+    fn clear_rejection(&mut self, candidate: &C) {
         self.rejections.retain(|(other, ..)| !std::ptr::eq(*other, candidate));
     }
 }

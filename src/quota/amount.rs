@@ -114,7 +114,7 @@ impl Quota {
     }
 
     /// Returns this quota's rate in units per minute.
-    pub(crate) fn by_the_minute(self) -> u64 {
+    pub(crate) fn rate_per_minute(self) -> u64 {
         let minute = u128::from(self.amount()) * 60_000 / u128::from(self.window.ms().get());
         minute.min(u128::from(MAX_AMOUNT)) as u64
     }
@@ -133,7 +133,7 @@ impl Quota {
     /// Returns the largest request that can be admitted. This is the maximum that all replicas together can reserve in
     /// one slice of [`Quota::grid`].
     pub fn largest_claim(self) -> u64 {
-        self.slices().most()
+        self.slices().max_spendable()
     }
 
     /// Returns the fixed-window or daily quota that enforces this quota as a per-caller limit. Returns `None` if its
@@ -157,7 +157,7 @@ impl Quota {
     }
 
     /// Returns how many slices of [`Quota::grid`] one window can overlap. This is 1 except for sliding windows.
-    pub(super) const fn slices_of_a_window(self) -> u64 {
+    pub(super) const fn slices_per_window(self) -> u64 {
         match self.kind {
             WindowKind::Sliding { parts } => parts as u64 + 1,
             _ => 1,
@@ -166,7 +166,7 @@ impl Quota {
 
     /// Returns how long past usage keeps counting against the quota: the window length for a sliding window, and the
     /// time to refill completely for a bucket. Fixed and daily windows reset, so it is zero for them.
-    pub(crate) fn looks_back(self) -> Duration {
+    pub(crate) fn lookback(self) -> Duration {
         match self.kind {
             WindowKind::Fixed | WindowKind::Day { .. } => Duration::ZERO,
             WindowKind::Sliding { .. } => self.window.duration(),
@@ -220,7 +220,7 @@ impl Quota {
     }
 
     /// Returns a sort key that groups quotas by unit, with the shortest window first.
-    pub(crate) const fn by_length(self) -> (Unit, NonZeroU64, WindowKind, NonZeroU64) {
+    pub(crate) const fn sort_key(self) -> (Unit, NonZeroU64, WindowKind, NonZeroU64) {
         (self.unit, self.window.ms(), self.kind, self.amount)
     }
 

@@ -38,7 +38,7 @@ impl Claim {
     pub(crate) const NOTHING: Self = Self { amounts: [0; 4] };
 
     /// Combines two claims unit by unit.
-    pub(crate) fn each(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
+    pub(crate) fn zip_with(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
         Self { amounts: std::array::from_fn(|unit| combine(self.amounts[unit], other.amounts[unit])) }
     }
 
@@ -112,8 +112,8 @@ impl Standing {
     /// Describes the maximum request size for a `TooLarge` message. If the request is within that size, it was the
     /// fixed margin that made it too large.
     fn most_at_once(&self, requested: u64) -> String {
-        let most = self.limit.min(self.quota.largest_claim());
-        format!("{most} at once{}", if requested <= most { ", minus the fixed margin" } else { "" })
+        let max = self.limit.min(self.quota.largest_claim());
+        format!("{max} at once{}", if requested <= max { ", minus the fixed margin" } else { "" })
     }
 }
 

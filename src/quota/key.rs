@@ -90,7 +90,7 @@ impl Shape {
     }
 
     /// Returns when rights expire that were allocated for a period ending at `end`. Only a bucket's rights outlive it.
-    pub(crate) fn lives_until(&self, end: Timestamp) -> Timestamp {
+    pub(crate) fn expires_at(&self, end: Timestamp) -> Timestamp {
         match self.0.quota.kind() {
             WindowKind::Bucket { .. } => {
                 let slices = self.0.quota.slices();

@@ -65,7 +65,7 @@ impl Mode {
             Self::Strict => Some(0),
             Self::Elastic { beta } => Some(beta.of(quota.amount())),
             Self::Sum { .. } => {
-                let each = self.largest(quota.largest_claim()).saturating_mul(quota.slices_of_a_window());
+                let each = self.largest(quota.largest_claim()).saturating_mul(quota.slices_per_window());
                 Some(replicas.saturating_mul(each).saturating_sub(quota.amount()))
             }
             Self::Observe => None,
@@ -102,8 +102,8 @@ impl Margin {
         match self {
             Self::Fixed(margin) => {
                 let held = limit - margin.rest_of(limit);
-                let most = limit.saturating_sub(1);
-                if held < most { held } else { most }
+                let max = limit.saturating_sub(1);
+                if held < max { held } else { max }
             }
             Self::Auto => 0,
         }

@@ -30,12 +30,12 @@ impl ClassNo {
     pub(crate) const DEFAULT: Self = Self(0);
 
     /// Returns the number of the class at this index of the limit's class list.
-    pub(crate) const fn at(place: usize) -> Self {
-        Self(place as u8 * 2)
+    pub(crate) const fn from_index(index: usize) -> Self {
+        Self(index as u8 * 2)
     }
 
     /// Returns the index of the class in its limit's class list.
-    pub(crate) const fn place(self) -> usize {
+    pub(crate) const fn index(self) -> usize {
         self.0 as usize / 2
     }
 

@@ -26,10 +26,10 @@ const MIN_BUCKET_SLICE_MS: u64 = 250;
 const MAX_LIFETIME: u64 = 12;
 
 /// The approximate time between the steps in which a long window's quota is released.
-const VESTING_STEP_MS: u64 = 600_000;
+const RELEASE_STEP_MS: u64 = 600_000;
 
 /// The maximum number of release steps per window: one every ten minutes for a day.
-const MAX_INSTALMENTS: u64 = 144;
+const MAX_RELEASE_STEPS: u64 = 144;
 
 /// The slice parameters of a quota, which the ledger uses to allocate rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub(crate) struct Slices {
     /// The number of slices for which rights stay spendable. This is 1 except for buckets.
     pub(crate) lifetime: u64,
     /// The number of steps in which a slice's amount is released.
-    pub(crate) instalments: u32,
+    pub(crate) release_steps: u32,
     /// The number of slices after its end for which a slice still accepts settlements.
-    pub(crate) reach: u64,
+    pub(crate) settle_slices: u64,
     /// Whether a reservation near a slice boundary must fit in both slices. Buckets do not need this boundary guard,
     /// because their slice amounts already leave room for it.
     pub(crate) guarded: bool,
@@ -52,8 +52,8 @@ impl Slices {
     /// Computes the slices for a quota, or returns an error if `kind` does not work with the amount and window.
     /// `at_once` turns off gradual release.
     pub(super) fn of(amount: u64, window: WindowLength, kind: WindowKind, at_once: bool) -> Result<Self, QuotaError> {
-        let instalments = if at_once { 1 } else { instalments(window) };
-        let whole = |grid| Self { grid, amount, lifetime: 1, instalments, reach: 2, guarded: true };
+        let release_steps = if at_once { 1 } else { release_steps(window) };
+        let whole = |grid| Self { grid, amount, lifetime: 1, release_steps, settle_slices: 2, guarded: true };
         Ok(match kind {
             WindowKind::Fixed => whole(Grid::Even(window)),
             WindowKind::Day { .. } if window != WindowLength::DAY => return Err(QuotaError::Day(window.duration())),
@@ -67,7 +67,14 @@ impl Slices {
                     return Err(QuotaError::TooFewForParts(parts));
                 }
                 let reach = u64::from(parts).max(2);
-                Self { grid: Grid::Even(slice), amount, lifetime: 1, instalments: 1, reach, guarded: true }
+                Self {
+                    grid: Grid::Even(slice),
+                    amount,
+                    lifetime: 1,
+                    release_steps: 1,
+                    settle_slices: reach,
+                    guarded: true,
+                }
             }
             WindowKind::Bucket { burst } => Self::bucket(amount, window, burst.get())?,
         })
@@ -86,9 +93,9 @@ impl Slices {
         let wanted = u128::from(burst) * window_ms * 4 / (33 * limit);
         let slice_ms = wanted.max(u128::from(MIN_BUCKET_SLICE_MS)).max(window_ms.div_ceil(limit));
         let refill = limit * slice_ms / window_ms;
-        let least = (refill * 9).div_ceil(4);
-        let too_small = QuotaError::Burst { burst, least: u64::try_from(least).unwrap_or(u64::MAX) };
-        if u128::from(burst) < least || burst > MAX_AMOUNT {
+        let min_burst = (refill * 9).div_ceil(4);
+        let too_small = QuotaError::Burst { burst, least: u64::try_from(min_burst).unwrap_or(u64::MAX) };
+        if u128::from(burst) < min_burst || burst > MAX_AMOUNT {
             return Err(too_small);
         }
         let slice = u64::try_from(slice_ms).ok().and_then(WindowLength::from_ms).ok_or(too_small)?;
@@ -97,14 +104,14 @@ impl Slices {
             grid: Grid::Even(slice),
             amount: refill as u64,
             lifetime,
-            instalments: 1,
-            reach: lifetime + 1,
+            release_steps: 1,
+            settle_slices: lifetime + 1,
             guarded: false,
         })
     }
 
     /// Returns the maximum fleet-wide amount that is spendable at one time. A larger request is never admitted.
-    pub(crate) const fn most(&self) -> u64 {
+    pub(crate) const fn max_spendable(&self) -> u64 {
         self.amount * self.lifetime
     }
 
@@ -116,56 +123,56 @@ impl Slices {
 
     /// Returns the amount released in step `index`. The first step releases 25% up front, and the other 75% is spread
     /// equally over all steps. This way a crash loses only quota that has already been released.
-    pub(crate) fn instalment(&self, index: u32) -> u64 {
-        self.vested(index + 1) - self.vested(index)
+    pub(crate) fn step_amount(&self, index: u32) -> u64 {
+        self.released(index + 1) - self.released(index)
     }
 
     /// Returns the total amount released by the first `count` steps.
-    pub(crate) fn vested(&self, count: u32) -> u64 {
+    pub(crate) fn released(&self, count: u32) -> u64 {
         if count == 0 {
             return 0;
         }
         let amount = u128::from(self.amount);
-        let all = u128::from(self.instalments);
+        let all = u128::from(self.release_steps);
         // amount x (1/4 + 3/4 x count / all)
         (amount * (all + 3 * u128::from(count)) / (4 * all)) as u64
     }
 
     /// Returns the period of `slice` that release step `index` covers. Its start time determines which replicas get a
     /// share.
-    pub(crate) fn instalment_of(&self, slice: Window, index: u32) -> Window {
-        if self.instalments == 1 { slice } else { slice.part(index, self.instalments) }
+    pub(crate) fn step_period(&self, slice: Window, index: u32) -> Window {
+        if self.release_steps == 1 { slice } else { slice.part(index, self.release_steps) }
     }
 
     /// Returns the period of the most recent release step of the current slice.
-    pub(crate) fn latest_instalment(&self, slice: Window, now: Timestamp) -> Window {
-        self.instalment_of(slice, self.latest(slice, now))
+    pub(crate) fn latest_step_period(&self, slice: Window, now: Timestamp) -> Window {
+        self.step_period(slice, self.latest_step(slice, now))
     }
 
     /// Returns the fleet-wide amount released so far in the current slice. Without gradual release, this is the maximum
     /// spendable amount.
-    pub(crate) fn vested_at(&self, slice: Window, now: Timestamp) -> u64 {
-        if self.instalments == 1 { self.most() } else { self.vested(self.latest(slice, now) + 1) }
+    pub(crate) fn released_at(&self, slice: Window, now: Timestamp) -> u64 {
+        if self.release_steps == 1 { self.max_spendable() } else { self.released(self.latest_step(slice, now) + 1) }
     }
 
-    fn latest(&self, slice: Window, now: Timestamp) -> u32 {
+    fn latest_step(&self, slice: Window, now: Timestamp) -> u32 {
         // Step boundaries are rounded down to whole milliseconds, so the computed index can be one too low.
-        let passed = u128::from(now.since(slice.start()).as_millis() as u64) * u128::from(self.instalments);
+        let passed = u128::from(now.since(slice.start()).as_millis() as u64) * u128::from(self.release_steps);
         let index = (passed / slice.length().as_millis().max(1)) as u32;
-        let later = (index + 1).min(self.instalments - 1);
-        if self.instalment_of(slice, later).start() <= now { later } else { index.min(self.instalments - 1) }
+        let later = (index + 1).min(self.release_steps - 1);
+        if self.step_period(slice, later).start() <= now { later } else { index.min(self.release_steps - 1) }
     }
 
     /// Returns when `amount` is expected to fit on top of `used`. That is when a later release step, or for a bucket a
     /// later slice, has added enough.
     pub(crate) fn covered_at(&self, slice: Window, used: u64, amount: u64, now: Timestamp) -> Timestamp {
         if self.lifetime > 1 {
-            let missing = amount.saturating_sub(self.most().saturating_sub(used));
+            let missing = amount.saturating_sub(self.max_spendable().saturating_sub(used));
             let slices = missing.div_ceil(self.amount).max(1) - 1;
             return slice.end().plus(self.length() * slices.min(MAX_LIFETIME) as u32);
         }
-        (1..self.instalments)
-            .map(|index| (self.vested(index + 1), self.instalment_of(slice, index).start()))
+        (1..self.release_steps)
+            .map(|index| (self.released(index + 1), self.step_period(slice, index).start()))
             .find(|(vested, start)| *start > now && *vested >= used.saturating_add(amount))
             .map_or(slice.end(), |(_, start)| start)
     }
@@ -187,8 +194,8 @@ impl Slices {
 }
 
 /// Returns the number of steps in which a window's quota is released.
-fn instalments(window: WindowLength) -> u32 {
-    (window.ms().get() / VESTING_STEP_MS).clamp(1, MAX_INSTALMENTS) as u32
+fn release_steps(window: WindowLength) -> u32 {
+    (window.ms().get() / RELEASE_STEP_MS).clamp(1, MAX_RELEASE_STEPS) as u32
 }
 
 #[cfg(test)]
@@ -206,13 +213,13 @@ mod tests {
 
     #[test]
     fn ten_minutes_have_one_release_step_and_a_day_has_144() {
-        assert_eq!(slices(Quota::tokens(100).per(Duration::from_secs(600))).instalments, 1);
+        assert_eq!(slices(Quota::tokens(100).per(Duration::from_secs(600))).release_steps, 1);
         let day = slices(Quota::tokens(1_000).per_day(Zone::UTC));
-        assert_eq!(day.instalments, 144);
-        assert_eq!(day.vested(1), 255, "25% plus 1/144 of the rest");
-        assert_eq!(day.vested(144), 1_000);
-        assert_eq!((0..144).map(|index| day.instalment(index)).sum::<u64>(), 1_000);
-        assert_eq!(slices(Quota::tokens(1_000).per_day(Zone::UTC).at_once()).instalments, 1);
+        assert_eq!(day.release_steps, 144);
+        assert_eq!(day.released(1), 255, "25% plus 1/144 of the rest");
+        assert_eq!(day.released(144), 1_000);
+        assert_eq!((0..144).map(|index| day.step_amount(index)).sum::<u64>(), 1_000);
+        assert_eq!(slices(Quota::tokens(1_000).per_day(Zone::UTC).at_once()).release_steps, 1);
     }
 
     #[test]

@@ -251,11 +251,11 @@ impl Change {
 
     fn from_bytes([month, week, weekday, at @ ..]: [u8; 7]) -> Option<Self> {
         let at = i32::from_le_bytes(at);
-        let is_right = (1..=12).contains(&month)
+        let is_valid = (1..=12).contains(&month)
             && (1..=5).contains(&week)
             && weekday <= 6
             && at.unsigned_abs() <= MAX_CHANGE.unsigned_abs();
-        is_right.then_some(Self { month, week, weekday, at })
+        is_valid.then_some(Self { month, week, weekday, at })
     }
 }
 
@@ -305,7 +305,7 @@ mod tests {
     const PACIFIC: &str = "PST8PDT,M3.2.0,M11.1.0";
 
     /// Time zones, with the POSIX rule at the end of their tzdata files.
-    const PLACES: [(&str, &str); 10] = [
+    const ZONES: [(&str, &str); 10] = [
         ("UTC", "UTC0"),
         ("America/Los_Angeles", PACIFIC),
         ("Europe/Berlin", "CET-1CEST,M3.5.0,M10.5.0/3"),
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn day_starts_match_jiff_for_thirteen_years() {
-        for (name, rule) in PLACES {
+        for (name, rule) in ZONES {
             let (zone, place) = (zone(rule), TimeZone::get(name).expect("a known place"));
             let mut today = date(2024, 1, 1);
             while today < date(2037, 1, 1) {
@@ -373,8 +373,8 @@ mod tests {
         assert_eq!(hours(PACIFIC, day(2026, 3, 8)), 23.0);
         assert_eq!(hours(PACIFIC, day(2026, 11, 1)), 25.0);
         assert_eq!(hours(PACIFIC, day(2026, 7, 1)), 24.0);
-        assert_eq!(hours(PLACES[8].1, day(2026, 10, 4)), 23.5);
-        assert_eq!(hours(PLACES[5].1, day(2026, 9, 6)), 23.0);
+        assert_eq!(hours(ZONES[8].1, day(2026, 10, 4)), 23.5);
+        assert_eq!(hours(ZONES[5].1, day(2026, 9, 6)), 23.0);
     }
 
     #[test]
@@ -418,7 +418,7 @@ mod tests {
 
     #[test]
     fn invalid_zones_have_specific_errors() {
-        for (text, told) in [
+        for (text, expected) in [
             ("", "character 1: expected an abbreviation"),
             ("PS8", "character 1: expected an abbreviation"),
             ("<+03", "character 1: expected an abbreviation"),
@@ -444,7 +444,7 @@ mod tests {
             ("CET-1ü", "character 6: expected an abbreviation"),
         ] {
             let error = Zone::parse_posix(text).expect_err(text).to_string();
-            assert!(error.contains(told), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
         assert_eq!(Zone::offset(90_000), Err(ZoneError::Offset));
         assert_eq!(Zone::offset(i32::MIN), Err(ZoneError::Offset));
@@ -452,7 +452,7 @@ mod tests {
 
     #[test]
     fn extreme_timestamps_do_not_panic() {
-        for (_, rule) in PLACES {
+        for (_, rule) in ZONES {
             let zone = zone(rule);
             assert_eq!(zone.day_at(Timestamp::ZERO).start, Timestamp::ZERO, "{rule}");
             assert_eq!(zone.day_at(Timestamp::NEVER).end, Timestamp::NEVER, "{rule}");
@@ -537,7 +537,7 @@ mod tests {
     #[test]
     fn offsets_match_jiff_for_thirty_years() {
         // Day boundaries depend on the offset, so compare it on both sides of every DST change.
-        for (name, rule) in PLACES {
+        for (name, rule) in ZONES {
             let (zone, place) = (zone(rule), TimeZone::get(name).expect("a known place"));
             let from: Instant = "2024-01-01T00:00:00Z".parse().expect("a time");
             let until = from.checked_add((24 * 365 * 30).hours()).expect("in range");

@@ -10,11 +10,11 @@ use axum::http::HeaderMap;
 use super::auth::credentials::Credentials;
 use crate::Limiter;
 use crate::cluster::Cluster;
-use crate::pod::admin::{self, Shown};
+use crate::pod::admin::{self, AdminPod};
 use crate::telemetry::Telemetry;
 
 /// How often to poll whether the pod has become ready.
-const LOOK_FOR_READINESS: Duration = Duration::from_millis(100);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The admin endpoints of one pod.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Admin {
     }
 
     /// Replaces the limiter after a configuration reload.
-    pub(crate) fn serve_these(&self, limiter: Limiter) {
+    pub(crate) fn set_limiter(&self, limiter: Limiter) {
         *self.limiter.lock().unwrap_or_else(PoisonError::into_inner) = limiter;
     }
 
@@ -54,9 +54,9 @@ impl Admin {
     }
 
     /// Waits until the pod is ready, then logs that once.
-    pub(crate) async fn say_when_ready(self: Arc<Self>) {
+    pub(crate) async fn log_when_ready(self: Arc<Self>) {
         while admin::unready(&*self).is_some() {
-            tokio::time::sleep(LOOK_FOR_READINESS).await;
+            tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
         tracing::info!(event = "ready", "ready to serve traffic");
     }
@@ -67,7 +67,7 @@ impl Admin {
     }
 }
 
-impl Shown for Admin {
+impl AdminPod for Admin {
     fn limiter(&self) -> Limiter {
         self.limiter.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -5,7 +5,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// File descriptors needed besides connections: listening ports, watched files and the runtime's own.
-const OTHERS: u64 = 100;
+const OTHER_FILES: u64 = 100;
 
 /// Raises the soft limit to the hard one, which is safe because nothing here uses `select`, and logs the result.
 pub(super) fn raise(connections: usize) {
@@ -22,20 +22,27 @@ pub(super) fn raise(connections: usize) {
             needed,
             "the open file limit is {}, but max_connections ({connections}) needs at least {needed}. Raise the \
              hard limit (ulimit -Hn, LimitNOFILE) or lower proxy.max_connections",
-            shown(after)
+            format_limit(after)
         );
     } else {
         let was = before.current;
-        tracing::info!(event = "open_files", limit = after, was, needed, "the open file limit is {}", shown(after));
+        tracing::info!(
+            event = "open_files",
+            limit = after,
+            was,
+            needed,
+            "the open file limit is {}",
+            format_limit(after)
+        );
     }
 }
 
 /// Returns the minimum number of file descriptors for this many downstream connections. Upstream connections add few,
 /// because they are pooled and one HTTP/2 connection serves many callers.
 fn needed(connections: usize) -> u64 {
-    (connections as u64).saturating_add(OTHERS)
+    (connections as u64).saturating_add(OTHER_FILES)
 }
 
-fn shown(limit: Option<u64>) -> String {
+fn format_limit(limit: Option<u64>) -> String {
     limit.map_or_else(|| "unlimited".into(), |limit| limit.to_string())
 }

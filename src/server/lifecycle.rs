@@ -13,7 +13,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::admin::Admin;
 use super::auth::credentials::Credentials;
-use super::downstream::connection::{Door, Endpoints};
+use super::downstream::connection::{Endpoints, ListenerConfig};
 use super::downstream::listener::{self, Listener};
 use super::downstream::tls::Tls;
 use super::downstream::workers::Threads;
@@ -97,8 +97,9 @@ impl Pod {
     /// As [`Pod::serve`], on these threads, and with TLS if there is a certificate.
     pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, threads: Threads) -> Serving {
         let mut serving = self.begin();
-        let door = Door { threads, ..Door::new(tls, self.bounds, self.telemetry.clone()) };
-        serving.open(listener, self.proxy.clone().router(), door);
+        let listener_config =
+            ListenerConfig { threads, ..ListenerConfig::new(tls, self.bounds, self.telemetry.clone()) };
+        serving.open(listener, self.proxy.clone().router(), listener_config);
         serving
     }
 
@@ -129,8 +130,13 @@ pub struct Serving {
 
 impl Serving {
     /// Starts serving on an additional listener.
-    pub(super) fn open(&mut self, listener: impl Listener, endpoints: impl Into<Endpoints>, door: Door) {
-        self.ports.spawn(listener::serve(listener, endpoints.into(), door, self.stop.subscribe()));
+    pub(super) fn open(
+        &mut self,
+        listener: impl Listener,
+        endpoints: impl Into<Endpoints>,
+        listener_config: ListenerConfig,
+    ) {
+        self.ports.spawn(listener::serve(listener, endpoints.into(), listener_config, self.stop.subscribe()));
     }
 
     /// Resolves if a listener stops unexpectedly.

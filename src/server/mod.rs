@@ -46,7 +46,8 @@ use tokio::sync::watch;
 use crate::config::envoy::Xds;
 use crate::config::secret_files;
 use crate::config::{
-    Bounds, Classes, Config, Deployment, Failing, Gossip, Listen, Reserve, Source, Timeouts, Tokenizer, Unreported,
+    Bounds, Classes, Config, Deployment, FailoverSettings, Gossip, Listen, Reserve, Source, Timeouts, Tokenizer,
+    Unreported,
 };
 use crate::envoy;
 use crate::layer::parts::{Counting, Profile};
@@ -94,7 +95,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     };
     if config.embedded_stub {
         let listener = listener::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
-        config.deployments.push(Arc::new(embedded(listener.local_addr()?)));
+        config.deployments.push(Arc::new(stub_deployment(listener.local_addr()?)));
         let stub = Stub::new(Behaviour::default());
         // The stub runs until the process exits, because draining requests still need their upstream.
         tokio::spawn(stub::serve(stub, listener, std::future::pending()));
@@ -110,7 +111,8 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let admin = pod.admin.clone();
     let rls = match &config.rls {
         Some(rls) => {
-            let service = envoy::Service::new(pod.limiter.clone(), pod.telemetry.clone(), rls.answers.clone())?;
+            let service =
+                envoy::Service::new(pod.limiter.clone(), pod.telemetry.clone(), rls.response_options.clone())?;
             if rls.xds.is_none() {
                 // A rules directory that does not exist yet counts as an empty rule set.
                 service.replace(rls.rules.clone())?;
@@ -119,9 +121,10 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         }
         None => None,
     };
-    let rls_tls = config.rls.as_ref().and_then(|rls| rls.secured.clone());
+    let rls_tls = config.rls.as_ref().and_then(|rls| rls.grpc_tls.clone());
     let rls_tls = rls_tls.map(|secured| {
-        tls::Tls::asking(secured.tls.certified, secured.authorities).map(|tls| tls.requiring(secured.client_name))
+        tls::Tls::with_client_auth(secured.tls.certified, secured.authorities)
+            .map(|tls| tls.with_client_name(secured.client_name))
     });
     let rls_tls = rls_tls.transpose()?.map(Arc::new);
     let files = watched_files::files(
@@ -141,17 +144,17 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         cluster.as_deref(),
         &pod.limiter,
     )?;
-    tokio::spawn(admin.clone().say_when_ready());
+    tokio::spawn(admin.clone().log_when_ready());
     tokio::spawn(crate::pod::admin::keep_history(admin.clone()));
 
     let (stop_admin, admin_stopped) = watch::channel(false);
-    let admin_door = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
+    let admin_listener = connection::ListenerConfig::new(None, Bounds::default(), pod.telemetry.clone());
     let scrape = rls.clone().map(|service| scrape::Scrape { admin: admin.clone(), service, export });
     let admin_router = scrape.clone().map_or_else(|| admin.clone().router(), scrape::Scrape::admin_router);
     if let Some((port, scrape)) = metrics_port.zip(scrape) {
-        tokio::spawn(listener::serve(port, scrape.router(), admin_door.clone(), admin_stopped.clone()));
+        tokio::spawn(listener::serve(port, scrape.router(), admin_listener.clone(), admin_stopped.clone()));
     }
-    let admin_task = tokio::spawn(listener::serve(admin_port, admin_router, admin_door, admin_stopped));
+    let admin_task = tokio::spawn(listener::serve(admin_port, admin_router, admin_listener, admin_stopped));
     let mut serving = match proxy_port {
         Some(port) => pod.serve_with(port, tls, threads),
         None => pod.begin(),
@@ -159,15 +162,15 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     if let (Some([grpc, http]), Some(rls), Some(settings)) = (rls_ports, rls, &config.rls) {
         let (shown, service, health) = (admin.clone(), rls.clone(), settings.health);
         let is_healthy = Arc::new(move || crate::pod::admin::unready(&*shown).is_none() && service.is_healthy(health));
-        let plain = connection::Door::new(None, Bounds::default(), pod.telemetry.clone());
+        let plain = connection::ListenerConfig::new(None, Bounds::default(), pod.telemetry.clone());
         let max_age = config.rls.as_ref().and_then(|rls| rls.connection_age);
-        let secured = connection::Door { tls: rls_tls, max_age, ..plain.clone() };
+        let secured = connection::ListenerConfig { tls: rls_tls, max_age, ..plain.clone() };
         serving.open(grpc, envoy::grpc(rls.clone(), is_healthy.clone()), secured);
         serving.open(http, envoy::http(rls.clone(), is_healthy), plain);
         if let Some((from, merges)) = config.rls.as_ref().and_then(|rls| Some((rls.xds.clone()?, rls.merges))) {
             let secured = from.clone();
             let state = pod.telemetry.reload_states().add();
-            tokio::spawn(envoy::follow(rls, from, merges, move || towards(&secured, &state)));
+            tokio::spawn(envoy::follow(rls, from, merges, move || xds_tls_config(&secured, &state)));
         }
     }
     let alone = cluster.is_none().then(|| pod.limiter.clone());
@@ -221,7 +224,7 @@ impl Signals {
 }
 
 /// Builds the TLS client settings for an xDS control plane from the current certificate files.
-fn towards(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientConfig, String> {
+fn xds_tls_config(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientConfig, String> {
     let read = || {
         let authorities =
             control_plane.authority.as_ref().map(|path| secret_files::authorities(path, &secret_files::read(path)?));
@@ -233,7 +236,7 @@ fn towards(control_plane: &Xds, state: &ReloadState) -> Result<rustls::ClientCon
         error.to_string()
     })?;
     state.accept();
-    tls::mutual(&authorities.unwrap_or_default(), own).map_err(|error| error.to_string())
+    tls::client_config(&authorities.unwrap_or_default(), own).map_err(|error| error.to_string())
 }
 
 async fn bind(at: Listen, what: &'static str) -> Result<TcpListener, StartError> {
@@ -241,7 +244,7 @@ async fn bind(at: Listen, what: &'static str) -> Result<TcpListener, StartError>
 }
 
 /// Returns the default deployment, backed by the embedded stub, for a pod with none configured.
-fn embedded(stub: SocketAddr) -> Deployment {
+fn stub_deployment(stub: SocketAddr) -> Deployment {
     let upstream = axum::http::Uri::builder().scheme("http").authority(stub.to_string()).path_and_query("/v1");
     Deployment {
         id: "stub".into(),
@@ -270,7 +273,7 @@ fn embedded(stub: SocketAddr) -> Deployment {
         stream_options: true,
         weight: 1,
         order: 1,
-        failing: Failing::default(),
+        failing: FailoverSettings::default(),
     }
 }
 

@@ -24,7 +24,7 @@ use crate::telemetry::{ReloadState, Telemetry};
 
 /// How often the files are polled. Kubernetes itself takes up to a minute to deliver a changed ConfigMap. Contents are
 /// compared instead of modification times, because a ConfigMap is updated by swapping a symlink.
-const EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 type MakeClient = dyn Fn(&Deployment) -> Client + Send + Sync;
 
@@ -53,7 +53,7 @@ pub(super) struct State {
 }
 
 /// The reason why a reload was rejected.
-type Refused = Box<dyn std::error::Error + Send + Sync>;
+type ReloadError = Box<dyn std::error::Error + Send + Sync>;
 
 impl State {
     pub(super) fn new(running: Config, clients: Clients) -> Mutex<Self> {
@@ -79,8 +79,8 @@ impl Pod {
             watched_files::files(&config, self.cluster.as_ref(), &self.credentials, callers, [None, None], None);
         let reload = Reload::new(self, config, source, Box::new(move |deployment| client(deployment.timeouts)));
         move || {
-            files.look();
-            reload.look(true);
+            files.reload_blocking();
+            reload.check(true);
         }
     }
 }
@@ -96,25 +96,25 @@ impl Reload {
     pub(crate) async fn watch(self, files: Arc<Files>, mut hangup: Signal) {
         let this = Arc::new(self);
         loop {
-            let told = tokio::select! {
+            let forced = tokio::select! {
                 biased;
                 signal = hangup.recv() => signal.is_some(),
-                () = tokio::time::sleep(EVERY) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
-            if told {
-                files.read_again().await;
+            if forced {
+                files.reload().await;
             }
             let this = this.clone();
-            let _ = tokio::task::spawn_blocking(move || this.look(told)).await;
+            let _ = tokio::task::spawn_blocking(move || this.check(forced)).await;
         }
     }
 
     /// Reloads the configuration if one of its files has changed, or unconditionally if `forced` (SIGHUP).
-    fn look(&self, told: bool) {
+    fn check(&self, forced: bool) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let file = self.source.file();
         let Some(file) = file else {
-            if told {
+            if forced {
                 tracing::warn!(
                     event = "config_without_file",
                     "cannot reload: there is no configuration file. Start quotum with --config to enable \
@@ -124,20 +124,20 @@ impl Reload {
             return;
         };
         let name = file.display().to_string();
-        let said: Vec<_> = state.seen.iter().map(|(path, _)| (path.clone(), stamp_of(path))).collect();
-        let is_same = said == state.seen && state.refused.is_none();
+        let stamps: Vec<_> = state.seen.iter().map(|(path, _)| (path.clone(), stamp_of(path))).collect();
+        let is_same = stamps == state.seen && state.refused.is_none();
         // A pipe can be read only once.
         let is_pipe = std::fs::metadata(&file).is_ok_and(|about| !about.is_file() && !about.is_dir());
-        if !told && (is_same || is_pipe) {
+        if !forced && (is_same || is_pipe) {
             return;
         }
-        state.seen = said;
+        state.seen = stamps;
         let applied = self.apply(&mut state);
         let refused = applied.as_ref().err().map(ToString::to_string);
         let is_known = refused.is_some() && refused == state.refused;
         state.refused = refused;
         match applied {
-            Err(_) if is_known && !told => {}
+            Err(_) if is_known && !forced => {}
             Ok(changes) => {
                 let changes = changes.unwrap_or_else(|| "nothing changed".into());
                 tracing::info!(event = "config_changed", file = name, "configuration reloaded: {changes}");
@@ -161,7 +161,7 @@ impl Reload {
     }
 
     /// Loads and applies the configuration, and returns a summary of the changes.
-    fn apply(&self, state: &mut State) -> Result<Option<String>, Refused> {
+    fn apply(&self, state: &mut State) -> Result<Option<String>, ReloadError> {
         let config = self.source.load()?;
         // Reject new certificate errors, so that a half-rotated certificate does not replace a working one.
         let known = tls_errors(&state.running);
@@ -170,14 +170,15 @@ impl Reload {
         }
         let limiter = self.limiter.reconfigure(builder(&config.deployments))?;
         let State { running, seen, clients, .. } = state;
-        self.proxy.serve_these(&config.deployments, &limiter, |deployment| clients.get(deployment, &self.client))?;
+        self.proxy
+            .set_deployments(&config.deployments, &limiter, |deployment| clients.get(deployment, &self.client))?;
         clients.retain(&config.deployments);
         clients::log_egress(&running.proxy, &running.deployments, &config.deployments);
         for remark in config.remarks.iter().filter(|remark| !running.remarks.contains(remark)) {
             tracing::warn!(event = "config_remark", "{remark}");
         }
         running.remarks.clone_from(&config.remarks);
-        let fixed = fixed(running, &config);
+        let fixed = needs_restart(running, &config);
         if !fixed.is_empty() {
             tracing::warn!(
                 event = "restart_needed",
@@ -186,7 +187,7 @@ impl Reload {
             );
         }
         let changes = changes(&running.deployments, &config.deployments, &limiter);
-        self.admin.serve_these(limiter);
+        self.admin.set_limiter(limiter);
         running.deployments = config.deployments;
         *seen = config.files;
         Ok(changes)
@@ -203,31 +204,31 @@ fn tls_errors(config: &Config) -> Vec<&FileError> {
 fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limiter) -> Option<String> {
     let mut known: BTreeMap<&str, &Arc<Deployment>> =
         before.iter().map(|deployment| (deployment.id.as_str(), deployment)).collect();
-    let mut said = Vec::new();
+    let mut lines = Vec::new();
     for deployment in after {
         match known.remove(deployment.id.as_str()) {
-            None => said.push(format!("{} added", deployment.id)),
-            Some(known) if known != deployment => said.push(format!("{} changed", deployment.id)),
+            None => lines.push(format!("{} added", deployment.id)),
+            Some(known) if known != deployment => lines.push(format!("{} changed", deployment.id)),
             Some(_) => {}
         }
     }
     for deployment in before.iter().filter(|deployment| known.contains_key(deployment.id.as_str())) {
-        said.push(format!("{} removed", deployment.id));
+        lines.push(format!("{} removed", deployment.id));
     }
     let now = limiter.now();
     for limit in limiter.status().limits {
         for switch in &limit.switches {
-            let told = format!("{} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
-            if said.last() != Some(&told) {
-                said.push(told); // Several quotas may switch to the same new one.
+            let line = format!("{} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
+            if lines.last() != Some(&line) {
+                lines.push(line); // Several quotas may switch to the same new one.
             }
         }
     }
-    (!said.is_empty()).then(|| said.join(", "))
+    (!lines.is_empty()).then(|| lines.join(", "))
 }
 
 /// Returns the fields that have changed and need a restart.
-fn fixed(running: &Config, read: &Config) -> Vec<&'static str> {
+fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
     let a = &running.gossip;
     let b = &read.gossip;
     let p = &running.proxy;
@@ -267,7 +268,7 @@ fn fixed(running: &Config, read: &Config) -> Vec<&'static str> {
         ("rls.listen", e.map(|rls| rls.grpc) != f.map(|rls| rls.grpc)),
         ("rls.http", e.map(|rls| rls.http) != f.map(|rls| rls.http)),
         ("rls.rules", e.map(|rls| &rls.path) != f.map(|rls| &rls.path)),
-        ("rls.domains", e.map(|rls| &rls.answers) != f.map(|rls| &rls.answers)),
+        ("rls.domains", e.map(|rls| &rls.response_options) != f.map(|rls| &rls.response_options)),
         ("general_settings.master_key", p.fixed_credentials != q.fixed_credentials),
     ];
     let variables = ("the proxy variables, SSL_CERT_FILE or SSL_CERT_DIR", !p.network.has_same_variables(&q.network));
@@ -287,8 +288,8 @@ mod tests {
             parse(&text, "q.yaml", &|_| None, &Flags::default()).unwrap()
         };
         let usual = read("");
-        assert_eq!(fixed(&usual, &usual), Vec::<&str>::new());
-        let told = |rest: &str| fixed(&usual, &read(rest));
+        assert_eq!(needs_restart(&usual, &usual), Vec::<&str>::new());
+        let told = |rest: &str| needs_restart(&usual, &read(rest));
         assert_eq!(told("proxy: { max_bodies: 2GiB }"), ["proxy.max_bodies"]);
         assert_eq!(
             told("proxy: { drain: 5s, timeouts: { idle: 5s } }"),
@@ -301,6 +302,6 @@ mod tests {
             );
             parse(&text, "l.yaml", &|_| None, &Flags::default()).unwrap()
         };
-        assert_eq!(fixed(&litellm("a"), &litellm("b")), ["general_settings.master_key"]);
+        assert_eq!(needs_restart(&litellm("a"), &litellm("b")), ["general_settings.master_key"]);
     }
 }

@@ -58,7 +58,7 @@ pub(super) fn files(
             },
         ));
     }
-    let rls_files = config.rls.as_ref().and_then(|rls| Some(rls.secured.clone()?.tls));
+    let rls_files = config.rls.as_ref().and_then(|rls| Some(rls.grpc_tls.clone()?.tls));
     for (files, tls) in [(config.proxy.tls.clone(), tls), (rls_files, rls_tls)] {
         if let (Some(TlsFiles { pair, .. }), Some(tls)) = (files, tls.cloned()) {
             all.push(certificate(pair, tls));

@@ -8,7 +8,7 @@ use axum::http::HeaderMap;
 use serde_json::{Value, json};
 
 /// Maximum number of chunks into which the text of a streaming response is split.
-const TEXT_PIECES: u64 = 8;
+const MAX_TEXT_CHUNKS: u64 = 8;
 
 /// The API of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct Exchange {
     cached_tokens: u64,
     pub(super) completion_tokens: u64,
     /// The request's `max_tokens`, or `completion_tokens` if it has none.
-    pub(super) cap: u64,
+    pub(super) max_tokens: u64,
     /// The tool to call instead of responding with text.
     tool: Option<String>,
     /// Number of texts to embed.
@@ -70,9 +70,9 @@ impl Exchange {
         let prompt_tokens =
             number(headers, "x-stub-prompt-tokens").unwrap_or_else(|| bytes.div_ceil(bytes_per_token.max(1)).max(1));
         let caps = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
-        let cap = caps.iter().filter_map(|cap| request[*cap].as_u64()).max();
+        let max_tokens = caps.iter().filter_map(|max_tokens| request[*max_tokens].as_u64()).max();
         let wanted = number(headers, "x-stub-completion-tokens").unwrap_or_else(|| 1 + hash(body) % 200);
-        let completion_tokens = if shape == Shape::Embedding { 0 } else { wanted.min(cap.unwrap_or(u64::MAX)) };
+        let completion_tokens = if shape == Shape::Embedding { 0 } else { wanted.min(max_tokens.unwrap_or(u64::MAX)) };
         Self {
             shape,
             model: request["model"].as_str().unwrap_or("stub").to_owned(),
@@ -81,7 +81,7 @@ impl Exchange {
             prompt_tokens,
             cached_tokens: number(headers, "x-stub-cached-tokens").unwrap_or(0).min(prompt_tokens),
             completion_tokens,
-            cap: cap.unwrap_or(completion_tokens),
+            max_tokens: max_tokens.unwrap_or(completion_tokens),
             tool: called(request).filter(|_| !matches!(shape, Shape::Completion | Shape::Embedding)),
             inputs: request["input"].as_array().map_or(1, |inputs| inputs.len().max(1)),
             base64: request["encoding_format"] == "base64",
@@ -97,8 +97,8 @@ fn called(request: &Value) -> Option<String> {
     if kinds.any(|kind| kind == "none") {
         return None;
     }
-    let said = request["messages"].as_array().or(request["input"].as_array());
-    let last = said.and_then(|said| said.last()).unwrap_or(&Value::Null);
+    let messages = request["messages"].as_array().or(request["input"].as_array());
+    let last = messages.and_then(|messages| messages.last()).unwrap_or(&Value::Null);
     let is_result = last["role"] == "tool"
         || last["type"] == "function_call_output"
         || last["content"].as_array().is_some_and(|parts| parts.iter().any(|part| part["type"] == "tool_result"));
@@ -129,7 +129,7 @@ fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// A chunk of a streaming response.
-pub(super) struct Piece {
+pub(super) struct Chunk {
     pub(super) bytes: Bytes,
     /// The number of completion tokens in this chunk.
     pub(super) tokens: u64,
@@ -137,36 +137,36 @@ pub(super) struct Piece {
     pub(super) last: bool,
 }
 
-pub(super) struct Answer {
+pub(super) struct StubResponse {
     exchange: Exchange,
     with_usage: bool,
-    usage: Told,
+    usage: ReportedUsage,
     garbage: bool,
-    gives_up: bool,
+    ends_with_error: bool,
 }
 
 /// The usage that a response reports: accurate, or one of the injected faults.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Told {
-    Truth,
-    Nothing,
+enum ReportedUsage {
+    Accurate,
+    Zero,
     Negative,
     Absurd,
 }
 
-impl Answer {
+impl StubResponse {
     pub(super) fn new(exchange: &Exchange, fault: &str) -> Self {
         Self {
             exchange: exchange.clone(),
             with_usage: fault != "no-usage",
             usage: match fault {
-                "zero-usage" => Told::Nothing,
-                "negative-usage" => Told::Negative,
-                "absurd-usage" => Told::Absurd,
-                _ => Told::Truth,
+                "zero-usage" => ReportedUsage::Zero,
+                "negative-usage" => ReportedUsage::Negative,
+                "absurd-usage" => ReportedUsage::Absurd,
+                _ => ReportedUsage::Accurate,
             },
             garbage: fault == "garbage",
-            gives_up: fault == "error-event",
+            ends_with_error: fault == "error-event",
         }
     }
 
@@ -211,40 +211,42 @@ impl Answer {
     }
 
     /// Splits the response into chunks: server-sent events for a streaming request, otherwise two halves of the body.
-    pub(super) fn pieces(&self) -> Vec<Piece> {
+    pub(super) fn chunks(&self) -> Vec<Chunk> {
         if !self.exchange.stream {
             let whole = Bytes::from(self.whole());
             let a = whole.slice(..whole.len() / 2);
             let b = whole.slice(whole.len() / 2..);
             let tokens = self.exchange.completion_tokens;
-            return vec![Piece { bytes: a, tokens: 0, last: false }, Piece { bytes: b, tokens, last: true }];
+            return vec![Chunk { bytes: a, tokens: 0, last: false }, Chunk { bytes: b, tokens, last: true }];
         }
         if self.garbage {
-            return vec![Piece { bytes: "data: {no JSON here\n\ndata: [DONE]\n\n".into(), tokens: 0, last: true }];
+            return vec![Chunk { bytes: "data: {no JSON here\n\ndata: [DONE]\n\n".into(), tokens: 0, last: true }];
         }
         let tokens = self.exchange.completion_tokens;
-        let count = tokens.clamp(1, TEXT_PIECES);
+        let count = tokens.clamp(1, MAX_TEXT_CHUNKS);
         let mut events: Vec<(String, u64)> = vec![(self.opening(), 0)];
         for i in 0..count {
             let share = tokens * (i + 1) / count - tokens * i / count;
             events.push((self.text_event(&words(share)), share));
         }
-        events.push((if self.gives_up { self.error_event() } else { self.closing() }, 0));
+        events.push((if self.ends_with_error { self.error_event() } else { self.closing() }, 0));
         let last = events.len() - 1;
-        let pieces = events.into_iter().enumerate();
-        pieces.map(|(i, (text, tokens))| Piece { bytes: text.into(), tokens, last: i == last }).collect()
+        let chunks = events.into_iter().enumerate();
+        chunks.map(|(i, (text, tokens))| Chunk { bytes: text.into(), tokens, last: i == last }).collect()
     }
 
     fn usage(&self) -> Value {
         let (prompt, cached, completion) = match self.usage {
-            Told::Truth => (self.exchange.prompt_tokens, self.exchange.cached_tokens, self.exchange.completion_tokens),
-            Told::Nothing | Told::Negative => (0, 0, 0),
-            Told::Absurd => (1 << 50, 0, 1 << 50),
+            ReportedUsage::Accurate => {
+                (self.exchange.prompt_tokens, self.exchange.cached_tokens, self.exchange.completion_tokens)
+            }
+            ReportedUsage::Zero | ReportedUsage::Negative => (0, 0, 0),
+            ReportedUsage::Absurd => (1 << 50, 0, 1 << 50),
         };
         let prompt = prompt as i64;
         let cached = cached as i64;
         let completion = completion as i64;
-        let (prompt, completion) = if self.usage == Told::Negative { (-5, -5) } else { (prompt, completion) };
+        let (prompt, completion) = if self.usage == ReportedUsage::Negative { (-5, -5) } else { (prompt, completion) };
         match self.exchange.shape {
             Shape::Chat | Shape::Completion => json!({
                 "prompt_tokens": prompt, "completion_tokens": completion, "total_tokens": prompt + completion,

@@ -37,7 +37,7 @@ pub struct Counts {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Start {
     Prompt,
-    PromptAndCap,
+    PromptAndMaxTokens,
     Larger,
 }
 
@@ -47,23 +47,23 @@ struct Rule {
     start: Start,
     /// If set, the charge is corrected to the actual usage when the response ends, with this weight per output token.
     end: Option<f64>,
-    says: &'static str,
+    header_style: &'static str,
 }
 
 /// Returns a provider's counting rule. This deliberately duplicates quotum's provider profiles (docs/providers.md),
 /// because it is used to test them.
 fn rule(provider: &str) -> Rule {
-    let rule = |refills, start, end, says| Rule { refills, start, end, says };
+    let rule = |refills, start, end, header_style| Rule { refills, start, end, header_style };
     match provider {
         "openai" => rule(true, Start::Larger, None, "x-ratelimit"),
-        "azure" => rule(false, Start::PromptAndCap, None, "azure"),
+        "azure" => rule(false, Start::PromptAndMaxTokens, None, "azure"),
         // Azure as its response headers suggest, rather than as it is documented.
-        "azure-bucket" => rule(true, Start::PromptAndCap, None, "azure"),
-        "azure-ptu" => rule(true, Start::PromptAndCap, Some(4.0), "utilization"),
+        "azure-bucket" => rule(true, Start::PromptAndMaxTokens, None, "azure"),
+        "azure-ptu" => rule(true, Start::PromptAndMaxTokens, Some(4.0), "utilization"),
         "anthropic" => rule(true, Start::Prompt, Some(1.0), "anthropic"),
-        "bedrock" => rule(false, Start::PromptAndCap, Some(5.0), ""),
-        "groq" => rule(true, Start::PromptAndCap, Some(1.0), "x-ratelimit"),
-        _ => rule(false, Start::PromptAndCap, Some(1.0), ""),
+        "bedrock" => rule(false, Start::PromptAndMaxTokens, Some(5.0), ""),
+        "groq" => rule(true, Start::PromptAndMaxTokens, Some(1.0), "x-ratelimit"),
+        _ => rule(false, Start::PromptAndMaxTokens, Some(1.0), ""),
     }
 }
 
@@ -100,17 +100,17 @@ impl Limits {
 
     /// Resets the counters.
     pub(super) fn count_from(&mut self, now_ms: u64) {
-        self.pass(now_ms);
+        self.advance_to(now_ms);
         (self.counted_from, self.counts) = (now_ms, Counts::default());
     }
 
     pub(super) fn counts(&mut self, now_ms: u64) -> Counts {
-        self.pass(now_ms);
+        self.advance_to(now_ms);
         self.counts
     }
 
     /// Advances to `now_ms`, refilling the limit and subtracting the other client's usage.
-    fn pass(&mut self, now_ms: u64) {
+    fn advance_to(&mut self, now_ms: u64) {
         while self.at_ms < now_ms {
             let minute_ends = (self.at_ms / MINUTE_MS + 1) * MINUTE_MS;
             let until = now_ms.min(minute_ends);
@@ -133,13 +133,13 @@ impl Limits {
     }
 
     /// Charges a request. If it does not fit, returns the requested amount as the error.
-    pub(super) fn ask(&mut self, now_ms: u64, prompt: u64, cap: u64) -> Result<Charge, f64> {
-        self.pass(now_ms);
-        let (prompt, cap) = (prompt as f64, cap as f64);
+    pub(super) fn charge(&mut self, now_ms: u64, prompt: u64, max_tokens: u64) -> Result<Charge, f64> {
+        self.advance_to(now_ms);
+        let (prompt, max_tokens) = (prompt as f64, max_tokens as f64);
         let counted = match self.rule.start {
             Start::Prompt => prompt,
-            Start::PromptAndCap => prompt + cap,
-            Start::Larger => prompt.max(cap),
+            Start::PromptAndMaxTokens => prompt + max_tokens,
+            Start::Larger => prompt.max(max_tokens),
         };
         self.counts.asked += 1;
         if counted > self.left {
@@ -153,7 +153,7 @@ impl Limits {
 
     /// Corrects a charge to the actual usage, if the provider does that.
     pub(super) fn end(&mut self, now_ms: u64, charge: Charge, output: u64) {
-        self.pass(now_ms);
+        self.advance_to(now_ms);
         let Some(weight) = self.rule.end else { return };
         let more = charge.prompt + output as f64 * weight - charge.counted;
         self.left = (self.left - more).min(self.tokens(now_ms));
@@ -169,12 +169,12 @@ impl Limits {
                 headers.insert(HeaderName::from_static(name), value);
             }
         };
-        if self.rule.says == "azure" {
+        if self.rule.header_style == "azure" {
             let rest = (MINUTE_MS - self.at_ms % MINUTE_MS) as f64 / MINUTE_MS as f64;
             let minutes = if self.rule.refills { 1.0 - left / tokens } else { rest };
             set("x-ratelimit-reset-tokens", format!("{:.0}", minutes * 60.0));
         }
-        match self.rule.says {
+        match self.rule.header_style {
             "x-ratelimit" | "azure" => {
                 set("x-ratelimit-limit-tokens", format!("{tokens:.0}"));
                 set("x-ratelimit-remaining-tokens", format!("{left:.0}"));
@@ -191,9 +191,9 @@ impl Limits {
     }
 
     /// Returns the error message of a 429 response.
-    pub(super) fn refusal(&self, requested: f64) -> String {
+    pub(super) fn rejection_message(&self, requested: f64) -> String {
         let tokens = self.tokens(self.at_ms);
-        match self.rule.says {
+        match self.rule.header_style {
             "x-ratelimit" | "azure" => format!(
                 "Rate limit reached on tokens per min (TPM): Limit {tokens:.0}, Used {:.0}, Requested {requested:.0}.",
                 tokens - self.left.max(0.0)

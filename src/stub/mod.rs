@@ -44,7 +44,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use answer::{Answer, Exchange, Shape, number};
+use answer::{Exchange, Shape, StubResponse, number};
 use limits::{Charge, Limits};
 pub use limits::{Counts, Limit};
 
@@ -197,11 +197,11 @@ impl Stub {
         };
         let exchange = Exchange::of(shape, &request, &body, &headers, self.behaviour.bytes_per_token);
         let (mut status, mut failure) = failure(fault, shape);
-        let mut said = HeaderMap::new();
+        let mut limit_headers = HeaderMap::new();
         let charge = self.limited(|limits| {
-            let asked = limits.ask(arrived_unix_ms, exchange.prompt_tokens, exchange.cap);
-            limits.write(&mut said);
-            asked.map_err(|requested| limits.refusal(requested))
+            let charged = limits.charge(arrived_unix_ms, exchange.prompt_tokens, exchange.max_tokens);
+            limits.write(&mut limit_headers);
+            charged.map_err(|requested| limits.rejection_message(requested))
         });
         let charge = match charge {
             Some(Err(text)) if failure.is_none() => {
@@ -228,23 +228,23 @@ impl Stub {
             // The future is dropped when the client disconnects, which also closes the record.
             std::future::pending::<()>().await;
         }
-        due(arrived + first_byte).await;
+        sleep_until(arrived + first_byte).await;
         if let Some(mut failure) = failure {
-            failure.headers_mut().extend(said);
+            failure.headers_mut().extend(limit_headers);
             return failure;
         }
-        let answer = Answer::new(&exchange, fault);
+        let stub_response = StubResponse::new(&exchange, fault);
         if exchange.stream || fault == "cut" {
-            let mut response = streamed(open, answer, arrived + first_byte, rest, fault);
-            response.headers_mut().extend(said);
+            let mut response = streamed(open, stub_response, arrived + first_byte, rest, fault);
+            response.headers_mut().extend(limit_headers);
             return response;
         }
-        due(arrived + first_byte + rest).await;
-        let body = if fault == "garbage" { "<html>no JSON here".to_owned() } else { answer.whole() };
+        sleep_until(arrived + first_byte + rest).await;
+        let body = if fault == "garbage" { "<html>no JSON here".to_owned() } else { stub_response.whole() };
         open.close(exchange.completion_tokens);
         let content_type = if fault == "html" { "text/html" } else { "application/json" };
         let mut response = typed_response(StatusCode::OK, content_type, Body::from(body));
-        response.headers_mut().extend(said);
+        response.headers_mut().extend(limit_headers);
         if fault == "gzip" {
             response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
@@ -263,8 +263,8 @@ impl Stub {
 
     fn amend(&self, number: u64, change: impl FnOnce(&mut Record)) {
         let mut ledger = self.ledger.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = number.checked_sub(ledger.first).and_then(|place| usize::try_from(place).ok());
-        if let Some(record) = place.and_then(|place| ledger.records.get_mut(place)) {
+        let index = number.checked_sub(ledger.first).and_then(|index| usize::try_from(index).ok());
+        if let Some(record) = index.and_then(|index| ledger.records.get_mut(index)) {
             change(record);
         }
     }
@@ -303,26 +303,32 @@ impl Drop for OpenRecord {
 }
 
 /// Returns a response that sends its first chunk at `start` and its last `rest` later.
-fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration, fault: &str) -> Response<Body> {
+fn streamed(
+    mut open: OpenRecord,
+    stub_response: StubResponse,
+    start: Instant,
+    rest: Duration,
+    fault: &str,
+) -> Response<Body> {
     let (tx, rx) = mpsc::channel::<Result<Bytes, std::io::Error>>(4);
-    let pieces = answer.pieces();
-    let content_type = answer.content_type();
+    let chunks = stub_response.chunks();
+    let content_type = stub_response.content_type();
     let cut = fault == "cut";
     let stall = fault == "stall";
     tokio::spawn(async move {
-        let last = u32::try_from(pieces.len().saturating_sub(1).max(1)).unwrap_or(u32::MAX);
-        let stop = if cut || stall { pieces.len() / 2 } else { pieces.len() };
-        for (i, piece) in pieces.into_iter().take(stop.max(1)).enumerate() {
+        let last = u32::try_from(chunks.len().saturating_sub(1).max(1)).unwrap_or(u32::MAX);
+        let stop = if cut || stall { chunks.len() / 2 } else { chunks.len() };
+        for (i, chunk) in chunks.into_iter().take(stop.max(1)).enumerate() {
             let share = rest * u32::try_from(i).unwrap_or(u32::MAX) / last;
             let at = start + share;
             // A closed channel means that the client disconnected, so stop sending.
             tokio::select! {
                 biased;
                 () = tx.closed() => return,
-                () = due(at) => {}
+                () = sleep_until(at) => {}
             }
-            open.streamed += piece.tokens;
-            if piece.last {
+            open.streamed += chunk.tokens;
+            if chunk.last {
                 // Complete the record before the client can see the end of the response.
                 let streamed = open.streamed;
                 let service_us = u64::try_from(open.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -331,7 +337,7 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
                     record.service_us = Some(service_us);
                 });
             }
-            if tx.send(Ok(piece.bytes)).await.is_err() {
+            if tx.send(Ok(chunk.bytes)).await.is_err() {
                 return;
             }
         }
@@ -350,7 +356,7 @@ fn streamed(mut open: OpenRecord, answer: Answer, start: Instant, rest: Duration
 }
 
 /// Sleeps until `at`. Skips tokio's timer if that time has passed, because the timer would add a millisecond.
-async fn due(at: Instant) {
+async fn sleep_until(at: Instant) {
     if at > Instant::now() {
         tokio::time::sleep_until(at).await;
     }

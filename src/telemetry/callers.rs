@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 const PERIOD: Duration = Duration::from_secs(600);
 
 /// Maximum number of callers tracked per kind. A new caller evicts the one with the fewest requests.
-const COUNTED: usize = 1_000;
+const MAX_TRACKED: usize = 1_000;
 
 /// Number of callers listed for the highest usage, and again for the most rejections.
-const SHOWN: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// Names are truncated to this many characters. Clients control some names, such as those of wildcard models.
-const LONGEST_NAME: usize = 200;
+const MAX_NAME_CHARS: usize = 200;
 
 /// Statistics for one kind of caller, such as API keys or teams.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct CallersStatus {
     pub each: String,
     /// Totals for all these callers on this pod since it started.
     #[serde(flatten)]
-    pub total: Asked,
+    pub total: CallerUsage,
     /// The callers with the highest usage or the most rejections in the last 10 to 20 minutes.
     pub busiest: Vec<CallerStatus>,
 }
@@ -41,13 +41,13 @@ pub struct CallerStatus {
     pub who: String,
     /// The caller's usage on this pod.
     #[serde(flatten)]
-    pub asked: Asked,
+    pub asked: CallerUsage,
 }
 
 /// Request, token and rejection counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Asked {
+pub struct CallerUsage {
     /// Admitted requests that have completed.
     pub requests: u64,
     /// Tokens charged for those requests.
@@ -56,7 +56,7 @@ pub struct Asked {
     pub refused: u64,
 }
 
-impl Asked {
+impl CallerUsage {
     fn add(&mut self, more: Self) {
         self.requests = self.requests.saturating_add(more.requests);
         self.tokens = self.tokens.saturating_add(more.tokens);
@@ -70,28 +70,29 @@ pub struct BusyCallers(Mutex<BTreeMap<String, Kind>>);
 
 #[derive(Debug)]
 struct Kind {
-    total: Asked,
+    total: CallerUsage,
     began: Instant,
     /// Counts by caller in the current period, followed by those of the previous period.
-    now: BTreeMap<String, Asked>,
-    before: BTreeMap<String, Asked>,
+    current: BTreeMap<String, CallerUsage>,
+    previous: BTreeMap<String, CallerUsage>,
 }
 
 impl BusyCallers {
     /// Adds usage for the caller `who` of the kind `each`.
-    pub fn note(&self, each: &str, who: &str, asked: Asked) {
-        let end = who.char_indices().nth(LONGEST_NAME).map_or(who.len(), |(at, _)| at);
-        self.note_at(each, &who[..end], asked, Instant::now());
+    pub fn record(&self, each: &str, who: &str, asked: CallerUsage) {
+        let end = who.char_indices().nth(MAX_NAME_CHARS).map_or(who.len(), |(at, _)| at);
+        self.record_at(each, &who[..end], asked, Instant::now());
     }
 
-    fn note_at(&self, each: &str, who: &str, asked: Asked, now: Instant) {
+    fn record_at(&self, each: &str, who: &str, asked: CallerUsage, now: Instant) {
         let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !kinds.contains_key(each) {
-            let new = Kind { total: Asked::default(), began: now, now: BTreeMap::new(), before: BTreeMap::new() };
+            let new =
+                Kind { total: CallerUsage::default(), began: now, current: BTreeMap::new(), previous: BTreeMap::new() };
             kinds.insert(each.to_owned(), new);
         }
         if let Some(kind) = kinds.get_mut(each) {
-            kind.turn(now);
+            kind.rotate(now);
             kind.total.add(asked);
             kind.count(who).add(asked);
         }
@@ -101,7 +102,7 @@ impl BusyCallers {
     pub fn list(&self) -> Vec<CallersStatus> {
         let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let shown = kinds.iter_mut().map(|(each, kind)| {
-            kind.turn(Instant::now());
+            kind.rotate(Instant::now());
             CallersStatus { each: each.clone(), total: kind.total, busiest: kind.busiest() }
         });
         shown.collect()
@@ -109,36 +110,36 @@ impl BusyCallers {
 }
 
 impl Kind {
-    fn turn(&mut self, now: Instant) {
+    fn rotate(&mut self, now: Instant) {
         let periods = now.saturating_duration_since(self.began).as_secs() / PERIOD.as_secs();
         if periods > 0 {
-            let last = std::mem::take(&mut self.now);
-            self.before = if periods == 1 { last } else { BTreeMap::new() };
+            let last = std::mem::take(&mut self.current);
+            self.previous = if periods == 1 { last } else { BTreeMap::new() };
             self.began = now;
         }
     }
 
-    fn count(&mut self, who: &str) -> &mut Asked {
-        if !self.now.contains_key(who) && self.now.len() >= COUNTED {
-            let least = self.now.iter().min_by_key(|(_, asked)| asked.requests.saturating_add(asked.refused));
+    fn count(&mut self, who: &str) -> &mut CallerUsage {
+        if !self.current.contains_key(who) && self.current.len() >= MAX_TRACKED {
+            let least = self.current.iter().min_by_key(|(_, asked)| asked.requests.saturating_add(asked.refused));
             if let Some(least) = least.map(|(who, _)| who.clone()) {
-                self.now.remove(&least);
+                self.current.remove(&least);
             }
         }
-        self.now.entry(who.to_owned()).or_default()
+        self.current.entry(who.to_owned()).or_default()
     }
 
     fn busiest(&self) -> Vec<CallerStatus> {
-        let mut all = self.now.clone();
-        for (who, asked) in &self.before {
+        let mut all = self.current.clone();
+        for (who, asked) in &self.previous {
             all.entry(who.clone()).or_default().add(*asked);
         }
         let mut all: Vec<CallerStatus> = all.into_iter().map(|(who, asked)| CallerStatus { who, asked }).collect();
         all.sort_by_key(|caller| std::cmp::Reverse((caller.asked.refused, caller.asked.tokens)));
-        let refused = all.iter().take(SHOWN).filter(|caller| caller.asked.refused > 0).count();
+        let refused = all.iter().take(MAX_LISTED).filter(|caller| caller.asked.refused > 0).count();
         // Keep the most rejected callers, followed by those with the highest usage among the rest.
         all[refused..].sort_by_key(|caller| std::cmp::Reverse((caller.asked.tokens, caller.asked.requests)));
-        all.truncate(refused + SHOWN);
+        all.truncate(refused + MAX_LISTED);
         all.sort_by_key(|caller| std::cmp::Reverse((caller.asked.tokens, caller.asked.requests, caller.asked.refused)));
         all
     }
@@ -148,43 +149,43 @@ impl Kind {
 mod tests {
     use super::*;
 
-    const USED: Asked = Asked { requests: 1, tokens: 10, refused: 0 };
-    const REFUSED: Asked = Asked { requests: 0, tokens: 0, refused: 1 };
+    const USED: CallerUsage = CallerUsage { requests: 1, tokens: 10, refused: 0 };
+    const REFUSED: CallerUsage = CallerUsage { requests: 0, tokens: 0, refused: 1 };
 
     #[test]
     fn flood_of_callers_keeps_busiest_and_bounded_memory() {
         let callers = BusyCallers::default();
         for number in 0..5_000 {
-            callers.note("user", &number.to_string(), USED);
-            callers.note("user", "alice", USED);
-            callers.note("user", "mallory", REFUSED);
+            callers.record("user", &number.to_string(), USED);
+            callers.record("user", "alice", USED);
+            callers.record("user", "mallory", REFUSED);
         }
         let [users] = &callers.list()[..] else { panic!("expected exactly one kind of caller") };
-        assert_eq!(users.total, Asked { requests: 10_000, tokens: 100_000, refused: 5_000 });
+        assert_eq!(users.total, CallerUsage { requests: 10_000, tokens: 100_000, refused: 5_000 });
         assert_eq!(
             users.busiest[0],
-            CallerStatus { who: "alice".into(), asked: Asked { requests: 5_000, tokens: 50_000, refused: 0 } }
+            CallerStatus { who: "alice".into(), asked: CallerUsage { requests: 5_000, tokens: 50_000, refused: 0 } }
         );
         assert!(users.busiest.iter().any(|caller| caller.who == "mallory" && caller.asked.refused == 5_000));
-        assert_eq!(users.busiest.len(), 1 + SHOWN);
-        assert!(callers.0.lock().unwrap()["user"].now.len() <= COUNTED);
+        assert_eq!(users.busiest.len(), 1 + MAX_LISTED);
+        assert!(callers.0.lock().unwrap()["user"].current.len() <= MAX_TRACKED);
     }
 
     #[test]
     fn long_name_is_truncated() {
         let callers = BusyCallers::default();
-        callers.note("model", &"é".repeat(100_000), USED);
-        assert_eq!(callers.list()[0].busiest[0].who, "é".repeat(LONGEST_NAME));
+        callers.record("model", &"é".repeat(100_000), USED);
+        assert_eq!(callers.list()[0].busiest[0].who, "é".repeat(MAX_NAME_CHARS));
     }
 
     #[test]
     fn callers_expire_after_two_periods() {
         let callers = BusyCallers::default();
         let start = Instant::now();
-        callers.note_at("key", "old", USED, start);
-        callers.note_at("key", "new", USED, start + PERIOD);
+        callers.record_at("key", "old", USED, start);
+        callers.record_at("key", "new", USED, start + PERIOD);
         assert_eq!(callers.0.lock().unwrap()["key"].busiest().len(), 2);
-        callers.note_at("key", "new", USED, start + 2 * PERIOD);
+        callers.record_at("key", "new", USED, start + 2 * PERIOD);
         assert_eq!(callers.0.lock().unwrap()["key"].busiest().len(), 1);
         assert_eq!(callers.list()[0].total.requests, 3);
     }

@@ -9,7 +9,7 @@ use serde::Serialize;
 const MINUTES: usize = 60;
 
 /// Maximum number of quotas tracked. Further quotas are ignored until a tracked one has been idle for an hour.
-const QUOTAS: usize = 1_000;
+const MAX_QUOTAS: usize = 1_000;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -26,10 +26,10 @@ pub struct Hour {
 
 /// The last hour of usage of every quota that was used in that hour.
 #[derive(Debug, Default)]
-pub struct History(Mutex<Kept>);
+pub struct History(Mutex<Samples>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Samples {
     /// The latest minute recorded, counted from the Unix epoch.
     minute: u64,
     /// A ring buffer for each (limit id, quota), indexed by the minute modulo [`MINUTES`].
@@ -38,28 +38,28 @@ struct Kept {
 
 impl History {
     /// Records a usage sample. Each item is `(limit id, quota, amount used, amount allowed)`.
-    pub fn note(&self, unix_ms: u64, usage: impl IntoIterator<Item = (String, String, u64, u64)>) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.go_on_to(unix_ms / MINUTE_MS);
-        let place = place(kept.minute);
-        for (limit, quota, used, most) in usage {
-            let permille = u128::from(used) * 1_000 / u128::from(most.max(1));
+    pub fn record(&self, unix_ms: u64, usage: impl IntoIterator<Item = (String, String, u64, u64)>) {
+        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.advance_to(unix_ms / MINUTE_MS);
+        let slot = slot(samples.minute);
+        for (limit, quota, used, allowed) in usage {
+            let permille = u128::from(used) * 1_000 / u128::from(allowed.max(1));
             let permille = u16::try_from(permille).unwrap_or(u16::MAX);
-            let is_full = kept.quotas.len() >= QUOTAS;
+            let is_full = samples.quotas.len() >= MAX_QUOTAS;
             let name = (limit, quota);
-            if permille > 0 && (!is_full || kept.quotas.contains_key(&name)) {
-                let minutes = kept.quotas.entry(name).or_insert([0; MINUTES]);
-                minutes[place] = minutes[place].max(permille);
+            if permille > 0 && (!is_full || samples.quotas.contains_key(&name)) {
+                let minutes = samples.quotas.entry(name).or_insert([0; MINUTES]);
+                minutes[slot] = minutes[slot].max(permille);
             }
         }
     }
 
     /// Returns the usage in the hour that ends at `unix_ms`.
     pub fn hours(&self, unix_ms: u64) -> Vec<Hour> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.go_on_to(unix_ms / MINUTE_MS);
-        let first = place(kept.minute) + 1;
-        let hours = kept.quotas.iter().map(|((limit, quota), minutes)| Hour {
+        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.advance_to(unix_ms / MINUTE_MS);
+        let first = slot(samples.minute) + 1;
+        let hours = samples.quotas.iter().map(|((limit, quota), minutes)| Hour {
             limit_id: limit.clone(),
             quota: quota.clone(),
             permille: [&minutes[first..], &minutes[..first]].concat(),
@@ -68,13 +68,13 @@ impl History {
     }
 }
 
-impl Kept {
+impl Samples {
     /// Advances to `minute`, clearing the slots of the minutes in between. If the clock steps back, samples keep going
     /// to the latest minute.
-    fn go_on_to(&mut self, minute: u64) {
+    fn advance_to(&mut self, minute: u64) {
         let begun = minute.saturating_sub(self.minute).min(MINUTES as u64);
         for minute in minute.saturating_sub(begun) + 1..=minute {
-            self.quotas.values_mut().for_each(|minutes| minutes[place(minute)] = 0);
+            self.quotas.values_mut().for_each(|minutes| minutes[slot(minute)] = 0);
         }
         if begun > 0 {
             self.minute = minute;
@@ -83,7 +83,7 @@ impl Kept {
     }
 }
 
-fn place(minute: u64) -> usize {
+fn slot(minute: u64) -> usize {
     (minute % MINUTES as u64) as usize
 }
 
@@ -91,15 +91,15 @@ fn place(minute: u64) -> usize {
 mod tests {
     use super::*;
 
-    fn note(history: &History, minute: u64, limit: &str, used: u64) {
-        history.note(minute * MINUTE_MS + 5, [(limit.to_owned(), "100 tokens per 60s".to_owned(), used, 100)]);
+    fn record(history: &History, minute: u64, limit: &str, used: u64) {
+        history.record(minute * MINUTE_MS + 5, [(limit.to_owned(), "100 tokens per 60s".to_owned(), used, 100)]);
     }
 
     #[test]
     fn peak_of_each_minute_is_kept_for_an_hour() {
         let history = History::default();
         for (minute, used) in [(1_000, 30), (1_000, 80), (1_000, 10), (1_002, 150)] {
-            note(&history, minute, "a", used);
+            record(&history, minute, "a", used);
         }
         let hour = |minute: u64| history.hours(minute * MINUTE_MS).into_iter().map(|hour| hour.permille).next();
         let now = hour(1_002).unwrap();
@@ -112,19 +112,19 @@ mod tests {
     #[test]
     fn a_clock_that_steps_back_loses_nothing() {
         let history = History::default();
-        note(&history, 1_000, "a", 50);
-        note(&history, 990, "a", 70);
+        record(&history, 1_000, "a", 50);
+        record(&history, 990, "a", 70);
         assert_eq!(history.hours(1_000 * MINUTE_MS)[0].permille[59], 700);
     }
 
     #[test]
     fn excess_quotas_are_ignored_until_others_expire() {
         let history = History::default();
-        for number in 0..QUOTAS + 10 {
-            note(&history, 1_000, &number.to_string(), 1);
+        for number in 0..MAX_QUOTAS + 10 {
+            record(&history, 1_000, &number.to_string(), 1);
         }
-        assert_eq!(history.hours(1_000 * MINUTE_MS).len(), QUOTAS);
-        note(&history, 1_060, "new", 1);
+        assert_eq!(history.hours(1_000 * MINUTE_MS).len(), MAX_QUOTAS);
+        record(&history, 1_060, "new", 1);
         assert_eq!(history.hours(1_060 * MINUTE_MS).len(), 1);
     }
 }

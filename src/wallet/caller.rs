@@ -11,19 +11,19 @@ use crate::quota::{Timestamp, Window};
 
 /// The lock-free balance of one caller in one window.
 #[derive(Debug)]
-pub(crate) struct Till {
+pub(crate) struct CallerWallet {
     start: AtomicU64,
     end: AtomicU64,
     /// Set when other replicas need this caller's refunds. Refunds then go through the account's lock.
-    is_asked_for: AtomicBool,
+    wanted_by_peers: AtomicBool,
     wallet: Wallet,
 }
 
-impl Till {
+impl CallerWallet {
     /// Creates an empty wallet that belongs to no window.
     pub(crate) fn new() -> Self {
         let start = AtomicU64::new(Timestamp::NEVER.unix_ms());
-        Self { start, end: AtomicU64::new(0), is_asked_for: AtomicBool::new(false), wallet: Wallet::open(0, 0) }
+        Self { start, end: AtomicU64::new(0), wanted_by_peers: AtomicBool::new(false), wallet: Wallet::open(0, 0) }
     }
 
     /// Takes an amount from the window that begins at `start`. Returns whether the balance covered it.
@@ -49,7 +49,7 @@ impl Till {
     #[inline]
     pub(crate) fn put(&self, start: Timestamp, amount: u64) -> bool {
         self.is_for(start)
-            && !self.is_asked_for.load(Ordering::Relaxed)
+            && !self.wanted_by_peers.load(Ordering::Relaxed)
             && self.wallet.put(generation(start), amount).is_some()
     }
 
@@ -59,12 +59,12 @@ impl Till {
         balance.map_or(0, i64::unsigned_abs)
     }
 
-    /// Opens the wallet for a window with this balance. The account's lock must be held, as for [`Till::empty`].
-    pub(crate) fn fill(&self, window: Window, balance: u64, is_asked_for: bool) {
+    /// Opens the wallet for a window with this balance. The account's lock must be held, as for [`CallerWallet::empty`].
+    pub(crate) fn fill(&self, window: Window, balance: u64, wanted_by_peers: bool) {
         let start = window.start();
         self.start.store(start.unix_ms(), Ordering::Relaxed);
         self.end.store(window.end().unix_ms(), Ordering::Release);
-        self.is_asked_for.store(is_asked_for, Ordering::Relaxed);
+        self.wanted_by_peers.store(wanted_by_peers, Ordering::Relaxed);
         self.wallet.reopen(generation(start), balance);
     }
 
@@ -98,52 +98,52 @@ mod tests {
 
     #[test]
     fn operations_for_another_window_change_nothing() {
-        let till = Till::new();
-        assert!(!till.take(Timestamp::ZERO, 0) && !till.take(Timestamp::NEVER, 1));
-        till.fill(MINUTE, 10, false);
+        let wallet = CallerWallet::new();
+        assert!(!wallet.take(Timestamp::ZERO, 0) && !wallet.take(Timestamp::NEVER, 1));
+        wallet.fill(MINUTE, 10, false);
         // After 2^20 s the wallet's generation is the same.
         for other in [61_000, 60_000 + (1_000 << 20)].map(Timestamp::from_unix_ms) {
-            assert!(!till.take(other, 1) && !till.put(other, 1));
-            assert_eq!((till.peek(other), till.empty(other)), (0, 0));
+            assert!(!wallet.take(other, 1) && !wallet.put(other, 1));
+            assert_eq!((wallet.peek(other), wallet.empty(other)), (0, 0));
         }
-        assert!(till.take(WINDOW, 4) && !till.take(WINDOW, 7));
-        assert!(till.put(WINDOW, 3));
-        assert_eq!(till.peek(WINDOW), 9);
+        assert!(wallet.take(WINDOW, 4) && !wallet.take(WINDOW, 7));
+        assert!(wallet.put(WINDOW, 3));
+        assert_eq!(wallet.peek(WINDOW), 9);
     }
 
     #[test]
     fn take_now_succeeds_only_during_the_window() {
-        let till = Till::new();
-        let at = |ms: u64| till.take_now(Timestamp::from_unix_ms(ms), 1);
+        let wallet = CallerWallet::new();
+        let at = |ms: u64| wallet.take_now(Timestamp::from_unix_ms(ms), 1);
         assert_eq!([0, 60_000, u64::MAX].map(at), [None; 3]);
-        till.fill(MINUTE, 2, false);
+        wallet.fill(MINUTE, 2, false);
         assert_eq!([59_999, 60_000, 119_999, 120_000, 119_999].map(at), [None, Some(WINDOW), Some(WINDOW), None, None]);
     }
 
     #[test]
     fn refund_is_rejected_when_closed_or_wanted_by_peers() {
-        let till = Till::new();
-        till.fill(MINUTE, 10, true);
-        assert!(till.take(WINDOW, 4) && !till.put(WINDOW, 1));
-        assert_eq!(till.empty(WINDOW), 6);
-        assert!(!till.put(WINDOW, 1) && !till.take(WINDOW, 0));
-        assert_eq!(till.empty(WINDOW), 0);
+        let wallet = CallerWallet::new();
+        wallet.fill(MINUTE, 10, true);
+        assert!(wallet.take(WINDOW, 4) && !wallet.put(WINDOW, 1));
+        assert_eq!(wallet.empty(WINDOW), 6);
+        assert!(!wallet.put(WINDOW, 1) && !wallet.take(WINDOW, 0));
+        assert_eq!(wallet.empty(WINDOW), 0);
     }
 
     #[test]
     fn concurrent_take_and_empty_lose_nothing() {
-        let till = Till::new();
-        till.fill(MINUTE, 100_000, false);
+        let wallet = CallerWallet::new();
+        wallet.fill(MINUTE, 100_000, false);
         let (mut left, mut taken) = (0, 0);
         std::thread::scope(|scope| {
             let handles: Vec<_> =
-                (0..2).map(|_| scope.spawn(|| (0..20_000).filter(|_| till.take(WINDOW, 1)).count() as u64)).collect();
+                (0..2).map(|_| scope.spawn(|| (0..20_000).filter(|_| wallet.take(WINDOW, 1)).count() as u64)).collect();
             for _ in 0..1_000 {
-                left = till.empty(WINDOW);
-                till.fill(MINUTE, left, false);
+                left = wallet.empty(WINDOW);
+                wallet.fill(MINUTE, left, false);
             }
             taken = handles.into_iter().map(|handle| handle.join().expect("no panic")).sum();
         });
-        assert_eq!(till.empty(WINDOW) + taken, 100_000);
+        assert_eq!(wallet.empty(WINDOW) + taken, 100_000);
     }
 }

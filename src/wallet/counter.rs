@@ -13,14 +13,14 @@ use crate::quota::{Grid, Key, KeyNo, Slices, Timestamp, Unit, Window};
 /// The boundary guard: how much earlier or later than its reservation a request may arrive by the upstream's clock.
 /// Each side is at most a quarter of a window, so a request is never charged to more than two windows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Edge {
+pub(crate) struct BoundaryGuard {
     /// How much earlier it may arrive, because this replica's clock is ahead.
     pub(crate) early_ms: u64,
     /// How much later it may arrive, because this replica's clock is behind or because of transit time.
     pub(crate) late_ms: u64,
 }
 
-impl Edge {
+impl BoundaryGuard {
     /// Returns the smallest guard that covers both `self` and `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self { early_ms: self.early_ms.max(other.early_ms), late_ms: self.late_ms.max(other.late_ms) }
@@ -59,7 +59,7 @@ impl Counter {
     /// Returns the number of the window that contains the time `early_ms` before `unix_ms`, and the milliseconds left
     /// in it from that time. The latter is at least 1, and for a token bucket exceeds any boundary guard.
     #[inline(always)]
-    pub(crate) fn place_at(&self, unix_ms: u64, early_ms: u64) -> (u64, u64) {
+    pub(crate) fn position_at(&self, unix_ms: u64, early_ms: u64) -> (u64, u64) {
         let unix_ms = unix_ms.saturating_sub(early_ms & !self.unguarded_ms);
         let Some(length_ms) = self.length_ms else { return self.day_at(unix_ms) };
         (unix_ms / length_ms, length_ms.get() - unix_ms % length_ms + self.unguarded_ms)
@@ -75,10 +75,10 @@ impl Counter {
     /// Returns the numbers of the windows that a reservation at `at` is charged to: the one that contains it and,
     /// within the boundary guard, the adjacent one. Windows in which this quota is not in force are skipped.
     #[inline]
-    pub(crate) fn windows(&self, at: Timestamp, edge: Edge) -> impl Iterator<Item = u64> + Clone + use<> {
-        let edge = if self.unguarded_ms == 0 { edge } else { Edge::default() };
+    pub(crate) fn windows(&self, at: Timestamp, edge: BoundaryGuard) -> impl Iterator<Item = u64> + Clone + use<> {
+        let edge = if self.unguarded_ms == 0 { edge } else { BoundaryGuard::default() };
         let arrivals = arrivals(&self.ring, at, edge);
-        both(arrivals.map(|(earliest, latest)| [earliest, latest].map(|at| self.place_at(at.unix_ms(), 0).0)))
+        both(arrivals.map(|(earliest, latest)| [earliest, latest].map(|at| self.position_at(at.unix_ms(), 0).0)))
     }
 }
 
@@ -88,9 +88,9 @@ pub(crate) fn windows(
     ring: &WalletRing,
     slices: &Slices,
     at: Timestamp,
-    edge: Edge,
+    edge: BoundaryGuard,
 ) -> impl Iterator<Item = Window> + Clone + use<> {
-    let edge = if slices.guarded { edge } else { Edge::default() };
+    let edge = if slices.guarded { edge } else { BoundaryGuard::default() };
     both(arrivals(ring, at, edge).map(|(earliest, latest)| [earliest, latest].map(|at| slices.grid.window_at(at))))
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn windows(
 /// which the quota is in force. `None` if it is in force at neither. The fast path, the ledger and settlement all
 /// derive their windows from this.
 #[inline]
-fn arrivals(ring: &WalletRing, at: Timestamp, edge: Edge) -> Option<(Timestamp, Timestamp)> {
+fn arrivals(ring: &WalletRing, at: Timestamp, edge: BoundaryGuard) -> Option<(Timestamp, Timestamp)> {
     let in_force = |at| Some(at).filter(|at| ring.is_in_force(*at));
     let now = in_force(at);
     let latest = in_force(at.plus(Duration::from_millis(edge.late_ms))).or(now)?;
@@ -159,7 +159,7 @@ mod tests {
             let window = slices.grid.window_at(Timestamp::from_unix_ms(near_ms));
             let at = Timestamp::from_unix_ms(window.start().unix_ms().saturating_add_signed(off_ms));
             let [early_ms, late_ms] = edges.map(|part| quota.lead().as_millis() as u64 * part / 1_000);
-            let edge = Edge { early_ms, late_ms };
+            let edge = BoundaryGuard { early_ms, late_ms };
             // The quota starts and ends at nearby window boundaries, or is always in force.
             let start = |ahead: i64| {
                 let ms = slices.length().as_millis() as i64 * ahead;
@@ -185,7 +185,7 @@ mod tests {
                 .collect();
             expected.dedup();
             // The fast path charges a single window, and applies only if no other window is affected.
-            let (number, left_ms) = counter.place_at(at.unix_ms(), early_ms);
+            let (number, left_ms) = counter.position_at(at.unix_ms(), early_ms);
             if left_ms > early_ms + late_ms && ring.is_in_force(at) {
                 prop_assert_eq!(&numbers, &[number]);
             }

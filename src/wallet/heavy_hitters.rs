@@ -8,48 +8,48 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::quota::{StableHash, Timestamp};
 
 /// The number of counters per row, so that a `u64` has one bit for each.
-const PLACES: usize = 64;
+const COLUMNS: usize = 64;
 
 /// A counter is heavy only if it exceeds 1/16 of the total demand and 8 times the mean of the other nonzero counters.
-const LEAST_PART: u64 = 16;
-const TIMES_OTHERS: u64 = 8;
+const MIN_FRACTION_DIVISOR: u64 = 16;
+const MIN_RATIO_TO_MEAN: u64 = 8;
 
-const SALTED_FOR_MS: u64 = 3_600_000;
+const SALT_PERIOD_MS: u64 = 3_600_000;
 
 /// A count-min sketch that detects the heavy hitters among the callers of one class.
 #[derive(Debug)]
-pub(crate) struct Crowd([Row; 2]);
+pub(crate) struct HeavyHitters([Row; 2]);
 
 #[derive(Debug)]
 struct Row {
-    asked: [AtomicU64; PLACES],
+    demand: [AtomicU64; COLUMNS],
     /// Bit set of the counters that were heavy in the previous window.
     heavy: AtomicU64,
 }
 
-impl Crowd {
+impl HeavyHitters {
     pub(crate) fn new() -> Self {
-        Self([(); 2].map(|()| Row { asked: std::array::from_fn(|_| AtomicU64::new(0)), heavy: AtomicU64::new(0) }))
+        Self([(); 2].map(|()| Row { demand: std::array::from_fn(|_| AtomicU64::new(0)), heavy: AtomicU64::new(0) }))
     }
 
     /// Adds `amount` to a caller's demand. Returns whether the caller was a heavy hitter in the previous window.
-    pub(crate) fn ask(&self, caller: &[u8], amount: u64, now: Timestamp) -> bool {
+    pub(crate) fn record(&self, caller: &[u8], amount: u64, now: Timestamp) -> bool {
         let mut hash = StableHash::new();
-        hash.write_u64(now.unix_ms() / SALTED_FOR_MS);
+        hash.write_u64(now.unix_ms() / SALT_PERIOD_MS);
         hash.write(caller);
         let hash = hash.finish();
-        let places = [hash as usize % PLACES, (hash >> 32) as usize % PLACES];
-        self.0.iter().zip(places).fold(true, |is_heavy, (row, place)| {
-            row.asked[place].fetch_add(amount, Ordering::Relaxed);
-            is_heavy && row.heavy.load(Ordering::Relaxed) & (1 << place) != 0
+        let columns = [hash as usize % COLUMNS, (hash >> 32) as usize % COLUMNS];
+        self.0.iter().zip(columns).fold(true, |is_heavy, (row, column)| {
+            row.demand[column].fetch_add(amount, Ordering::Relaxed);
+            is_heavy && row.heavy.load(Ordering::Relaxed) & (1 << column) != 0
         })
     }
 
     /// Ends a window: marks its heavy counters and resets all counts. The class requested `asked` units in it and was
     /// served `used`.
-    pub(crate) fn judge(&self, used: u64, asked: u64) {
+    pub(crate) fn end_window(&self, used: u64, asked: u64) {
         for row in &self.0 {
-            let counts: Vec<u64> = row.asked.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect();
+            let counts: Vec<u64> = row.demand.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect();
             row.heavy.store(heavy(&counts, used, asked), Ordering::Relaxed);
         }
     }
@@ -65,11 +65,11 @@ fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
     let served = (u128::from(all) * u128::from(used) / u128::from(asked)) as u64;
     let level = level(counts, served);
     let heavy = counts.iter().enumerate().filter(|(_, count)| {
-        count.saturating_mul(LEAST_PART) > all
-            && count.saturating_mul(others) > (all - **count).saturating_mul(TIMES_OTHERS)
+        count.saturating_mul(MIN_FRACTION_DIVISOR) > all
+            && count.saturating_mul(others) > (all - **count).saturating_mul(MIN_RATIO_TO_MEAN)
             && **count > level
     });
-    heavy.fold(0, |bits, (place, _)| bits | 1 << place)
+    heavy.fold(0, |bits, (column, _)| bits | 1 << column)
 }
 
 /// Returns the max-min fair share: the cap per counter at which `amount` is used up (water-filling).
@@ -77,8 +77,8 @@ fn level(counts: &[u64], amount: u64) -> u64 {
     let mut counts = counts.to_vec();
     counts.sort_unstable();
     let (mut left, mut level) = (amount, 0);
-    for (place, count) in counts.iter().enumerate() {
-        let rest = (counts.len() - place) as u64;
+    for (column, count) in counts.iter().enumerate() {
+        let rest = (counts.len() - column) as u64;
         if (count - level).saturating_mul(rest) >= left {
             return level + left / rest;
         }
@@ -97,13 +97,13 @@ mod tests {
     /// Returns the indices of the heavy hitters among callers with these demands, after a window in which half of the
     /// demand was served.
     fn heavy(asks: &[u64]) -> Vec<usize> {
-        let crowd = Crowd::new();
+        let sketch = HeavyHitters::new();
         for (caller, asks) in asks.iter().enumerate() {
-            crowd.ask(&[caller as u8], *asks, NOW);
+            sketch.record(&[caller as u8], *asks, NOW);
         }
         let all = asks.iter().sum();
-        crowd.judge(all / 2, all);
-        (0..asks.len()).filter(|caller| crowd.ask(&[*caller as u8], 0, NOW)).collect()
+        sketch.end_window(all / 2, all);
+        (0..asks.len()).filter(|caller| sketch.record(&[*caller as u8], 0, NOW)).collect()
     }
 
     #[test]
@@ -117,11 +117,11 @@ mod tests {
 
     #[test]
     fn no_caller_is_heavy_if_all_demand_was_served() {
-        let crowd = Crowd::new();
-        crowd.ask(b"a", 5_000, NOW);
-        crowd.ask(b"b", 1, NOW);
-        crowd.judge(5_001, 5_001);
-        assert!(!crowd.ask(b"a", 1, NOW));
+        let sketch = HeavyHitters::new();
+        sketch.record(b"a", 5_000, NOW);
+        sketch.record(b"b", 1, NOW);
+        sketch.end_window(5_001, 5_001);
+        assert!(!sketch.record(b"a", 1, NOW));
     }
 
     #[test]

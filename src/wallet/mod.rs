@@ -13,8 +13,8 @@ mod ring;
 mod wallets;
 mod word;
 
-pub(crate) use self::caller::Till;
-pub(crate) use self::counter::{Counter, Edge, windows};
-pub(crate) use self::heavy_hitters::Crowd;
+pub(crate) use self::caller::CallerWallet;
+pub(crate) use self::counter::{BoundaryGuard, Counter, windows};
+pub(crate) use self::heavy_hitters::HeavyHitters;
 pub(crate) use self::ring::RING;
 pub(crate) use self::wallets::Wallets;

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::word::{After, Miss, Wallet};
+use super::word::{TakeError, Wallet, WalletState};
 use crate::quota::Timestamp;
 
 /// The number of windows of one quota that can have a wallet at the same time: the current one, the next one, and ended
@@ -19,9 +19,9 @@ pub(crate) const RING: usize = 16;
 #[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct WalletRing {
-    purses: [Purse; RING],
+    slots: [WindowSlot; RING],
     /// The total units of the requests rejected since the last tick. They count towards demand.
-    pub(crate) refused: AtomicU64,
+    pub(crate) rejected: AtomicU64,
     /// Requests in `[from, until)`, in unix ms, are checked against this quota. The fast path need not read these:
     /// windows outside the range are not open, and a window that ends early has the queued bit set.
     from: AtomicU64,
@@ -30,7 +30,7 @@ pub(crate) struct WalletRing {
 
 /// The counters of one window.
 #[derive(Debug)]
-struct Purse {
+struct WindowSlot {
     spendable: Wallet,
     /// The cumulative amount refunded. The cumulative amount reserved is derived as rights - spendable + refunded, so
     /// the fast path writes only one word.
@@ -41,11 +41,11 @@ impl WalletRing {
     pub(crate) fn new(from: Timestamp) -> Self {
         // Start each wallet closed, by giving it a generation that no window in its slot can have.
         Self {
-            purses: std::array::from_fn(|place| Purse {
-                spendable: Wallet::open(place as u64 + 1, 0),
-                refunded: Wallet::open(place as u64 + 1, 0),
+            slots: std::array::from_fn(|index| WindowSlot {
+                spendable: Wallet::open(index as u64 + 1, 0),
+                refunded: Wallet::open(index as u64 + 1, 0),
             }),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             from: AtomicU64::new(from.unix_ms()),
             until: AtomicU64::new(Timestamp::NEVER.unix_ms()),
         }
@@ -78,74 +78,74 @@ impl WalletRing {
     #[inline(always)]
     pub(crate) fn reserve(&self, number: u64, amount: u64) -> bool {
         match amount {
-            0 => self.purse(number).spendable.peek(number).is_some_and(|balance| balance >= 0),
+            0 => self.slot(number).spendable.peek(number).is_some_and(|balance| balance >= 0),
             amount => self.take(number, amount).is_ok(),
         }
     }
 
     #[inline]
-    pub(crate) fn take(&self, number: u64, amount: u64) -> Result<(), Miss> {
-        self.purse(number).spendable.take(number, amount)
+    pub(crate) fn take(&self, number: u64, amount: u64) -> Result<(), TakeError> {
+        self.slot(number).spendable.take(number, amount)
     }
 
-    pub(crate) fn take_past_parked(&self, number: u64, amount: u64) -> Result<(), Miss> {
-        self.purse(number).spendable.take_past_parked(number, amount)
+    pub(crate) fn take_past_queued(&self, number: u64, amount: u64) -> Result<(), TakeError> {
+        self.slot(number).spendable.take_past_queued(number, amount)
     }
 
     /// Refunds all or part of a reservation. Returns `None` if its window has closed.
     #[inline]
-    pub(crate) fn refund(&self, number: u64, amount: u64) -> Option<After> {
-        let purse = self.purse(number);
+    pub(crate) fn refund(&self, number: u64, amount: u64) -> Option<WalletState> {
+        let slot = self.slot(number);
         // Update the balance first. A concurrent reader then computes too little as reserved, which the next published
         // row corrects, and never too much.
-        let after = purse.spendable.put(number, amount)?;
-        purse.refunded.put(number, amount);
+        let after = slot.spendable.put(number, amount)?;
+        slot.refunded.put(number, amount);
         Some(after)
     }
 
     /// Charges what a response used beyond its reservation.
-    pub(crate) fn charge(&self, number: u64, amount: u64) -> Option<After> {
-        self.purse(number).spendable.charge(number, amount)
+    pub(crate) fn charge(&self, number: u64, amount: u64) -> Option<WalletState> {
+        self.slot(number).spendable.charge(number, amount)
     }
 
     pub(crate) fn balance(&self, number: u64) -> i64 {
-        self.purse(number).spendable.peek(number).unwrap_or(0)
+        self.slot(number).spendable.peek(number).unwrap_or(0)
     }
 
-    pub(crate) fn take_up_to(&self, number: u64, most: u64) -> u64 {
-        self.purse(number).spendable.take_up_to(number, most)
+    pub(crate) fn take_up_to(&self, number: u64, max: u64) -> u64 {
+        self.slot(number).spendable.take_up_to(number, max)
     }
 
-    pub(crate) fn take_above(&self, number: u64, amount: u64, floor: u64) -> Result<(), Miss> {
-        self.purse(number).spendable.take_above(number, amount, floor)
+    pub(crate) fn take_above(&self, number: u64, amount: u64, floor: u64) -> Result<(), TakeError> {
+        self.slot(number).spendable.take_above(number, amount, floor)
     }
 
-    pub(crate) fn set_parked(&self, number: u64, parked: bool) {
-        self.purse(number).spendable.set_parked(number, parked);
+    pub(crate) fn set_queued(&self, number: u64, queued: bool) {
+        self.slot(number).spendable.set_queued(number, queued);
     }
 
     pub(crate) fn credit(&self, number: u64, amount: u64) {
-        self.purse(number).spendable.put(number, amount);
+        self.slot(number).spendable.put(number, amount);
     }
 
     pub(crate) fn open(&self, number: u64) {
-        let purse = self.purse(number);
-        purse.refunded.reopen(number, 0);
-        purse.spendable.reopen(number, 0);
+        let slot = self.slot(number);
+        slot.refunded.reopen(number, 0);
+        slot.spendable.reopen(number, 0);
     }
 
     pub(crate) fn close(&self, number: u64) {
-        let purse = self.purse(number);
-        purse.spendable.reopen(number + 1, 0);
-        purse.refunded.reopen(number + 1, 0);
+        let slot = self.slot(number);
+        slot.spendable.reopen(number + 1, 0);
+        slot.refunded.reopen(number + 1, 0);
     }
 
     pub(crate) fn refunded(&self, number: u64) -> u64 {
-        self.purse(number).refunded.peek(number).unwrap_or(0).max(0) as u64
+        self.slot(number).refunded.peek(number).unwrap_or(0).max(0) as u64
     }
 
     #[inline]
-    fn purse(&self, number: u64) -> &Purse {
-        &self.purses[number as usize % RING]
+    fn slot(&self, number: u64) -> &WindowSlot {
+        &self.slots[number as usize % RING]
     }
 }

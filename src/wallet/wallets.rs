@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use super::ring::{RING, WalletRing};
-use super::word::Miss;
+use super::word::TakeError;
 use crate::quota::{ClassNo, Timestamp};
 
 /// The wallets of one quota, for all classes of callers.
@@ -80,8 +80,8 @@ impl Wallets {
         self.rings().for_each(|ring| ring.close(number));
     }
 
-    pub(crate) fn set_parked(&self, number: u64, parked: bool) {
-        self.rings().for_each(|ring| ring.set_parked(number, parked));
+    pub(crate) fn set_queued(&self, number: u64, queued: bool) {
+        self.rings().for_each(|ring| ring.set_queued(number, queued));
     }
 
     pub(crate) fn balance(&self, number: u64) -> i64 {
@@ -93,8 +93,8 @@ impl Wallets {
     }
 
     /// Returns the total units of the requests rejected since the last call.
-    pub(crate) fn take_refused(&self) -> u64 {
-        self.rings().fold(0, |sum, ring| sum.saturating_add(ring.refused.swap(0, Ordering::Relaxed)))
+    pub(crate) fn take_rejected(&self) -> u64 {
+        self.rings().fold(0, |sum, ring| sum.saturating_add(ring.rejected.swap(0, Ordering::Relaxed)))
     }
 
     pub(crate) fn credit(&self, number: u64, amount: u64) {
@@ -119,10 +119,10 @@ impl Wallets {
     ///
     /// # Errors
     /// Returns the reason, and takes nothing.
-    pub(crate) fn take(&self, class: ClassNo, number: u64, amount: u64) -> Result<(), Miss> {
+    pub(crate) fn take(&self, class: ClassNo, number: u64, amount: u64) -> Result<(), TakeError> {
         match amount == 0 && self.is_in_debt(number) {
-            true => Err(Miss::Short),
-            false => self.of(class).take_past_parked(number, amount),
+            true => Err(TakeError::Short),
+            false => self.of(class).take_past_queued(number, amount),
         }
     }
 
@@ -130,12 +130,12 @@ impl Wallets {
     ///
     /// # Errors
     /// Returns the reason. The total balance is unchanged.
-    pub(crate) fn take_above(&self, number: u64, amount: u64, floor: u64) -> Result<(), Miss> {
+    pub(crate) fn take_above(&self, number: u64, amount: u64, floor: u64) -> Result<(), TakeError> {
         if self.classes.is_empty() {
             return self.common.take_above(number, amount, floor);
         }
         if i128::from(self.balance(number)) - i128::from(floor) < i128::from(amount) {
-            return Err(Miss::Short);
+            return Err(TakeError::Short);
         }
         // A fast-path request may race with this. That is harmless, because it could equally have run just afterwards.
         self.gather(number, ClassNo::DEFAULT, amount, |_| 0);
@@ -162,16 +162,16 @@ impl Wallets {
     }
 
     /// Moves up to `max` from one class's wallet to another's.
-    fn shift(&self, number: u64, from: ClassNo, to: ClassNo, most: u64) {
-        let taken = self.of(from).take_up_to(number, most);
+    fn shift(&self, number: u64, from: ClassNo, to: ClassNo, max: u64) {
+        let taken = self.of(from).take_up_to(number, max);
         if taken > 0 {
             self.of(to).credit(number, taken);
-            self.note_moved(from, number, -(taken as i64));
-            self.note_moved(to, number, taken as i64);
+            self.record_moved(from, number, -(taken as i64));
+            self.record_moved(to, number, taken as i64);
         }
     }
 
-    fn note_moved(&self, class: ClassNo, number: u64, change: i64) {
+    fn record_moved(&self, class: ClassNo, number: u64, change: i64) {
         if let Some(own) = self.own(class) {
             own.moved(number).fetch_add(change, Ordering::Relaxed);
         }
@@ -202,7 +202,7 @@ impl Wallets {
 
     /// Returns the wallets of a class, if it has its own.
     fn own(&self, class: ClassNo) -> Option<&ClassWallets> {
-        usize::from(class.0).checked_sub(1).and_then(|place| self.classes.get(place))
+        usize::from(class.0).checked_sub(1).and_then(|index| self.classes.get(index))
     }
 
     fn rings(&self) -> impl Iterator<Item = &Arc<WalletRing>> {

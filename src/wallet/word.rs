@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const BALANCE_MAX: i64 = (1 << 42) - 1;
 const BALANCE_MIN: i64 = -(1 << 42);
 const BALANCE_SHIFT: u32 = 21;
-const PARKED: u64 = 1 << 20;
-const GENERATION: u64 = PARKED - 1;
+const QUEUED: u64 = 1 << 20;
+const GENERATION: u64 = QUEUED - 1;
 
 /// One atomic word that holds a balance, the window it belongs to, and whether requests are queued.
 #[derive(Debug)]
@@ -32,22 +32,22 @@ pub(crate) struct Wallet(AtomicU64);
 
 /// The reason why a take failed. The wallet is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Miss {
+pub(crate) enum TakeError {
     /// The balance is smaller than the amount.
     Short,
     /// Requests are queued, and new ones must wait behind them.
-    Parked,
+    Queued,
     /// The word belongs to another window.
     Closed,
 }
 
 /// A wallet's state immediately after a credit or a charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct After {
+pub(crate) struct WalletState {
     /// The balance. A negative value is debt.
     pub(crate) balance: i64,
     /// Whether requests are queued and need to be woken.
-    pub(crate) parked: bool,
+    pub(crate) queued: bool,
 }
 
 impl Wallet {
@@ -77,19 +77,19 @@ impl Wallet {
     /// # Errors
     /// Returns the reason, and takes nothing.
     #[inline]
-    pub(crate) fn take(&self, window: u64, amount: u64) -> Result<(), Miss> {
+    pub(crate) fn take(&self, window: u64, amount: u64) -> Result<(), TakeError> {
         let mut word = self.0.load(Ordering::Relaxed);
         loop {
             if (word ^ window) & GENERATION != 0 {
-                return Err(Miss::Closed);
+                return Err(TakeError::Closed);
             }
-            if word & PARKED != 0 {
-                return Err(Miss::Parked);
+            if word & QUEUED != 0 {
+                return Err(TakeError::Queued);
             }
             match self.try_take(word, amount) {
                 Ok(()) => return Ok(()),
                 Err(Some(seen)) => word = seen,
-                Err(None) => return Err(Miss::Short),
+                Err(None) => return Err(TakeError::Short),
             }
         }
     }
@@ -99,7 +99,7 @@ impl Wallet {
     ///
     /// # Errors
     /// Returns the reason, and takes nothing.
-    pub(crate) fn take_past_parked(&self, window: u64, amount: u64) -> Result<(), Miss> {
+    pub(crate) fn take_past_queued(&self, window: u64, amount: u64) -> Result<(), TakeError> {
         self.take_above(window, amount, 0)
     }
 
@@ -107,44 +107,44 @@ impl Wallet {
     ///
     /// # Errors
     /// Returns the reason, and takes nothing.
-    pub(crate) fn take_above(&self, window: u64, amount: u64, floor: u64) -> Result<(), Miss> {
+    pub(crate) fn take_above(&self, window: u64, amount: u64, floor: u64) -> Result<(), TakeError> {
         let mut word = self.0.load(Ordering::SeqCst);
         loop {
             if (word ^ window) & GENERATION != 0 {
-                return Err(Miss::Closed);
+                return Err(TakeError::Closed);
             }
             // The subtraction cannot overflow, because both operands fit in 43 bits.
             if balance(word) - bounded(floor) < bounded(amount) {
-                return Err(Miss::Short);
+                return Err(TakeError::Short);
             }
             match self.try_take(word, amount) {
                 Ok(()) => return Ok(()),
                 Err(Some(seen)) => word = seen,
-                Err(None) => return Err(Miss::Short),
+                Err(None) => return Err(TakeError::Short),
             }
         }
     }
 
     /// Takes up to `max`, even if requests are queued, and returns the amount taken. That is 0 if the balance is not
     /// positive or the window has closed. The caller must hold the ledger's lock.
-    pub(crate) fn take_up_to(&self, window: u64, most: u64) -> u64 {
-        let most = bounded(most);
+    pub(crate) fn take_up_to(&self, window: u64, max: u64) -> u64 {
+        let max = bounded(max);
         let taken = self.0.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |word| {
             let has_some = (word ^ window) & GENERATION == 0 && balance(word) > 0;
-            has_some.then(|| pack(balance(word) - most.min(balance(word)), word & PARKED != 0, word))
+            has_some.then(|| pack(balance(word) - max.min(balance(word)), word & QUEUED != 0, word))
         });
-        taken.map_or(0, |word| most.min(balance(word)) as u64)
+        taken.map_or(0, |word| max.min(balance(word)) as u64)
     }
 
     /// Adds `amount` to the balance. Returns `None`, and changes nothing, if the window has closed.
     #[inline]
-    pub(crate) fn put(&self, window: u64, amount: u64) -> Option<After> {
+    pub(crate) fn put(&self, window: u64, amount: u64) -> Option<WalletState> {
         self.add(window, bounded(amount))
     }
 
     /// Takes `amount` whether or not the balance covers it; a negative balance is debt.
     /// Returns `None`, and changes nothing, if the window has closed.
-    pub(crate) fn charge(&self, window: u64, amount: u64) -> Option<After> {
+    pub(crate) fn charge(&self, window: u64, amount: u64) -> Option<WalletState> {
         self.add(window, -bounded(amount))
     }
 
@@ -155,10 +155,10 @@ impl Wallet {
     }
 
     /// Sets or clears the bit that marks requests as queued. Called under the ledger's lock.
-    pub(crate) fn set_parked(&self, window: u64, parked: bool) {
+    pub(crate) fn set_queued(&self, window: u64, queued: bool) {
         let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |word| {
             let belongs = (word ^ window) & GENERATION == 0;
-            belongs.then_some(if parked { word | PARKED } else { word & !PARKED })
+            belongs.then_some(if queued { word | QUEUED } else { word & !QUEUED })
         });
     }
 
@@ -175,7 +175,7 @@ impl Wallet {
     }
 
     #[inline]
-    fn add(&self, window: u64, amount: i64) -> Option<After> {
+    fn add(&self, window: u64, amount: i64) -> Option<WalletState> {
         let mut word = self.0.load(Ordering::Relaxed);
         loop {
             if (word ^ window) & GENERATION != 0 {
@@ -183,10 +183,10 @@ impl Wallet {
             }
             // The sum cannot overflow, because both operands fit in 43 bits.
             let balance = (balance(word) + amount).clamp(BALANCE_MIN, BALANCE_MAX);
-            let parked = word & PARKED != 0;
-            let added = pack(balance, parked, word);
+            let queued = word & QUEUED != 0;
+            let added = pack(balance, queued, word);
             match self.0.compare_exchange_weak(word, added, Ordering::SeqCst, Ordering::Relaxed) {
-                Ok(_) => return Some(After { balance, parked }),
+                Ok(_) => return Some(WalletState { balance, queued }),
                 Err(seen) => word = seen,
             }
         }
@@ -199,8 +199,8 @@ const fn balance(word: u64) -> i64 {
 }
 
 #[inline]
-const fn pack(balance: i64, parked: bool, window: u64) -> u64 {
-    ((balance << BALANCE_SHIFT) as u64) | if parked { PARKED } else { 0 } | (window & GENERATION)
+const fn pack(balance: i64, queued: bool, window: u64) -> u64 {
+    ((balance << BALANCE_SHIFT) as u64) | if queued { QUEUED } else { 0 } | (window & GENERATION)
 }
 
 /// Clamps an amount to the maximum balance. Quotas are at most half of that, so only absurd settlements are affected.
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn operations_for_another_window_change_nothing() {
         let wallet = Wallet::open(7, 100);
-        assert_eq!(wallet.take(8, 1), Err(Miss::Closed));
+        assert_eq!(wallet.take(8, 1), Err(TakeError::Closed));
         assert_eq!(wallet.put(8, 1), None);
         assert_eq!(wallet.charge(8, 1), None);
         assert_eq!(wallet.peek(7), Some(100));
@@ -227,42 +227,42 @@ mod tests {
     #[test]
     fn only_charge_can_create_debt() {
         let wallet = Wallet::open(1, 10);
-        assert_eq!(wallet.take(1, 11), Err(Miss::Short));
-        assert_eq!(wallet.take(1, u64::MAX), Err(Miss::Short));
+        assert_eq!(wallet.take(1, 11), Err(TakeError::Short));
+        assert_eq!(wallet.take(1, u64::MAX), Err(TakeError::Short));
         assert_eq!(wallet.take(1, 10), Ok(()));
-        assert_eq!(wallet.charge(1, 5), Some(After { balance: -5, parked: false }));
-        assert_eq!(wallet.take(1, 0), Err(Miss::Short));
-        assert_eq!(wallet.put(1, 8), Some(After { balance: 3, parked: false }));
+        assert_eq!(wallet.charge(1, 5), Some(WalletState { balance: -5, queued: false }));
+        assert_eq!(wallet.take(1, 0), Err(TakeError::Short));
+        assert_eq!(wallet.put(1, 8), Some(WalletState { balance: 3, queued: false }));
     }
 
     #[test]
     fn queued_bit_blocks_take_and_is_reported_by_put() {
         let wallet = Wallet::open(3, 10);
-        wallet.set_parked(3, true);
-        assert_eq!(wallet.take(3, 1), Err(Miss::Parked));
-        assert_eq!(wallet.take_past_parked(3, 4), Ok(()));
-        assert_eq!(wallet.put(3, 1), Some(After { balance: 7, parked: true }));
-        wallet.set_parked(3, false);
+        wallet.set_queued(3, true);
+        assert_eq!(wallet.take(3, 1), Err(TakeError::Queued));
+        assert_eq!(wallet.take_past_queued(3, 4), Ok(()));
+        assert_eq!(wallet.put(3, 1), Some(WalletState { balance: 7, queued: true }));
+        wallet.set_queued(3, false);
         assert_eq!(wallet.take(3, 7), Ok(()));
     }
 
     #[test]
     fn take_above_leaves_the_floor() {
         let wallet = Wallet::open(1, 10);
-        assert_eq!(wallet.take_above(1, 4, 7), Err(Miss::Short));
+        assert_eq!(wallet.take_above(1, 4, 7), Err(TakeError::Short));
         assert_eq!(wallet.take_above(1, 3, 7), Ok(()));
-        assert_eq!(wallet.take_above(2, 0, 0), Err(Miss::Closed));
+        assert_eq!(wallet.take_above(2, 0, 0), Err(TakeError::Closed));
         assert_eq!(wallet.peek(1), Some(7));
     }
 
     #[test]
     fn take_up_to_drains_the_balance_but_leaves_debt() {
         let wallet = Wallet::open(1, 10);
-        wallet.set_parked(1, true);
+        wallet.set_queued(1, true);
         assert_eq!(wallet.take_up_to(2, u64::MAX), 0);
-        let taken = [3, u64::MAX, u64::MAX].map(|most| wallet.take_up_to(1, most));
+        let taken = [3, u64::MAX, u64::MAX].map(|max| wallet.take_up_to(1, max));
         assert_eq!(taken, [3, 7, 0]);
-        assert_eq!(wallet.charge(1, 5), Some(After { balance: -5, parked: true }));
+        assert_eq!(wallet.charge(1, 5), Some(WalletState { balance: -5, queued: true }));
         assert_eq!((wallet.take_up_to(1, u64::MAX), wallet.peek(1)), (0, Some(-5)));
     }
 
@@ -281,10 +281,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pack_round_trips(balance in BALANCE_MIN..=BALANCE_MAX, parked: bool, window: u64) {
-            let word = pack(balance, parked, window);
+        fn pack_round_trips(balance in BALANCE_MIN..=BALANCE_MAX, queued: bool, window: u64) {
+            let word = pack(balance, queued, window);
             prop_assert_eq!(super::balance(word), balance);
-            prop_assert_eq!(word & PARKED != 0, parked);
+            prop_assert_eq!(word & QUEUED != 0, queued);
             prop_assert_eq!(word & GENERATION, window & GENERATION);
         }
 

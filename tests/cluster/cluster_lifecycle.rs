@@ -10,7 +10,7 @@ use crate::loopback::{Fleet, LIMIT, bound};
 
 #[tokio::test]
 async fn new_pod_serves_with_transferred_rights_and_gets_a_share_of_the_next_window() {
-    let (mut fleet, mut followers) = Fleet::named(2, 1).await;
+    let (mut fleet, mut followers) = Fleet::with_headless_service(2, 1).await;
     fleet.serve(0, 100).await;
     fleet.serve(1, 50).await;
     let newcomer = followers.pop().unwrap();
@@ -31,7 +31,7 @@ async fn new_pod_serves_with_transferred_rights_and_gets_a_share_of_the_next_win
 
 #[tokio::test]
 async fn dropped_cluster_does_not_announce_its_departure() {
-    let mut fleet = Fleet::listed(2).await;
+    let mut fleet = Fleet::with_static_seeds(2).await;
     let id = fleet.pods[1].cluster.me();
     fleet.kill(1).await;
     fleet.until("the killed pod is unreachable", || !fleet.pods[0].reaches(id)).await;
@@ -41,7 +41,7 @@ async fn dropped_cluster_does_not_announce_its_departure() {
 
 #[tokio::test]
 async fn refunds_during_a_drain_are_handed_over() {
-    let mut fleet = Fleet::listed(2).await;
+    let mut fleet = Fleet::with_static_seeds(2).await;
     let handle = fleet.pods[0].limiter.handle("model").unwrap();
     let permit = handle.try_acquire(Claim::tokens(200)).unwrap();
     fleet.pods[0].cluster.hand_over().await;
@@ -57,7 +57,7 @@ async fn refunds_during_a_drain_are_handed_over() {
 
 #[tokio::test]
 async fn pod_restarted_after_a_kill_serves_immediately_and_only_one_window_loses_quota() {
-    let mut fleet = Fleet::listed(3).await;
+    let mut fleet = Fleet::with_static_seeds(3).await;
     fleet.serve(2, 100).await;
     fleet.serve(0, 100).await;
     let slot = fleet.kill(2).await;
@@ -80,11 +80,11 @@ async fn pod_restarted_after_a_kill_serves_immediately_and_only_one_window_loses
 
 #[tokio::test]
 async fn killing_and_replacing_every_pod_neither_starves_nor_overshoots() {
-    let mut fleet = Fleet::listed(3).await;
-    for alive_of_the_first in [2, 1, 0] {
+    let mut fleet = Fleet::with_static_seeds(3).await;
+    for original_pods_alive in [2, 1, 0] {
         let slot = fleet.kill(0).await;
         fleet.start_ready(slot).await;
-        if alive_of_the_first > 0 {
+        if original_pods_alive > 0 {
             // The surviving original pods still have rights and transfer some to the new pod.
             fleet.serve(0, 20).await;
             fleet.serve(2, 20).await;
@@ -99,7 +99,7 @@ async fn killing_and_replacing_every_pod_neither_starves_nor_overshoots() {
 
 #[tokio::test]
 async fn unconfirmed_crash_costs_its_share_until_the_pod_is_forgotten() {
-    let mut fleet = Fleet::listed(3).await;
+    let mut fleet = Fleet::with_static_seeds(3).await;
     let dead = fleet.pods[2].cluster.me();
     let port = fleet.kill(2).await;
     fleet.next_window().await;
@@ -115,7 +115,7 @@ async fn unconfirmed_crash_costs_its_share_until_the_pod_is_forgotten() {
 
 #[tokio::test]
 async fn rolling_replacement_at_the_same_addresses_loses_no_quota() {
-    let mut fleet = Fleet::listed(3).await;
+    let mut fleet = Fleet::with_static_seeds(3).await;
     // Replace all three pods within one window, then one pod per window for three windows.
     for (windows, pods) in [(1, 3), (3, 1)] {
         for _ in 0..windows {
@@ -141,7 +141,7 @@ async fn rolling_replacement_at_the_same_addresses_loses_no_quota() {
 
 #[tokio::test]
 async fn rolling_replacement_at_new_addresses_loses_no_quota() {
-    let (mut fleet, followers) = Fleet::named(3, 3).await;
+    let (mut fleet, followers) = Fleet::with_headless_service(3, 3).await;
     for follower in followers {
         for pod in 0..3 {
             fleet.serve(pod, 20).await;
@@ -192,7 +192,7 @@ async fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
 
 #[tokio::test]
 async fn partition_causes_no_overshoot_and_heals() {
-    let mut fleet = Fleet::listed(4).await;
+    let mut fleet = Fleet::with_static_seeds(4).await;
     let all: Vec<_> = fleet.pods.iter().map(|pod| pod.cluster.me()).collect();
     fleet.cut(&[0, 1]);
     fleet
@@ -202,7 +202,7 @@ async fn partition_causes_no_overshoot_and_heals() {
     assert_eq!(fleet.spend(&[0]).await, LIMIT / 2);
     fleet.serve(2, 100).await;
     fleet.cut(&[]);
-    fleet.until_all_hear_one_another().await;
+    fleet.until_all_reachable().await;
     assert_eq!(fleet.spend(&[1]).await, LIMIT / 2 - 100);
 
     // This partition spans a window boundary, and pod 3 is idle. Its share is usable once the partition heals.
@@ -210,7 +210,7 @@ async fn partition_causes_no_overshoot_and_heals() {
     fleet.next_window().await;
     assert_eq!(fleet.spend(&[0, 1, 2]).await, LIMIT / 4 * 3);
     fleet.cut(&[]);
-    fleet.until_all_hear_one_another().await;
+    fleet.until_all_reachable().await;
     fleet.spend(&[0, 1, 2]).await;
     assert_eq!(fleet.used(), LIMIT);
     fleet.next_window().await;

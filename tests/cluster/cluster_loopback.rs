@@ -21,7 +21,7 @@ use quotum::{Caller, Callers, Claim, Clock, Limiter, Policy, Quota, Timestamp};
 const LIMIT: u64 = 900;
 
 /// Generous timeout that only keeps a failing test from hanging.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Loopback network with a pre-bound socket, so that its port cannot be taken. Every DNS lookup returns `names`.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ fn limiter() -> Limiter {
     Limiter::builder().deployment_with("model", quotas, policy).build().unwrap()
 }
 
-fn bound(ip: impl Into<IpAddr>) -> (UdpSocket, SocketAddr) {
+fn bind_socket(ip: impl Into<IpAddr>) -> (UdpSocket, SocketAddr) {
     let socket = UdpSocket::bind((ip.into(), 0)).unwrap();
     let addr = socket.local_addr().unwrap();
     (socket, addr)
@@ -118,7 +118,7 @@ fn config(seeds: Seeds, listen: SocketAddr, node: usize) -> ClusterConfig {
 
 /// Starts replicas that have each other as static seeds, and waits until each has its share.
 async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
-    let sockets: Vec<_> = (0..size).map(|_| bound(Ipv4Addr::LOCALHOST)).collect();
+    let sockets: Vec<_> = (0..size).map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
     for (node, (socket, addr)) in sockets.into_iter().enumerate() {
@@ -134,17 +134,17 @@ async fn fleet(size: usize) -> Vec<(Limiter, Cluster)> {
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let mut looks = tokio::time::interval(Duration::from_millis(5));
+    let mut polls = tokio::time::interval(Duration::from_millis(5));
     let met = async {
         while !condition() {
-            looks.tick().await;
+            polls.tick().await;
         }
     };
     within(what, met).await;
 }
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(done) => done,
         Err(_) => panic!("timed out waiting until {what}"),
     }
@@ -186,7 +186,7 @@ async fn concurrent_replicas_use_the_limit_without_overshoot() {
 
 #[tokio::test]
 async fn replicas_discover_each_other_through_a_headless_service() {
-    let (socket, first) = bound([127, 0, 0, 1]);
+    let (socket, first) = bind_socket([127, 0, 0, 1]);
     let port = first.port();
     let mut sockets = vec![(socket, first)];
     for last in 2..=3 {
@@ -224,7 +224,7 @@ async fn the_failure_detector_sees_every_other_replica() {
 
 #[tokio::test]
 async fn mixed_wire_versions_share_a_limit_and_peers_get_only_versions_they_support() {
-    let sockets: Vec<_> = (0..3).map(|_| bound(Ipv4Addr::LOCALHOST)).collect();
+    let sockets: Vec<_> = (0..3).map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let (mut fleet, mut sent) = (Vec::new(), Vec::new());
     for (node, (socket, addr)) in sockets.into_iter().enumerate() {
@@ -280,7 +280,7 @@ impl Clock for FullMinute {
 /// Starts one replica for each wire version, all with the same per-user limit.
 async fn callers(versions: &[u8]) -> Vec<(Callers, Cluster)> {
     let clock = FullMinute(SystemTime::now());
-    let sockets: Vec<_> = versions.iter().map(|_| bound(Ipv4Addr::LOCALHOST)).collect();
+    let sockets: Vec<_> = versions.iter().map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
     for (node, ((socket, addr), wire)) in sockets.into_iter().zip(versions).enumerate() {
@@ -370,7 +370,7 @@ async fn dropped_cluster_stops_admitting_and_releases_its_port() {
 
 #[tokio::test]
 async fn a_lost_socket_stops_admission_and_is_reported() {
-    let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
+    let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let net = TestNet::new(socket, Vec::new());
     let broken = Arc::clone(&net.broken);
     let limiter = limiter();
@@ -395,13 +395,13 @@ async fn unauthenticated_datagrams_are_counted_and_get_no_reply() {
     stranger.send_to(b"hello", cluster.local_addr()).unwrap();
     stranger.send_to(&[0; 1_201], cluster.local_addr()).unwrap();
     // A replica that has ours as a seed, but uses a different gossip key.
-    let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
+    let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![cluster.advertise(), addr]);
     let config = ClusterConfig { keys: KeyRing::of([8; 32]), ..config(seeds.clone(), addr, 8) };
     let other = limiter();
     let wrong_key = Cluster::join(&other, config, TestNet::new(socket, Vec::new())).await.unwrap();
     // A replica without a gossip key.
-    let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
+    let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![cluster.advertise(), addr]);
     let config = ClusterConfig { keys: KeyRing::unkeyed(), ..self::config(seeds, addr, 9) };
     let another = limiter();
@@ -419,10 +419,10 @@ async fn unauthenticated_datagrams_are_counted_and_get_no_reply() {
 /// An eavesdropper that is in the seed list but has no gossip key records a frame, then replays and alters it.
 #[tokio::test]
 async fn replayed_and_forged_frames_are_counted_and_get_no_reply() {
-    let (tap, tap_addr) = bound(Ipv4Addr::LOCALHOST);
+    let (tap, tap_addr) = bind_socket(Ipv4Addr::LOCALHOST);
     tap.set_nonblocking(true).unwrap();
-    let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
-    let (other, other_addr) = bound(Ipv4Addr::LOCALHOST);
+    let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
+    let (other, other_addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![addr, other_addr, tap_addr]);
     let mut fleet = Vec::new();
     for (node, (socket, addr)) in [(socket, addr), (other, other_addr)].into_iter().enumerate() {
@@ -486,7 +486,7 @@ async fn gossip_key_is_rotated_without_rejected_frames() {
         assert!(limiter.status().peers.iter().all(|peer| peer.reachable));
     }
     // After the rotation, frames encrypted with the old key are rejected.
-    let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
+    let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let seeds = Seeds::Static(vec![addr, fleet[0].1.advertise()]);
     let outsider = Cluster::join(&limiter(), config(seeds, addr, 9), TestNet::new(socket, Vec::new())).await.unwrap();
     until("the old key is rejected", || fleet[0].1.stats().frames_rejected["key"] > 0).await;
@@ -495,7 +495,7 @@ async fn gossip_key_is_rotated_without_rejected_frames() {
 
 #[tokio::test]
 async fn custom_discovery_reports_errors_addresses_and_dead_peers() {
-    let sockets = [bound(Ipv4Addr::LOCALHOST), bound(Ipv4Addr::LOCALHOST)];
+    let sockets = [bind_socket(Ipv4Addr::LOCALHOST), bind_socket(Ipv4Addr::LOCALHOST)];
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
     for (node, (socket, addr)) in sockets.into_iter().enumerate() {
@@ -540,26 +540,26 @@ async fn single_replica_gets_the_whole_limit_immediately() {
 #[tokio::test]
 async fn unsafe_or_invalid_config_is_rejected_on_join() {
     let limiter = limiter();
-    let refused = async |config: ClusterConfig| Cluster::join(&limiter, config, UdpNet).await.unwrap_err();
+    let join_error = async |config: ClusterConfig| Cluster::join(&limiter, config, UdpNet).await.unwrap_err();
     let loopback = |seeds| ClusterConfig { listen: ([127, 0, 0, 1], 0).into(), ..ClusterConfig::new(seeds) };
 
     let open = ClusterConfig::new(Seeds::Alone);
-    assert!(matches!(refused(open).await, JoinError::Unkeyed { .. }));
+    assert!(matches!(join_error(open).await, JoinError::Unkeyed { .. }));
     let advertised = ClusterConfig { advertise: Some("10.0.0.1:1".parse().unwrap()), ..loopback(Seeds::Alone) };
-    assert!(matches!(refused(advertised).await, JoinError::Unkeyed { .. }));
+    assert!(matches!(join_error(advertised).await, JoinError::Unkeyed { .. }));
     let any_port = loopback(Seeds::Static(vec![([127, 0, 0, 1], 1).into()]));
-    assert!(matches!(refused(any_port).await, JoinError::Seeds(SeedError::ListenPort)));
-    let (socket, addr) = bound(Ipv4Addr::LOCALHOST);
+    assert!(matches!(join_error(any_port).await, JoinError::Seeds(SeedError::ListenPort)));
+    let (socket, addr) = bind_socket(Ipv4Addr::LOCALHOST);
     let taken = ClusterConfig { listen: addr, ..loopback(Seeds::Static(vec![addr])) };
-    assert!(matches!(refused(taken.clone()).await, JoinError::Bind { .. }));
+    assert!(matches!(join_error(taken.clone()).await, JoinError::Bind { .. }));
     let unlisted = ClusterConfig { seeds: Seeds::Static(vec![([127, 0, 0, 1], 1).into()]), ..taken };
     let net = TestNet::new(socket, Vec::new());
     let error = Cluster::join(&limiter, unlisted, net).await.unwrap_err();
     assert!(matches!(error, JoinError::Seeds(SeedError::NotListed { .. })));
     let nameless = ClusterConfig { node: String::new(), ..loopback(Seeds::Alone) };
-    assert!(matches!(refused(nameless).await, JoinError::Node));
+    assert!(matches!(join_error(nameless).await, JoinError::Node));
     let next = ClusterConfig { wire: WIRE_VERSION + 1, ..loopback(Seeds::Alone) };
-    assert!(matches!(refused(next).await, JoinError::Wire(_)));
+    assert!(matches!(join_error(next).await, JoinError::Wire(_)));
     // The failed joins leave the limiter working as a standalone one.
     assert_eq!(spend_all(&limiter).await, LIMIT);
 }

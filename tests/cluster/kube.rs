@@ -18,33 +18,33 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 /// Generous timeout that only keeps a failing test from hanging.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The API server's initial resource version.
-const FIRST: u64 = 1_000;
+const FIRST_VERSION: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-enum Mood {
+enum Behavior {
     #[default]
-    Well,
+    Healthy,
     /// The service account may neither list nor watch pods.
-    Forbids,
+    ForbidAll,
     /// The service account may list pods, but not watch them.
-    ForbidsToWatch,
+    ForbidWatch,
     /// Every request gets a 503, as from a load balancer with no API server behind it.
-    Broken,
+    Unavailable,
 }
 
 /// The mock API server's state, including the requests it has received.
 #[derive(Debug, Default)]
-struct Kept {
+struct ServerState {
     version: u64,
     pods: BTreeMap<String, Value>,
     /// Every watch event, with its resource version.
     events: Vec<(u64, &'static str, Value)>,
     /// Events up to this resource version have been compacted away.
     compacted: u64,
-    mood: Mood,
+    behavior: Behavior,
     /// Incrementing this disconnects all open watches.
     generation: u64,
     /// Whether an expired resource version is reported as HTTP 410 instead of as an `ERROR` event.
@@ -55,7 +55,7 @@ struct Kept {
 /// A mock API server for the pods of one namespace.
 #[derive(Clone)]
 struct ApiServer {
-    kept: Arc<Mutex<Kept>>,
+    state: Arc<Mutex<ServerState>>,
     changed: watch::Sender<()>,
     addr: SocketAddr,
 }
@@ -64,8 +64,8 @@ impl ApiServer {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let kept = Arc::new(Mutex::new(Kept { version: FIRST, ..Kept::default() }));
-        let this = Self { kept, changed: watch::Sender::new(()), addr };
+        let state = Arc::new(Mutex::new(ServerState { version: FIRST_VERSION, ..ServerState::default() }));
+        let this = Self { state, changed: watch::Sender::new(()), addr };
         let server = this.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -77,16 +77,16 @@ impl ApiServer {
         this
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Kept) -> T) -> T {
-        let result = change(&mut self.kept.lock().unwrap());
+    fn change<T>(&self, change: impl FnOnce(&mut ServerState) -> T) -> T {
+        let result = change(&mut self.state.lock().unwrap());
         self.changed.send_replace(());
         result
     }
 
     fn event(&self, what: &'static str, uid: &str, status: Value) {
-        self.change(|kept| {
-            kept.version += 1;
-            let version = kept.version.to_string();
+        self.change(|state| {
+            state.version += 1;
+            let version = state.version.to_string();
             let object = json!({
                 "kind": "Pod", "apiVersion": "v1",
                 "metadata": {"name": uid, "uid": uid, "namespace": "ns", "resourceVersion": version},
@@ -94,15 +94,15 @@ impl ApiServer {
                 "status": status,
             });
             match what {
-                "DELETED" => _ = kept.pods.remove(uid),
-                _ => _ = kept.pods.insert(uid.to_owned(), object.clone()),
+                "DELETED" => _ = state.pods.remove(uid),
+                _ => _ = state.pods.insert(uid.to_owned(), object.clone()),
             }
-            kept.events.push((kept.version, what, object));
+            state.events.push((state.version, what, object));
         });
     }
 
     fn requests(&self, containing: &str) -> usize {
-        self.kept.lock().unwrap().requests.iter().filter(|request| request.contains(containing)).count()
+        self.state.lock().unwrap().requests.iter().filter(|request| request.contains(containing)).count()
     }
 
     /// Serves one request and closes the connection.
@@ -117,30 +117,34 @@ impl ApiServer {
         let query: BTreeMap<&str, &str> = query.split('&').filter_map(|pair| pair.split_once('=')).collect();
         assert_eq!(path, "/api/v1/namespaces/ns/pods");
         assert_eq!(query["labelSelector"], "app%3Dquotum");
-        let mood = self.change(|kept| {
-            kept.requests.push(head.clone());
-            kept.mood
+        let behavior = self.change(|state| {
+            state.requests.push(head.clone());
+            state.behavior
         });
-        match mood {
-            Mood::Forbids | Mood::ForbidsToWatch if mood == Mood::Forbids || query.get("watch") == Some(&"1") => {
-                return answer(&mut stream, "403 Forbidden", &json!({"kind": "Status", "code": 403})).await;
+        match behavior {
+            Behavior::ForbidAll | Behavior::ForbidWatch
+                if behavior == Behavior::ForbidAll || query.get("watch") == Some(&"1") =>
+            {
+                return response(&mut stream, "403 Forbidden", &json!({"kind": "Status", "code": 403})).await;
             }
-            Mood::Broken => return answer(&mut stream, "503 Service Unavailable", &json!("no endpoints")).await,
-            Mood::Well | Mood::Forbids | Mood::ForbidsToWatch => {}
+            Behavior::Unavailable => {
+                return response(&mut stream, "503 Service Unavailable", &json!("no endpoints")).await;
+            }
+            Behavior::Healthy | Behavior::ForbidAll | Behavior::ForbidWatch => {}
         }
         if query.get("watch") != Some(&"1") {
             assert!(
                 !query.contains_key("resourceVersion"),
                 "a list with a resourceVersion may be served from a stale cache"
             );
-            let list = self.change(|kept| {
+            let list = self.change(|state| {
                 json!({
                     "kind": "PodList", "apiVersion": "v1",
-                    "metadata": {"resourceVersion": kept.version.to_string()},
-                    "items": kept.pods.values().collect::<Vec<_>>(),
+                    "metadata": {"resourceVersion": state.version.to_string()},
+                    "items": state.pods.values().collect::<Vec<_>>(),
                 })
             });
-            return answer(&mut stream, "200 OK", &list).await;
+            return response(&mut stream, "200 OK", &list).await;
         }
         assert_eq!(query["allowWatchBookmarks"], "true");
         assert!(
@@ -153,10 +157,10 @@ impl ApiServer {
     async fn watch(&self, mut stream: TcpStream, mut version: u64) -> io::Result<()> {
         let mut changed = self.changed.subscribe();
         let (generation, compacted, by_status) =
-            self.change(|kept| (kept.generation, kept.compacted, kept.gone_by_status));
+            self.change(|state| (state.generation, state.compacted, state.gone_by_status));
         let gone = json!({"kind": "Status", "status": "Failure", "reason": "Expired", "code": 410});
         if version < compacted && by_status {
-            return answer(&mut stream, "410 Gone", &gone).await;
+            return response(&mut stream, "410 Gone", &gone).await;
         }
         let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
         stream.write_all(head.as_bytes()).await?;
@@ -166,9 +170,9 @@ impl ApiServer {
         }
         loop {
             let (events, now, current) = {
-                let kept = self.kept.lock().unwrap();
-                let events: Vec<_> = kept.events.iter().filter(|(at, ..)| *at > version).cloned().collect();
-                (events, kept.version, kept.generation)
+                let state = self.state.lock().unwrap();
+                let events: Vec<_> = state.events.iter().filter(|(at, ..)| *at > version).cloned().collect();
+                (events, state.version, state.generation)
             };
             if current != generation {
                 return Ok(()); // Disconnect in the middle of the chunked response.
@@ -188,7 +192,7 @@ impl ApiServer {
     }
 }
 
-async fn answer(stream: &mut TcpStream, status: &str, body: &Value) -> io::Result<()> {
+async fn response(stream: &mut TcpStream, status: &str, body: &Value) -> io::Result<()> {
     let body = body.to_string();
     let length = body.len();
     let head = format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}");
@@ -252,14 +256,14 @@ fn kube(server: &ApiServer, port: u16, names: &[&str]) -> Arc<Kube<TestNet>> {
 }
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
+    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let mut looks = tokio::time::interval(Duration::from_millis(5));
+    let mut polls = tokio::time::interval(Duration::from_millis(5));
     within(what, async {
         while !condition() {
-            looks.tick().await;
+            polls.tick().await;
         }
     })
     .await;
@@ -271,11 +275,11 @@ async fn listing(kube: &Kube<TestNet>, ips: &[&str]) -> Answer {
     expected.sort();
     within(&format!("{ips:?} are listed"), async {
         loop {
-            let answer = kube.ask(Timestamp::from_unix_ms(0)).await.unwrap();
-            let mut listed = answer.listed.clone().unwrap();
+            let response = kube.ask(Timestamp::from_unix_ms(0)).await.unwrap();
+            let mut listed = response.listed.clone().unwrap();
             listed.sort();
             if listed == expected {
-                return answer;
+                return response;
             }
         }
     })
@@ -284,7 +288,7 @@ async fn listing(kube: &Kube<TestNet>, ips: &[&str]) -> Answer {
 
 const AT: &str = "2026-11-22T20:00:10Z";
 
-fn proof(ip: &str) -> Gone {
+fn confirmed_dead(ip: &str) -> Gone {
     let addr = SocketAddr::new(ip.parse().unwrap(), 7946);
     Gone::Address { addr, started_by: Timestamp::from_unix_ms(1_795_377_610_000) }
 }
@@ -305,7 +309,7 @@ async fn pods_are_listed_then_watched_and_only_termination_confirms_death() {
     assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.2"]).await.gone, []);
     server.event("MODIFIED", "b", terminated("10.0.0.2", AT));
     server.event("DELETED", "b", terminated("10.0.0.2", AT));
-    assert_eq!(listing(&kube, &["10.0.0.1"]).await.gone, [proof("10.0.0.2")]);
+    assert_eq!(listing(&kube, &["10.0.0.1"]).await.gone, [confirmed_dead("10.0.0.2")]);
     assert_eq!(server.requests("watch=1"), 1);
     assert_eq!(server.requests(""), 2, "one list and one watch");
 }
@@ -330,10 +334,10 @@ async fn pod_is_not_confirmed_dead_while_a_native_sidecar_runs() {
     assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.2"]).await.gone, [], "the main container was restarted");
     server.event("MODIFIED", "a", pod(&over, &runs));
     server.event("ADDED", "c", running("10.0.0.3"));
-    let answer = listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
-    assert_eq!(answer.gone, [], "the sidecar is still running");
+    let response = listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
+    assert_eq!(response.gone, [], "the sidecar is still running");
     server.event("MODIFIED", "a", pod(&over, &over));
-    assert_eq!(listing(&kube, &["10.0.0.2", "10.0.0.3"]).await.gone, [proof("10.0.0.1")]);
+    assert_eq!(listing(&kube, &["10.0.0.2", "10.0.0.3"]).await.gone, [confirmed_dead("10.0.0.1")]);
 }
 
 #[tokio::test]
@@ -346,10 +350,10 @@ async fn broken_watch_resumes_without_missing_events() {
     server.event("ADDED", "c", running("10.0.0.3"));
     listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
     // The watch breaks, and a pod terminates and is deleted before the watch resumes.
-    server.change(|kept| kept.generation += 1);
+    server.change(|state| state.generation += 1);
     server.event("MODIFIED", "b", terminated("10.0.0.2", AT));
     server.event("DELETED", "b", terminated("10.0.0.2", AT));
-    assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.3"]).await.gone, [proof("10.0.0.2")]);
+    assert_eq!(listing(&kube, &["10.0.0.1", "10.0.0.3"]).await.gone, [confirmed_dead("10.0.0.2")]);
     let watches = server.requests("watch=1");
     assert_eq!((server.requests("") - watches, watches), (1, 2), "no second list");
 }
@@ -364,13 +368,13 @@ async fn expired_version_causes_a_relist_and_missed_events_confirm_no_death() {
         listing(&kube, &["10.0.0.1", "10.0.0.2"]).await;
         server.event("ADDED", "c", running("10.0.0.3"));
         listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
-        server.change(|kept| kept.generation += 1);
+        server.change(|state| state.generation += 1);
         server.event("MODIFIED", "b", terminated("10.0.0.2", AT));
         server.event("DELETED", "b", terminated("10.0.0.2", AT));
-        server.change(|kept| {
-            kept.gone_by_status = gone_by_status;
-            kept.compacted = kept.version;
-            kept.generation += 1;
+        server.change(|state| {
+            state.gone_by_status = gone_by_status;
+            state.compacted = state.version;
+            state.generation += 1;
         });
         assert_eq!(
             listing(&kube, &["10.0.0.1", "10.0.0.3"]).await.gone,
@@ -391,14 +395,14 @@ async fn watch_resumes_from_a_bookmark() {
     server.event("ADDED", "b", running("10.0.0.2"));
     listing(&kube, &["10.0.0.1", "10.0.0.2"]).await;
     // Unrelated pods advance the version. Then older events are compacted and the watch breaks.
-    let version = server.change(|kept| {
-        kept.version += 500;
-        kept.version
+    let version = server.change(|state| {
+        state.version += 500;
+        state.version
     });
     listing(&kube, &["10.0.0.1", "10.0.0.2"]).await;
-    server.change(|kept| {
-        kept.compacted = version;
-        kept.generation += 1;
+    server.change(|state| {
+        state.compacted = version;
+        state.generation += 1;
     });
     server.event("ADDED", "c", running("10.0.0.3"));
     listing(&kube, &["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await;
@@ -407,20 +411,20 @@ async fn watch_resumes_from_a_bookmark() {
 
 #[tokio::test]
 async fn discovery_falls_back_to_dns_when_the_api_server_fails() {
-    let goes_on = async |mood| {
+    let run_fallback = async |behavior| {
         let server = ApiServer::start().await;
-        server.change(|kept| kept.mood = mood);
+        server.change(|state| state.behavior = behavior);
         server.event("ADDED", "a", running("10.0.0.1"));
         let kube = kube(&server, 7946, &["10.0.0.8", "10.0.0.9"]);
         assert_eq!(kube.fallback(), None, "no lookup has been made yet");
         assert_eq!(listing(&kube, &["10.0.0.8", "10.0.0.9"]).await.gone, []);
         assert_eq!(kube.towards().await.unwrap().unwrap().port(), 7946);
         let fallback = kube.fallback().unwrap();
-        server.change(|kept| kept.mood = Mood::Well);
+        server.change(|state| state.behavior = Behavior::Healthy);
         watching(&kube, &["10.0.0.1"]).await;
         fallback
     };
-    let (forbidden, broken) = tokio::join!(goes_on(Mood::Forbids), goes_on(Mood::Broken));
+    let (forbidden, broken) = tokio::join!(run_fallback(Behavior::ForbidAll), run_fallback(Behavior::Unavailable));
     assert!(forbidden.why.contains("refuses to list pods: 403"), "{forbidden:?}");
     assert!(forbidden.resolve.contains("allow this pod's service account to list and watch pods"), "{forbidden:?}");
     assert!(broken.why.contains("503"), "{broken:?}");
@@ -448,29 +452,29 @@ async fn fallback_reports_its_start_time_and_latest_reason() {
     server.event("ADDED", "b", running("10.0.0.2"));
     listing(&kube, &["10.0.0.1", "10.0.0.2"]).await;
     assert_eq!(kube.fallback(), None);
-    let mut asked = 0;
-    let mut fell_back = async |mood: Mood, why: &str| {
-        server.change(|kept| {
-            kept.mood = mood;
-            kept.generation += 1;
+    let mut lookups = 0;
+    let mut fell_back = async |behavior: Behavior, why: &str| {
+        server.change(|state| {
+            state.behavior = behavior;
+            state.generation += 1;
         });
         within(&format!("discovery falls back because of {why}"), async {
             while !kube.fallback().is_some_and(|fallback| fallback.why.contains(why)) {
-                asked += 1;
-                kube.ask(Timestamp::from_unix_ms(asked)).await.unwrap();
+                lookups += 1;
+                kube.ask(Timestamp::from_unix_ms(lookups)).await.unwrap();
             }
         })
         .await;
-        (asked, kube.fallback().unwrap().since)
+        (lookups, kube.fallback().unwrap().since)
     };
-    let (asked, since) = fell_back(Mood::Broken, "503").await;
-    assert_eq!(since, Timestamp::from_unix_ms(asked), "the fallback should start at the failed lookup");
+    let (lookups, since) = fell_back(Behavior::Unavailable, "503").await;
+    assert_eq!(since, Timestamp::from_unix_ms(lookups), "the fallback should start at the failed lookup");
     // Being able to list but not watch is no recovery. The same fallback continues, with an updated reason.
-    assert_eq!(fell_back(Mood::ForbidsToWatch, "refuses to watch pods: 403").await.1, since);
-    server.change(|kept| kept.mood = Mood::Well);
+    assert_eq!(fell_back(Behavior::ForbidWatch, "refuses to watch pods: 403").await.1, since);
+    server.change(|state| state.behavior = Behavior::Healthy);
     watching(&kube, &["10.0.0.1", "10.0.0.2"]).await;
-    let (asked, again) = fell_back(Mood::Broken, "503").await;
-    assert_eq!(again, Timestamp::from_unix_ms(asked), "a new failure should start a new fallback");
+    let (lookups, again) = fell_back(Behavior::Unavailable, "503").await;
+    assert_eq!(again, Timestamp::from_unix_ms(lookups), "a new failure should start a new fallback");
 }
 
 #[tokio::test]
@@ -484,21 +488,21 @@ async fn pods_are_found_by_their_labels_alone() {
         "a pod finds its own address from the route to the API server"
     );
     listing(&kube, &["10.0.0.1"]).await;
-    server.change(|kept| {
-        kept.mood = Mood::Broken;
-        kept.generation += 1;
+    server.change(|state| {
+        state.behavior = Behavior::Unavailable;
+        state.generation += 1;
     });
-    let refused = within("the lookup fails", async {
+    let error = within("the lookup fails", async {
         loop {
-            if let Err(refused) = kube.ask(Timestamp::from_unix_ms(0)).await {
-                return refused;
+            if let Err(error) = kube.ask(Timestamp::from_unix_ms(0)).await {
+                return error;
             }
         }
     });
-    let refused = refused.await;
-    assert!(refused.why.contains("503") && refused.resolve.contains("API server"), "{refused}");
+    let error = error.await;
+    assert!(error.why.contains("503") && error.resolve.contains("API server"), "{error}");
     assert_eq!(kube.fallback(), None);
-    server.change(|kept| kept.mood = Mood::Well);
+    server.change(|state| state.behavior = Behavior::Healthy);
     within("the lookup succeeds again", async { while kube.ask(Timestamp::from_unix_ms(0)).await.is_err() {} }).await;
     listing(&kube, &["10.0.0.1"]).await;
 }
@@ -565,7 +569,7 @@ async fn pods_join_through_the_api_server_and_a_crashed_pod_is_confirmed_dead() 
     let (id, ip) = (crashed.me(), addr.ip().to_string());
     drop(crashed);
     // The termination time must follow the replica's start by more than the allowed clock skew.
-    let at = jiff_text(id.started().unix_ms() + 3_600_000);
+    let at = kube_timestamp(id.started().unix_ms() + 3_600_000);
     assert!(limiter.status().peers.iter().all(|peer| peer.gone.is_none()));
     server.event("MODIFIED", "b", terminated(&ip, &at));
     until("the crashed pod is confirmed dead", || {
@@ -575,6 +579,6 @@ async fn pods_join_through_the_api_server_and_a_crashed_pod_is_confirmed_dead() 
 }
 
 /// Formats Unix milliseconds as a Kubernetes timestamp.
-fn jiff_text(ms: u64) -> String {
+fn kube_timestamp(ms: u64) -> String {
     jiff::Timestamp::from_millisecond(i64::try_from(ms).unwrap()).unwrap().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }

@@ -21,13 +21,13 @@ pub(crate) const LIMIT: u64 = 900;
 const WINDOW_MS: u64 = 60_000;
 
 /// Generous timeout that only keeps a failing test from hanging. It is shorter than a window.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The gossip interval.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polling interval for conditions. Each poll also advances the test clock by this much.
-const LOOK_MS: u64 = 5;
+const POLL_MS: u64 = 5;
 
 /// A clock that only advances when the test advances it.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ impl TestClock {
         Self(Arc::new(AtomicU64::new(29_000_000 * WINDOW_MS + 1_000)))
     }
 
-    fn pass(&self, ms: u64) {
+    fn advance(&self, ms: u64) {
         self.0.fetch_add(ms, Ordering::SeqCst);
     }
 
@@ -56,7 +56,7 @@ impl Clock for TestClock {
 
 /// Shared network state: the addresses of the headless Service, and the links that are cut.
 #[derive(Debug, Default)]
-struct Wires {
+struct Network {
     listed: Mutex<Vec<IpAddr>>,
     cut: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
 }
@@ -65,7 +65,7 @@ struct Wires {
 #[derive(Debug)]
 struct TestNet {
     socket: Mutex<Option<UdpSocket>>,
-    wires: Arc<Wires>,
+    network: Arc<Network>,
 }
 
 /// A socket that drops datagrams sent over a cut link.
@@ -73,7 +73,7 @@ struct TestNet {
 struct TestSocket {
     inner: UdpDatagrams,
     own: SocketAddr,
-    wires: Arc<Wires>,
+    network: Arc<Network>,
 }
 
 impl Net for TestNet {
@@ -81,11 +81,11 @@ impl Net for TestNet {
 
     async fn bind(&self, own: SocketAddr) -> io::Result<TestSocket> {
         let socket = self.socket.lock().unwrap().take().ok_or(io::ErrorKind::AddrInUse)?;
-        Ok(TestSocket { inner: UdpDatagrams::from_std(socket)?, own, wires: Arc::clone(&self.wires) })
+        Ok(TestSocket { inner: UdpDatagrams::from_std(socket)?, own, network: Arc::clone(&self.network) })
     }
 
     async fn lookup(&self, _: &str) -> io::Result<Vec<IpAddr>> {
-        Ok(self.wires.listed.lock().unwrap().clone())
+        Ok(self.network.listed.lock().unwrap().clone())
     }
 
     async fn local_ip_towards(&self, peer: SocketAddr) -> io::Result<IpAddr> {
@@ -99,7 +99,7 @@ impl Datagrams for TestSocket {
     }
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        if self.wires.cut.lock().unwrap().contains(&(self.own, to)) {
+        if self.network.cut.lock().unwrap().contains(&(self.own, to)) {
             return Ok(());
         }
         self.inner.send_to(datagram, to).await
@@ -138,7 +138,7 @@ impl Pod {
 /// The running pods, their clock and network, and the tokens used in each window by all replicas, dead or alive.
 pub(crate) struct Fleet {
     clock: TestClock,
-    wires: Arc<Wires>,
+    network: Arc<Network>,
     seeds: Seeds,
     pub(crate) pods: Vec<Pod>,
     used: BTreeMap<u64, u64>,
@@ -147,7 +147,7 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     /// Starts a fleet with a static seed list.
-    pub(crate) async fn listed(size: usize) -> Self {
+    pub(crate) async fn with_static_seeds(size: usize) -> Self {
         let sockets: Vec<_> = (0..size).map(|_| bound((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).collect();
         let seeds = Seeds::Static(sockets.iter().map(|socket| socket.local_addr().unwrap()).collect());
         let mut fleet = Self::new(seeds);
@@ -159,7 +159,7 @@ impl Fleet {
     }
 
     /// Starts a fleet behind a headless Service. Also returns `followers` sockets for pods that are started later.
-    pub(crate) async fn named(size: usize, followers: usize) -> (Self, Vec<UdpSocket>) {
+    pub(crate) async fn with_headless_service(size: usize, followers: usize) -> (Self, Vec<UdpSocket>) {
         let mut sockets = loop {
             // All pods need the same port on different loopback addresses. Retry if it is taken on any of them.
             let port = bound(address(0, 0)).unwrap().local_addr().unwrap().port();
@@ -182,13 +182,13 @@ impl Fleet {
     }
 
     pub(crate) fn new(seeds: Seeds) -> Self {
-        let (clock, wires) = (TestClock::new(), Arc::default());
-        Self { clock, wires, seeds, pods: Vec::new(), used: BTreeMap::new(), limit: LIMIT }
+        let (clock, network) = (TestClock::new(), Arc::default());
+        Self { clock, network, seeds, pods: Vec::new(), used: BTreeMap::new(), limit: LIMIT }
     }
 
     /// Adds the socket's address to the headless Service.
     pub(crate) fn list(&self, socket: &UdpSocket) {
-        self.wires.listed.lock().unwrap().push(socket.local_addr().unwrap().ip());
+        self.network.listed.lock().unwrap().push(socket.local_addr().unwrap().ip());
     }
 
     async fn start(&mut self, socket: UdpSocket) {
@@ -208,7 +208,7 @@ impl Fleet {
             keys: KeyRing::of([7; 32]),
             ..ClusterConfig::new(self.seeds.clone())
         };
-        let net = TestNet { socket: Mutex::new(Some(socket)), wires: Arc::clone(&self.wires) };
+        let net = TestNet { socket: Mutex::new(Some(socket)), network: Arc::clone(&self.network) };
         let cluster = Cluster::join(&limiter, config, net).await.unwrap();
         self.pods.push(Pod { limiter, cluster, addr });
     }
@@ -218,7 +218,7 @@ impl Fleet {
         self.start(socket).await;
         let newcomer = &self.pods[self.pods.len() - 1];
         self.until("the new pod is ready", || newcomer.limiter.status().ready).await;
-        self.until_all_hear_one_another().await;
+        self.until_all_reachable().await;
     }
 
     /// Stops a pod as `kill -9` would, without notifying its peers. Returns a new socket bound to its address.
@@ -233,7 +233,7 @@ impl Fleet {
         let Pod { cluster, addr, .. } = self.pods.remove(pod);
         self.while_time_passes("the pod has left", cluster.leave()).await;
         drop(cluster);
-        self.wires.listed.lock().unwrap().retain(|ip| *ip != addr.ip() || matches!(self.seeds, Seeds::Static(_)));
+        self.network.listed.lock().unwrap().retain(|ip| *ip != addr.ip() || matches!(self.seeds, Seeds::Static(_)));
         self.until_free(addr).await
     }
 
@@ -248,12 +248,12 @@ impl Fleet {
     }
 
     /// Partitions the given pods from all others, replacing any earlier partition. An empty slice heals the network.
-    pub(crate) fn cut(&self, apart: &[usize]) {
-        let mut cut = self.wires.cut.lock().unwrap();
+    pub(crate) fn cut(&self, isolated: &[usize]) {
+        let mut cut = self.network.cut.lock().unwrap();
         cut.clear();
         for (i, a) in self.pods.iter().enumerate() {
             for (j, b) in self.pods.iter().enumerate() {
-                if apart.contains(&i) != apart.contains(&j) {
+                if isolated.contains(&i) != isolated.contains(&j) {
                     cut.insert((a.addr, b.addr));
                 }
             }
@@ -263,15 +263,15 @@ impl Fleet {
     /// Advances the clock into the next window, stopping one second before it so that pods can fix its members.
     pub(crate) async fn next_window(&self) {
         let next = (self.clock.window() + 1) * WINDOW_MS;
-        self.clock.pass(next - 1_000 - self.clock.now().unix_ms());
-        self.until_all_hear_one_another().await;
-        self.clock.pass(next + 1_000 - self.clock.now().unix_ms());
-        self.until_all_hear_one_another().await;
+        self.clock.advance(next - 1_000 - self.clock.now().unix_ms());
+        self.until_all_reachable().await;
+        self.clock.advance(next + 1_000 - self.clock.now().unix_ms());
+        self.until_all_reachable().await;
     }
 
     /// Waits until all pods that are not partitioned reach each other. Until then they do not know their peers' rights.
-    pub(crate) async fn until_all_hear_one_another(&self) {
-        let cut = self.wires.cut.lock().unwrap().clone();
+    pub(crate) async fn until_all_reachable(&self) {
+        let cut = self.network.cut.lock().unwrap().clone();
         self.until("all connected pods reach each other", || {
             self.pods.iter().all(|a| {
                 let others = self.pods.iter().filter(|b| a.addr != b.addr && !cut.contains(&(a.addr, b.addr)));
@@ -283,18 +283,18 @@ impl Fleet {
 
     pub(crate) async fn until_all_have_a_share(&self) {
         self.until("every replica has its share", || self.pods.iter().all(Pod::has_share)).await;
-        self.until_all_hear_one_another().await;
+        self.until_all_reachable().await;
     }
 
     pub(crate) async fn until(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        let mut looks = looks();
+        let mut poll_timer = poll_timer();
         let met = async {
             while !condition() {
-                looks.tick().await;
-                self.clock.pass(LOOK_MS);
+                poll_timer.tick().await;
+                self.clock.advance(POLL_MS);
             }
         };
-        match tokio::time::timeout(PATIENCE, met).await {
+        match tokio::time::timeout(TIMEOUT, met).await {
             Ok(()) => {}
             Err(_) => panic!("timed out waiting until {what}"),
         }
@@ -302,17 +302,17 @@ impl Fleet {
 
     async fn while_time_passes<T>(&self, what: &str, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
-        let mut looks = looks();
+        let mut poll_timer = poll_timer();
         let done = async {
             loop {
                 tokio::select! {
                     biased;
                     done = &mut future => return done,
-                    _ = looks.tick() => self.clock.pass(LOOK_MS),
+                    _ = poll_timer.tick() => self.clock.advance(POLL_MS),
                 }
             }
         };
-        match tokio::time::timeout(PATIENCE, done).await {
+        match tokio::time::timeout(TIMEOUT, done).await {
             Ok(done) => done,
             Err(_) => panic!("timed out waiting until {what}"),
         }
@@ -337,7 +337,7 @@ impl Fleet {
 
     /// Spends `tokens` at a pod, retrying until it admits them. Panics if it never does.
     pub(crate) async fn serve(&mut self, pod: usize, tokens: u64) {
-        let tries = PATIENCE.as_millis() as u64 / LOOK_MS;
+        let tries = TIMEOUT.as_millis() as u64 / POLL_MS;
         for _ in 0..tries {
             if self.take(pod, tokens).await {
                 return;
@@ -353,14 +353,14 @@ impl Fleet {
     pub(crate) async fn spend(&mut self, pods: &[usize]) -> u64 {
         let mut spent = 0;
         for tokens in [30, 1] {
-            let mut in_vain = 0;
-            while in_vain < 2 {
+            let mut idle_rounds = 0;
+            while idle_rounds < 2 {
                 let before = spent;
                 for pod in pods {
                     spent += if self.take(*pod, tokens).await { tokens } else { 0 };
                 }
-                in_vain = if spent == before { in_vain + 1 } else { 0 };
-                self.ticks(if in_vain > 0 { 4 } else { 0 }).await;
+                idle_rounds = if spent == before { idle_rounds + 1 } else { 0 };
+                self.ticks(if idle_rounds > 0 { 4 } else { 0 }).await;
             }
         }
         spent
@@ -368,10 +368,10 @@ impl Fleet {
 
     /// Waits for this many gossip intervals.
     async fn ticks(&self, ticks: u64) {
-        let mut looks_left = ticks * INTERVAL.as_millis() as u64 / LOOK_MS;
+        let mut polls_left = ticks * INTERVAL.as_millis() as u64 / POLL_MS;
         let passed = || {
-            looks_left = looks_left.saturating_sub(1);
-            looks_left == 0
+            polls_left = polls_left.saturating_sub(1);
+            polls_left == 0
         };
         self.until("the gossip intervals have passed", passed).await;
     }
@@ -396,8 +396,8 @@ pub(crate) fn bound(addr: SocketAddr) -> Option<UdpSocket> {
 }
 
 /// Returns the polling timer. It does not catch up on missed ticks, so the test clock runs slower on a busy machine.
-fn looks() -> Interval {
-    let mut looks = tokio::time::interval(Duration::from_millis(LOOK_MS));
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    looks
+fn poll_timer() -> Interval {
+    let mut poll_timer = tokio::time::interval(Duration::from_millis(POLL_MS));
+    poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    poll_timer
 }

@@ -34,7 +34,7 @@ impl Clock for Virtual {
 type Arrival = (Vec<u8>, SocketAddr);
 
 #[derive(Default)]
-struct Wires {
+struct Network {
     bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
     /// The length of every datagram sent, and whether it carried a chitchat message.
     sent: Vec<(usize, bool)>,
@@ -44,17 +44,17 @@ struct Wires {
 
 #[derive(Clone)]
 struct MemoryNet {
-    wires: Arc<Mutex<Wires>>,
+    wires: Arc<Mutex<Network>>,
     clock: Virtual,
 }
 
 struct MemorySocket {
     own: SocketAddr,
-    wires: Arc<Mutex<Wires>>,
+    wires: Arc<Mutex<Network>>,
     arrivals: Mutex<mpsc::UnboundedReceiver<Arrival>>,
     /// Decoder with the gossip key and an unused replica id. It can only decrypt frames that are not addressed to a
     /// specific replica, which are chitchat's.
-    stranger: Frames,
+    decoder: Frames,
     clock: Virtual,
 }
 
@@ -64,9 +64,9 @@ impl Net for MemoryNet {
     async fn bind(&self, own: SocketAddr) -> io::Result<MemorySocket> {
         let (sender, arrivals) = mpsc::unbounded_channel();
         self.wires.lock().unwrap().bound.insert(own, sender);
-        let stranger = Frames::new(KeyRing::of(KEY), "quotum", ReplicaId::from_bits(1));
+        let decoder = Frames::new(KeyRing::of(KEY), "quotum", ReplicaId::from_bits(1));
         let wires = Arc::clone(&self.wires);
-        Ok(MemorySocket { own, wires, arrivals: Mutex::new(arrivals), stranger, clock: self.clock })
+        Ok(MemorySocket { own, wires, arrivals: Mutex::new(arrivals), decoder, clock: self.clock })
     }
 
     async fn lookup(&self, _: &str) -> io::Result<Vec<IpAddr>> {
@@ -85,11 +85,11 @@ impl Datagrams for MemorySocket {
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         let mut copy = datagram.to_vec();
-        let opened = self.stranger.open(&mut copy, self.clock.now());
-        let chitchats = opened.is_ok_and(|opened| fragment::kind(opened.payload) == Some(Kind::Chitchat));
+        let opened = self.decoder.open(&mut copy, self.clock.now());
+        let chitchat = opened.is_ok_and(|opened| fragment::kind(opened.payload) == Some(Kind::Chitchat));
         let mut wires = self.wires.lock().unwrap();
-        wires.sent.push((datagram.len(), chitchats));
-        if chitchats || !wires.only_chitchat {
+        wires.sent.push((datagram.len(), chitchat));
+        if chitchat || !wires.only_chitchat {
             // A datagram to an unbound address is dropped.
             let _ = wires.bound.get(&to).map(|bound| bound.send((datagram.to_vec(), self.own)));
         }
@@ -160,7 +160,7 @@ impl Fleet {
     }
 
     /// Returns the number of limits for which this pod reports a fleet-wide usage of `used`.
-    fn knows(&self, pod: usize, used: u64) -> usize {
+    fn limits_with_usage(&self, pod: usize, used: u64) -> usize {
         let status = self.pods[pod].0.status();
         status.limits.iter().filter(|limit| limit.quotas[0].0.used == used).count()
     }
@@ -174,15 +174,15 @@ async fn datagrams_are_at_most_1200_bytes() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let sent = std::mem::take(&mut fleet.net.wires.lock().unwrap().sent);
-    let largest = |chitchats: bool| sent.iter().filter(|sent| sent.1 == chitchats).map(|sent| sent.0).max();
+    let largest = |chitchat: bool| sent.iter().filter(|sent| sent.1 == chitchat).map(|sent| sent.0).max();
     // Both kinds of traffic must fill a datagram, or the test would not exercise the size limit.
     assert_eq!(largest(true), Some(MAX_DATAGRAM));
     assert!((MAX_DATAGRAM - 80..=MAX_DATAGRAM).contains(&largest(false).unwrap()), "{:?}", largest(false));
     assert_eq!(MAX_DATAGRAM, 1_200);
     let counted: u64 = fleet.pods.iter().map(|(_, cluster)| cluster.stats().frames_sent).sum();
-    let chitchats: u64 = fleet.pods.iter().map(|(_, cluster)| cluster.stats().chitchat_bytes_sent).sum();
+    let chitchat: u64 = fleet.pods.iter().map(|(_, cluster)| cluster.stats().chitchat_bytes_sent).sum();
     assert_eq!(counted, sent.len() as u64);
-    assert_eq!(chitchats, sent.iter().filter(|sent| sent.1).map(|sent| sent.0 as u64).sum::<u64>());
+    assert_eq!(chitchat, sent.iter().filter(|sent| sent.1).map(|sent| sent.0 as u64).sum::<u64>());
 }
 
 /// 1,200 rows do not fit in a replica's chitchat values at once, so they are published in rotation.
@@ -192,8 +192,8 @@ async fn chitchat_delivers_all_rows_when_direct_messages_are_lost() {
     fleet.net.wires.lock().unwrap().only_chitchat = true;
     fleet.load(7);
     tokio::time::sleep(Duration::from_millis(400)).await;
-    assert_eq!(fleet.knows(0, 14), 0, "usage arrived too early to have come through chitchat");
+    assert_eq!(fleet.limits_with_usage(0, 14), 0, "usage arrived too early to have come through chitchat");
     // Allow time for 94 kB of text at 100 kB/s, and for the fullest chitchat value to rotate through all its rows.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    assert_eq!([fleet.knows(0, 14), fleet.knows(1, 14)], [1_200, 1_200]);
+    assert_eq!([fleet.limits_with_usage(0, 14), fleet.limits_with_usage(1, 14)], [1_200, 1_200]);
 }

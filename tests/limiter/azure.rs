@@ -27,7 +27,7 @@ fn quotas(fields: &str) -> Vec<Quota> {
 
 /// Starts a pod in a slot, and lists all three slots to every pod.
 fn start(fleet: &mut Fleet, slot: usize, quotas: &[Quota]) {
-    (fleet.quota, fleet.also) = (quotas[0], quotas.get(1).copied());
+    (fleet.quota, fleet.second_quota) = (quotas[0], quotas.get(1).copied());
     let pod = fleet.start(slot, Directory::Static, RosterSettings::default());
     fleet.list(pod, &[0, 1, 2].map(fleet::address));
 }

@@ -30,7 +30,7 @@ fn blocked(fleet: &Fleet, pod: usize) -> Vec<Blocked> {
 
 /// Asserts that the pod reports exactly one blocker for `who`, and that its cause and remedy contain `why` and
 /// `resolve`.
-fn shows(fleet: &Fleet, pod: usize, who: &str, why: &str, resolve: &str) {
+fn assert_blocked(fleet: &Fleet, pod: usize, who: &str, why: &str, resolve: &str) {
     let all = blocked(fleet, pod);
     let about: Vec<_> = all.iter().filter(|blocked| blocked.who == who).collect();
     assert_eq!(about.len(), 1, "{who}: {all:?}");
@@ -44,7 +44,7 @@ fn unresponsive_listed_address_is_reported() {
     fleet.list(pod, &[address(0), address(1)]);
     fleet.run(5);
     let silent = address(1).to_string();
-    shows(&fleet, pod, &silent, "no replica has ever answered", &format!("quotum forget {silent}"));
+    assert_blocked(&fleet, pod, &silent, "no replica has ever answered", &format!("quotum forget {silent}"));
     fleet.pods[pod].limiter.forget(&silent).unwrap();
     fleet.run(2);
     assert_eq!(blocked(&fleet, pod), []);
@@ -63,7 +63,7 @@ fn unreachable_known_replica_is_reported() {
     fleet.list(newcomer, &[address(0), address(2)]);
     fleet.run(5);
     let dead = fleet.pods[1].id.to_string();
-    shows(&fleet, newcomer, &dead, "has not answered", &format!("quotum forget {dead}"));
+    assert_blocked(&fleet, newcomer, &dead, "has not answered", &format!("quotum forget {dead}"));
     fleet.pods[newcomer].limiter.forget(&dead).unwrap();
     fleet.run(2);
     assert_eq!(blocked(&fleet, newcomer), []);
@@ -107,7 +107,7 @@ fn peer_with_another_gossip_key_is_reported_with_advice_not_to_forget_it() {
         // The next round rejects nothing from those addresses.
         fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_rejected(BTreeMap::new(), now));
     }
-    shows(&fleet, stranger, &address(3).to_string(), "another key", "do not forget it");
+    assert_blocked(&fleet, stranger, &address(3).to_string(), "another key", "do not forget it");
     let silent = fleet.pods[0].limiter.status().silent;
     assert!(silent[0].why.contains("another key") && silent[0].resolve.contains("do not forget it"), "{silent:?}");
 }
@@ -118,15 +118,15 @@ fn live_replica_declared_dead_is_unready_and_needs_a_restart() {
     let status = |fleet: &Fleet| fleet.pods[1].limiter.status();
     assert!(status(&fleet).ready && status(&fleet).stuck().is_none());
     let id = fleet.pods[1].id.to_string();
-    let teller = &fleet.pods[0];
-    teller.limiter.forget(&id).unwrap();
+    let sender = &fleet.pods[0];
+    sender.limiter.forget(&id).unwrap();
     // Deliver the roster, as chitchat would.
-    let roster = teller.limiter.with_ledger(|ledger, _| ledger.roster_message());
-    let hear = |ledger: &mut Ledger, now| ledger.handle_message(teller.id, Message::Roster(roster), now);
-    fleet.pods[1].limiter.with_ledger(hear);
-    let told = status(&fleet);
-    assert!(told.declared_gone && !told.ready && !told.has_share, "{told:?}");
-    assert!(told.stuck().is_some_and(|why| why.contains("dead")));
+    let roster = sender.limiter.with_ledger(|ledger, _| ledger.roster_message());
+    let receive = |ledger: &mut Ledger, now| ledger.handle_message(sender.id, Message::Roster(roster), now);
+    fleet.pods[1].limiter.with_ledger(receive);
+    let condemned = status(&fleet);
+    assert!(condemned.declared_gone && !condemned.ready && !condemned.has_share, "{condemned:?}");
+    assert!(condemned.stuck().is_some_and(|why| why.contains("dead")));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn live_peer_missing_from_the_static_list_is_reported() {
     fleet.list(stranger, &[address(0), address(5)]);
     fleet.run(5);
     let addr = address(5).to_string();
-    shows(&fleet, pod, &addr, "does not name", &format!("add {addr} to gossip.seeds"));
+    assert_blocked(&fleet, pod, &addr, "does not name", &format!("add {addr} to gossip.seeds"));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn clock_far_from_the_median_is_reported() {
     }
     fleet.run(20);
     let id = fleet.pods[2].id.to_string();
-    shows(&fleet, 2, &id, "off the median", "NTP");
+    assert_blocked(&fleet, 2, &id, "off the median", "NTP");
     fleet.offsets.clear();
     fleet.run(100);
     assert!(!blocked(&fleet, 2).iter().any(|blocked| blocked.who == id));
@@ -170,7 +170,7 @@ fn fenced_replica_is_reported() {
     fleet.cut.extend([(0, 1), (1, 0)]);
     fleet.run_until(START + 3 * MINUTE);
     let id = fleet.pods[0].id.to_string();
-    shows(&fleet, 0, &id, "no answer of the headless name and no peer", &address(0).to_string());
+    assert_blocked(&fleet, 0, &id, "no answer of the headless name and no peer", &address(0).to_string());
     fleet.list(0, &[address(0), address(1)]);
     assert_eq!(blocked(&fleet, 0), [], "one confirmation is enough");
 }
@@ -180,19 +180,19 @@ fn discovery_errors_are_reported_until_a_lookup_succeeds() {
     let mut fleet = Fleet::new(quota(), START);
     let pod = fleet.start(0, Directory::Name, closed());
     let own = address(0).to_string();
-    shows(&fleet, pod, &own, "not yet given an answer", "seeds");
+    assert_blocked(&fleet, pod, &own, "not yet given an answer", "seeds");
     let fail = |fleet: &Fleet| {
         let (why, resolve) = ("the name does not resolve".to_owned(), "nslookup it".to_owned());
         fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_no_listing(why, resolve, now));
     };
     fail(&fleet);
-    shows(&fleet, pod, &own, "does not resolve", "nslookup it");
+    assert_blocked(&fleet, pod, &own, "does not resolve", "nslookup it");
     fleet.list(pod, &[address(0)]);
     fleet.run(1);
     assert_eq!(blocked(&fleet, pod), []);
     fail(&fleet);
     assert!(fleet.pods[pod].joined().is_some());
-    shows(&fleet, pod, &own, "does not resolve", "nslookup it");
+    assert_blocked(&fleet, pod, &own, "does not resolve", "nslookup it");
 }
 
 #[test]
@@ -201,9 +201,15 @@ fn lookup_without_own_address_is_reported() {
     let pod = fleet.start(0, Directory::Name, closed());
     let own = address(0).to_string();
     fleet.list(pod, &[address(1), address(2)]);
-    shows(&fleet, pod, &own, &format!("it lists 2: [{}, {}]", address(1), address(2)), "publishNotReadyAddresses");
+    assert_blocked(
+        &fleet,
+        pod,
+        &own,
+        &format!("it lists 2: [{}, {}]", address(1), address(2)),
+        "publishNotReadyAddresses",
+    );
     fleet.list(pod, &[]);
-    shows(&fleet, pod, &own, "it lists 0: []", "gossip.advertise");
+    assert_blocked(&fleet, pod, &own, "it lists 0: []", "gossip.advertise");
     fleet.list(pod, &[address(0)]);
     fleet.run(1);
     assert_eq!(blocked(&fleet, pod), []);
@@ -226,7 +232,7 @@ fn too_many_members_are_reported() {
     let message = Message::Roster(Arc::new(RosterMessage { from, revision: 1, floor, watermark, members }));
     fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_message(from, message, now));
     let id = fleet.pods[0].id.to_string();
-    shows(&fleet, 0, &id, &format!("holds {MAX_MEMBERS} replicas"), "split the fleet");
+    assert_blocked(&fleet, 0, &id, &format!("holds {MAX_MEMBERS} replicas"), "split the fleet");
 }
 
 #[test]
@@ -261,7 +267,7 @@ fn death_confirmed_by_the_platform_frees_the_share() {
 fn platform_report_on_an_address_covers_only_replicas_started_earlier() {
     let mut fleet = Fleet::joined(quota(), START + 1_000, 3);
     fleet.run_until(START + 20_000);
-    let tell = |fleet: &Fleet, started_by: u64| {
+    let report_gone = |fleet: &Fleet, started_by: u64| {
         let started_by = Timestamp::from_unix_ms(started_by);
         let gone = [Gone::Address { addr: address(2), started_by }];
         fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_gone(&gone, now));
@@ -271,9 +277,9 @@ fn platform_report_on_an_address_covers_only_replicas_started_earlier() {
         peers.iter().any(|peer| peer.addr == address(2) && peer.gone.is_some())
     };
     // The reported time is within the allowed clock skew of the replica's start, so it proves nothing.
-    tell(&fleet, START + 4_900);
+    report_gone(&fleet, START + 4_900);
     assert!(!dead(&fleet));
-    tell(&fleet, START + 5_100);
+    report_gone(&fleet, START + 5_100);
     assert!(dead(&fleet));
 }
 
@@ -284,12 +290,12 @@ fn newcomer_joins_once_the_platform_confirms_an_address_is_vacant() {
     fleet.list(pod, &[address(0), address(1)]);
     fleet.run(5);
     let gone = [Gone::Address { addr: address(1), started_by: Timestamp::from_unix_ms(fleet.now_ms) }];
-    let tell = |fleet: &Fleet| fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_gone(&gone, now));
-    tell(&fleet);
+    let report_gone = |fleet: &Fleet| fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_gone(&gone, now));
+    report_gone(&fleet);
     fleet.run(2);
     assert_eq!(fleet.pods[pod].joined(), None, "the address is still listed, so a later process may run there");
     fleet.list(pod, &[address(0)]);
-    tell(&fleet);
+    report_gone(&fleet);
     fleet.run(2);
     assert!(fleet.pods[pod].joined().is_some(), "{:?}", blocked(&fleet, pod));
     assert_eq!(fleet.drain_all(1), 0, "the pod that ran there may have spent this window");

@@ -268,7 +268,7 @@ fn after_all_pods_are_killed_the_day_counts_from_zero_and_the_minute_does_not() 
 fn single_pod_restart_resets_the_day_but_not_the_minute() {
     let folder = Folder::new("single");
     let clock = ManualClock::default();
-    let life = |at_ms: u64| {
+    let run_process = |at_ms: u64| {
         clock.set(at_ms);
         let limiter = Limiter::builder().clock(clock.clone()).state_dir(&folder.0).build().unwrap();
         let spend = |quota: Quota| {
@@ -277,7 +277,7 @@ fn single_pod_restart_resets_the_day_but_not_the_minute() {
         };
         (spend(minute()), spend(day()), warnings(&limiter))
     };
-    assert_eq!(life(START + 1_000), (LIMIT, LIMIT, 0));
-    assert_eq!(life(START + 9_000), (0, LIMIT, 1));
-    assert_eq!(life(START + 61_000), (LIMIT, LIMIT, 1));
+    assert_eq!(run_process(START + 1_000), (LIMIT, LIMIT, 0));
+    assert_eq!(run_process(START + 9_000), (0, LIMIT, 1));
+    assert_eq!(run_process(START + 61_000), (LIMIT, LIMIT, 1));
 }

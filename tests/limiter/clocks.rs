@@ -185,14 +185,14 @@ fn clock_skew_is_reported_in_rejections_and_status() {
     fleet.run_until(START + MINUTE + 30_000);
     fleet.drain_all(1);
     fleet.run(2);
-    let refusals: Vec<String> = fleet.pods.iter().map(|pod| why_refused(&pod.handle)).collect();
+    let refusals: Vec<String> = fleet.pods.iter().map(|pod| rejection_message(&pod.handle)).collect();
     assert!(refusals[2].contains("its clock is more than 2 s off"), "{refusals:?}");
     assert!(refusals[..2].iter().all(|why| why.contains("clock of a replica is more than 2 s off")), "{refusals:?}");
     let shares: Vec<bool> = fleet.pods.iter().map(|pod| pod.limiter.status().has_share).collect();
     assert_eq!(shares, [true, true, false]);
 }
 
-fn why_refused(handle: &quotum::Handle) -> String {
+fn rejection_message(handle: &quotum::Handle) -> String {
     handle.try_acquire(Claim::tokens(500)).expect_err("nothing is left").to_string()
 }
 
@@ -204,8 +204,9 @@ fn skew_at_the_threshold_does_not_flap() {
         // The measured skew varies by a few milliseconds between frames.
         fleet.offsets.insert(2, 2_000 + [-20, 15, 0, 5][tick % 4]);
         fleet.run(1);
-        let told = fleet.pods[2].limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).count());
-        notes += told;
+        let new_notes =
+            fleet.pods[2].limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).count());
+        notes += new_notes;
     }
     assert!(notes <= 2, "{notes} notes in a minute");
     fleet.offsets.insert(2, 1_000);

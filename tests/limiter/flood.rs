@@ -55,12 +55,12 @@ fn limiter() -> Limiter {
     let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
     let slot = Slot { node: "me".into(), addr: addr(0), exclusive: true };
     limiter.attach(ReplicaId::new(NOON, 1), slot, settings, Duration::from_millis(100)).unwrap();
-    hear(&limiter, 1, Message::Row(row(1, "gpt", THEIRS)));
+    receive(&limiter, 1, Message::Row(row(1, "gpt", THEIRS)));
     assert_eq!(used(&limiter), 200 + THEIRS);
     limiter
 }
 
-fn hear(limiter: &Limiter, from: u128, message: Message) {
+fn receive(limiter: &Limiter, from: u128, message: Message) {
     limiter.with_ledger(|ledger, now| ledger.handle_message(replica(from), message, now));
 }
 
@@ -88,7 +88,7 @@ fn assert_nothing_was_forgotten(limiter: &Limiter) {
     assert_eq!(used(limiter), 200 + THEIRS);
     let windows = limiter.with_ledger(|ledger, _| ledger.open_windows("gpt", Unit::Tokens));
     assert_eq!(windows.iter().map(|(_, reserved, ..)| reserved).sum::<u64>(), 200, "local usage");
-    hear(limiter, 1, Message::Row(row(1, "gpt", THEIRS + 50)));
+    receive(limiter, 1, Message::Row(row(1, "gpt", THEIRS + 50)));
     assert_eq!(used(limiter), 200 + THEIRS + 50, "a later update from the peer is applied");
 }
 
@@ -96,7 +96,7 @@ fn assert_nothing_was_forgotten(limiter: &Limiter) {
 fn quotas_from_peers_are_capped_and_the_excess_is_counted() {
     let limiter = limiter();
     for number in 0..5_000 {
-        hear(&limiter, 1, Message::Row(row(1, &format!("unknown-{number}"), 10)));
+        receive(&limiter, 1, Message::Row(row(1, &format!("unknown-{number}"), 10)));
     }
     let status = limiter.status();
     assert_eq!((status.held, status.ignored.too_many_keys), (1_024, 5_000 - 1_024));
@@ -106,13 +106,13 @@ fn quotas_from_peers_are_capped_and_the_excess_is_counted() {
 #[test]
 fn tracked_replicas_are_capped_and_the_excess_is_counted() {
     let limiter = limiter();
-    let room = usize::from(u16::MAX) as u128 - 2; // Minus this replica and the peer that it already knows.
-    for number in 0..room + 10 {
-        hear(&limiter, 1, Message::Row(row(2 + number, "gpt", 0)));
+    let capacity = usize::from(u16::MAX) as u128 - 2; // Minus this replica and the peer that it already knows.
+    for number in 0..capacity + 10 {
+        receive(&limiter, 1, Message::Row(row(2 + number, "gpt", 0)));
     }
     assert_eq!(limiter.status().ignored.too_many_replicas, 10);
     // A transfer to a replica that does not fit in the table has no effect on the rest of the row.
-    hear(&limiter, 1, Message::Row(Row { given: vec![(replica(1 << 40), 5)], ..row(1, "gpt", THEIRS) }));
+    receive(&limiter, 1, Message::Row(Row { given: vec![(replica(1 << 40), 5)], ..row(1, "gpt", THEIRS) }));
     assert_eq!(limiter.status().ignored.too_many_replicas, 11);
     assert_nothing_was_forgotten(&limiter);
 }
@@ -126,7 +126,7 @@ fn transfers_are_capped_at_the_limit_and_the_excess_is_counted() {
     assert_eq!(spent, 200);
     for (number, total) in [(1, 500), (2, 299), (3, 1_000_000), (3, 1 << 61), (4, 1)] {
         let given = vec![(ReplicaId::new(NOON, 1), total)];
-        hear(&limiter, number, Message::Row(Row { given, ..row(number, "gpt", 0) }));
+        receive(&limiter, number, Message::Row(Row { given, ..row(number, "gpt", 0) }));
     }
     assert_eq!(rights(), 1_000, "the whole limit, and no more");
     assert_eq!(limiter.status().ignored.impossible_gift, 3);
@@ -138,7 +138,7 @@ fn roster_size_is_capped_and_overflow_is_logged() {
     let members: Vec<Member> = (1..MAX_MEMBERS as u128 + 200).map(member).collect();
     let message =
         RosterMessage { from: replica(1), revision: 1, floor: Timestamp::ZERO, watermark: Timestamp::ZERO, members };
-    hear(&limiter, 1, Message::Roster(Arc::new(message)));
+    receive(&limiter, 1, Message::Roster(Arc::new(message)));
     assert_eq!(limiter.status().peers.len(), MAX_MEMBERS - 1);
     let notes: Vec<Note> = limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).collect());
     assert!(notes.contains(&Note::Roster(RosterNote::Full)), "{notes:?}");
@@ -182,7 +182,7 @@ fn newcomer_is_reachable_after_a_flood_of_unknown_replicas() {
     let members = vec![member(1)];
     let message =
         RosterMessage { from: replica(1), revision: 1, floor: Timestamp::ZERO, watermark: Timestamp::ZERO, members };
-    hear(&limiter, 1, Message::Roster(Arc::new(message)));
+    receive(&limiter, 1, Message::Roster(Arc::new(message)));
     let contact = Contact { from: replica(1), sent_at: NOON, echo: Some(NOON) };
     limiter.with_ledger(|ledger, now| ledger.handle_contact(contact, now));
     let peers = limiter.status().peers;

@@ -8,7 +8,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 use quotum::ledger::{Directory, RosterSettings, WindowKind, Zone};
 use quotum::{Claim, Denied, Margin, Mode, Portion, Quota, Unit};
 
-use crate::fleet::storm::{Storm, step};
+use crate::fleet::storm::{FaultRun, step};
 use crate::fleet::{self, Fleet};
 
 const MINUTE: u64 = 60_000;
@@ -28,7 +28,7 @@ fn hammer(fleet: &mut Fleet, for_ms: u64, step: u64) -> Vec<u64> {
 }
 
 /// Returns the largest total over any `tenths` consecutive 100 ms ticks.
-fn most_in_any(taken: &[u64], tenths: usize) -> u64 {
+fn max_in_any(taken: &[u64], tenths: usize) -> u64 {
     taken.windows(tenths).map(|interval| interval.iter().sum()).max().unwrap_or(0)
 }
 
@@ -37,7 +37,7 @@ fn sliding_window_holds_in_every_interval_and_admits_80_percent() {
     let mut fleet = Fleet::joined(Quota::tokens(10_000).per_minute().sliding(), START + 1_000, 3);
     fleet.run_until(START + MINUTE);
     let taken = hammer(&mut fleet, 5 * MINUTE - 100, 1);
-    assert!(most_in_any(&taken, 600) <= 10_000, "{}", most_in_any(&taken, 600));
+    assert!(max_in_any(&taken, 600) <= 10_000, "{}", max_in_any(&taken, 600));
     let sum: u64 = taken.iter().sum();
     assert_eq!(sum, 5 * 4 * 2_000, "each 15 s slice admits 20% of the limit");
 }
@@ -47,7 +47,7 @@ fn fixed_window_admits_twice_the_limit_around_a_boundary() {
     let mut fleet = Fleet::joined(Quota::tokens(10_000).per_minute(), START + 1_000, 3);
     fleet.run_until(START + 2 * MINUTE - 200);
     let taken = hammer(&mut fleet, 10_000, 1);
-    assert_eq!(most_in_any(&taken, 50), 20_000, "the burst that a sliding window prevents");
+    assert_eq!(max_in_any(&taken, 50), 20_000, "the burst that a sliding window prevents");
 }
 
 #[test]
@@ -74,8 +74,8 @@ fn a_bucket_refills_at_its_rate_and_holds_its_burst() {
     let sum: u64 = taken.iter().sum();
     assert!((230_000..=240_000).contains(&sum), "{sum}");
     for tenths in [10, 100, 300, 600, 1_200] {
-        let most = most_in_any(&taken, tenths);
-        assert!(most <= 100 * tenths as u64 + 60_000, "{most} in {tenths} tenths of a second");
+        let max = max_in_any(&taken, tenths);
+        assert!(max <= 100 * tenths as u64 + 60_000, "{max} in {tenths} tenths of a second");
     }
 }
 
@@ -353,14 +353,14 @@ fn window_kinds_keep_their_bounds_under_random_faults() {
         let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
         let (spent, kept) = (Cell::new(0), Cell::new(0));
         let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
-            let mut storm = Storm::new(quota, Mode::Strict, START, scale);
+            let mut run = FaultRun::new(quota, Mode::Strict, START, scale);
             for step in &steps {
-                storm.apply(step);
-                storm.check()?;
+                run.apply(step);
+                run.check()?;
             }
-            spent.set(spent.get() + u32::from(!storm.used.is_empty()));
+            spent.set(spent.get() + u32::from(!run.used.is_empty()));
             let slice = (quota.largest_claim() / quota.lifetime()) as i64;
-            kept.set(kept.get() + u32::from(storm.used.values().any(|used| *used > slice)));
+            kept.set(kept.get() + u32::from(run.used.values().any(|used| *used > slice)));
             Ok(())
         });
         if let Err(failure) = outcome {

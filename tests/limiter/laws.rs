@@ -10,8 +10,8 @@ use quotum::ledger::{
 };
 use quotum::{Claim, Limiter, Margin, Mode, Policy, Portion, Quota, Standing};
 
-use crate::fleet::storm::{Storm, step};
-use crate::fleet::{self, Fleet, Letter};
+use crate::fleet::storm::{FaultRun, step};
+use crate::fleet::{self, Fleet, Packet};
 
 const MINUTE: u64 = 60_000;
 const START: u64 = 1_000 * MINUTE;
@@ -37,17 +37,18 @@ fn the_sum_of_rights_never_exceeds_the_limit() {
     // Track coverage, because the property holds trivially if nothing is spent.
     let (spent, shared, moved) = (Cell::new(0), Cell::new(0), Cell::new(0));
     let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
-        let mut storm = Storm::new(minute(), Mode::Strict, START, 1);
+        let mut run = FaultRun::new(minute(), Mode::Strict, START, 1);
         for step in &steps {
-            storm.apply(step);
-            storm.check()?;
+            run.apply(step);
+            run.check()?;
         }
         let spenders =
-            |slice: &Window| storm.fleet.pods.iter().filter(|pod| pod.used(slice.start().unix_ms()) > 0).count();
-        spent.set(spent.get() + u32::from(!storm.used.is_empty()));
-        shared.set(shared.get() + u32::from(storm.used.keys().any(|slice| spenders(slice) > 1)));
-        let gifts = |letter: &Letter| matches!(&letter.message, Some(Message::Row(row)) if !row.given.is_empty());
-        moved.set(moved.get() + u32::from(storm.fleet.sent.iter().any(gifts)));
+            |slice: &Window| run.fleet.pods.iter().filter(|pod| pod.used(slice.start().unix_ms()) > 0).count();
+        spent.set(spent.get() + u32::from(!run.used.is_empty()));
+        shared.set(shared.get() + u32::from(run.used.keys().any(|slice| spenders(slice) > 1)));
+        let has_transfer =
+            |letter: &Packet| matches!(&letter.message, Some(Message::Row(row)) if !row.given.is_empty());
+        moved.set(moved.get() + u32::from(run.fleet.sent.iter().any(has_transfer)));
         Ok(())
     });
     if let Err(failure) = outcome {
@@ -69,17 +70,17 @@ fn an_elastic_limit_is_exceeded_by_beta_at_most() {
     // Track coverage, because the property holds trivially if the allowance is never spent.
     let (stretched, repaid) = (Cell::new(0), Cell::new(0));
     let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
-        let mut storm = Storm::new(minute(), Mode::Elastic { beta: Portion::percent(20) }, START, 1);
-        for (place, step) in steps.iter().enumerate() {
-            storm.apply(step);
-            if place % 50 == 49 {
-                storm.drain();
+        let mut run = FaultRun::new(minute(), Mode::Elastic { beta: Portion::percent(20) }, START, 1);
+        for (index, step) in steps.iter().enumerate() {
+            run.apply(step);
+            if index % 50 == 49 {
+                run.drain();
             }
-            storm.check()?;
+            run.check()?;
         }
-        stretched.set(stretched.get() + u32::from(storm.used.values().any(|used| *used > LIMIT as i64)));
-        let debt = |letter: &Letter| matches!(&letter.message, Some(Message::Request(request)) if request.kind == RequestKind::Debt);
-        repaid.set(repaid.get() + u32::from(storm.fleet.sent.iter().any(debt)));
+        stretched.set(stretched.get() + u32::from(run.used.values().any(|used| *used > LIMIT as i64)));
+        let debt = |letter: &Packet| matches!(&letter.message, Some(Message::Request(request)) if request.kind == RequestKind::Debt);
+        repaid.set(repaid.get() + u32::from(run.fleet.sent.iter().any(debt)));
         Ok(())
     });
     if let Err(failure) = outcome {
@@ -99,23 +100,23 @@ fn sum_wallet_equals_limit_minus_margin_and_known_usage() {
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let (over, heard) = (Cell::new(0), Cell::new(0));
     let outcome = runner.run(&prop::collection::vec(step(), 50..400), |steps| {
-        let mut storm = Storm::new(minute(), Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) }, START, 1);
-        for (place, step) in steps.iter().enumerate() {
-            storm.apply(step);
-            if place % 50 == 49 {
-                storm.drain();
+        let mut run = FaultRun::new(minute(), Mode::Sum { margin: Margin::Fixed(Portion::percent(10)) }, START, 1);
+        for (index, step) in steps.iter().enumerate() {
+            run.apply(step);
+            if index % 50 == 49 {
+                run.drain();
             }
-            storm.check()?;
-            for pod in storm.fleet.pods.iter().filter(|pod| pod.alive) {
+            run.check()?;
+            for pod in run.fleet.pods.iter().filter(|pod| pod.alive) {
                 let standing = pod.handle.standings()[0];
                 let left = (LIMIT - LIMIT / 10).saturating_sub(standing.used);
                 prop_assert_eq!(standing.spendable, left, "{:?}", standing);
-                prop_assert_eq!((pod.rights(storm.fleet.now_ms / MINUTE * MINUTE), standing.debt), (0, 0));
-                let own = pod.used(storm.fleet.now_ms / MINUTE * MINUTE);
+                prop_assert_eq!((pod.rights(run.fleet.now_ms / MINUTE * MINUTE), standing.debt), (0, 0));
+                let own = pod.used(run.fleet.now_ms / MINUTE * MINUTE);
                 heard.set(heard.get() + u32::from(standing.used > own && own > 0));
             }
         }
-        over.set(over.get() + u32::from(storm.used.values().any(|used| *used > LIMIT as i64)));
+        over.set(over.get() + u32::from(run.used.values().any(|used| *used > LIMIT as i64)));
         Ok(())
     });
     if let Err(failure) = outcome {

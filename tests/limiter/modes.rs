@@ -14,7 +14,7 @@ fn quota() -> Quota {
 }
 
 /// Returns a pod's `(overshoot, uncovered, overshoot bound, expected overshoot)` for its only quota.
-fn shown(fleet: &Fleet, pod: usize) -> (u64, u64, u64, u64) {
+fn overshoot_stats(fleet: &Fleet, pod: usize) -> (u64, u64, u64, u64) {
     let (_, counts, over) = fleet.pods[pod].limiter.status().limits[0].quotas[0];
     let over = over.expect("the mode has an overshoot bound");
     (counts.overshoot, counts.uncovered, over.bound, over.expected)
@@ -43,7 +43,7 @@ mod elastic {
         let mut fleet = Fleet::joined_in(MODE, quota(), START + 5_000, 4);
         assert_eq!(fleet.pods[0].drain(1), 275);
         assert_eq!(fleet.pods[0].handle.standings()[0].debt, 25);
-        assert_eq!(shown(&fleet, 0).3, 25, "not covered yet");
+        assert_eq!(overshoot_stats(&fleet, 0).3, 25, "not covered yet");
         fleet.run(2);
         let standing = fleet.pods[0].handle.standings()[0];
         assert_eq!(standing.debt, 0, "three peers hold 750");
@@ -93,13 +93,13 @@ mod elastic {
         let handle = fleet.pods[0].handle.clone();
         let mut permit = handle.try_acquire(Claim::tokens(520)).expect("500 and 20 of 50");
         permit.start();
-        assert_eq!(shown(&fleet, 0), (0, 0, 100, 20));
+        assert_eq!(overshoot_stats(&fleet, 0), (0, 0, 100, 20));
         permit.settle(580);
-        assert_eq!(shown(&fleet, 0), (0, 0, 100, 80));
+        assert_eq!(overshoot_stats(&fleet, 0), (0, 0, 100, 80));
         assert_eq!(fleet.pods[0].handle.standings()[0].debt, 80);
         fleet.run_until(START + 4 * MINUTE);
-        assert_eq!(shown(&fleet, 0), (50, 30, 100, 0));
-        assert_eq!(shown(&fleet, 1).0, 0);
+        assert_eq!(overshoot_stats(&fleet, 0), (50, 30, 100, 0));
+        assert_eq!(overshoot_stats(&fleet, 1).0, 0);
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod sum {
     fn a_partition_reaches_the_bound_and_no_more() {
         let mut fleet = Fleet::joined_in(TENTH, quota(), START + 5_000, 4);
         cut_all(&mut fleet);
-        assert_eq!(shown(&fleet, 0).2, 3 * 900 - 100);
+        assert_eq!(overshoot_stats(&fleet, 0).2, 3 * 900 - 100);
         assert_eq!(fleet.drain_all(1), LIMIT + 3 * 900 - 100);
     }
 
@@ -149,7 +149,7 @@ mod sum {
         for (limit, bound) in [(10, 0), (5, 5)] {
             let mut fleet = Fleet::joined_in(fifth, Quota::tokens(limit).per_minute().sliding(), START + 14_000, 2);
             cut_all(&mut fleet);
-            assert_eq!(shown(&fleet, 0).2, bound);
+            assert_eq!(overshoot_stats(&fleet, 0).2, bound);
             let mut used = 0;
             for at_s in [14, 16, 31, 46, 61] {
                 fleet.run_until(START + at_s * 1_000);
@@ -185,7 +185,7 @@ mod sum {
         fleet.run(3);
         assert_eq!(fleet.pods[pod].joined(), None);
         assert_eq!(spendable(&fleet, pod), 900);
-        assert_eq!(shown(&fleet, pod).2, 800, "the listed but unreachable pod may also admit 900");
+        assert_eq!(overshoot_stats(&fleet, pod).2, 800, "the listed but unreachable pod may also admit 900");
         assert_eq!(fleet.pods[pod].drain(1), 900);
         let denied = fleet.pods[pod].handle.try_acquire(Claim::tokens(5)).expect_err("nothing is left");
         assert!(matches!(denied, Denied::Exhausted { .. }), "{denied}: no replica can spend the margin");
@@ -232,7 +232,11 @@ mod sum {
     #[test]
     fn automatic_margin_tracks_possibly_unreported_peer_usage() {
         let mut fleet = Fleet::joined_in(AUTO, quota(), START + 5_000, 2);
-        assert_eq!((spendable(&fleet, 0), shown(&fleet, 0).2), (LIMIT, LIMIT), "nothing measured, nothing held back");
+        assert_eq!(
+            (spendable(&fleet, 0), overshoot_stats(&fleet, 0).2),
+            (LIMIT, LIMIT),
+            "nothing measured, nothing held back"
+        );
         // 200 tokens per second for two seconds.
         for _ in 0..20 {
             assert!(fleet.pods[1].try_take(20));
@@ -245,7 +249,7 @@ mod sum {
         fleet.run(10);
         let silent = held_back(&fleet);
         assert!((300..=480).contains(&silent), "expected about 2 x one second of up to 200 tokens: {silent}");
-        let (.., expected) = shown(&fleet, 0);
+        let (.., expected) = overshoot_stats(&fleet, 0);
         assert_eq!(expected, 0, "the margin is twice the expected unreported usage");
         fleet.run(300);
         assert_eq!(held_back(&fleet), LIMIT / 2, "the margin is capped at the peer's even share");
@@ -332,7 +336,7 @@ mod sum {
         }
         cut_all(&mut fleet);
         fleet.run(10);
-        let expected = shown(&fleet, 0).3;
+        let expected = overshoot_stats(&fleet, 0).3;
         assert!((150..=225).contains(&expected), "expected one second of up to 200 tokens: {expected}");
     }
 
@@ -350,7 +354,7 @@ mod sum {
         spend(&fleet, 1, 900, 1_100);
         fleet.cut.clear();
         fleet.run_until(START + 4 * MINUTE);
-        let (one, other) = (shown(&fleet, 0), shown(&fleet, 1));
+        let (one, other) = (overshoot_stats(&fleet, 0), overshoot_stats(&fleet, 1));
         // 2,000 used of 1,000; the bound is 800.
         assert_eq!((one.0 + other.0, one.1 + other.1), (800, 200));
         assert_eq!((one.0, one.1), (360, 90), "45% of each, since this pod used 900 of the 2,000");
@@ -364,9 +368,9 @@ mod sum {
         let again = fleet.start(2, Directory::Static, RosterSettings::default());
         fleet.list(again, &[address(0), address(1), address(2)]);
         fleet.run(3);
-        assert_eq!(shown(&fleet, 0).2, 3 * 900 - 100, "the dead one may have spent 900");
+        assert_eq!(overshoot_stats(&fleet, 0).2, 3 * 900 - 100, "the dead one may have spent 900");
         fleet.run_until(START + 3 * MINUTE);
-        assert_eq!(shown(&fleet, 0).2, 2 * 900 - 100);
+        assert_eq!(overshoot_stats(&fleet, 0).2, 2 * 900 - 100);
     }
 
     #[test]

@@ -82,16 +82,16 @@ fn usage_is_charged_after_a_zero_reservation() {
         // Reserve in the middle of a window, then within the boundary guard, where both windows are charged.
         clock.set(START + seconds * 1_000 - 10);
         let handle = limiter.handle("gpt").expect("configured");
-        let mut let_through = 0;
+        let mut admitted = 0;
         let denied = loop {
             match handle.try_acquire(Claim::tokens(0)) {
                 Ok(permit) => permit.settle_claim(Claim::prompt_and_output(0, 150)),
                 Err(denied) => break denied,
             }
-            let_through += 150;
-            assert!(let_through < 10_000, "the usage is never charged");
+            admitted += 150;
+            assert!(admitted < 10_000, "the usage is never charged");
         };
-        assert_eq!((let_through, denied.reason()), (1_050, "exhausted"), "requests are admitted until there is a debt");
+        assert_eq!((admitted, denied.reason()), (1_050, "exhausted"), "requests are admitted until there is a debt");
         let retry_after = denied.retry_after().expect("later");
         assert!(retry_after >= Duration::from_millis(10), "not before the window ends: {retry_after:?}");
         for number in 0..windows {
@@ -358,8 +358,8 @@ fn deployments_that_share_a_limit_share_its_pause() {
     limiter.get("a").expect("configured").pause(end);
     assert_eq!([until("a"), until("b"), until("c")], [Some(end), Some(end), None]);
     assert_eq!(limiter.own_pauses(), [(LimitId::of("shared"), end)]);
-    limiter.hear_pause(LimitId::of("c"), end);
-    limiter.hear_pause(LimitId::of("nobody's"), end);
+    limiter.receive_pause(LimitId::of("c"), end);
+    limiter.receive_pause(LimitId::of("nobody's"), end);
     assert_eq!((until("c"), limiter.own_pauses().len()), (Some(end), 1));
     clock.set(START + 7_000);
     assert_eq!((until("a"), until("c"), limiter.own_pauses()), (None, None, Vec::new()));
@@ -419,14 +419,14 @@ fn pause_is_broadcast_immediately_and_only_once() {
     let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
     let attached = limiter.attach(ReplicaId::new(limiter.now(), 1), slot, settings, Duration::from_millis(100));
     attached.expect("it joins once");
-    let told = || limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_transmit()).collect::<Vec<_>>());
-    told();
+    let sent = || limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_transmit()).collect::<Vec<_>>());
+    sent();
     let after = |seconds| limiter.now().plus(Duration::from_secs(seconds));
     handle.pause(after(20));
     let message = Message::Pause(LimitId::of("gpt"), after(20));
-    assert_eq!(told(), [Transmit { to: Target::Everyone, message }]);
+    assert_eq!(sent(), [Transmit { to: Target::Everyone, message }]);
     // Every in-flight request may extend the pause, so extensions are left to the next gossip round.
     handle.pause(after(21));
-    assert_eq!(told(), []);
+    assert_eq!(sent(), []);
     assert_eq!(limiter.own_pauses(), [(LimitId::of("gpt"), after(21))]);
 }

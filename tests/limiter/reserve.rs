@@ -16,7 +16,7 @@ use quotum::layer::{Metering, Reserve};
 use quotum::{Handle, Limiter, Quota};
 
 use crate::fleet::ManualClock;
-use crate::fleet::asked::{Asked, Chance, agent, chat, counted, duration_ms, even, seldom_long};
+use crate::fleet::asked::{Request, Rng, agent, chat, counted, duration_ms, even, rarely_long};
 
 const WINDOW_MS: u64 = 60_000;
 const WINDOWS: u64 = 1_000;
@@ -27,22 +27,22 @@ const PODS: usize = 3;
 struct Workload {
     name: &'static str,
     limit: u64,
-    asks: fn(&mut Chance) -> Asked,
+    generate: fn(&mut Rng) -> Request,
 }
 
 const WORKLOADS: [Workload; 7] = [
     // The workload of `bindings/python/bench/compare.py`, with a non-OpenAI model name.
-    Workload { name: "uniform outputs", limit: 10_000, asks: even },
-    Workload { name: "uniform outputs", limit: 4_000, asks: even },
+    Workload { name: "uniform outputs", limit: 10_000, generate: even },
+    Workload { name: "uniform outputs", limit: 4_000, generate: even },
     Workload {
         name: "short chats, no max_tokens",
         limit: 4_000,
-        asks: |chance| Asked { cap: None, ..chat(chance, 30.0) },
+        generate: |rng| Request { max_tokens: None, ..chat(rng, 30.0) },
     },
-    Workload { name: "chats", limit: 10_000, asks: |chance| chat(chance, 400.0) },
-    Workload { name: "chats", limit: 60_000, asks: |chance| chat(chance, 400.0) },
-    Workload { name: "coding agents", limit: 100_000, asks: agent },
-    Workload { name: "one in twelve long", limit: 60_000, asks: seldom_long },
+    Workload { name: "chats", limit: 10_000, generate: |rng| chat(rng, 400.0) },
+    Workload { name: "chats", limit: 60_000, generate: |rng| chat(rng, 400.0) },
+    Workload { name: "coding agents", limit: 100_000, generate: agent },
+    Workload { name: "one in twelve long", limit: 60_000, generate: rarely_long },
 ];
 
 struct Fleet {
@@ -62,8 +62,8 @@ impl Fleet {
         Self { clock, handle, meters }
     }
 
-    fn admit(&self, pod: usize, asked: &Asked) -> Option<Charge> {
-        let (call, meter) = (asked.call(), &self.meters[pod]);
+    fn admit(&self, pod: usize, request: &Request) -> Option<Charge> {
+        let (call, meter) = (request.call(), &self.meters[pod]);
         let permit = self.handle.probe(meter.claim(&call, &Prompts::new(&call))).ok()?;
         let mut charge = Charge::new(permit.into_owned(), meter.clone(), Arc::new(()), (&call, &Prompts::new(&call)));
         charge.start();
@@ -71,8 +71,8 @@ impl Fleet {
     }
 }
 
-fn settle(mut charge: Charge, asked: &Asked) {
-    charge.told(asked.usage().into());
+fn settle(mut charge: Charge, request: &Request) {
+    charge.told(request.usage().into());
     charge.settle();
 }
 
@@ -85,29 +85,29 @@ struct Outcome {
 }
 
 fn run(workload: &Workload, reserve: Reserve, windows: u64) -> Outcome {
-    let mut chance = Chance(1);
-    let mean = (0..10_000).map(|_| (workload.asks)(&mut chance).usage().total).sum::<u64>() as f64 / 10_000.0;
+    let mut rng = Rng(1);
+    let mean = (0..10_000).map(|_| (workload.generate)(&mut rng).usage().total).sum::<u64>() as f64 / 10_000.0;
     let between = mean / (LOAD * workload.limit as f64) * WINDOW_MS as f64;
     let fleet = Fleet::new(workload.limit, reserve);
     let (mut used, mut open, mut ends) = (BTreeMap::<u64, u64>::new(), BTreeMap::new(), BinaryHeap::new());
     let (mut now, end) = (WINDOW_MS as f64, ((windows + 1) * WINDOW_MS) as f64);
     for number in 0_u64.. {
-        now -= between * chance.share().max(f64::MIN_POSITIVE).ln();
+        now -= between * rng.fraction().max(f64::MIN_POSITIVE).ln();
         while let Some(Reverse((at, ended))) = ends.peek().copied().filter(|Reverse((at, _))| *at <= now as u64) {
             ends.pop();
             fleet.clock.set(at);
-            let (charge, asked) = open.remove(&ended).unwrap();
-            settle(charge, &asked);
+            let (charge, request) = open.remove(&ended).unwrap();
+            settle(charge, &request);
         }
         if now >= end {
             break;
         }
         fleet.clock.set(now as u64);
-        let asked = (workload.asks)(&mut chance);
-        let Some(charge) = fleet.admit(number as usize % PODS, &asked) else { continue };
-        *used.entry(now as u64 / WINDOW_MS).or_default() += asked.usage().total;
-        ends.push(Reverse(((now + duration_ms(&asked)) as u64, number)));
-        open.insert(number, (charge, asked));
+        let request = (workload.generate)(&mut rng);
+        let Some(charge) = fleet.admit(number as usize % PODS, &request) else { continue };
+        *used.entry(now as u64 / WINDOW_MS).or_default() += request.usage().total;
+        ends.push(Reverse(((now + duration_ms(&request)) as u64, number)));
+        open.insert(number, (charge, request));
     }
     let used = used.into_values().map(|used| used as f64 / workload.limit as f64);
     let outcome = Outcome { over: 0.0, worst: 0.0, used: 0.0 };
@@ -120,12 +120,15 @@ fn run(workload: &Workload, reserve: Reserve, windows: u64) -> Outcome {
 
 /// Returns the fraction of the limit that a burst uses without waiting.
 fn burst(fleet: &Fleet, workload: &Workload) -> f64 {
-    let mut chance = Chance(2);
-    let asked: Vec<Asked> = (0..2_000).map(|_| (workload.asks)(&mut chance)).collect();
-    let admitted: Vec<_> =
-        asked.iter().enumerate().filter_map(|(at, asked)| Some((fleet.admit(at % PODS, asked)?, *asked))).collect();
-    let used: u64 = admitted.iter().map(|(_, asked)| asked.usage().total).sum();
-    admitted.into_iter().for_each(|(charge, asked)| settle(charge, &asked));
+    let mut rng = Rng(2);
+    let request: Vec<Request> = (0..2_000).map(|_| (workload.generate)(&mut rng)).collect();
+    let admitted: Vec<_> = request
+        .iter()
+        .enumerate()
+        .filter_map(|(at, request)| Some((fleet.admit(at % PODS, request)?, *request)))
+        .collect();
+    let used: u64 = admitted.iter().map(|(_, request)| request.usage().total).sum();
+    admitted.into_iter().for_each(|(charge, request)| settle(charge, &request));
     used as f64 / workload.limit as f64
 }
 
@@ -163,7 +166,7 @@ fn a_burst_uses_most_of_a_limit_before_anything_is_learned() {
 #[test]
 fn burst_of_small_requests_uses_most_of_a_limit_by_waiting_for_refunds() {
     // Each request's upper bound is under 5% of the limit.
-    let workload = Workload { name: "", limit: 10_000, asks: counted };
+    let workload = Workload { name: "", limit: 10_000, generate: counted };
     let fleet = Fleet::new(workload.limit, Reserve::Auto);
     // Each further round stands for waiting requests that are admitted after responses refund their unused tokens.
     let used = [(); 4].map(|()| burst(&fleet, &workload));
@@ -179,9 +182,9 @@ fn burst_of_small_requests_uses_most_of_a_limit_by_waiting_for_refunds() {
 #[test]
 fn small_limit_admits_thirty_concurrent_requests_without_max_tokens() {
     let fleet = Fleet::new(4_000, Reserve::Auto);
-    let asked = Asked { bytes: 16.0, cap: None, prompt: 10.0, output: 40.0 };
-    let served: Vec<_> = (0..30).map_while(|at| fleet.admit(at % PODS, &asked)).collect();
+    let request = Request { bytes: 16.0, max_tokens: None, prompt: 10.0, output: 40.0 };
+    let served: Vec<_> = (0..30).map_while(|at| fleet.admit(at % PODS, &request)).collect();
     assert_eq!(served.len(), 30);
-    served.into_iter().for_each(|charge| settle(charge, &asked));
+    served.into_iter().for_each(|charge| settle(charge, &request));
     assert_eq!(fleet.handle.standings()[0].used, 1_500);
 }

@@ -48,9 +48,9 @@ fn invalid_demo_arguments_are_rejected() {
         (["--overload", "inf"], "--overload is above 0 and at most 100"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_quotum")).arg("demo").args(arguments).output().unwrap();
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(64), "{arguments:?}: {told}");
-        assert!(told.contains(why), "{arguments:?}: {told}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(64), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(why), "{arguments:?}: {stderr}");
     }
 }
 
@@ -65,7 +65,7 @@ fn demo_fails_if_its_result_cannot_be_printed() {
 
 /// Returns the ids of the live processes that match a predicate on the process id and the parent's id.
 #[cfg(target_os = "linux")]
-fn alive(is_one: impl Fn(u32, u32) -> bool) -> Vec<u32> {
+fn alive(predicate: impl Fn(u32, u32) -> bool) -> Vec<u32> {
     let named = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name());
     let processes = named.filter_map(|name| name.to_str()?.parse().ok());
     let living = processes.filter(|pid| {
@@ -73,7 +73,7 @@ fn alive(is_one: impl Fn(u32, u32) -> bool) -> Vec<u32> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let (state, parent) = (fields.next(), fields.next().and_then(|parent| parent.parse().ok()));
-        state.is_some_and(|state| state != "Z") && parent.is_some_and(|parent| is_one(*pid, parent))
+        state.is_some_and(|state| state != "Z") && parent.is_some_and(|parent| predicate(*pid, parent))
     });
     living.collect()
 }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{Folder, ask, signal, until};
+use crate::harness::{Folder, http_request, signal, until};
 
 const BODY: &str = r#"{"model": "gpt", "max_tokens": 400, "messages": [{"role": "user", "content": "hello"}]}"#;
 
@@ -28,18 +28,18 @@ fn pods_behind_one_address_survive_the_loss_of_one() {
     let mut line = String::new();
     BufReader::new(dev.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let fleet: Value = serde_json::from_str(&line).unwrap();
-    let at = fleet["proxy"].as_str().unwrap();
+    let proxy = fleet["proxy"].as_str().unwrap();
 
     let pods = fleet["pods"].as_array().unwrap();
     assert_eq!(pods.len(), 2);
     for pod in pods {
         let admin = pod["admin"].as_str().unwrap().trim_start_matches("http://");
-        let status = ask(admin, "GET", "/status", "", "");
+        let status = http_request(admin, "GET", "/status", "", "");
         let status: Value = serde_json::from_str(status.split_once("\r\n\r\n").unwrap().1).unwrap();
         assert_eq!((&status["ready"], &status["has_share"]), (&true.into(), &true.into()));
         assert_eq!(status["peers"].as_array().unwrap().len(), 1, "each pod should have the other as a peer");
     }
-    assert!(ask(at, "POST", "/v1/chat/completions", "", BODY).starts_with("HTTP/1.1 502"));
+    assert!(http_request(proxy, "POST", "/v1/chat/completions", "", BODY).starts_with("HTTP/1.1 502"));
 
     let [first, second] = [0, 1].map(|number| pods[number]["process"].as_u64().unwrap().to_string());
     assert!(Command::new("kill").args(["-9", &first]).status().unwrap().success());
@@ -52,7 +52,7 @@ fn pods_behind_one_address_survive_the_loss_of_one() {
     until("the killed pod's port is closed", || is_gone(&first) && TcpStream::connect(killed).is_err());
     for _ in 0..4 {
         assert!(
-            ask(at, "GET", "/v1/models", "", "").starts_with("HTTP/1.1 200"),
+            http_request(proxy, "GET", "/v1/models", "", "").starts_with("HTTP/1.1 200"),
             "the surviving pod should get all connections"
         );
     }
@@ -74,8 +74,8 @@ fn startup_errors_are_explained() {
         (vec!["--listen", "127.0.0.1:0", "--config", &wrong], 1, "pod-1 ended with exit status: 64"),
     ] {
         let output = quotum(&["dev"]).args(&arguments).stderr(Stdio::piped()).output().unwrap();
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {told}");
-        assert!(told.contains(why), "{arguments:?}: {told}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(why), "{arguments:?}: {stderr}");
     }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use serde_json::{Value, json};
 
 use crate::harness::fleet::{Fleet, LIMIT, PORT_IN_USE, Running, free_ports};
-use crate::harness::{Folder, PATIENCE, ask, send, until};
+use crate::harness::{Folder, TIMEOUT, http_request, send, until};
 
 #[test]
 fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
@@ -22,11 +22,11 @@ fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
         }
     });
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!(count <= LIMIT, "{count}");
     assert!(count >= LIMIT * 97 / 100, "{count}");
-    let answer = fleet.pods[0].chat("");
-    assert!(answer.starts_with("HTTP/1.1 429") && answer.contains("x-quotum-refused-by: quotum"), "{answer}");
+    let response = fleet.pods[0].chat("");
+    assert!(response.starts_with("HTTP/1.1 429") && response.contains("x-quotum-refused-by: quotum"), "{response}");
     for pod in &fleet.pods {
         // Usage gossip eventually brings every pod's total to the upstream's count.
         until("the pod reports the fleet's total usage", || {
@@ -73,19 +73,21 @@ fn killed_pod_is_reported_and_replaced_while_the_others_serve() {
         assert_eq!(pod.metric(r#"quotum_peers{reachable="true"}"#), 1.0);
         let unreachable = r#"quotum_rights_unreachable{deployment="a",unit="tokens",window="8640000s"}"#;
         assert!(pod.metric(unreachable) > 0.0);
-        assert!(ask(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
+        assert!(http_request(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
         assert!(pod.serves());
     }
     fleet.pods.push(fleet.run(2).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(2))));
     let newcomer = &fleet.pods[2];
-    until("the new pod is ready", || ask(newcomer.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
+    until("the new pod is ready", || {
+        http_request(newcomer.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200")
+    });
     until("the new pod serves with rights from its peers", || newcomer.serves());
     for pod in &fleet.pods[..2] {
         until("the restart confirms that the old replica is dead", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
         assert_eq!(pod.peer(newcomer.addr("replica"))["reachable"], true);
     }
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     // The killed pod's third of the limit is lost, except for the 30 tokens that it used.
     assert!(count <= LIMIT - LIMIT / 3 + 30, "{count}");
     assert!(count >= LIMIT / 2, "{count}");
@@ -97,7 +99,7 @@ fn killed_fleet_resumes_from_its_persisted_state() {
     for (number, pod) in fleet.pods.iter().enumerate() {
         assert!((0..10 * (number + 1)).all(|_| pod.serves()));
     }
-    let before = fleet.upstreams_count();
+    let before = fleet.upstream_tokens();
     assert_eq!(before, 60 * 30);
     for _ in 0..2 {
         fleet.pods.clear(); // kill -9
@@ -109,7 +111,7 @@ fn killed_fleet_resumes_from_its_persisted_state() {
         }
     }
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!(count <= LIMIT, "{count}");
     assert!(
         count >= before + (LIMIT - before) * 2 / 3,
@@ -148,7 +150,7 @@ fn foreign_datagrams_are_counted_by_reason_and_have_no_effect() {
         assert_eq!(outsider.status()["ready"], false, "an outsider should get no reply");
     }
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
     let log = fleet.log(0);
     assert!(log.contains("a frame was thrown away"), "the dropped frame should be logged: {log}");
@@ -197,12 +199,12 @@ fn limit_mismatch_is_reported_and_the_larger_limit_is_enforced() {
     let text = String::from_utf8(command.stdout).unwrap();
     assert!(text.contains("pod-2 has another limit"), "{text}");
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!(count <= LIMIT, "{count}");
 }
 
 /// Starts a single pod on `ip`, retrying if its port is taken. `seeds` builds the seed list from its address and port.
-fn lone(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Running, String) {
+fn start_single_pod(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Running, String) {
     loop {
         let socket = UdpSocket::bind((ip, 0)).unwrap();
         let own = socket.local_addr().unwrap().to_string();
@@ -220,7 +222,7 @@ fn lone(folder: &Folder, ip: &str, seeds: impl Fn(&str, &str) -> String) -> (Run
 
 /// Asserts that the reason why a pod is blocked appears in `/status`, `quotum status`, the metrics and, exactly once,
 /// the log. All but the metrics must also give the remedy.
-fn is_shown_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: &str, resolve: &str) {
+fn assert_reported_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: &str, resolve: &str) {
     until(&format!("{why} is in /status"), || {
         let status = pod.status();
         let text = |block: &Value, field: &str| block[field].as_str().unwrap().to_owned();
@@ -234,9 +236,9 @@ fn is_shown_everywhere(pod: &Running, log: impl Fn() -> String, who: &str, why: 
     let mut lines = text.lines().filter(|line| line.starts_with(&format!("blocked {who}: ")));
     assert!(lines.any(|line| line.contains(why) && line.contains(resolve)), "{text}");
     assert_eq!(pod.metric(&format!(r#"quotum_roster_blocked{{replica="{who}"}}"#)), 1.0);
-    let said = || log().lines().filter(|line| line.contains("held up by") && line.contains(why)).count();
-    until("the reason is logged", || said() > 0);
-    assert_eq!(said(), 1, "{}", log());
+    let log_count = || log().lines().filter(|line| line.contains("held up by") && line.contains(why)).count();
+    until("the reason is logged", || log_count() > 0);
+    assert_eq!(log_count(), 1, "{}", log());
     assert!(log().lines().any(|line| line.contains("held up by") && line.contains(resolve)), "{}", log());
 }
 
@@ -245,9 +247,9 @@ fn unresponsive_seed_is_reported_everywhere() {
     let folder = Folder::new();
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let silent = silent.local_addr().unwrap().to_string();
-    let (pod, _) = lone(&folder, "127.0.0.1", |own, _| format!("{own},{silent}"));
+    let (pod, _) = start_single_pod(&folder, "127.0.0.1", |own, _| format!("{own},{silent}"));
     let resolve = format!("quotum forget {silent}");
-    is_shown_everywhere(&pod, || folder.read("lone.log"), &silent, "no replica has ever answered", &resolve);
+    assert_reported_everywhere(&pod, || folder.read("lone.log"), &silent, "no replica has ever answered", &resolve);
     let admin = format!("http://{}", pod.addr("admin"));
     let mut command = Command::new(env!("CARGO_BIN_EXE_quotum"));
     let forgotten = command.args(["forget", &silent, "--admin", &admin]).status().unwrap();
@@ -259,17 +261,17 @@ fn unresponsive_seed_is_reported_everywhere() {
 #[test]
 fn unresolvable_seed_name_is_reported_everywhere() {
     let folder = Folder::new();
-    let (pod, own) = lone(&folder, "127.0.0.1", |_, port| format!("quotum.invalid:{port}"));
+    let (pod, own) = start_single_pod(&folder, "127.0.0.1", |_, port| format!("quotum.invalid:{port}"));
     let why = "quotum.invalid gives no answer";
-    is_shown_everywhere(&pod, || folder.read("lone.log"), &own, why, "getent ahosts quotum.invalid");
+    assert_reported_everywhere(&pod, || folder.read("lone.log"), &own, why, "getent ahosts quotum.invalid");
 }
 
 #[test]
 fn seed_name_without_own_address_is_reported_everywhere() {
     let folder = Folder::new();
-    let (pod, own) = lone(&folder, "127.0.0.2", |_, port| format!("localhost:{port}"));
+    let (pod, own) = start_single_pod(&folder, "127.0.0.2", |_, port| format!("localhost:{port}"));
     let why = "does not list this replica's own address";
-    is_shown_everywhere(&pod, || folder.read("lone.log"), &own, why, "publishNotReadyAddresses");
+    assert_reported_everywhere(&pod, || folder.read("lone.log"), &own, why, "publishNotReadyAddresses");
 }
 
 #[test]
@@ -278,7 +280,7 @@ fn peer_missing_from_the_seed_list_is_reported_everywhere() {
     let stranger = outsider(&fleet, &fleet.gossip[0], &"5a".repeat(32));
     let who = stranger.addr("gossip").to_owned();
     let resolve = format!("add {who} to gossip.seeds");
-    is_shown_everywhere(&fleet.pods[0], || fleet.log(0), &who, "does not name", &resolve);
+    assert_reported_everywhere(&fleet.pods[0], || fleet.log(0), &who, "does not name", &resolve);
 }
 
 #[test]
@@ -330,7 +332,7 @@ fn sigterm_drains_streams_hands_over_rights_and_notifies_peers() {
     let spendable = r#"quotum_spendable{deployment="a",unit="tokens",window="8640000s"}"#;
     until("the remaining pod owns all unspent quota", || pod.metric(spendable) == (LIMIT - 30 - 30 - 95) as f64);
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
 }
 
@@ -338,20 +340,20 @@ fn sigterm_drains_streams_hands_over_rights_and_notifies_peers() {
 fn incomplete_requests_do_not_block_shutdown() {
     let mut fleet = Fleet::start(&[LIMIT]);
     let mut pod = fleet.pods.remove(0);
-    let beginnings: [&[u8]; 4] = [
+    let partial_requests: [&[u8]; 4] = [
         b"",
         b"POST /v1/chat",
         b"GET /v1/models HTTP/1.1\r\nhost: x\r\nx-slow: ",
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
     ];
-    let connections = beginnings.map(|beginning| {
+    let connections = partial_requests.map(|beginning| {
         let mut stream = TcpStream::connect(pod.addr("proxy")).unwrap();
         stream.write_all(beginning).unwrap();
         stream
     });
     assert!(pod.serves());
     pod.signal("TERM");
-    assert_eq!(pod.ended(), Some(0), "{}", fleet.log(0));
+    assert_eq!(pod.wait_for_exit(), Some(0), "{}", fleet.log(0));
     drop(connections);
 }
 
@@ -370,7 +372,7 @@ fn full_log_disk_does_not_affect_the_pod() {
     let mut pod = Running { child, line: serde_json::from_str(&line).unwrap() };
     assert!(pod.serves());
     pod.signal("TERM");
-    assert_eq!(pod.ended(), Some(0));
+    assert_eq!(pod.wait_for_exit(), Some(0));
 }
 
 #[test]
@@ -378,13 +380,13 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     let fleet = Fleet::start(&[LIMIT; 3]);
     let (old, new) = ("5a".repeat(32), "c3".repeat(32));
     let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
-    let told = |number: usize| fleet.log(number).matches("the key file changed").count();
+    let reload_count = |number: usize| fleet.log(number).matches("the key file changed").count();
     for (step, keys) in (1..).zip(&steps) {
         fleet.folder.write("key", keys);
         for (number, pod) in fleet.pods.iter().enumerate() {
             // Pods that have not been signalled yet may reload the file by polling, so any order must work.
             pod.signal("HUP");
-            until("the pod has reloaded the key file", || told(number) == step);
+            until("the pod has reloaded the key file", || reload_count(number) == step);
             assert!(pod.serves());
             fleet.until_it_reaches(pod, 2);
         }
@@ -397,13 +399,13 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
         for reason in ["key", "seal", "unsealed"] {
             assert_eq!(pod.metric(&format!(r#"quotum_frames_rejected_total{{reason="{reason}"}}"#)), 0.0, "{reason}");
         }
-        let shown = ["/status", "/metrics"].map(|path| ask(pod.addr("admin"), "GET", path, "", ""));
+        let shown = ["/status", "/metrics"].map(|path| http_request(pod.addr("admin"), "GET", path, "", ""));
         for text in shown.iter().chain([&fleet.log(number)]) {
             assert!(!text.contains(&old) && !text.contains(&new) && !text.contains("no key\\n"), "{text}");
         }
     }
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
 }
 
@@ -413,11 +415,13 @@ fn pod_lingers_after_sigterm_and_exits_on_a_second_signal() {
     let mut pod = fleet.pods.remove(0);
     assert!(pod.serves());
     pod.signal("TERM");
-    until("the pod is not ready", || ask(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 503"));
+    until("the pod is not ready", || {
+        http_request(pod.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 503")
+    });
     assert!(pod.serves(), "the pod should keep serving while it lingers");
-    assert!(ask(pod.addr("admin"), "GET", "/livez", "", "").starts_with("HTTP/1.1 200"));
+    assert!(http_request(pod.addr("admin"), "GET", "/livez", "", "").starts_with("HTTP/1.1 200"));
     pod.signal("TERM");
-    assert_eq!(pod.ended(), Some(143), "{}", fleet.log(0));
+    assert_eq!(pod.wait_for_exit(), Some(143), "{}", fleet.log(0));
 }
 
 #[test]
@@ -431,7 +435,7 @@ fn stream_is_cut_after_the_drain_timeout_and_rights_are_handed_over() {
     let mut stream = send(leaver.addr("proxy"), "POST", "/v1/chat/completions", endless, &body.to_string());
     stream.read_exact(&mut [0; 1]).unwrap();
     leaver.signal("TERM");
-    assert_eq!(leaver.ended(), Some(0), "{}", fleet.log(0));
+    assert_eq!(leaver.wait_for_exit(), Some(0), "{}", fleet.log(0));
     assert!(fleet.log(0).contains("longer than proxy.drain"), "{}", fleet.log(0));
     let pod = &fleet.pods[0];
     until("the peer sees the departure", || pod.peer(&id)["gone_from_unix_ms"].is_u64());
@@ -459,7 +463,7 @@ fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots()
             while !stop.load(Ordering::Relaxed) {
                 let all = proxies.lock().unwrap().clone();
                 for proxy in all {
-                    ask_if_there(&proxy, &format!("x-stub-body-ms: 300\r\n{used}"), &body);
+                    try_chat(&proxy, &format!("x-stub-body-ms: 300\r\n{used}"), &body);
                 }
             }
         });
@@ -468,10 +472,10 @@ fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots()
             // Take the pod out of rotation first, as a Kubernetes Service would.
             proxies.lock().unwrap().retain(|proxy| proxy != old.addr("proxy"));
             old.signal("TERM");
-            assert_eq!(old.ended(), Some(0), "{}", fleet.log(number));
+            assert_eq!(old.wait_for_exit(), Some(0), "{}", fleet.log(number));
             let new = fleet.run(number).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(number)));
             until("the new pod is ready", || {
-                ask(new.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200")
+                http_request(new.addr("admin"), "GET", "/readyz", "", "").starts_with("HTTP/1.1 200")
             });
             proxies.lock().unwrap().push(new.addr("proxy").to_owned());
             fleet.pods.push(new);
@@ -480,22 +484,22 @@ fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots()
         load.join().unwrap();
     });
     fleet.exhaust();
-    let count = fleet.upstreams_count();
+    let count = fleet.upstream_tokens();
     assert!((LIMIT * 98 / 100..=LIMIT).contains(&count), "{count}");
 }
 
 /// Sends a chat request to a pod that may be shutting down. Returns `None` if the connection fails.
-fn ask_if_there(addr: &str, headers: &str, body: &str) -> Option<String> {
+fn try_chat(addr: &str, headers: &str, body: &str) -> Option<String> {
     let mut stream = TcpStream::connect(addr).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let head = format!(
         "POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {}\r\n",
         body.len()
     );
     stream.write_all(format!("{head}{headers}\r\n{body}").as_bytes()).ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 #[test]
@@ -505,7 +509,7 @@ fn restarted_fleet_waits_for_the_next_window_if_configured() {
     for pod in &fleet.pods {
         assert!(pod.serves());
     }
-    let before = fleet.upstreams_count();
+    let before = fleet.upstream_tokens();
     // Kill all pods at once, with no graceful shutdown.
     fleet.pods.clear();
     fleet.settings = settings.into();
@@ -519,12 +523,12 @@ fn restarted_fleet_waits_for_the_next_window_if_configured() {
         assert_eq!(pod.status()["has_share"], false, "the current window's usage is unknown after the restart");
         assert!(pod.chat("").starts_with("HTTP/1.1 429"));
     }
-    assert_eq!(fleet.upstreams_count(), before);
+    assert_eq!(fleet.upstream_tokens(), before);
 }
 
 /// Returns how many peers with a different limit the pod reports in its status and in its metrics.
-fn others_named(pod: &Running) -> (usize, usize) {
-    let metrics = ask(pod.addr("admin"), "GET", "/metrics", "", "");
+fn mismatch_counts(pod: &Running) -> (usize, usize) {
+    let metrics = http_request(pod.addr("admin"), "GET", "/metrics", "", "");
     let shown = metrics.lines().filter(|line| line.starts_with("quotum_config_mismatch{") && line.ends_with(" 1"));
     (pod.status()["limits"][0]["mismatches"].as_array().unwrap().len(), shown.count())
 }
@@ -533,12 +537,12 @@ fn others_named(pod: &Running) -> (usize, usize) {
 fn limit_mismatch_is_reported_without_traffic_until_it_is_fixed() {
     let fleet = Fleet::start(&[LIMIT, LIMIT, LIMIT / 2]);
     for (pod, others) in [(0, 1), (1, 1), (2, 2)] {
-        until("the pod reports every mismatched peer", || others_named(&fleet.pods[pod]) == (others, others));
+        until("the pod reports every mismatched peer", || mismatch_counts(&fleet.pods[pod]) == (others, others));
     }
     fleet.configure(2, LIMIT);
     fleet.pods[2].signal("HUP");
     for pod in &fleet.pods {
-        until("no mismatch is reported", || others_named(pod) == (0, 0));
+        until("no mismatch is reported", || mismatch_counts(pod) == (0, 0));
     }
 }
 
@@ -550,12 +554,12 @@ fn no_mismatch_remains_after_a_rolling_update_of_the_limit() {
         fleet.pods.iter().for_each(|pod| drop(pod.chat("")));
         fleet.configure(number, LIMIT * 2);
         fleet.pods[number].signal("TERM");
-        assert_eq!(fleet.pods[number].ended(), Some(0));
+        assert_eq!(fleet.pods[number].wait_for_exit(), Some(0));
         fleet.pods[number] = fleet.run(number).unwrap_or_else(|code| panic!("{code:?}: {}", fleet.log(number)));
         until("the new pod is ready", || fleet.pods[number].status()["ready"] == true);
     }
     for pod in &fleet.pods {
         fleet.until_it_reaches(pod, 2);
-        until("no mismatch with a replaced pod is reported", || others_named(pod) == (0, 0));
+        until("no mismatch with a replaced pod is reported", || mismatch_counts(pod) == (0, 0));
     }
 }

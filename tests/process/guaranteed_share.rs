@@ -47,13 +47,13 @@ impl Setup {
 }
 
 /// Sends up to `max` requests, and returns how many were served before the first 429.
-fn served(pod: &Running, key: &str, most: usize) -> usize {
+fn served(pod: &Running, key: &str, max: usize) -> usize {
     let is_served = |_: &usize| {
         let response = pod.chat(key);
         assert!(response.starts_with("HTTP/1.1 200") || response.starts_with("HTTP/1.1 429"), "{response}");
         response.starts_with("HTTP/1.1 200")
     };
-    (0..most).take_while(is_served).count()
+    (0..max).take_while(is_served).count()
 }
 
 fn printed(arguments: &[&str]) -> String {
@@ -78,7 +78,7 @@ fn guaranteed_share_is_enforced_across_a_restart() {
     // A request reserves more than it uses, so the last one of each half does not fit.
     assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99)], [3, 29]);
     pod.signal("TERM");
-    assert_eq!(pod.ended(), Some(0));
+    assert_eq!(pod.wait_for_exit(), Some(0));
     let pod = setup.serve();
     assert_eq!([served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [0, 27]);
 }

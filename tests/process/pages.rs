@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{Folder, ask};
+use crate::harness::{Folder, http_request};
 
 const README: &str = include_str!("../../README.md");
 const QUICKSTART: &str = include_str!("../../docs/quickstart.md");
@@ -55,7 +55,7 @@ fn readme_request_succeeds() {
     let listens: Value = serde_json::from_str(&line).unwrap();
 
     let body = between(README, "-d '", "'\n");
-    let answer = ask(
+    let response = http_request(
         listens["proxy"].as_str().unwrap(),
         "POST",
         "/v1/chat/completions",
@@ -64,7 +64,7 @@ fn readme_request_succeeds() {
     );
     pod.kill().unwrap();
     pod.wait().unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"usage\""), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"usage\""), "{response}");
 }
 
 #[test]

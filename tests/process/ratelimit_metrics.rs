@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Folder, ask, signal, until};
+use crate::harness::{Folder, http_request, signal, until};
 
 const RULES: &str = "
 domain: d
@@ -16,7 +16,7 @@ descriptors:
   - { key: ten, rate_limit: { unit: day, requests_per_unit: 10 } }
   - { key: shadow, shadow_mode: true, rate_limit: { unit: day, requests_per_unit: 2 } }
   - { key: free, rate_limit: { unlimited: true } }
-  - { key: key, value: sk-secret, rate_limit: &many { unit: day, requests_per_unit: 1000000 } }
+  - { key, value: sk-secret, rate_limit: &many { unit: day, requests_per_unit: 1000000 } }
   - { key: wild, value: 'a*', rate_limit: *many }
   - { key: shared, value: 'a*', share_threshold: true, detailed_metric: true, rate_limit: *many }
   - { key: detailed, detailed_metric: true, rate_limit: *many }
@@ -65,7 +65,7 @@ impl Pod {
     }
 
     fn get(&self, port: &str, path: &str) -> String {
-        ask(self.address(port), "GET", path, "", "")
+        http_request(self.address(port), "GET", path, "", "")
     }
 
     fn scrape(&self) -> String {
@@ -73,7 +73,7 @@ impl Pod {
     }
 
     fn post(&self, request: &Value) -> String {
-        ask(self.address("/rls/http"), "POST", "/json", "", &request.to_string())
+        http_request(self.address("/rls/http"), "POST", "/json", "", &request.to_string())
     }
 
     fn hit(&self, entries: &[(&str, &str)], hits: u32) {
@@ -195,7 +195,8 @@ fn the_admin_port_shows_no_values() {
         assert_eq!(pod.addresses["rls"]["metrics"].is_null(), variables.is_empty());
         pod.hit(&[("key", "sk-secret")], 1);
         pod.hit(&[("detailed", "sk-secret")], 1);
-        let open = ask(pod.address("/admin"), "GET", "/metrics", "accept: application/openmetrics-text\r\n", "");
+        let open =
+            http_request(pod.address("/admin"), "GET", "/metrics", "accept: application/openmetrics-text\r\n", "");
         assert!(open.ends_with("\n# EOF\n") && open.matches("# EOF").count() == 1, "{open}");
         assert!(open.contains("# TYPE ratelimit_service_rate_limit_total_hits unknown\n"), "{open}");
         for text in [open, pod.get("/admin", "/metrics")] {
@@ -265,7 +266,7 @@ fn the_metrics_port_serves_its_path_and_nothing_else() {
     for path in ["/", "/metrics", "/status", "/readyz", "/stats/x"] {
         assert!(pod.get("/rls/metrics", path).starts_with("HTTP/1.1 404"), "{path}");
     }
-    assert!(ask(pod.address("/rls/metrics"), "POST", "/forget", "", "{}").starts_with("HTTP/1.1 404"));
+    assert!(http_request(pod.address("/rls/metrics"), "POST", "/forget", "", "{}").starts_with("HTTP/1.1 404"));
     assert_eq!(pod.warnings(), "");
 }
 

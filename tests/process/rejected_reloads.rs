@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{self, Folder, ask, until};
+use crate::harness::{self, Folder, http_request, until};
 
 /// The SHA-256 hashes of `alice` and `bob`.
 const ALICE: &str = "2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90";
@@ -101,19 +101,21 @@ impl Pod {
     fn chat(&self, key: Option<&str>) -> u16 {
         let headers = key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default();
         let body = r#"{"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}"#;
-        ask(self.server.address("proxy"), "POST", "/v1/chat/completions", &headers, body)[9..12].parse().unwrap()
+        http_request(self.server.address("proxy"), "POST", "/v1/chat/completions", &headers, body)[9..12]
+            .parse()
+            .unwrap()
     }
 
     fn assert_closed(&self) {
         assert_eq!([None, Some(""), Some("stranger")].map(|key| self.chat(key)), [401; 3]);
         for path in ["/v1/models", "/v1/responses/resp_1"] {
-            let response = ask(self.server.address("proxy"), "GET", path, "", "");
+            let response = http_request(self.server.address("proxy"), "GET", path, "", "");
             assert!(response.starts_with("HTTP/1.1 401"), "{path}: {response}");
         }
     }
 
     fn admin(&self, path: &str) -> String {
-        ask(self.server.address("admin"), "GET", path, "", "").split_once("\r\n\r\n").unwrap().1.to_owned()
+        http_request(self.server.address("admin"), "GET", path, "", "").split_once("\r\n\r\n").unwrap().1.to_owned()
     }
 
     fn refused(&self) -> Option<String> {

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::harness::{self, Folder, ask, until};
+use crate::harness::{self, Folder, http_request, until};
 
 const PORTS: &str = "admin: { listen: '127.0.0.1:0' }\nrls:\n  listen: '127.0.0.1:0'\n  http: '127.0.0.1:0'\n";
 
@@ -63,7 +63,7 @@ impl<'a> Pod<'a> {
         let entries = entries.split(',').map(|entry| entry.split_once('=').unwrap());
         let entries: Vec<Value> = entries.map(|(key, value)| json!({ "key": key, "value": value })).collect();
         let body = json!({ "domain": domain, "descriptors": [{ "entries": entries }] }).to_string();
-        let response = ask(self.addresses["rls"]["http"].as_str().unwrap(), "POST", "/json", "", &body);
+        let response = http_request(self.addresses["rls"]["http"].as_str().unwrap(), "POST", "/json", "", &body);
         let response: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap_or_default();
         response["statuses"][0]["currentLimit"]["requestsPerUnit"].as_u64()
     }
@@ -80,7 +80,7 @@ impl<'a> Pod<'a> {
     }
 
     fn admin(&self, path: &str) -> String {
-        let response = ask(self.addresses["admin"].as_str().unwrap(), "GET", path, "", "");
+        let response = http_request(self.addresses["admin"].as_str().unwrap(), "GET", path, "", "");
         response.split_once("\r\n\r\n").unwrap().1.to_owned()
     }
 
@@ -333,7 +333,7 @@ fn check_config_detects_the_kind_of_file() {
     let folder = Folder::new();
     write(&folder, "rules/a.yaml", domain("a", 1));
     write(&folder, "callers.yaml", format!("keys: [{{ sha256: {} }}]", "2b".repeat(32)));
-    write(&folder, "quotum.yaml", "rls: { rules: rules }\nproxy: { callers_file: callers.yaml }");
+    write(&folder, "quotum.yaml", "rls: { rules }\nproxy: { callers_file: callers.yaml }");
     write(&folder, "bad-rules", "domain: a\ndescriptors: [");
     write(&folder, "bad-callers", "keys: [{ sha256: SECRET }]");
     for (name, code, text) in [

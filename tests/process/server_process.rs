@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::harness::{self, Folder, PATIENCE, ask, send, until};
+use crate::harness::{self, Folder, TIMEOUT, http_request, send, until};
 
 const DEPLOYMENT: &str = "deployments:\n  - id: a\n    model: m\n    upstream: STUB/v1\n    api_key: sk-upstream\n    \
     limits:\n      - { unit: tokens, amount: 100000, window: 100d, at_once: true }\n";
@@ -50,7 +50,7 @@ impl Running {
     }
 
     /// Waits for the process to exit. Returns its exit code, its stdout after the first line, and its log.
-    fn ended(mut self) -> (Option<i32>, String, String) {
+    fn wait_for_exit(mut self) -> (Option<i32>, String, String) {
         let (mut printed, mut log) = (String::new(), String::new());
         self.out.read_to_string(&mut printed).unwrap();
         self.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
@@ -90,8 +90,8 @@ fn pod_prints_its_addresses_serves_and_drains_on_sigterm() {
     assert!(pod.line["gossip"].is_null());
     assert_eq!(pod.line["replica"].as_str().unwrap().len(), 32);
     let (proxy, admin) = (pod.addr("proxy"), pod.addr("admin"));
-    assert!(ask(&admin, "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
-    assert!(ask(&proxy, "POST", "/v1/chat/completions", "", &chat(false)).contains("\"usage\""));
+    assert!(http_request(&admin, "GET", "/readyz", "", "").starts_with("HTTP/1.1 200"));
+    assert!(http_request(&proxy, "POST", "/v1/chat/completions", "", &chat(false)).contains("\"usage\""));
 
     // Start a slow stream, so that it is still in flight when the signal arrives.
     let slow = "x-stub-body-ms: 700\r\n";
@@ -102,7 +102,7 @@ fn pod_prints_its_addresses_serves_and_drains_on_sigterm() {
     let mut rest = String::new();
     stream.read_to_string(&mut rest).unwrap();
     assert!(rest.contains("data: [DONE]"), "{rest}");
-    let (code, printed, log) = pod.ended();
+    let (code, printed, log) = pod.wait_for_exit();
     assert_eq!((code, printed.as_str()), (Some(0), ""), "{log}");
     for secret in ["secret prompt", "sk-upstream"] {
         assert!(!log.contains(secret), "{secret} in {log}");
@@ -117,7 +117,7 @@ fn listen_backlog_holds_a_burst_of_connections() {
     for (running, port) in [(&pod, "proxy"), (&pod, "admin"), (&stub, "stub")] {
         let at = running.addr(port).parse().unwrap();
         running.signal("STOP");
-        let connected: Vec<_> = (0..400).map_while(|_| TcpStream::connect_timeout(&at, PATIENCE).ok()).collect();
+        let connected: Vec<_> = (0..400).map_while(|_| TcpStream::connect_timeout(&at, TIMEOUT).ok()).collect();
         assert_eq!(connected.len(), 400, "{port}");
         running.signal("CONT");
     }
@@ -127,10 +127,11 @@ fn listen_backlog_holds_a_burst_of_connections() {
 fn stream_cut_by_the_upstream_ends_with_an_error_event() {
     let folder = Folder::new();
     let (_stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
-    let answer = ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", "x-stub-fault: cut\r\n", &chat(true));
-    assert!(answer.contains(r#""code":"upstream_cut""#), "{answer}");
+    let response =
+        http_request(&pod.addr("proxy"), "POST", "/v1/chat/completions", "x-stub-fault: cut\r\n", &chat(true));
+    assert!(response.contains(r#""code":"upstream_cut""#), "{response}");
     // The final empty chunk is omitted, so that a client that does not parse events also sees the truncation.
-    assert!(!answer.ends_with("0\r\n\r\n"), "{answer}");
+    assert!(!response.ends_with("0\r\n\r\n"), "{response}");
 }
 
 #[test]
@@ -144,9 +145,9 @@ fn second_signal_stops_a_pod_immediately() {
         let admin = pod.addr("admin");
         pod.signal("TERM");
         // Wait until the pod is not ready, which shows that it has handled the first signal.
-        while ask(&admin, "GET", "/readyz", "", "").starts_with("HTTP/1.1 200") {}
+        while http_request(&admin, "GET", "/readyz", "", "").starts_with("HTTP/1.1 200") {}
         pod.signal(signal);
-        assert_eq!(pod.ended().0, Some(code));
+        assert_eq!(pod.wait_for_exit().0, Some(code));
     }
 }
 
@@ -154,7 +155,7 @@ fn second_signal_stops_a_pod_immediately() {
 fn without_a_config_a_stub_is_served() {
     let pod = Running::start(&["serve", "--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]);
     let body = chat(false).replace("\"m\"", "\"stub\"");
-    assert!(ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", "", &body).starts_with("HTTP/1.1 200"));
+    assert!(http_request(&pod.addr("proxy"), "POST", "/v1/chat/completions", "", &body).starts_with("HTTP/1.1 200"));
 }
 
 /// Returns the log lines with this `event`. Asserts that every line has an `event` and a `message`.
@@ -175,11 +176,11 @@ fn addresses_are_logged_if_stdout_is_unwritable() {
     while !log.contains("not_announced") {
         assert!(errors.read_line(&mut log).unwrap() > 0, "the pod exited early: {log}");
     }
-    let told = events(&log, "not_announced").remove(0);
-    assert!(told["error"].as_str().unwrap().contains("No space left"), "{told}");
-    let line = told["message"].as_str().unwrap();
+    let reported = events(&log, "not_announced").remove(0);
+    assert!(reported["error"].as_str().unwrap().contains("No space left"), "{reported}");
+    let line = reported["message"].as_str().unwrap();
     let line: Value = serde_json::from_str(&line[line.find('{').unwrap()..]).unwrap();
-    assert!(ask(line["admin"].as_str().unwrap(), "GET", "/livez", "", "").starts_with("HTTP/1.1 200"));
+    assert!(http_request(line["admin"].as_str().unwrap(), "GET", "/livez", "", "").starts_with("HTTP/1.1 200"));
     harness::signal(&pod, "TERM");
     errors.read_to_string(&mut log).unwrap();
     assert_eq!(pod.wait().unwrap().code(), Some(0), "{log}");
@@ -204,7 +205,7 @@ fn low_file_limit_is_logged_once_and_the_pod_keeps_serving() {
     let callers: Vec<_> = (0..80).map(|_| TcpStream::connect(proxy).unwrap()).collect();
     until("an accept failure is logged", || folder.read("log").contains("accept_failed"));
     drop(callers);
-    assert!(ask(proxy, "GET", "/v1/models", "", "").starts_with("HTTP/1.1 200"));
+    assert!(http_request(proxy, "GET", "/v1/models", "", "").starts_with("HTTP/1.1 200"));
     harness::signal(&pod, "KILL");
     pod.wait().unwrap();
     let log = folder.read("log");
@@ -219,14 +220,15 @@ fn upstream_failure_and_recovery_are_each_logged_once() {
     let (_stub, pod) = stub_and_pod(&folder, DEPLOYMENT);
     let proxy = pod.addr("proxy");
     for fault in ["500", "503", "", "cut", "500", "500", "500", "503", "500", "500", "", ""] {
-        let _ = ask(&proxy, "POST", "/v1/chat/completions", &format!("x-stub-fault: {fault}\r\n"), &chat(true));
+        let _ =
+            http_request(&proxy, "POST", "/v1/chat/completions", &format!("x-stub-fault: {fault}\r\n"), &chat(true));
     }
     pod.signal("TERM");
-    let (_, _, log) = pod.ended();
+    let (_, _, log) = pod.wait_for_exit();
     let failing = events(&log, "upstream_failing");
     assert_eq!(failing.len(), 1, "{log}");
-    let said = [&failing[0]["level"], &failing[0]["deployment"], &failing[0]["outcome"], &failing[0]["status"]];
-    assert_eq!(said, [&json!("WARN"), &json!("a"), &json!("server_error"), &json!(503)]);
+    let logged = [&failing[0]["level"], &failing[0]["deployment"], &failing[0]["outcome"], &failing[0]["status"]];
+    assert_eq!(logged, [&json!("WARN"), &json!("a"), &json!("server_error"), &json!(503)]);
     assert_eq!(failing[0]["in_a_row"], 5);
     assert_eq!(events(&log, "upstream_works").len(), 1, "{log}");
 }
@@ -252,13 +254,13 @@ fn no_credential_and_no_prompt_is_logged_at_any_level() {
     for fault in ["none", "500", "400", "cut", "garbage"] {
         for stream in [false, true] {
             let headers = format!("authorization: Bearer sk-caller\r\nx-stub-fault: {fault}\r\n");
-            let _ = ask(&proxy, "POST", "/v1/chat/completions", &headers, &chat(stream));
+            let _ = http_request(&proxy, "POST", "/v1/chat/completions", &headers, &chat(stream));
         }
     }
     let wrong = "authorization: Bearer sk-wrong\r\n";
-    assert!(ask(&proxy, "POST", "/v1/chat/completions", wrong, &chat(false)).starts_with("HTTP/1.1 401"));
+    assert!(http_request(&proxy, "POST", "/v1/chat/completions", wrong, &chat(false)).starts_with("HTTP/1.1 401"));
     assert!(
-        ask(&proxy, "POST", "/v1/chat/completions", "x-api-key: sk-caller\r\n", "{\"a secret prompt")
+        http_request(&proxy, "POST", "/v1/chat/completions", "x-api-key: sk-caller\r\n", "{\"a secret prompt")
             .starts_with("HTTP/1.1 400")
     );
     child.kill().unwrap();
@@ -275,11 +277,11 @@ fn invalid_config_exits_64_with_file_line_and_field() {
     let folder = Folder::new();
     let file = folder.write("bad.yaml", &DEPLOYMENT.replace("STUB", "http://h").replace("100000", "-1"));
     for command in [&["check-config", &file][..], &["serve", "--config", &file]] {
-        let (code, told) = failed(&quotum().args(command).output().unwrap());
+        let (code, reported) = failed(&quotum().args(command).output().unwrap());
         assert_eq!(code, Some(64));
         assert!(
-            told.contains("bad.yaml:7:33: deployments[0].limits[0].amount: -1 would let nothing through"),
-            "{told}"
+            reported.contains("bad.yaml:7:33: deployments[0].limits[0].amount: -1 would let nothing through"),
+            "{reported}"
         );
     }
     let file = folder.write("good.yaml", &DEPLOYMENT.replace("STUB", "http://h"));
@@ -295,22 +297,22 @@ fn port_in_use_and_unreadable_key_file_exit_69() {
         ["--proxy-listen", &taken, "--admin-listen", "127.0.0.1:0"],
         ["--admin-listen", &taken, "--proxy-listen", "127.0.0.1:0"],
     ] {
-        let (code, told) = failed(&quotum().arg("serve").args(flags).output().unwrap());
-        assert_eq!(code, Some(69), "{told}");
-        assert!(told.contains(&taken), "{told}");
+        let (code, reported) = failed(&quotum().arg("serve").args(flags).output().unwrap());
+        assert_eq!(code, Some(69), "{reported}");
+        assert!(reported.contains(&taken), "{reported}");
     }
     let gossip = UdpSocket::bind("127.0.0.1:0").unwrap();
     let gossip = gossip.local_addr().unwrap().to_string();
     let flags = ["--proxy-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0", "--seeds", &gossip];
     let gossiping = ["--gossip-listen", &gossip, "--gossip-advertise", &gossip];
-    let (code, told) = failed(&quotum().arg("serve").args(flags).args(gossiping).output().unwrap());
-    assert_eq!(code, Some(69), "{told}");
-    let (code, told) = failed(&quotum().args(["serve", "--gossip-key-file", "/nonexistent/key"]).output().unwrap());
+    let (code, reported) = failed(&quotum().arg("serve").args(flags).args(gossiping).output().unwrap());
+    assert_eq!(code, Some(69), "{reported}");
+    let (code, reported) = failed(&quotum().args(["serve", "--gossip-key-file", "/nonexistent/key"]).output().unwrap());
     assert_eq!(code, Some(69));
-    assert!(told.contains("--gossip-key-file: /nonexistent/key cannot be read"), "{told}");
-    let (code, told) = failed(&quotum().args(["stub", "--listen", &taken]).output().unwrap());
-    assert_eq!(code, Some(69), "{told}");
-    assert!(told.contains(&taken), "{told}");
+    assert!(reported.contains("--gossip-key-file: /nonexistent/key cannot be read"), "{reported}");
+    let (code, reported) = failed(&quotum().args(["stub", "--listen", &taken]).output().unwrap());
+    assert_eq!(code, Some(69), "{reported}");
+    assert!(reported.contains(&taken), "{reported}");
 }
 
 #[test]
@@ -327,28 +329,28 @@ fn status_and_forget_commands_query_a_pod() {
     // A failed write to stdout is an error (except for `--help`), but a closed pipe is not.
     for arguments in [&["status", "--json", "--admin", &admin][..], &["status", "--admin", &admin], &["--help"]] {
         let full = fs::File::create("/dev/full").unwrap();
-        let (code, told) = failed(&quotum().args(arguments).stdout(full).output().unwrap());
+        let (code, reported) = failed(&quotum().args(arguments).stdout(full).output().unwrap());
         let expected =
             if arguments == ["--help"] { (Some(0), "") } else { (Some(1), "standard output cannot be written") };
-        assert!(code == expected.0 && told.contains(expected.1), "{arguments:?}: {code:?} {told}");
+        assert!(code == expected.0 && reported.contains(expected.1), "{arguments:?}: {code:?} {reported}");
     }
     let mut unread = quotum();
     unread.args(["status", "--json", "--admin", &admin]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut unread = unread.spawn().unwrap();
     drop(unread.stdout.take());
-    let (code, told) = failed(&unread.wait_with_output().unwrap());
-    assert_eq!((code, told.as_str()), (Some(0), ""));
-    let (code, told) = failed(&quotum().args(["forget", "10.0.0.9:7946", "--admin", &admin]).output().unwrap());
+    let (code, reported) = failed(&unread.wait_with_output().unwrap());
+    assert_eq!((code, reported.as_str()), (Some(0), ""));
+    let (code, reported) = failed(&quotum().args(["forget", "10.0.0.9:7946", "--admin", &admin]).output().unwrap());
     assert_eq!(code, Some(1));
-    assert!(told.contains("not on this replica's roster"), "{told}");
+    assert!(reported.contains("not on this replica's roster"), "{reported}");
 }
 
 /// Polls `/status` until `done(status, quota)` is true, and returns the pod's only quota.
 fn quota_when(pod: &Running, done: impl Fn(&Value, &Value) -> bool) -> Value {
     // The loop is bounded so that a failing test does not hang.
     for _ in 0..100_000 {
-        let answer = ask(&pod.addr("admin"), "GET", "/status", "", "");
-        let body = answer.split_once("\r\n\r\n").unwrap().1;
+        let response = http_request(&pod.addr("admin"), "GET", "/status", "", "");
+        let body = response.split_once("\r\n\r\n").unwrap().1;
         let status: Value = serde_json::from_str(body).unwrap();
         let quota = &status["limits"][0]["quotas"][0];
         if done(&status, quota) {
@@ -386,30 +388,30 @@ fn a_pod_that_leaves_hands_its_rights_over() {
     for pod in &pods {
         quota_when(pod, |status, _| status["has_share"] == true);
         // A pod takes its share on its first request. The upstream is unreachable, so none of the share is spent.
-        let answer = ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", "", &chat(false));
-        assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
+        let response = http_request(&pod.addr("proxy"), "POST", "/v1/chat/completions", "", &chat(false));
+        assert!(response.starts_with("HTTP/1.1 502"), "{response}");
         let quota = quota_when(pod, |_, quota| quota["spendable"] != 0);
         assert!(quota["spendable"].as_u64().unwrap() < 100_000, "{quota}");
     }
     let [first, second] = pods;
     first.signal("TERM");
-    let (code, _, log) = first.ended();
+    let (code, _, log) = first.wait_for_exit();
     assert_eq!(code, Some(0), "{log}");
     quota_when(&second, |_, quota| quota["spendable"] == 100_000);
 }
 
 /// Sets a stop flag on drop.
-struct Ends<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 fn status_of(pod: &Running) -> Value {
-    let answer = ask(&pod.addr("admin"), "GET", "/status", "", "");
-    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+    let response = http_request(&pod.addr("admin"), "GET", "/status", "", "");
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 #[test]
@@ -426,25 +428,25 @@ fn sighup_reloads_the_config_without_failing_requests() {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         // Stop the load thread even if an assertion below panics.
-        let ends = Ends(&stop);
-        let asked = scope.spawn(|| {
-            let mut answers = 0;
+        let stop_guard = StopOnDrop(&stop);
+        let load = scope.spawn(|| {
+            let mut responses = 0;
             while !stop.load(Ordering::Relaxed) {
-                let answer = ask(&proxy, "POST", "/v1/chat/completions", "", &chat(answers % 2 == 0));
-                assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-                answers += 1;
+                let response = http_request(&proxy, "POST", "/v1/chat/completions", "", &chat(responses % 2 == 0));
+                assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+                responses += 1;
             }
-            answers
+            responses
         });
-        let limit = |pod: &Running, place: usize| status_of(pod)["limits"][place]["quotas"][0]["limit"].clone();
+        let limit = |pod: &Running, index: usize| status_of(pod)["limits"][index]["quotas"][0]["limit"].clone();
         // Raise the limit and add a second deployment.
         let second = config.split_once('\n').unwrap().1.replace("id: a", "id: b").replace("model: m", "model: n");
         write(&(config.replace("100000", "200000") + &second));
         pod.signal("HUP");
         until("the limit switches at a window start", || limit(&pod, 0) == 200_000);
         assert_eq!(status_of(&pod)["limits"][1]["limit_id"], "b");
-        let answer = ask(&proxy, "POST", "/v1/chat/completions", "", &chat(false).replace("\"m\"", "\"n\""));
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = http_request(&proxy, "POST", "/v1/chat/completions", "", &chat(false).replace("\"m\"", "\"n\""));
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         // An invalid config is reported and changes nothing.
         write(&config.replace("100000", "-31415"));
         pod.signal("HUP");
@@ -458,16 +460,16 @@ fn sighup_reloads_the_config_without_failing_requests() {
         pod.signal("HUP");
         until("the error is cleared", || status_of(&pod)["config_refused"].is_null());
         until("the second deployment is gone", || status_of(&pod)["limits"].as_array().unwrap().len() == 1);
-        drop(ends);
-        assert!(asked.join().unwrap() > 0);
+        drop(stop_guard);
+        assert!(load.join().unwrap() > 0);
     });
-    let answer = ask(&proxy, "POST", "/v1/chat/completions", "", &chat(false).replace("\"m\"", "\"n\""));
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-    let metrics = ask(&pod.addr("admin"), "GET", "/metrics", "", "");
+    let response = http_request(&proxy, "POST", "/v1/chat/completions", "", &chat(false).replace("\"m\"", "\"n\""));
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+    let metrics = http_request(&pod.addr("admin"), "GET", "/metrics", "", "");
     assert!(metrics.contains("quotum_config_reloads_total{result=\"changed\"} 2"), "{metrics}");
     assert!(metrics.contains("quotum_config_reloads_total{result=\"refused\"} 1"));
     pod.signal("TERM");
-    let (code, _, log) = pod.ended();
+    let (code, _, log) = pod.wait_for_exit();
     assert_eq!(code, Some(0), "{log}");
     assert!(log.contains("a changed") && log.contains("b added") && log.contains("b removed"), "{log}");
     assert!(!log.contains("sk-upstream"), "the log should not contain the API key");
@@ -486,8 +488,8 @@ fn sighup_reloads_credentials() {
     let pod = Running::start(&["serve", "--config", &folder.write("quotum.yaml", &text)]);
     let status_for = |credential: &str| {
         let headers = format!("authorization: Bearer {credential}\r\n");
-        let answer = ask(&pod.addr("proxy"), "POST", "/v1/chat/completions", &headers, &chat(false));
-        answer.split(' ').nth(1).unwrap().to_owned()
+        let response = http_request(&pod.addr("proxy"), "POST", "/v1/chat/completions", &headers, &chat(false));
+        response.split(' ').nth(1).unwrap().to_owned()
     };
     assert_eq!((status_for("sk-before").as_str(), status_for("sk-after").as_str()), ("200", "401"));
     folder.write("credentials", "sk-after\n");
@@ -495,7 +497,7 @@ fn sighup_reloads_credentials() {
     // A reload reads the credentials before the config, so they are loaded once this counter changes. That is long
     // before the next periodic check of the files.
     let reloads = "quotum_config_reloads_total{result=\"changed\"} 1";
-    until("the reload is counted", || ask(&pod.addr("admin"), "GET", "/metrics", "", "").contains(reloads));
+    until("the reload is counted", || http_request(&pod.addr("admin"), "GET", "/metrics", "", "").contains(reloads));
     assert_eq!((status_for("sk-before").as_str(), status_for("sk-after").as_str()), ("401", "200"));
 }
 
@@ -506,17 +508,17 @@ fn config_swapped_by_symlink_is_reloaded_without_a_signal() {
     let text = format!("proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n{DEPLOYMENT}")
         .replace("STUB", &format!("http://{}", stub.addr("stub")));
     // Mimic a Kubernetes ConfigMap mount: the file is a symlink through `..data`, which links to a versioned folder.
-    let place = |name: &str, text: &str| {
+    let publish = |name: &str, text: &str| {
         fs::create_dir(folder.path(name)).unwrap();
         fs::write(folder.path(&format!("{name}/quotum.yaml")), text).unwrap();
         let _ = fs::remove_file(folder.path("..tmp"));
         std::os::unix::fs::symlink(name, folder.path("..tmp")).unwrap();
         fs::rename(folder.path("..tmp"), folder.path("..data")).unwrap();
     };
-    place("..1", &text);
+    publish("..1", &text);
     std::os::unix::fs::symlink("..data/quotum.yaml", folder.path("quotum.yaml")).unwrap();
     let pod = Running::start(&["serve", "--config", &folder.path("quotum.yaml")]);
-    place("..2", &text.replace("100000", "300000"));
+    publish("..2", &text.replace("100000", "300000"));
     until("the change is seen", || status_of(&pod)["limits"][0]["switches"][0]["to"].is_string());
     assert!(status_of(&pod)["limits"][0]["switches"][0]["to"].as_str().unwrap().starts_with("300000 tokens"));
 }
@@ -532,22 +534,22 @@ fn included_files_are_reloaded_without_a_signal_even_after_an_error() {
         )
     };
     // Replace files atomically, because a half-written file would be read as a different config.
-    let place = |name: &str, text: &str| {
+    let replace_file = |name: &str, text: &str| {
         fs::write(folder.path("new"), text).unwrap();
         fs::rename(folder.path("new"), folder.path(name)).unwrap();
     };
-    place("models.yaml", &models("50"));
-    place("litellm.yaml", "include: [models.yaml]\n");
+    replace_file("models.yaml", &models("50"));
+    replace_file("litellm.yaml", "include: [models.yaml]\n");
     let own = "proxy: { listen: '127.0.0.1:0' }\nadmin: { listen: '127.0.0.1:0' }\n";
-    place("quotum.yaml", &format!("{own}litellm_config: {}\n", folder.path("litellm.yaml")));
+    replace_file("quotum.yaml", &format!("{own}litellm_config: {}\n", folder.path("litellm.yaml")));
     let pod = Running::start(&["serve", "--config", &folder.path("quotum.yaml")]);
     let next = || status_of(&pod)["limits"][0]["switches"][0]["to"].as_str().unwrap_or_default().to_owned();
-    place("models.yaml", &models("60"));
+    replace_file("models.yaml", &models("60"));
     until("the changed include is loaded", || next().starts_with("60 requests"));
     // Include a new file that has an error.
-    place("more.yaml", &models("many"));
-    place("litellm.yaml", "include: [more.yaml]\n");
+    replace_file("more.yaml", &models("many"));
+    replace_file("litellm.yaml", "include: [more.yaml]\n");
     until("the error is reported", || status_of(&pod).to_string().contains("more.yaml"));
-    place("more.yaml", &models("70"));
+    replace_file("more.yaml", &models("70"));
     until("the fixed file is loaded", || next().starts_with("70 requests"));
 }

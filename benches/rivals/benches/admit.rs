@@ -26,12 +26,12 @@ fn table(threads: usize, contenders: &[Contender<'_>]) {
         let ratio = rival.and_then(|rival| own.ratio_to(&figures[rival]));
         let ratio = ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
         let (name, to) = (contender.name(), contender.rival().unwrap_or_default());
-        let (min, median) = (shown(own.min()), shown(own.median()));
+        let (min, median) = (format_ns(own.min()), format_ns(own.median()));
         println!("| {threads} | {name} | {min} | {median} | {ratio} | {to} | {} |", own.rounds());
     }
 }
 
 /// Formats a time, or a dash if no round counted because the machine had no free core.
-fn shown(ns: Option<f64>) -> String {
+fn format_ns(ns: Option<f64>) -> String {
     ns.map_or("–".to_owned(), |ns| format!("{ns:.1}"))
 }

@@ -14,25 +14,25 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-const LEAST: f64 = 0.7;
+const MIN_UTILIZATION: f64 = 0.7;
 
 /// A deployment, and the `max_tokens` of its requests.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     model: &'static str,
     limit: u64,
-    cap: Option<u64>,
+    max_tokens: Option<u64>,
 }
 
 impl Case {
     fn name(self) -> String {
-        format!("{}-{}-{}", self.model, self.limit, self.cap.unwrap_or(0))
+        format!("{}-{}-{}", self.model, self.limit, self.max_tokens.unwrap_or(0))
     }
 }
 
 /// Returns the cases to run in each minute. Cases with the largest limit run alone, because they need all connections.
 fn minutes() -> [Vec<Case>; 3] {
-    let both = |model, limit| [Some(300), None].map(|cap| Case { model, limit, cap });
+    let both = |model, limit| [Some(300), None].map(|cap| Case { model, limit, max_tokens: cap });
     let names = |limit| ["gpt-4o", "claude-sonnet-4", "my-llama"].map(|model| both(model, limit)).concat();
     let [capped, uncapped] = both("my-llama", 1_000_000);
     [[10_000, 100_000].map(names).concat(), vec![capped], vec![uncapped]]
@@ -71,22 +71,22 @@ async fn main() -> Result<(), Failure> {
         for case in cases {
             bursts.push((case, burst(case, &callers).await));
         }
-        for (Case { model, limit, cap }, answers) in bursts {
-            let used = answers.join_all().await.into_iter().sum::<Result<u64, _>>()? as f64 / limit as f64;
+        for (Case { model, limit, max_tokens: cap }, responses) in bursts {
+            let used = responses.join_all().await.into_iter().sum::<Result<u64, _>>()? as f64 / limit as f64;
             println!("| {model} | {limit} | {} | {used:.2} |", cap.map_or("none".into(), |cap| cap.to_string()));
             least = least.min(used);
         }
         callers.iter().for_each(|callers| callers.close());
     }
-    if least >= LEAST { Ok(()) } else { Err(format!("a burst used only {least:.2} of its limit").into()) }
+    if least >= MIN_UTILIZATION { Ok(()) } else { Err(format!("a burst used only {least:.2} of its limit").into()) }
 }
 
 /// Sends twice the limit to the pods round-robin, at about 3,000 requests a second. Each task returns the tokens that
 /// its request used.
 async fn burst(case: Case, pods: &[Arc<Callers>]) -> JoinSet<Result<u64, Failure>> {
     let messages = json!([{ "role": "user", "content": "word ".repeat(40) }]);
-    let body = json!({ "model": case.name(), "messages": messages, "max_tokens": case.cap }).to_string();
-    let mut answers = JoinSet::new();
+    let body = json!({ "model": case.name(), "messages": messages, "max_tokens": case.max_tokens }).to_string();
+    let mut responses = JoinSet::new();
     for (number, pod) in (0..case.limit / 100).zip(pods.iter().cloned().cycle()) {
         let output = 50 + number * 89 % 201;
         let headers = [
@@ -96,7 +96,7 @@ async fn burst(case: Case, pods: &[Arc<Callers>]) -> JoinSet<Result<u64, Failure
         ];
         let headers = headers.map(|(name, value)| (name, value.to_string())).into();
         let ask = Ask { path: "/v1/chat/completions", headers, body: body.clone().into() };
-        answers.spawn(async move {
+        responses.spawn(async move {
             match pod.ask(&ask).await?.status() {
                 StatusCode::OK => Ok(50 + output),
                 StatusCode::TOO_MANY_REQUESTS => Ok(0),
@@ -107,5 +107,5 @@ async fn burst(case: Case, pods: &[Arc<Callers>]) -> JoinSet<Result<u64, Failure
             sleep(Duration::from_millis(9)).await;
         }
     }
-    answers
+    responses
 }

@@ -79,7 +79,7 @@ fn kept() -> Vec<Contender<'static>> {
                     .settle(black_box(TOKENS));
             }
         }),
-        Contender::new("a caller's kept handle", Some(DEPLOYMENT), move |_, n| (0..n).for_each(|_| ask(&kept))),
+        Contender::new("a caller's kept handle", Some(DEPLOYMENT), move |_, n| (0..n).for_each(|_| admit(&kept))),
         Contender::new(REFUNDING, None, move |_, n| {
             for _ in 0..n {
                 refunding
@@ -100,21 +100,21 @@ fn kept() -> Vec<Contender<'static>> {
 }
 
 /// Returns quotum and governor as contenders. Both hold `KNOWN` callers, of which `active` send requests.
-fn by_name(title: &'static str, come: usize) -> Vec<Contender<'static>> {
+fn by_name(title: &'static str, active: usize) -> Vec<Contender<'static>> {
     const KEYED: &str = "governor keyed `check_key_n`";
     let (_limiter, callers) = users(KNOWN);
     let keyed = RateLimiter::keyed(governor::Quota::per_second(NonZeroU32::MAX));
     for number in (0..KNOWN).chain(0..KNOWN) {
-        ask(&caller(&callers, number));
+        admit(&caller(&callers, number));
         drop(keyed.check_key(&name(number)));
     }
     let [ours, theirs] = [0, 0].map(AtomicUsize::new);
     vec![
         Contender::new(title, Some(KEYED), move |_, n| {
-            turns(&ours, n, come).for_each(|number| ask(&caller(&callers, number)));
+            turns(&ours, n, active).for_each(|number| admit(&caller(&callers, number)));
         }),
         Contender::new(KEYED, None, move |_, n| {
-            for number in turns(&theirs, n, come) {
+            for number in turns(&theirs, n, active) {
                 let tokens = NonZeroU32::new(TOKENS as u32).expect("it is not zero");
                 keyed
                     .check_key_n(black_box(&name(number)), tokens)
@@ -127,20 +127,20 @@ fn by_name(title: &'static str, come: usize) -> Vec<Contender<'static>> {
 
 /// Returns the next `n` callers. A batch continues where the last one ended, so that all active callers are visited and
 /// not only those in the CPU cache.
-fn turns(next: &AtomicUsize, n: usize, come: usize) -> impl Iterator<Item = u32> {
+fn turns(next: &AtomicUsize, n: usize, active: usize) -> impl Iterator<Item = u32> {
     let first = next.fetch_add(n, Ordering::Relaxed);
-    (first..first + n).map(move |turn| (turn % come) as u32 * 7_919 % KNOWN)
+    (first..first + n).map(move |turn| (turn % active) as u32 * 7_919 % KNOWN)
 }
 
 #[inline(always)]
-fn ask(caller: &Caller) {
+fn admit(caller: &Caller) {
     caller.try_acquire(black_box(Claim::tokens(TOKENS))).expect("the quota is large enough").settle(black_box(TOKENS));
 }
 
-fn users(most: u32) -> (Limiter, Callers) {
+fn users(count: u32) -> (Limiter, Callers) {
     let limiter = Limiter::builder().build().expect("the configuration is valid");
     let quota = Quota::tokens(Quota::MAX_AMOUNT).per_minute();
-    let callers = limiter.callers("user", [quota]).expect("the limit is valid").at_most(2 * most as usize);
+    let callers = limiter.callers("user", [quota]).expect("the limit is valid").at_most(2 * count as usize);
     (limiter, callers)
 }
 
@@ -157,7 +157,7 @@ fn caller(callers: &Callers, number: u32) -> Caller {
 fn spend(callers: u32) -> (Limiter, Callers) {
     let (limiter, users) = users(callers);
     for number in 0..callers {
-        ask(&caller(&users, number));
+        admit(&caller(&users, number));
     }
     (limiter, users)
 }

@@ -17,8 +17,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use quotum_bench::{Failure, Folder, Process, free_addrs, median, quotum};
 use tokio::net::TcpStream;
 
-const ASK: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-const EMPTY: &str = "/grpc.health.v1.Health/Check";
+const RATE_LIMIT_PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+const HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
 
 /// The number of connections, and of concurrent calls on each. This models two busy Envoys.
 const CONNECTIONS: usize = 2;
@@ -28,14 +28,14 @@ const ROUNDS: usize = 7;
 const TURN: Duration = Duration::from_secs(1);
 
 /// Targets relative to the health check: the minimum ratio of throughput, and the maximum added p99 latency.
-const LEAST: f64 = 0.5;
-const LONGER: Duration = Duration::from_micros(160);
+const MIN_THROUGHPUT_RATIO: f64 = 0.5;
+const MAX_ADDED_P99: Duration = Duration::from_micros(160);
 
 const TENANTS: u32 = 10_000;
 const LIMIT: u32 = 5;
 
 /// Maximum memory per tenant with its own limit, in bytes.
-const MOST: u64 = 512;
+const MAX_TENANT_BYTES: u64 = 512;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -64,14 +64,14 @@ async fn run() -> Result<bool, Failure> {
     let (ask, nothing) = (framed(&request("t", None)), framed(&[]));
     let (mut busy, mut alone) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS {
-        let mut turns = [(ASK, &ask), (EMPTY, &nothing)].map(|call| (call, (0.0, Duration::ZERO)));
+        let mut turns = [(RATE_LIMIT_PATH, &ask), (HEALTH_PATH, &nothing)].map(|call| (call, (0.0, Duration::ZERO)));
         if round % 2 == 1 {
             turns.reverse();
         }
         for ((path, body), figures) in &mut turns {
             *figures = (per_second(grpc, path, body).await?, p99(grpc, path, body).await?);
         }
-        turns.sort_by_key(|((path, _), _)| *path == EMPTY);
+        turns.sort_by_key(|((path, _), _)| *path == HEALTH_PATH);
         let [(_, asked), (_, empty)] = turns;
         busy.push(asked.0 / empty.0);
         alone.push((asked.1.as_secs_f64() - empty.1.as_secs_f64()) * 1e6);
@@ -85,14 +85,14 @@ async fn run() -> Result<bool, Failure> {
         (
             "throughput, relative to the health check".to_owned(),
             format!("{busy:.2}"),
-            format!("at least {LEAST}"),
-            busy >= LEAST,
+            format!("at least {MIN_THROUGHPUT_RATIO}"),
+            busy >= MIN_THROUGHPUT_RATIO,
         ),
         (
             "p99 latency added to that of the health check".into(),
             format!("{alone:.0} us"),
-            format!("at most {} us", LONGER.as_micros()),
-            alone <= LONGER.as_micros() as f64,
+            format!("at most {} us", MAX_ADDED_P99.as_micros()),
+            alone <= MAX_ADDED_P99.as_micros() as f64,
         ),
         (
             format!(
@@ -103,7 +103,12 @@ async fn run() -> Result<bool, Failure> {
             format!("{LIMIT}"),
             (least, most) == (LIMIT, LIMIT),
         ),
-        ("memory per tenant".into(), format!("{each} bytes"), format!("at most {MOST}"), each <= MOST),
+        (
+            "memory per tenant".into(),
+            format!("{each} bytes"),
+            format!("at most {MAX_TENANT_BYTES}"),
+            each <= MAX_TENANT_BYTES,
+        ),
     ];
     let all = rows.iter().all(|(.., met)| *met);
     for (what, figure, target, met) in rows {
@@ -126,7 +131,7 @@ async fn tenants(at: SocketAddr) -> Result<(u32, u32), Failure> {
         for _ in 0..LIMIT + 2 {
             // After the 5-byte gRPC prefix come the tag of the first field and then its value, the response code. OK is
             // 1.
-            passed += u32::from(call(&mut sender, ASK, &body).await?.get(6) == Some(&1));
+            passed += u32::from(call(&mut sender, RATE_LIMIT_PATH, &body).await?.get(6) == Some(&1));
         }
         (least, most) = (least.min(passed), most.max(passed));
     }
@@ -178,8 +183,8 @@ async fn connect(at: SocketAddr) -> Result<SendRequest<Full<Bytes>>, Failure> {
 async fn call(sender: &mut SendRequest<Full<Bytes>>, path: &'static str, body: &Bytes) -> Result<Bytes, Failure> {
     let request = Request::post(format!("http://pod{path}")).header("content-type", "application/grpc");
     sender.ready().await?;
-    let answer = sender.send_request(request.header("te", "trailers").body(Full::new(body.clone()))?).await?;
-    Ok(answer.into_body().collect().await?.to_bytes())
+    let response = sender.send_request(request.header("te", "trailers").body(Full::new(body.clone()))?).await?;
+    Ok(response.into_body().collect().await?.to_bytes())
 }
 
 /// Encodes a `RateLimitRequest` for one tenant, optionally with a limit per minute.

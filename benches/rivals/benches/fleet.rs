@@ -64,7 +64,7 @@ const PROBE_EVERY: Duration = Duration::from_millis(500);
 const PROBE: &str = "probe";
 
 /// The number of pods at which staleness is measured. The other figures use all pods.
-const KNOWERS: usize = 10;
+const OBSERVERS: usize = 10;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -91,25 +91,25 @@ fn main() -> ExitCode {
 }
 
 /// The results of one case. Traffic and CPU are per pod and per second.
-struct Found {
+struct Results {
     direct: f64,
     chitchat: f64,
     /// The traffic of the busiest pod, sent or received.
-    most: f64,
+    busiest: f64,
     frames: f64,
     largest: usize,
     cpu: f64,
     stale: Ages,
     /// The sorted wait times of the probes that got rights, in ms. `rejected` counts the other probes.
     rights: Vec<u64>,
-    refused: usize,
+    rejected: usize,
 }
 
-impl Found {
+impl Results {
     /// Prints a row of the table. Returns whether all targets are met.
     fn print(&self, (pods, accounts, _): (usize, usize, u64)) -> bool {
         let is_target = (pods, accounts) == (TARGET.0, TARGET.1);
-        let met = self.largest <= MAX_DATAGRAM && (!is_target || self.most <= MAX_TRAFFIC * 1e6);
+        let met = self.largest <= MAX_DATAGRAM && (!is_target || self.busiest <= MAX_TRAFFIC * 1e6);
         let target = match (is_target, met) {
             (true, true) => "<= 1 MB/s: met",
             (true, false) => "<= 1 MB/s: missed",
@@ -121,7 +121,7 @@ impl Found {
             "| {pods} | {accounts} | {:.1} | {:.1} | {:.1} | {:.0} | {} | {:.2} | {stale} | {} | {target} |",
             self.direct / 1e3,
             self.chitchat / 1e3,
-            self.most / 1e3,
+            self.busiest / 1e3,
             self.frames,
             self.largest,
             self.cpu * 100.0,
@@ -134,7 +134,7 @@ impl Found {
         let last = self.rights.len().max(1) - 1;
         let at = |part: usize| self.rights.get((self.rights.len() * part / 100).min(last));
         let waits = [50, 99, 100].map(|part| at(part).map_or("-".to_owned(), ToString::to_string)).join(" / ");
-        match self.refused {
+        match self.rejected {
             0 => waits,
             some => format!("{waits}, {some} of {} rejected", some + self.rights.len()),
         }
@@ -222,7 +222,7 @@ impl Pod {
 
 /// A pod's copy of a peer's row: the number of reservations in it, and when it arrived.
 #[derive(Clone, Copy, Default)]
-struct Knows {
+struct RowCopy {
     loads: u32,
     since_ms: u32,
 }
@@ -236,14 +236,14 @@ struct Fleet {
     by_id: HashMap<ReplicaId, usize>,
     by_limit: HashMap<u64, usize>,
     /// Indexed by observing pod, observed pod and account.
-    known: Vec<Knows>,
+    known: Vec<RowCopy>,
     stale: Ages,
     measuring: bool,
     /// The CPU time used by the benchmark's own code.
     own_cpu: Duration,
 }
 
-async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Found {
+async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Results {
     let mut fleet = Fleet::start(pods, accounts).await;
     fleet.settle().await;
     let probes: Arc<Mutex<(Vec<u64>, usize)>> = Arc::default();
@@ -265,16 +265,16 @@ async fn measure((pods, accounts, seconds): (usize, usize, u64)) -> Found {
     let sum = |of: fn(&Sent) -> u64| sent.iter().map(of).sum::<u64>() as f64 * per_pod;
     let (mut rights, refused) = std::mem::take(&mut *probes.lock().expect("the lock is not poisoned"));
     rights.sort_unstable();
-    Found {
+    Results {
         direct: sum(|sent| sent.bytes - sent.chitchat),
         chitchat: sum(|sent| sent.chitchat),
-        most: sent.iter().map(|sent| sent.bytes.max(sent.received)).max().unwrap_or(0) as f64 / seconds as f64,
+        busiest: sent.iter().map(|sent| sent.bytes.max(sent.received)).max().unwrap_or(0) as f64 / seconds as f64,
         frames: sum(|sent| sent.frames),
         largest: fleet.largest,
         cpu: spent.as_secs_f64() * per_pod,
         stale: fleet.stale,
         rights,
-        refused,
+        rejected: refused,
     }
 }
 
@@ -304,8 +304,8 @@ impl Fleet {
         let mut fleet = Self {
             clock,
             by_id: HashMap::new(),
-            by_limit: names.iter().enumerate().map(|(place, name)| (LimitId::of(name).bits(), place)).collect(),
-            known: vec![Knows::default(); count.min(KNOWERS) * count * accounts],
+            by_limit: names.iter().enumerate().map(|(index, name)| (LimitId::of(name).bits(), index)).collect(),
+            known: vec![RowCopy::default(); count.min(OBSERVERS) * count * accounts],
             stale: Ages::new(),
             measuring: false,
             own_cpu: Duration::ZERO,
@@ -333,7 +333,7 @@ impl Fleet {
         let now_ms = self.clock.now_ms();
         eprintln!("fleet: joined after {} ms", now_ms - START_MS);
         self.pods.iter_mut().for_each(|pod| pod.loaded_ms = now_ms);
-        while self.known.iter().enumerate().any(|(place, known)| known.loads == 0 && !self.is_own(place)) {
+        while self.known.iter().enumerate().any(|(index, known)| known.loads == 0 && !self.is_own(index)) {
             self.run(INTERVAL_MS).await;
             assert!(self.clock.now_ms() < START_MS + 45_000, "some rows did not arrive in time");
         }
@@ -348,9 +348,9 @@ impl Fleet {
 
     fn end(&mut self) {
         assert!(self.clock.now_ms() < START_MS + 58_900, "the measurement ran past the end of the window");
-        for place in 0..self.known.len() {
-            if !self.is_own(place) {
-                self.age(place);
+        for index in 0..self.known.len() {
+            if !self.is_own(index) {
+                self.age(index);
             }
         }
     }
@@ -378,7 +378,7 @@ impl Fleet {
     fn deliver(&mut self, now_ms: u64) {
         for (pod, mut datagram) in self.net.deliver() {
             self.largest = self.largest.max(datagram.len());
-            if pod >= self.pods.len().min(KNOWERS) {
+            if pod >= self.pods.len().min(OBSERVERS) {
                 continue;
             }
             let received = self.pods[pod].inbox.receive(&mut datagram, self.clock.now());
@@ -395,27 +395,27 @@ impl Fleet {
     fn observe(&mut self, pod: usize, row: &Row, now_ms: u64) {
         let Some(account) = self.by_limit.get(&row.key.limit.bits()) else { return };
         let Some(about) = self.by_id.get(&row.replica).filter(|about| **about != pod) else { return };
-        let place = (pod * self.pods.len() + about) * self.by_limit.len() + account;
+        let index = (pod * self.pods.len() + about) * self.by_limit.len() + account;
         let loads = (row.reserved / TOKENS) as u32;
-        if loads > self.known[place].loads {
+        if loads > self.known[index].loads {
             if self.measuring {
-                self.age(place);
+                self.age(index);
             }
-            self.known[place] = Knows { loads, since_ms: (now_ms - START_MS) as u32 };
+            self.known[index] = RowCopy { loads, since_ms: (now_ms - START_MS) as u32 };
         }
     }
 
     /// Adds the ages that a row's copy has had since it arrived to the staleness histogram.
-    fn age(&mut self, place: usize) {
-        let known = self.known[place];
-        let about = &self.pods[place / self.by_limit.len() % self.pods.len()];
+    fn age(&mut self, index: usize) {
+        let known = self.known[index];
+        let about = &self.pods[index / self.by_limit.len() % self.pods.len()];
         let as_of = about.loaded_ms + u64::from(known.loads.max(1) - 1) * INTERVAL_MS;
         let learnt = START_MS + u64::from(known.since_ms);
         self.stale.add(learnt.saturating_sub(as_of), self.clock.now_ms().saturating_sub(as_of));
     }
 
-    fn is_own(&self, place: usize) -> bool {
-        let pair = place / self.by_limit.len();
+    fn is_own(&self, index: usize) -> bool {
+        let pair = index / self.by_limit.len();
         pair / self.pods.len() == pair % self.pods.len()
     }
 }

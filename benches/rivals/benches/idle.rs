@@ -20,7 +20,7 @@ const PODS: usize = 10;
 const MEASURED: Duration = Duration::from_secs(10);
 
 /// The warm-up before each measurement, in which the fleet reaches a steady state.
-const SETTLED: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 
 /// How long the pods may take to join.
 const JOINED_WITHIN: Duration = Duration::from_secs(30);
@@ -124,7 +124,7 @@ fn free_ports() -> Option<Vec<SocketAddr>> {
 /// Measures the fleet under this load.
 async fn measure(fleet: &[Pod], load: u32) -> Cost {
     let callers: Vec<_> = fleet.iter().map(|pod| tokio::spawn(reserve(pod.limiter.clone(), load))).collect();
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(WARM_UP).await;
     let (begun, cpu, before) = (Instant::now(), process_cpu(), totals(fleet));
     tokio::time::sleep(MEASURED).await;
     let (took, cpu, after) = (begun.elapsed().as_secs_f64(), process_cpu() - cpu, totals(fleet));

@@ -13,16 +13,16 @@ use std::time::Duration;
 use quotum_bench::{Folder, Process, free_addrs, quotum};
 
 /// The wait before measuring, in which the pod loads its tokenizer tables.
-const SETTLES: Duration = Duration::from_secs(8);
+const WARM_UP: Duration = Duration::from_secs(8);
 
 /// The length of the measurement.
-const LOOKED_AT: Duration = Duration::from_secs(5);
+const MEASURED_FOR: Duration = Duration::from_secs(5);
 
 /// Targets for 10,000 deployments: CPU in percent of a core, and memory in MB.
-const MOST: (f64, f64) = (1.0, 64.0);
+const MAX_COST: (f64, f64) = (1.0, 64.0);
 
 /// Maximum factor by which startup CPU time may grow for ten times as many deployments.
-const LINEAR: f64 = 15.0;
+const MAX_STARTUP_GROWTH: f64 = 15.0;
 
 fn main() -> ExitCode {
     match run() {
@@ -45,16 +45,19 @@ fn run() -> io::Result<bool> {
         let file = folder.write("quotum.yaml", &config(deployments, &gossip.to_string()))?;
         let pod = Process::start(&folder, "pod", &quotum()?, &["serve", "--config", &file])?;
         let starting = pod.cpu()?.as_secs_f64() * 1e3;
-        sleep(SETTLES);
+        sleep(WARM_UP);
         let cpu = pod.cpu()?;
-        sleep(LOOKED_AT);
-        let cpu = (pod.cpu()? - cpu).as_secs_f64() / LOOKED_AT.as_secs_f64() * 100.0;
+        sleep(MEASURED_FOR);
+        let cpu = (pod.cpu()? - cpu).as_secs_f64() / MEASURED_FOR.as_secs_f64() * 100.0;
         let resident = pod.resident()? as f64 / 1e6;
         let mut target = String::new();
         if deployments == 10_000 {
-            let met = cpu <= MOST.0 && resident <= MOST.1 && starting <= LINEAR * before;
+            let met = cpu <= MAX_COST.0 && resident <= MAX_COST.1 && starting <= MAX_STARTUP_GROWTH * before;
             let verdict = if met { "met" } else { "missed" };
-            target = format!("<= {}%, {} MB, {LINEAR} x the previous startup: {verdict}", MOST.0, MOST.1);
+            target = format!(
+                "<= {}%, {} MB, {MAX_STARTUP_GROWTH} x the previous startup: {verdict}",
+                MAX_COST.0, MAX_COST.1
+            );
             all_met &= met;
         }
         println!("| {deployments} | {starting:.0} | {cpu:.2} | {resident:.1} | {target} |");

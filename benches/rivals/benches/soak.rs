@@ -33,18 +33,18 @@ const STREAM_MS: u64 = 1_000;
 const PER_SECOND: f64 = 500.0;
 
 /// The timeout for every wait, far above the expected durations.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Allowed memory growth after the first third of the load. It covers under 100 bytes per request, plus memory that the
 /// allocator retains after a peak.
-const MORE_MEMORY: u64 = 4 << 20;
+const MAX_MEMORY_GROWTH: u64 = 4 << 20;
 
 /// The prompt's bytes of content, and its tokens (the same for the proxy and the stub).
 const CONTENT: usize = 50;
 const PROMPT: u64 = CONTENT as u64 + 4 + 8 + 3;
 
 /// The `max_tokens` of a request, and the tokens actually generated.
-const CAP: u64 = 200;
+const MAX_TOKENS: u64 = 200;
 const COMPLETION: u64 = 20;
 
 /// The maximum bytes of text per stub token, and the extra bytes counted for a stream's role.
@@ -67,17 +67,17 @@ struct Kind {
 }
 
 /// The charge for a response that reports its usage.
-const fn told(completion: u64) -> (u64, u64) {
+const fn reported_charge(completion: u64) -> (u64, u64) {
     (PROMPT + completion, PROMPT + completion)
 }
 
 /// The charge for an interrupted response: the prompt, plus at most the bytes that the stub has sent.
-fn broken(completion: u64) -> (u64, u64) {
-    (PROMPT, PROMPT + (completion * TOKEN_BYTES + ROLE_BYTES).min(CAP))
+fn interrupted_charge(completion: u64) -> (u64, u64) {
+    (PROMPT, PROMPT + (completion * TOKEN_BYTES + ROLE_BYTES).min(MAX_TOKENS))
 }
 
-const fn everything(_: u64) -> (u64, u64) {
-    (PROMPT + CAP, PROMPT + CAP)
+const fn full_charge(_: u64) -> (u64, u64) {
+    (PROMPT + MAX_TOKENS, PROMPT + MAX_TOKENS)
 }
 
 const PLAIN: Kind = Kind {
@@ -88,18 +88,18 @@ const PLAIN: Kind = Kind {
     first_byte_ms: 0,
     hang_up: None,
     statuses: &[200],
-    charge: told,
+    charge: reported_charge,
 };
 
 /// The kinds of non-streaming request, used round-robin.
-const ASKED: [Kind; 10] = [
+const NON_STREAMING: [Kind; 10] = [
     PLAIN,
     Kind { name: "error", fault: "500", statuses: &[500], ..PLAIN },
     Kind { name: "rejected", fault: "400", statuses: &[400], charge: |_| (0, 0), ..PLAIN },
     Kind { name: "silent", fault: "hang", statuses: &[504], ..PLAIN },
     Kind { name: "slow", first_byte_ms: 300, ..PLAIN },
-    Kind { name: "garbage", fault: "garbage", charge: everything, ..PLAIN },
-    Kind { name: "untold", fault: "no-usage", charge: everything, ..PLAIN },
+    Kind { name: "garbage", fault: "garbage", charge: full_charge, ..PLAIN },
+    Kind { name: "untold", fault: "no-usage", charge: full_charge, ..PLAIN },
     Kind { name: "paused", model: "pausing", fault: "429", statuses: &[429], charge: |_| (0, 0), ..PLAIN },
     Kind { name: "crowded", model: "tight", statuses: &[200, 429], ..PLAIN },
     Kind {
@@ -108,7 +108,7 @@ const ASKED: [Kind; 10] = [
         first_byte_ms: 300,
         hang_up: Some(Duration::from_millis(50)),
         statuses: &[],
-        charge: |_| (PROMPT, PROMPT + CAP),
+        charge: |_| (PROMPT, PROMPT + MAX_TOKENS),
         ..PLAIN
     },
 ];
@@ -118,14 +118,14 @@ const STREAM: Kind = Kind { name: "stream", stream: true, ..PLAIN };
 /// The kinds of stream, used round-robin.
 const STREAMED: [Kind; 4] = [
     STREAM,
-    Kind { name: "cut", model: "broken", fault: "cut", charge: broken, ..STREAM },
-    Kind { name: "gives-up", model: "broken", fault: "error-event", charge: broken, ..STREAM },
+    Kind { name: "cut", model: "broken", fault: "cut", charge: interrupted_charge, ..STREAM },
+    Kind { name: "gives-up", model: "broken", fault: "error-event", charge: interrupted_charge, ..STREAM },
     Kind {
         name: "left",
         model: "broken",
         hang_up: Some(Duration::from_millis(STREAM_MS / 2)),
         statuses: &[],
-        charge: broken,
+        charge: interrupted_charge,
         ..STREAM
     },
 ];
@@ -195,7 +195,7 @@ fn config(upstream: SocketAddr, gossip: &[SocketAddr], own: SocketAddr) -> Strin
 
 /// The outcomes of the clients' requests.
 #[derive(Default)]
-struct Met {
+struct Outcomes {
     /// How many requests were sent of each kind.
     sent: BTreeMap<&'static str, u64>,
     /// The number of requests that were queued.
@@ -215,11 +215,12 @@ async fn soak(length: Duration) -> Result<Vec<String>, Failure> {
     })
     .await?;
     let descriptors = pod.descriptors()?;
-    let (callers, met) = (Arc::new(Callers::new(pod.addr("proxy")?)), Arc::new(Mutex::new(Met::default())));
-    let warm = load(&callers, &met, pod, length).await?;
+    let (callers, outcomes) = (Arc::new(Callers::new(pod.addr("proxy")?)), Arc::new(Mutex::new(Outcomes::default())));
+    let warm = load(&callers, &outcomes, pod, length).await?;
     callers.close();
 
-    let Met { sent, parked, mut wrong } = std::mem::take(&mut *met.lock().unwrap_or_else(PoisonError::into_inner));
+    let Outcomes { sent, parked, mut wrong } =
+        std::mem::take(&mut *outcomes.lock().unwrap_or_else(PoisonError::into_inner));
     println!("{} requests, {parked} of them queued: {sent:?}", sent.values().sum::<u64>());
     let stub = Callers::new(fleet.stub.addr("stub")?);
     for model in ["exact", "broken", "pausing"] {
@@ -246,7 +247,7 @@ async fn soak(length: Duration) -> Result<Vec<String>, Failure> {
         warm >> 10,
         cold >> 10
     );
-    if cold > warm + MORE_MEMORY {
+    if cold > warm + MAX_MEMORY_GROWTH {
         wrong.push(format!("memory grew by {} kB after the first third of the load", (cold - warm) >> 10));
     }
     let log = std::fs::read_to_string(fleet.folder.path().join("pod-0.log"))?;
@@ -255,26 +256,31 @@ async fn soak(length: Duration) -> Result<Vec<String>, Failure> {
 }
 
 /// Runs the load. Returns the pod's resident memory after the first third.
-async fn load(callers: &Arc<Callers>, met: &Arc<Mutex<Met>>, pod: &Process, length: Duration) -> Result<u64, Failure> {
+async fn load(
+    callers: &Arc<Callers>,
+    outcomes: &Arc<Mutex<Outcomes>>,
+    pod: &Process,
+    length: Duration,
+) -> Result<u64, Failure> {
     let ends = Instant::now() + length;
     let mut tasks = tokio::task::JoinSet::new();
     for stream in 0..STREAMS {
-        let (callers, met) = (callers.clone(), met.clone());
+        let (callers, outcomes) = (callers.clone(), outcomes.clone());
         tasks.spawn(async move {
             for turn in stream.. {
                 if Instant::now() >= ends {
                     break;
                 }
-                request(&callers, &met, &STREAMED[turn % STREAMED.len()]).await;
+                request(&callers, &outcomes, &STREAMED[turn % STREAMED.len()]).await;
             }
         });
     }
     let mut warm = 0;
     for part in 0..3 {
         let send = |number: u64| {
-            let (callers, met) = (callers.clone(), met.clone());
-            let kind = &ASKED[usize::try_from(number).unwrap_or(0) % ASKED.len()];
-            tasks.spawn(async move { request(&callers, &met, kind).await });
+            let (callers, outcomes) = (callers.clone(), outcomes.clone());
+            let kind = &NON_STREAMING[usize::try_from(number).unwrap_or(0) % NON_STREAMING.len()];
+            tasks.spawn(async move { request(&callers, &outcomes, kind).await });
         };
         open_loop(PER_SECOND, length / 3, send).await;
         if part == 0 {
@@ -287,25 +293,25 @@ async fn load(callers: &Arc<Callers>, met: &Arc<Mutex<Met>>, pod: &Process, leng
 }
 
 /// Sends one request and records whether its response was as expected.
-async fn request(callers: &Callers, met: &Mutex<Met>, kind: &'static Kind) {
+async fn request(callers: &Callers, outcomes: &Mutex<Outcomes>, kind: &'static Kind) {
     let number = {
-        let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
-        let sent = met.sent.entry(kind.name).or_default();
+        let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+        let sent = outcomes.sent.entry(kind.name).or_default();
         *sent += 1;
         *sent
     };
     let ask = ask(kind, number);
-    let exchange = tokio::time::timeout(kind.hang_up.unwrap_or(PATIENCE), exchange(callers, &ask, kind)).await;
+    let exchange = tokio::time::timeout(kind.hang_up.unwrap_or(TIMEOUT), exchange(callers, &ask, kind)).await;
     let (parked, wrong) = match exchange {
         Ok(Ok(parked)) => (parked, None),
         Ok(Err(error)) => (false, Some(error.to_string())),
         Err(_) if kind.hang_up.is_some() => (false, None),
         Err(_) => (false, Some("no response".to_owned())),
     };
-    let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
-    met.parked += u64::from(parked);
+    let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+    outcomes.parked += u64::from(parked);
     if let Some(wrong) = wrong {
-        met.wrong.push(format!("{} {number}: {wrong}", kind.name));
+        outcomes.wrong.push(format!("{} {number}: {wrong}", kind.name));
     }
 }
 
@@ -316,32 +322,32 @@ async fn exchange(callers: &Callers, ask: &Ask, kind: &Kind) -> Result<bool, Fai
         let mut begun = callers.send(ask).await?;
         let mut text = Vec::new();
         let broke_off = loop {
-            match begun.answer.body_mut().frame().await {
+            match begun.response.body_mut().frame().await {
                 None => break false,
                 Some(Err(_)) => break true,
                 Some(Ok(frame)) => text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..])),
             }
         };
-        let said = String::from_utf8_lossy(&text).contains("upstream_cut");
-        return if broke_off && said {
+        let has_error_event = String::from_utf8_lossy(&text).contains("upstream_cut");
+        return if broke_off && has_error_event {
             Ok(false)
         } else {
             Err("a cut stream must end with an error event and an abort".into())
         };
     }
-    let answer = callers.ask(ask).await?;
-    if !kind.statuses.contains(&answer.status().as_u16()) && kind.hang_up.is_none() {
-        return Err(format!("{}: {}", answer.status(), String::from_utf8_lossy(answer.body())).into());
+    let response = callers.ask(ask).await?;
+    if !kind.statuses.contains(&response.status().as_u16()) && kind.hang_up.is_none() {
+        return Err(format!("{}: {}", response.status(), String::from_utf8_lossy(response.body())).into());
     }
-    if kind.stream && kind.fault.is_empty() && !answer.body().ends_with(b"data: [DONE]\n\n") {
+    if kind.stream && kind.fault.is_empty() && !response.body().ends_with(b"data: [DONE]\n\n") {
         return Err("the stream is incomplete".into());
     }
-    Ok(answer.headers().contains_key("x-quotum-wait-ms"))
+    Ok(response.headers().contains_key("x-quotum-wait-ms"))
 }
 
 fn ask(kind: &Kind, number: u64) -> Ask {
     let messages = json!([{"role": "user", "content": "x".repeat(CONTENT)}]);
-    let body = json!({"model": kind.model, "messages": messages, "max_tokens": CAP, "stream": kind.stream});
+    let body = json!({"model": kind.model, "messages": messages, "max_tokens": MAX_TOKENS, "stream": kind.stream});
     let headers = vec![
         ("x-stub-id", format!("{} {} {number}", kind.model, kind.name)),
         ("x-stub-prompt-tokens", PROMPT.to_string()),
@@ -372,7 +378,7 @@ async fn counted(admin: &Callers, stub: &Callers, model: &str) -> Result<(String
     for record in records.as_array().into_iter().flatten() {
         let mut id = record["id"].as_str().unwrap_or_default().split(' ');
         let (of, name) = (id.next(), id.next());
-        let Some(kind) = ASKED.iter().chain(&STREAMED).find(|kind| Some(kind.name) == name) else { continue };
+        let Some(kind) = NON_STREAMING.iter().chain(&STREAMED).find(|kind| Some(kind.name) == name) else { continue };
         if of != Some(model) {
             continue;
         }
@@ -382,9 +388,9 @@ async fn counted(admin: &Callers, stub: &Callers, model: &str) -> Result<(String
         (least, most) = (least + low, most + high);
     }
     // A client may have hung up before its request reached the stub.
-    let gone = ASKED.iter().chain(&STREAMED).any(|kind| kind.model == model && kind.hang_up.is_some());
+    let gone = NON_STREAMING.iter().chain(&STREAMED).any(|kind| kind.model == model && kind.hang_up.is_some());
     let counted = if gone { requests >= asked } else { requests == asked };
-    let most = if gone { most + (requests.saturating_sub(asked)) * (PROMPT + CAP) } else { most };
+    let most = if gone { most + (requests.saturating_sub(asked)) * (PROMPT + MAX_TOKENS) } else { most };
     let settled = open == 0 && counted && (least..=most).contains(&tokens);
     let line = format!(
         "{model}: {tokens} tokens charged (expected {least} to {most}), {requests} requests charged (the stub \
@@ -394,14 +400,14 @@ async fn counted(admin: &Callers, stub: &Callers, model: &str) -> Result<(String
 }
 
 async fn get(from: &Callers, path: &'static str) -> Result<Value, Failure> {
-    let answer = from.ask(&Ask { path, headers: Vec::new(), body: Default::default() }).await?;
-    Ok(serde_json::from_slice(answer.body())?)
+    let response = from.ask(&Ask { path, headers: Vec::new(), body: Default::default() }).await?;
+    Ok(serde_json::from_slice(response.body())?)
 }
 
 /// Polls `condition` until it returns a value or times out.
 async fn until<T>(what: &str, condition: impl AsyncFn() -> Result<Option<T>, Failure>) -> Result<T, Failure> {
     let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
+    while begun.elapsed() < TIMEOUT {
         if let Some(found) = condition().await? {
             return Ok(found);
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quotum::cluster::Cluster;
 use quotum::cluster::inbox::{Content, Inbox};
-use quotum::ledger::{Message, Say, Totals};
+use quotum::ledger::{CallerOp, CallerUpdate, Message};
 use quotum::{Caller, Callers, Claim, Clock, Limiter, Quota, Unit};
 use tokio::time::{Instant, sleep};
 
@@ -48,7 +48,7 @@ struct Count {
     requests: u64,
     admitted: u64,
     waited: u64,
-    questions: u64,
+    queries: u64,
     /// The amount reserved and not refunded, by caller: in the fleet, and in the central store.
     fleet: HashMap<u64, u64>,
     store: HashMap<u64, u64>,
@@ -104,7 +104,7 @@ async fn measure(case: Case) -> bool {
     let count = lock(&fleet.count);
     let used = 100.0 * count.fleet.values().sum::<u64>() as f64 / count.store.values().sum::<u64>() as f64;
     let waits = 100.0 * count.waited as f64 / count.admitted as f64;
-    let questions = count.questions as f64 / count.requests as f64;
+    let questions = count.queries as f64 / count.requests as f64;
     let is_met = count.over == 0
         && used >= if case.quota.unit() == Unit::Requests { 99.5 } else { 99.0 }
         && if case.is_sticky { waits < 1.0 } else { questions <= 1.15 }
@@ -168,9 +168,12 @@ impl Fleet {
                 && let Content::Messages(messages) = received.content
             {
                 let questions = messages.iter().filter(|message| {
-                    matches!(message, Message::Totals(Totals { say: Say::Ask { .. } | Say::Recall, .. }))
+                    matches!(
+                        message,
+                        Message::Totals(CallerUpdate { say: CallerOp::Ask { .. } | CallerOp::Recall, .. })
+                    )
                 });
-                lock(&self.count).questions += questions.count() as u64;
+                lock(&self.count).queries += questions.count() as u64;
             }
         }
         bytes
@@ -188,7 +191,12 @@ impl Fleet {
         let pod = if case.is_sticky { request.caller % PODS as u64 } else { self.below(PODS as u64) };
         let caller = self.pods[pod as usize].0.caller([request.caller.to_le_bytes()]);
         let is_measured = self.clock.now_ms() / MINUTE_MS == MEASURED;
-        tokio::spawn(ask(caller, request, case.quota, if is_measured { self.count.clone() } else { Arc::default() }));
+        tokio::spawn(send_request(
+            caller,
+            request,
+            case.quota,
+            if is_measured { self.count.clone() } else { Arc::default() },
+        ));
         if is_measured {
             let [reserved, used] = [request.reserved, request.used].map(|claim| claim.amount(case.quota.unit()));
             let mut count = lock(&self.count);
@@ -211,7 +219,7 @@ impl Fleet {
     }
 }
 
-async fn ask(caller: Caller, request: Request, quota: Quota, count: Arc<Mutex<Count>>) {
+async fn send_request(caller: Caller, request: Request, quota: Quota, count: Arc<Mutex<Count>>) {
     let [reserved, used] = [request.reserved, request.used].map(|claim| claim.amount(quota.unit()));
     let begun = Instant::now();
     let Ok(permit) = caller.acquire(request.reserved).await else { return };

@@ -35,16 +35,16 @@ const NOON: u64 = 1_800_000_000_000 + 30_000;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
-struct Set(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl Clock for Set {
+impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_unix_ms(self.0.load(Ordering::Relaxed))
     }
 }
 
 fn main() -> ExitCode {
-    let clock = Set(Arc::new(AtomicU64::new(NOON)));
+    let clock = ManualClock(Arc::new(AtomicU64::new(NOON)));
     let names: Vec<String> = (0..DEPLOYMENTS).map(|number| format!("gpt-4o-region-{number:05}")).collect();
     let quotas = [Quota::tokens(1_000_000).per_minute(), Quota::requests(100_000).per_minute()];
     let keys: Vec<Key> =
@@ -71,12 +71,12 @@ fn main() -> ExitCode {
         }
     });
     table.line("an open window", bytes, windows, Some(MAX_WINDOW));
-    let bytes = allocated(|| tell(&limiter, &keys, false));
+    let bytes = allocated(|| receive_rows(&limiter, &keys, false));
     table.line("a replica that used the window", bytes, windows * TOUCHED_BY as f64, Some(MAX_REPLICA));
     let total = table.total;
-    let bytes = allocated(|| tell(&limiter, &keys, true));
+    let bytes = allocated(|| receive_rows(&limiter, &keys, true));
     table.line("... and transferred rights", bytes, windows * TOUCHED_BY as f64, None);
-    let bytes = allocated(|| ask(&limiter, &keys));
+    let bytes = allocated(|| receive_requests(&limiter, &keys));
     table.line("... and requested rights, and got a reply", bytes, windows * TOUCHED_BY as f64, None);
     let before = limiter.status().ignored;
     let bytes = allocated(|| tick(&limiter));
@@ -162,7 +162,7 @@ fn join(limiter: &Limiter) {
 }
 
 /// Passes the ledger rows for every window, from the `TOUCHED_BY` peers that use its deployment.
-fn tell(limiter: &Limiter, keys: &[Key], gifts: bool) {
+fn receive_rows(limiter: &Limiter, keys: &[Key], with_transfers: bool) {
     limiter.with_ledger(|ledger, now| {
         for (number, key) in keys.iter().enumerate() {
             for replica in touching(number / 2) {
@@ -170,10 +170,10 @@ fn tell(limiter: &Limiter, keys: &[Key], gifts: bool) {
                     replica: id(replica),
                     key: *key,
                     window: window(key),
-                    version: 1 + u64::from(gifts),
+                    version: 1 + u64::from(with_transfers),
                     reserved: 1_000,
                     refunded: 100,
-                    given: if gifts { vec![(id(0), 1)] } else { Vec::new() },
+                    given: if with_transfers { vec![(id(0), 1)] } else { Vec::new() },
                     spendable: 5_000,
                     demand: 100,
                     typical: 10,
@@ -189,7 +189,7 @@ fn touching(deployment: usize) -> impl Iterator<Item = usize> {
     (0..TOUCHED_BY).map(move |place| 1 + (deployment + place * 17) % (ROSTER - 1))
 }
 
-fn ask(limiter: &Limiter, keys: &[Key]) {
+fn receive_requests(limiter: &Limiter, keys: &[Key]) {
     limiter.with_ledger(|ledger, now| {
         for (number, key) in keys.iter().enumerate() {
             for (place, replica) in touching(number / 2).enumerate() {

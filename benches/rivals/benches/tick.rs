@@ -24,12 +24,12 @@ const MINUTE: u64 = 60_000;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Targets with 1,000 limits and 300 peers, in ms: the total time of a tick, and the longest single lock hold.
-const MOST: (f64, f64) = (10.0, 1.0);
+const MAX_MS: (f64, f64) = (10.0, 1.0);
 
 #[derive(Clone, Debug)]
-struct Set(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl Clock for Set {
+impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_unix_ms(self.0.load(Ordering::Relaxed))
     }
@@ -47,11 +47,11 @@ fn main() -> ExitCode {
             ("every limit is short of rights, and peers have some", fleet.short(10)),
             ("the next windows open", fleet.roll()),
         ] {
-            let (all, most) = worst(&ticks);
-            let met = all <= MOST.0 && most <= MOST.1;
+            let (all, most) = medians(&ticks);
+            let met = all <= MAX_MS.0 && most <= MAX_MS.1;
             missed |= is_goal && !met;
             let verdict = if met { "met" } else { "missed" };
-            let target = if is_goal { format!("<= {} and {}: {verdict}", MOST.0, MOST.1) } else { String::new() };
+            let target = if is_goal { format!("<= {} and {}: {verdict}", MAX_MS.0, MAX_MS.1) } else { String::new() };
             println!("| {limits} | {peers} | {what} | {all:.2} | {most:.2} | {target} |");
         }
     }
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
 }
 
 /// Returns the median over the ticks of their total time, and of their longest lock hold.
-fn worst(ticks: &[Vec<f64>]) -> (f64, f64) {
+fn medians(ticks: &[Vec<f64>]) -> (f64, f64) {
     let median = |mut all: Vec<f64>| {
         all.sort_unstable_by(f64::total_cmp);
         all[all.len() / 2]
@@ -70,7 +70,7 @@ fn worst(ticks: &[Vec<f64>]) -> (f64, f64) {
 
 struct Fleet {
     limiter: Limiter,
-    clock: Set,
+    clock: ManualClock,
     names: Vec<String>,
     peers: usize,
     version: u64,
@@ -92,7 +92,7 @@ fn slot(replica: usize) -> Slot {
 impl Fleet {
     /// Returns a pod that has joined a fleet with this many peers, and whose limits are all in use.
     fn new(limits: usize, peers: usize) -> Self {
-        let clock = Set(Arc::new(AtomicU64::new(NOON)));
+        let clock = ManualClock(Arc::new(AtomicU64::new(NOON)));
         let names: Vec<String> = (0..limits).map(|limit| format!("gpt-4o-region-{limit:05}")).collect();
         let builder = Limiter::builder().clock(clock.clone()).seed(1);
         let builder = names.iter().fold(builder, |builder, name| builder.deployment(name, [quota()]));
@@ -100,7 +100,7 @@ impl Fleet {
         let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
         limiter.attach(id(0), slot(0), settings, INTERVAL).expect("it joins once");
         let mut fleet = Self { limiter, clock, names, peers, version: 0 };
-        fleet.hear();
+        fleet.contact_peers();
         fleet.limiter.with_ledger(|ledger, now| {
             ledger.handle_listing(&(0..=peers).map(|replica| slot(replica).addr).collect::<Vec<_>>(), now);
             let member = |replica| Member {
@@ -119,12 +119,12 @@ impl Fleet {
         });
         fleet.tick();
         assert!(fleet.limiter.status().has_share, "{:?}", fleet.limiter.status().blocked);
-        (1..=peers).for_each(|peer| fleet.tell(peer, 100));
+        (1..=peers).for_each(|peer| fleet.receive_rows(peer, 100));
         fleet
     }
 
     /// Records two-way contact with every peer.
-    fn hear(&mut self) {
+    fn contact_peers(&mut self) {
         let peers = self.peers;
         self.limiter.with_ledger(|ledger, now| {
             for from in (1..=peers).map(id) {
@@ -134,7 +134,7 @@ impl Fleet {
     }
 
     /// Passes the ledger a peer's rows for every limit, with `spendable` rights left.
-    fn tell(&mut self, peer: usize, spendable: i64) {
+    fn receive_rows(&mut self, peer: usize, spendable: i64) {
         self.version += 1;
         let now = self.clock.now().unix_ms();
         let window = WindowId::starting(Timestamp::from_unix_ms(now - now % MINUTE));
@@ -166,7 +166,7 @@ impl Fleet {
     /// Advances the clock by one interval and runs a tick. Returns the duration of each lock hold, in ms.
     fn tick(&mut self) -> Vec<f64> {
         self.clock.0.fetch_add(INTERVAL.as_millis() as u64, Ordering::Relaxed);
-        self.hear();
+        self.contact_peers();
         let mut parts = Vec::new();
         let mut timed = |begun: f64| parts.push(cpu_ms() - begun);
         let begun = cpu_ms();
@@ -184,7 +184,7 @@ impl Fleet {
     /// Runs ticks. Before each one, this pod and one in `part` of its peers use every limit.
     fn busy(&mut self, ticks: usize, part: usize) -> Vec<Vec<f64>> {
         let tick = |at| {
-            (1..=self.peers).filter(|peer| peer % part == at % part).for_each(|peer| self.tell(peer, 100));
+            (1..=self.peers).filter(|peer| peer % part == at % part).for_each(|peer| self.receive_rows(peer, 100));
             self.spend(1);
             self.tick()
         };
@@ -193,7 +193,7 @@ impl Fleet {
 
     /// Runs ticks while every wallet is nearly empty and the peers have plenty of rights.
     fn short(&mut self, ticks: usize) -> Vec<Vec<f64>> {
-        (1..=self.peers).for_each(|peer| self.tell(peer, 3_000));
+        (1..=self.peers).for_each(|peer| self.receive_rows(peer, 3_000));
         let standing = self.limiter.get(&self.names[0]).expect("configured").standings()[0];
         self.spend(standing.spendable - 2 * ticks as u64);
         let tick = |_| {

@@ -90,7 +90,7 @@ fn main() -> ExitCode {
     println!("| table | load time, ms | memory, MB | peak memory, MB |");
     println!("|---|---:|---:|---:|");
     for (name, _) in ENCODINGS {
-        let Some([ms, resident, peak]) = loaded(name) else {
+        let Some([ms, resident, peak]) = measure_load(name) else {
             eprintln!("tokenizer: cannot load {name}");
             return ExitCode::from(2);
         };
@@ -162,7 +162,7 @@ fn load(name: &str) -> ExitCode {
 
 /// Returns a table's load time in ms, and its resident and peak memory in MB. Each is the median over several new
 /// processes.
-fn loaded(name: &str) -> Option<[f64; 3]> {
+fn measure_load(name: &str) -> Option<[f64; 3]> {
     let mut rounds = [const { Vec::new() }; 3];
     for _ in 0..ROUNDS {
         let output = Command::new(std::env::current_exe().ok()?).args([LOAD, name]).output().ok()?;

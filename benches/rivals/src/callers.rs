@@ -40,7 +40,7 @@ pub struct Ask {
 #[derive(Debug)]
 pub struct Begun {
     /// The response with its unread body. Dropping the whole struct closes the connection.
-    pub answer: Response<Incoming>,
+    pub response: Response<Incoming>,
     connection: SendRequest<Full<Bytes>>,
 }
 
@@ -64,7 +64,7 @@ impl Callers {
         let request = request.body(Full::new(ask.body.clone()))?;
         let mut connection = self.connection().await?;
         let answer = connection.send_request(request).await?;
-        Ok(Begun { answer, connection })
+        Ok(Begun { response: answer, connection })
     }
 
     /// Sends a request and reads the complete response.
@@ -72,7 +72,7 @@ impl Callers {
     /// # Errors
     /// If no response arrives, or its body is cut off.
     pub async fn ask(&self, ask: &Ask) -> Result<Response<Bytes>, Failure> {
-        let Begun { answer, connection } = self.send(ask).await?;
+        let Begun { response: answer, connection } = self.send(ask).await?;
         let (head, body) = answer.into_parts();
         let body = body.collect().await?.to_bytes();
         self.idle().push(connection);

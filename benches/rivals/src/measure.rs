@@ -86,18 +86,18 @@ impl Figures {
 /// Runs the contenders in interleaved batches on `threads` threads, and returns their results in the same order. An
 /// extra 10% of rounds runs first as a warm-up.
 pub fn race(contenders: &[Contender], threads: usize, times: Times) -> Vec<Figures> {
-    let meeting = Meeting::new(threads);
+    let barrier = SpinBarrier::new(threads);
     let warm_up = times.rounds / 10;
-    let batches: Vec<usize> = contenders.iter().map(|contender| batch_of(contender, times.batch)).collect();
+    let batches: Vec<usize> = contenders.iter().map(|contender| batch_size(contender, times.batch)).collect();
     let worker = |thread: usize| {
         let mut own = vec![Vec::with_capacity(times.rounds); contenders.len()];
         for round in 0..warm_up + times.rounds {
             for turn in 0..contenders.len() {
-                let place = (round + turn) % contenders.len();
-                meeting.wait();
-                let lap = Lap::of(|| contenders[place].run(thread, batches[place]));
+                let index = (round + turn) % contenders.len();
+                barrier.wait();
+                let lap = Lap::of(|| contenders[index].run(thread, batches[index]));
                 if round >= warm_up {
-                    own[place].push(lap);
+                    own[index].push(lap);
                 }
             }
         }
@@ -108,20 +108,20 @@ pub fn race(contenders: &[Contender], threads: usize, times: Times) -> Vec<Figur
         let workers: Vec<_> = (0..threads).map(|thread| scope.spawn(move || worker(thread))).collect();
         workers.into_iter().map(|worker| worker.join().expect("a contender does not panic")).collect()
     });
-    let figure = |place: usize, round: usize| {
-        let laps: Vec<Lap> = all.iter().map(|own| own[place][round]).collect();
+    let figure = |index: usize, round: usize| {
+        let laps: Vec<Lap> = all.iter().map(|own| own[index][round]).collect();
         let mean = laps.iter().map(|lap| lap.cpu_ns as f64).sum::<f64>() / threads as f64;
-        side_by_side(&laps).then_some(mean / batches[place] as f64)
+        ran_in_parallel(&laps).then_some(mean / batches[index] as f64)
     };
-    (0..contenders.len()).map(|place| Figures((0..times.rounds).map(|round| figure(place, round)).collect())).collect()
+    (0..contenders.len()).map(|index| Figures((0..times.rounds).map(|round| figure(index, round)).collect())).collect()
 }
 
 /// Returns the number of operations that take about `duration`.
-fn batch_of(contender: &Contender<'_>, long: Duration) -> usize {
+fn batch_size(contender: &Contender<'_>, duration: Duration) -> usize {
     const TRIAL: usize = 1_000;
     contender.run(0, TRIAL);
     let trial = Lap::of(|| contender.run(0, TRIAL));
-    (long.as_nanos() as usize * TRIAL / trial.cpu_ns.max(1) as usize).max(1)
+    (duration.as_nanos() as usize * TRIAL / trial.cpu_ns.max(1) as usize).max(1)
 }
 
 /// The start, end and CPU time of one thread's batch.
@@ -144,7 +144,7 @@ impl Lap {
 
 /// Returns whether every thread ran for at least 90% of the round. On a busy machine, threads often run one after
 /// another, and such a round does not measure contention.
-fn side_by_side(laps: &[Lap]) -> bool {
+fn ran_in_parallel(laps: &[Lap]) -> bool {
     let first = laps.iter().map(|lap| lap.start_ns).min().unwrap_or_default();
     let last = laps.iter().map(|lap| lap.end_ns).max().unwrap_or_default();
     let all_ran = |lap: &Lap| lap.cpu_ns * 10 >= (last - first) * 9;
@@ -163,19 +163,19 @@ fn clock_ns(clock: ClockId) -> u64 {
 }
 
 /// A spinning barrier. Waking a sleeping thread would take longer than a batch.
-struct Meeting {
+struct SpinBarrier {
     threads: usize,
     arrived: AtomicUsize,
 }
 
-impl Meeting {
+impl SpinBarrier {
     const fn new(threads: usize) -> Self {
         Self { threads, arrived: AtomicUsize::new(0) }
     }
 
     fn wait(&self) {
-        let place = self.arrived.fetch_add(1, Ordering::SeqCst);
-        let full = (place / self.threads + 1) * self.threads;
+        let index = self.arrived.fetch_add(1, Ordering::SeqCst);
+        let full = (index / self.threads + 1) * self.threads;
         let mut spins = 0u32;
         while self.arrived.load(Ordering::SeqCst) < full {
             spins += 1;
@@ -206,16 +206,16 @@ mod tests {
     #[test]
     fn rounds_without_parallelism_are_invalid() {
         let lap = |start_ns, end_ns, cpu_ns| Lap { start_ns, end_ns, cpu_ns };
-        assert!(side_by_side(&[lap(0, 100, 98), lap(2, 100, 96)]));
-        assert!(!side_by_side(&[lap(0, 100, 98), lap(100, 200, 98)]));
-        assert!(!side_by_side(&[lap(0, 100, 98), lap(0, 100, 40)]));
+        assert!(ran_in_parallel(&[lap(0, 100, 98), lap(2, 100, 96)]));
+        assert!(!ran_in_parallel(&[lap(0, 100, 98), lap(100, 200, 98)]));
+        assert!(!ran_in_parallel(&[lap(0, 100, 98), lap(0, 100, 40)]));
     }
 
     #[test]
     fn contenders_run_equally_often() {
         let turns: [AtomicUsize; 2] = Default::default();
-        let count = |place: usize| {
-            let turns = &turns[place];
+        let count = |index: usize| {
+            let turns = &turns[index];
             Contender::new("x", None, move |_, _| {
                 turns.fetch_add(1, Ordering::Relaxed);
             })

@@ -20,7 +20,7 @@ use serde_json::Value;
 const STARTS_WITHIN: Duration = Duration::from_secs(20);
 
 /// How often to check whether a server that prints no address is listening.
-const ASKED_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a process may take to exit after a signal before it is killed.
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ impl Process {
         let begun = Instant::now();
         // Polling is the only way to find out that it is listening.
         while TcpStream::connect(at).is_err() {
-            if process.ends_within(ASKED_EVERY)? || begun.elapsed() > STARTS_WITHIN {
+            if process.ends_within(POLL_INTERVAL)? || begun.elapsed() > STARTS_WITHIN {
                 return Err(Error::other("the server did not start listening"));
             }
         }

@@ -18,10 +18,10 @@ use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::prelude::*;
 
 /// How often a blocked thread checks for Ctrl-C.
-const SIGNALS_EVERY: Duration = Duration::from_millis(100);
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long background tasks get to stop at process exit.
-const STOP_WITHIN: Duration = Duration::from_millis(200);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The runtime and the id of the process that started it. Its threads do not survive a fork.
 static RUNTIME: Mutex<Option<(u32, Runtime)>> = Mutex::new(None);
@@ -30,8 +30,8 @@ static RUNTIME: Mutex<Option<(u32, Runtime)>> = Mutex::new(None);
 pub(crate) fn runtime() -> PyResult<Handle> {
     let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
     let pid = std::process::id();
-    if let Some((of, runtime)) = runtime.as_ref()
-        && *of == pid
+    if let Some((owner_pid, runtime)) = runtime.as_ref()
+        && *owner_pid == pid
     {
         return Ok(runtime.handle().clone());
     }
@@ -70,7 +70,7 @@ pub(crate) fn start_log() {
 pub(crate) fn stop() {
     let runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner).take();
     match runtime {
-        Some((pid, runtime)) if pid == std::process::id() => runtime.shutdown_timeout(STOP_WITHIN),
+        Some((pid, runtime)) if pid == std::process::id() => runtime.shutdown_timeout(SHUTDOWN_TIMEOUT),
         other => std::mem::forget(other),
     }
 }
@@ -83,11 +83,14 @@ pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output
     let (done, mut result) = oneshot::channel();
     runtime.spawn(async move { done.send(task.await) });
     loop {
-        let looked = py.detach(|| runtime.block_on(async { tokio::time::timeout(SIGNALS_EVERY, &mut result).await }));
-        match looked {
+        let polled =
+            py.detach(|| runtime.block_on(async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, &mut result).await }));
+        match polled {
             Ok(Ok(Ok(value))) => return Ok(value),
             Ok(_) => {
-                return Err(PyRuntimeError::new_err("quotum's background task ended unexpectedly. Nothing is reserved"));
+                return Err(PyRuntimeError::new_err(
+                    "quotum's background task ended unexpectedly. Nothing is reserved",
+                ));
             }
             Err(_) => py.check_signals().inspect_err(|_| abort.abort())?,
         }
@@ -132,7 +135,7 @@ where
             let _ = event_loop.call_method1(py, "call_soon_threadsafe", (delivery,));
             let is_closed = event_loop.call_method0(py, "is_closed").and_then(|is_closed| is_closed.extract(py));
             if is_closed.unwrap_or(true) {
-                drop(taken(&result));
+                drop(take_result(&result));
             }
         });
     });
@@ -174,7 +177,7 @@ struct Delivery {
     result: Arc<Mutex<Option<Converted>>>,
 }
 
-fn taken(result: &Mutex<Option<Converted>>) -> Option<Converted> {
+fn take_result(result: &Mutex<Option<Converted>>) -> Option<Converted> {
     result.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
@@ -186,7 +189,7 @@ impl Delivery {
     }
 
     fn __call__(&self, py: Python<'_>) -> PyResult<()> {
-        let result = taken(&self.result);
+        let result = take_result(&self.result);
         let is_wanted = !self.waiting.call_method0(py, "done")?.extract::<bool>(py)?;
         let Some(result) = result.filter(|_| is_wanted) else { return Ok(()) };
         match result(py) {

@@ -10,7 +10,7 @@ use crate::permit::{Permit, claim};
 use crate::pod::direct::{Source, Target, Template};
 use crate::process::{PerProcess, lock};
 use crate::quota::Standing;
-use crate::request::{Place, Request};
+use crate::request::{Location, Request};
 
 /// A per-caller limit: the quotas that apply separately to each caller.
 #[pyclass(name = "Callers", module = "quotum", frozen)]
@@ -128,10 +128,10 @@ impl Caller {
         let place = match route {
             Route::Local(limiter, id) => {
                 let callers = || handle.get(id, || template.find(&limiter).map_err(PyValueError::new_err));
-                Place::Local(Source::Caller(self.handle.get(id, || Ok(Arc::new(callers()?.caller(&self.values))))?))
+                Location::Local(Source::Caller(self.handle.get(id, || Ok(Arc::new(callers()?.caller(&self.values))))?))
             }
-            Route::Remote(member) => Place::Remote(member, Target::Caller(template.clone(), self.values.clone())),
+            Route::Remote(member) => Location::Remote(member, Target::Caller(template.clone(), self.values.clone())),
         };
-        Ok(Request { name: format!("each {}", template.each), place, has_peers })
+        Ok(Request { name: format!("each {}", template.each), location: place, has_peers })
     }
 }

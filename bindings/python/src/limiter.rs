@@ -22,11 +22,11 @@ use crate::exchange::Gate;
 use crate::permit::{Permit, claim};
 use crate::pod::direct::{Deployment, Limits, Source, Target, Template, class_handle};
 use crate::pod::metered::Deployments;
-use crate::pod::{LEAVE_WITHIN, Member, Membership, Mode};
+use crate::pod::{LEAVE_TIMEOUT, Member, Membership, Mode};
 use crate::process::{PerProcess, lock};
 use crate::quota::{Quota, Standing, seconds};
-use crate::request::{Place, Request};
-use crate::settings::{self, Passed, Settings};
+use crate::request::{Location, Request};
+use crate::settings::{self, JoinArguments, Settings};
 
 /// LiteLLM's names of limits, all of them per minute.
 pub(crate) const LIMITS: [(&str, Unit); 4] =
@@ -175,7 +175,7 @@ impl Limiter {
         let (route, has_peers) = self.route(reserves)?;
         let place = match route {
             Route::Local(limiter, _) => {
-                Place::Local(Source::Deployment(deployment.to_owned(), class_handle(handle(&limiter)?, class)))
+                Location::Local(Source::Deployment(deployment.to_owned(), class_handle(handle(&limiter)?, class)))
             }
             Route::Remote(member) => {
                 let limits = &lock(&self.state).limits;
@@ -183,10 +183,10 @@ impl Limiter {
                     // Raises the same unknown-deployment error as the owner would.
                     handle(&build(limits)?)?;
                 }
-                Place::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
+                Location::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
             }
         };
-        Ok(Request { name: deployment.to_owned(), place, has_peers })
+        Ok(Request { name: deployment.to_owned(), location: place, has_peers })
     }
 
     /// Starts to join. Returns `None` if there is nothing to do.
@@ -411,7 +411,7 @@ impl Limiter {
     ) -> PyResult<()> {
         let interval = interval.map(|value| seconds("interval", value)).transpose()?;
         let patience = patience.map(|value| seconds("patience", value)).transpose()?;
-        let passed = Passed {
+        let passed = JoinArguments {
             seeds,
             listen,
             advertise,
@@ -458,7 +458,7 @@ impl Limiter {
 
     #[pyo3(signature = (*_error))]
     fn __exit__(&self, py: Python<'_>, _error: &Bound<'_, pyo3::types::PyTuple>) -> PyResult<()> {
-        self.leave(py, LEAVE_WITHIN.as_secs_f64()).map(drop)
+        self.leave(py, LEAVE_TIMEOUT.as_secs_f64()).map(drop)
     }
 
     fn __aenter__<'py>(slf: Bound<'py, Self>, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -468,7 +468,7 @@ impl Limiter {
     #[pyo3(signature = (*_error))]
     fn __aexit__<'py>(&self, py: Python<'py>, _error: &Bound<'_, pyo3::types::PyTuple>) -> PyResult<Bound<'py, PyAny>> {
         // The awaited value must be falsy, or Python would suppress an exception raised in the `async with` block.
-        let Some(left) = self.leaving(LEAVE_WITHIN) else { return background::ready(py, Ok(())) };
+        let Some(left) = self.leaving(LEAVE_TIMEOUT) else { return background::ready(py, Ok(())) };
         background::awaitable(py, async move {
             left.await;
             Ok(())
@@ -480,8 +480,8 @@ impl Limiter {
     }
 }
 
-fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
-    if let Ok(limits) = written.cast::<PyDict>() {
+fn quotas_of(id: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
+    if let Ok(limits) = value.cast::<PyDict>() {
         let mut quotas = Vec::new();
         for (name, amount) in limits {
             let name: String = name.extract()?;
@@ -504,29 +504,29 @@ fn quotas_of(id: &str, written: &Bound<'_, PyAny>) -> PyResult<Vec<Quota>> {
         }
         return Ok(quotas);
     }
-    if written.is_instance_of::<PyString>() {
+    if value.is_instance_of::<PyString>() {
         return Err(PyTypeError::new_err(format!(
             "the limits of {id:?} must not be a string. Use a dict such as {{\"tpm\": 100_000}}"
         )));
     }
-    if let Ok(quota) = written.cast::<Quota>() {
+    if let Ok(quota) = value.cast::<Quota>() {
         return Ok(vec![*quota.get()]);
     }
-    let quotas = written.try_iter()?.map(|quota| Ok(*quota?.cast::<Quota>().map_err(PyErr::from)?.get()));
+    let quotas = value.try_iter()?.map(|quota| Ok(*quota?.cast::<Quota>().map_err(PyErr::from)?.get()));
     quotas.collect()
 }
 
 /// Parses the `mode` argument: `"strict"`, `"observe"` or `{"elastic": 0.05}`.
-fn mode_of(written: &Bound<'_, PyAny>) -> PyResult<Mode> {
-    let wrong = || PyValueError::new_err("invalid mode. Use \"strict\", \"observe\" or {\"elastic\": 0.05}");
-    if let Ok(name) = written.extract::<String>() {
+fn mode_of(value: &Bound<'_, PyAny>) -> PyResult<Mode> {
+    let invalid = || PyValueError::new_err("invalid mode. Use \"strict\", \"observe\" or {\"elastic\": 0.05}");
+    if let Ok(name) = value.extract::<String>() {
         return match name.as_str() {
             "strict" => Ok(Mode::Strict),
             "observe" => Ok(Mode::Observe),
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         };
     }
-    let beta: f64 = written.get_item("elastic").and_then(|beta| beta.extract()).map_err(|_| wrong())?;
+    let beta: f64 = value.get_item("elastic").and_then(|beta| beta.extract()).map_err(|_| invalid())?;
     let mode = Mode::Elastic { beta };
     mode.parse().map_err(PyValueError::new_err)?;
     Ok(mode)

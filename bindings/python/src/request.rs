@@ -14,7 +14,7 @@ use crate::pod::direct::{Call, Source, Target};
 use crate::quota::Standing;
 
 /// The location of a limit: in this process, or at the pod's owner.
-pub(crate) enum Place {
+pub(crate) enum Location {
     Local(Source),
     Remote(Arc<Member>, Target),
 }
@@ -22,7 +22,7 @@ pub(crate) enum Place {
 pub(crate) struct Request {
     /// The value of `Permit.deployment`.
     pub(crate) name: String,
-    pub(crate) place: Place,
+    pub(crate) location: Location,
     /// Whether there are other pods whose rights could be waited for.
     pub(crate) has_peers: bool,
 }
@@ -31,8 +31,8 @@ impl Request {
     /// Reserves. With `waits` it waits for rights from peers.
     pub(crate) fn acquire(self, py: Python<'_>, claim: Claim, waits: bool) -> PyResult<Permit> {
         let waits = waits && self.has_peers;
-        let reserved = match &self.place {
-            Place::Local(source) if !waits => {
+        let reserved = match &self.location {
+            Location::Local(source) if !waits => {
                 let held = py.detach(|| source.try_acquire(claim)).map_err(|refusal| denied(*refusal))?;
                 Reserved { reservation: Reservation::Local(held), name: self.name, claim }
             }
@@ -45,25 +45,25 @@ impl Request {
         let waits = self.has_peers;
         let keywords = [("loop", py.import("asyncio")?.call_method0("get_running_loop")?)].into_py_dict(py)?;
         let waiting = py.import("quotum._acquiring")?.call_method("Acquiring", (), Some(&keywords))?;
-        match self.place {
-            Place::Local(_) if !waits => background::resolve(waiting, self.acquire(py, claim, false)),
+        match self.location {
+            Location::Local(_) if !waits => background::resolve(waiting, self.acquire(py, claim, false)),
             _ => background::resolve_later(waiting, self.reserve(claim, waits)),
         }
     }
 
     pub(crate) fn standings(self, py: Python<'_>) -> PyResult<Vec<Standing>> {
-        match self.place {
-            Place::Local(source) => Ok(py.detach(|| source.standings())),
-            Place::Remote(member, target) => background::wait(py, member.standings(target))?,
+        match self.location {
+            Location::Local(source) => Ok(py.detach(|| source.standings())),
+            Location::Remote(member, target) => background::wait(py, member.standings(target))?,
         }
     }
 
     async fn reserve(self, claim: Claim, waits: bool) -> PyResult<Reserved> {
-        let reservation = match self.place {
-            Place::Local(source) => {
+        let reservation = match self.location {
+            Location::Local(source) => {
                 Reservation::Local(source.acquire(claim).await.map_err(|refusal| denied(*refusal))?)
             }
-            Place::Remote(member, target) => {
+            Location::Remote(member, target) => {
                 Reservation::Remote(member.reserve(Call::Reserve { target, claim: claim.into(), waits }).await?)
             }
         };

@@ -12,7 +12,7 @@ use quotum::{Builder, EnvError};
 
 /// The arguments of `join()`.
 #[derive(Debug, Default)]
-pub(crate) struct Passed {
+pub(crate) struct JoinArguments {
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) listen: Option<String>,
     pub(crate) advertise: Option<String>,
@@ -27,7 +27,7 @@ pub(crate) struct Passed {
     pub(crate) state_dir: Option<PathBuf>,
 }
 
-impl Passed {
+impl JoinArguments {
     /// Returns the name of the argument that overrides a variable, and its value if it was passed.
     fn argument(&self, variable: &str) -> Option<(&'static str, Option<String>)> {
         Some(match variable {
@@ -64,7 +64,7 @@ pub(crate) struct Settings {
 impl Settings {
     /// # Errors
     /// Names the setting that cannot be used.
-    pub(crate) fn read(passed: &Passed) -> Result<Self, String> {
+    pub(crate) fn read(passed: &JoinArguments) -> Result<Self, String> {
         let env = |name: &str| passed.argument(name).and_then(|(_, value)| value).or_else(|| environment(name));
         let (mut config, key_file) = settings::cluster(&env).map_err(|error| passed.describe(&error))?;
         config.insecure = passed.insecure;

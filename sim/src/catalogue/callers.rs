@@ -17,16 +17,16 @@ const IN_STORMS: &[(&str, f64)] = &[("a caller waits for its rights", 0.5), ("ha
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-callers",
-        about: "the faults of swarm, with per-caller limits",
-        most_seeds: u64::MAX,
+        description: "the faults of swarm, with per-caller limits",
+        max_seeds: u64::MAX,
         twice_every: 4,
         draw: |seed| with_callers(swarm_faults(seed), seed),
         requires: Requires { sometimes: IN_STORMS, ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-callers",
-        about: "the faults of pods-swarm, with per-caller limits",
-        most_seeds: 400,
+        description: "the faults of pods-swarm, with per-caller limits",
+        max_seeds: 400,
         twice_every: 6,
         draw: |seed| with_callers(pods::swarm(seed), seed),
         requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },
@@ -35,12 +35,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 /// A caller's window is the deployment's window, at most this long, times a factor from `LONGER`. Longer windows let
 /// replicas join and leave in mid-window.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_BASE_WINDOW: Duration = Duration::from_secs(60);
 const LONGER: [u32; 4] = [1, 1, 3, 10];
 
 fn with_callers(mut plan: Plan, seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "limits of callers");
-    let window = plan.quotas[0].window().duration().min(LONGEST) * rng.pick(&LONGER);
+    let window = plan.quotas[0].window().duration().min(MAX_BASE_WINDOW) * rng.pick(&LONGER);
     plan.callers = vec![Quota::tokens(rng.pick(&[1, 2, 7, 100, 20_000])).per(window)];
     if rng.chance(0.5) {
         plan.callers.push(Quota::requests(rng.between(1, 60)).per(window));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quotum::ledger::WindowKind;
 use quotum::{Mode, Portion, Quota, Unit};
 
-use super::{SECOND, base, size, swarm_faults};
+use super::{SECOND, base_plan, set_load, swarm_faults};
 use crate::Micros;
 use crate::changes::{Limits, all_quotas};
 use crate::fault::{Fault, Scheduled};
@@ -21,9 +21,9 @@ use crate::workload::Shape;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "changes",
-        about: "windows, kinds, units and modes change, and deployments are removed and re-added: at most the \
+        description: "windows, kinds, units and modes change, and deployments are removed and re-added: at most the \
              larger limit",
-        most_seeds: 1_000,
+        max_seeds: 1_000,
         twice_every: 6,
         draw: changes,
         requires: Requires {
@@ -38,9 +38,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "changes-held",
-        about: "the rate and burst of a bucket change; only some replicas have it configured, and the others hold \
+        description: "the rate and burst of a bucket change; only some replicas have it configured, and the others hold \
              rights for them",
-        most_seeds: 200,
+        max_seeds: 200,
         twice_every: 6,
         draw: held,
         requires: Requires { sometimes: &[("rights transferred", 0.9)], ..Requires::NOTHING },
@@ -50,13 +50,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// Changes limits, with or without other faults. Without other faults, the most generous limit is the bound.
 fn changes(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "changes");
-    let mut plan = if rng.chance(0.3) { swarm_faults(seed) } else { quiet(seed, &mut rng, 60 * SECOND) };
+    let mut plan = if rng.chance(0.3) { swarm_faults(seed) } else { fault_free(seed, &mut rng, 60 * SECOND) };
     vary(&mut plan, &mut rng);
     plan
 }
 
 /// In 20% of the seeds, replaces the plan's changes of amounts with full reconfigurations.
-pub(super) fn sometimes(plan: &mut Plan, seed: u64) {
+pub(super) fn maybe_reconfigure(plan: &mut Plan, seed: u64) {
     let mut rng = Rng::stream(seed, "storm of changes");
     if rng.chance(0.2) {
         vary(plan, &mut rng);
@@ -64,17 +64,17 @@ pub(super) fn sometimes(plan: &mut Plan, seed: u64) {
 }
 
 /// Returns a plan without faults whose load exceeds the limit.
-fn quiet(seed: u64, rng: &mut Rng, end: Micros) -> Plan {
+fn fault_free(seed: u64, rng: &mut Rng, end: Micros) -> Plan {
     let slots = rng.pick(&[1, 2, 3, 3, 4, 5]);
     let window_s = rng.pick(&[4, 6, 10]);
-    let mut plan = base(seed, rng, slots, window_s);
+    let mut plan = base_plan(seed, rng, slots, window_s);
     plan.end = end;
     plan.storm = end - (9 + 3 * window_s) * SECOND;
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One, Shape::Bursts]);
     plan.workload.hold = (SECOND / 10, 3 * SECOND);
     let reservations = rng.pick(&[3.0, 10.0, 30.0]);
     let load = rng.pick(&[1.5, 5.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     plan.workload.rate = plan.workload.rate.min(200.0);
     plan
 }
@@ -82,7 +82,7 @@ fn quiet(seed: u64, rng: &mut Rng, end: Micros) -> Plan {
 /// A bucket that only some replicas have configured. Its rate and burst change while membership is stable.
 fn held(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "changes-held");
-    let mut plan = quiet(seed, &mut rng, 100 * SECOND);
+    let mut plan = fault_free(seed, &mut rng, 100 * SECOND);
     plan.slots = plan.slots.max(2);
     let (amount, window) = (plan.quotas[0].amount(), plan.quotas[0].window().duration());
     let mut sets = vec![Vec::new(), vec![Quota::tokens(amount).per(window).bucket(amount)]];
@@ -91,11 +91,11 @@ fn held(seed: u64) -> Plan {
         let burst = amount * rng.pick(&[75, 100, 100, 150]) / 100;
         sets.push(vec![Quota::tokens(rate).per(window).bucket(burst)]);
     }
-    give(&mut plan, sets.into_iter().map(|quotas| Limits { quotas, mode: Mode::Strict }).collect());
-    let knowing = rng.between(1, plan.slots as u64 - 1) as usize;
+    install_sets(&mut plan, sets.into_iter().map(|quotas| Limits { quotas, mode: Mode::Strict }).collect());
+    let configured = rng.between(1, plan.slots as u64 - 1) as usize;
     let mut at = 2 * SECOND;
     for to in 1..plan.sets.len() {
-        for slot in 0..knowing {
+        for slot in 0..configured {
             at += rng.between(1_000, SECOND);
             plan.faults.push(Scheduled { at, until: at + 1, fault: Fault::Change { to, only: Some(slot), pause: 0 } });
         }
@@ -106,7 +106,7 @@ fn held(seed: u64) -> Plan {
 }
 
 /// Installs these sets of limits in a plan. Replicas start with the first.
-fn give(plan: &mut Plan, sets: Vec<Limits>) {
+fn install_sets(plan: &mut Plan, sets: Vec<Limits>) {
     plan.mode = Mode::Strict;
     plan.quotas = all_quotas(&sets);
     let lead = plan.quotas.iter().map(|quota| quota.lead()).min().unwrap_or_default();
@@ -120,11 +120,11 @@ fn vary(plan: &mut Plan, rng: &mut Rng) {
     let mut sets = vec![first.clone()];
     for _ in 0..rng.between(1, 3) {
         let mode = if rng.chance(0.1) { Mode::Elastic { beta: Portion::percent(10) } } else { Mode::Strict };
-        sets.push(Limits { quotas: other(&first.quotas, rng), mode });
+        sets.push(Limits { quotas: vary_quotas(&first.quotas, rng), mode });
     }
     let removed = sets.len();
     sets.push(Limits { quotas: Vec::new(), mode: Mode::Strict });
-    give(plan, sets);
+    install_sets(plan, sets);
     plan.faults.retain(|scheduled| !matches!(scheduled.fault, Fault::Limits { .. }));
     let mut at = rng.between(SECOND, plan.storm / 2);
     for _ in 0..rng.between(2, 8) {
@@ -147,7 +147,7 @@ fn vary(plan: &mut Plan, rng: &mut Rng) {
 }
 
 /// Returns a variation of `quotas` in which the first has a different window length, kind, amount or unit.
-fn other(quotas: &[Quota], rng: &mut Rng) -> Vec<Quota> {
+fn vary_quotas(quotas: &[Quota], rng: &mut Rng) -> Vec<Quota> {
     let (quota, rest) = (quotas[0], &quotas[1..]);
     let (amount, window) = (quota.amount(), quota.window().duration());
     let plain = |amount: u64, window: Duration| Quota::new(quota.unit(), amount.max(1), window).expect("in range");
@@ -156,7 +156,7 @@ fn other(quotas: &[Quota], rng: &mut Rng) -> Vec<Quota> {
     let changed = match rng.below(10) {
         0..4 => {
             let length = rng.pick(&[(1, 4), (1, 2), (2, 3), (3, 2), (2, 1)]);
-            plain(amount * rng.pick(&[50, 100, 100, 200]) / 100, whole(window * length.0 / length.1))
+            plain(amount * rng.pick(&[50, 100, 100, 200]) / 100, whole_millis(window * length.0 / length.1))
         }
         4 => of_kind(plain(amount, window), WindowKind::SLIDING),
         5..7 => {
@@ -177,6 +177,6 @@ fn other(quotas: &[Quota], rng: &mut Rng) -> Vec<Quota> {
 }
 
 /// Rounds a window length down to whole milliseconds.
-const fn whole(window: Duration) -> Duration {
+const fn whole_millis(window: Duration) -> Duration {
     Duration::from_millis(window.as_millis() as u64)
 }

@@ -11,16 +11,16 @@ const SOMETIMES: &[(&str, f64)] = &[("a class is short", 0.5)];
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-classes",
-        about: "the faults, kinds, modes and limit changes of swarm, with classes that share the limit",
-        most_seeds: u64::MAX,
+        description: "the faults, kinds, modes and limit changes of swarm, with classes that share the limit",
+        max_seeds: u64::MAX,
         twice_every: 6,
         draw: |seed| with_classes(swarm(seed), seed),
         requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-classes",
-        about: "the faults of pods-swarm, with classes that share the limit",
-        most_seeds: 400,
+        description: "the faults of pods-swarm, with classes that share the limit",
+        max_seeds: 400,
         twice_every: 6,
         draw: |seed| with_classes(pods::swarm(seed), seed),
         requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },

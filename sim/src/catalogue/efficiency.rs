@@ -6,7 +6,7 @@ use std::time::Duration;
 use quotum::Quota;
 use quotum::ledger::Directory;
 
-use super::{SECOND, base, size};
+use super::{SECOND, base_plan, set_load};
 use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
 use crate::scenario::Plan;
@@ -15,11 +15,11 @@ use crate::workload::{Costs, Shape};
 pub(super) fn healthy(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "healthy");
     let slots = rng.pick(&[2, 3, 5, 10, 10, 30]);
-    let mut plan = base(seed, &mut rng, slots, 20);
+    let mut plan = base_plan(seed, &mut rng, slots, 20);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One, Shape::Bursts]);
     let load = rng.pick(&[0.5, 0.9, 1.0, 1.5, 5.0]);
     let reservations = rng.pick(&[20.0, 40.0, 100.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     measured(plan)
 }
 
@@ -36,23 +36,23 @@ pub(super) fn measured(mut plan: Plan) -> Plan {
 pub(super) fn tight(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "tight");
     let slots = rng.pick(&[2, 3, 5, 10, 10, 30]);
-    let mut plan = base(seed, &mut rng, slots, 20);
+    let mut plan = base_plan(seed, &mut rng, slots, 20);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One, Shape::Bursts]);
     let load = rng.pick(&[0.9, 1.0, 1.5, 5.0]);
     let reservations = rng.pick(&[1.0, 2.0, 5.0, 10.0, 20.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     measured(plan)
 }
 
 pub(super) fn hundred(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "hundred");
-    let mut plan = base(seed, &mut rng, 100, 10);
+    let mut plan = base_plan(seed, &mut rng, 100, 10);
     plan.interval = Duration::from_millis(250);
     plan.wait = Duration::from_millis(50);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf]);
     let reservations = rng.pick(&[3.0, 10.0]);
     let load = rng.pick(&[1.0, 1.5, 5.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     let mut plan = measured(plan);
     plan.end = 30 * SECOND;
     plan.storm = plan.end;
@@ -61,10 +61,10 @@ pub(super) fn hundred(seed: u64) -> Plan {
 
 pub(super) fn thousand(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "thousand");
-    let mut plan = base(seed, &mut rng, 1_000, 5);
+    let mut plan = base_plan(seed, &mut rng, 1_000, 5);
     plan.interval = Duration::from_secs(1);
     plan.wait = Duration::from_millis(50);
-    size(&mut plan, 1.0, 1.0);
+    set_load(&mut plan, 1.0, 1.0);
     plan.start_spread = SECOND;
     // Restart 10% of the slots. All replicas still remember the previous process in each.
     for slot in (0..plan.slots).step_by(10) {
@@ -91,11 +91,11 @@ pub(super) fn partition_uniform(seed: u64) -> Plan {
 
 fn partition_of(seed: u64, rng: &mut Rng, shape: Shape) -> Plan {
     let slots = rng.pick(&[4, 6, 9]);
-    let mut plan = base(seed, rng, slots, 20);
+    let mut plan = base_plan(seed, rng, slots, 20);
     plan.workload.shape = shape;
     let load = rng.pick(&[1.0, 1.5, 5.0]);
     let reservations = rng.pick(&[20.0, 40.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     // The partition starts at a random point in a window and lasts longer than one window.
     let at = 30 * SECOND + rng.below(20 * SECOND);
     let split = Fault::Split { ways: rng.between(2, 3) as usize, salt: rng.next() };
@@ -107,11 +107,11 @@ fn partition_of(seed: u64, rng: &mut Rng, shape: Shape) -> Plan {
 pub(super) fn rolling(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "rolling");
     let slots = rng.pick(&[3, 5, 9]);
-    let mut plan = base(seed, &mut rng, slots, 60);
+    let mut plan = base_plan(seed, &mut rng, slots, 60);
     plan.settings.directory = Directory::Name;
     plan.drain = 35 * SECOND;
     let load = rng.pick(&[0.9, 1.5, 5.0]);
-    size(&mut plan, 28.0, load);
+    set_load(&mut plan, 28.0, load);
     let rolling = Fault::Rolling { pause: 42 * SECOND / slots as u64, same_slot: false };
     let at = 70 * SECOND + rng.below(60 * SECOND);
     plan.faults.push(Scheduled { at, until: at + 1, fault: rolling });
@@ -135,11 +135,11 @@ pub(super) fn rolling_killed(seed: u64) -> Plan {
 /// Offers 90% of the limit, with requests that reserve about what they use. If `max_tokens` were far above the usage,
 /// the reservations would exceed the limit and the central counter would reject requests too.
 fn underload(seed: u64, rng: &mut Rng, slots: usize) -> Plan {
-    let mut plan = base(seed, rng, slots, 20);
+    let mut plan = base_plan(seed, rng, slots, 20);
     plan.workload.costs = Costs::Close { scale: 1.0 };
     let reservations = rng.pick(&[20.0, 30.0, 60.0]);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::Bursts]);
-    size(&mut plan, reservations, 0.9);
+    set_load(&mut plan, reservations, 0.9);
     measured(plan)
 }
 
@@ -160,13 +160,13 @@ pub(super) fn underload_caps(seed: u64) -> Plan {
     let mut plan = underload(seed, &mut rng, slots);
     plan.workload.costs = Costs::Llm { scale: 1.0 };
     let reservations = rng.pick(&[20.0, 30.0, 60.0]);
-    size(&mut plan, reservations, 0.9);
+    set_load(&mut plan, reservations, 0.9);
     plan
 }
 
 pub(super) fn few_requests(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "few-requests");
-    let mut plan = base(seed, &mut rng, 30, 60);
+    let mut plan = base_plan(seed, &mut rng, 30, 60);
     plan.quotas = vec![Quota::requests(10).per_minute()];
     plan.workload.costs = Costs::Flat { tokens: 1 };
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf]);

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::pods::{at, pods};
-use super::{SECOND, base, size};
+use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
@@ -17,9 +17,9 @@ use crate::workload::{Costs, Shape};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "tenants",
-        about: "generated configurations and misbehaving tenants on 1 to 3 pods, checked from the clients' and \
+        description: "generated configurations and misbehaving tenants on 1 to 3 pods, checked from the clients' and \
              upstreams' view",
-        most_seeds: u64::MAX,
+        max_seeds: u64::MAX,
         twice_every: 50,
         draw: super::tenants::draw,
         requires: Requires {
@@ -38,9 +38,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http",
-        about: "3 proxies behind round robin, streaming and not: the upstream's count stays within the limit, and \
+        description: "3 proxies behind round robin, streaming and not: the upstream's count stays within the limit, and \
              responses are complete",
-        most_seeds: 40,
+        max_seeds: 40,
         twice_every: 6,
         draw: healthy,
         requires: Requires {
@@ -55,8 +55,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-cut",
-        about: "streams that cross a window boundary, and callers that disconnect at any point",
-        most_seeds: 40,
+        description: "streams that cross a window boundary, and callers that disconnect at any point",
+        max_seeds: 40,
         twice_every: 6,
         draw: cut,
         requires: Requires {
@@ -66,24 +66,24 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-slow",
-        about: "an upstream that is slow, stalls in mid-response or never responds: timeouts settle the request",
-        most_seeds: 40,
+        description: "an upstream that is slow, stalls in mid-response or never responds: timeouts settle the request",
+        max_seeds: 40,
         twice_every: 6,
         draw: slow,
         requires: Requires { sometimes: &[("the upstream was too slow", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-http-connect",
-        about: "connecting takes up to 0.9 s, so requests are ready to leave only in the window after their reservation",
-        most_seeds: 40,
+        description: "connecting takes up to 0.9 s, so requests are ready to leave only in the window after their reservation",
+        max_seeds: 40,
         twice_every: 6,
         draw: slow_connect,
         requires: Requires { sometimes: &[("answered", 1.0), ("settled to the token", 0.5)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-http-drain",
-        about: "every pod is shut down under load and replaced: every accepted request gets a response, even if queued",
-        most_seeds: 40,
+        description: "every pod is shut down under load and replaced: every accepted request gets a response, even if queued",
+        max_seeds: 40,
         twice_every: 6,
         draw: drain,
         requires: Requires {
@@ -97,18 +97,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-split",
-        about: "pods are partitioned and lose up to 30% of their datagrams, while callers and the upstream reach \
+        description: "pods are partitioned and lose up to 30% of their datagrams, while callers and the upstream reach \
              all of them",
-        most_seeds: 40,
+        max_seeds: 40,
         twice_every: 6,
         draw: split,
         requires: Requires { sometimes: &[("split", 0.9), ("loss", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-http-upstream",
-        about: "the first of two upstreams is unreachable, loses responses or rejects: requests fail over, and none \
+        description: "the first of two upstreams is unreachable, loses responses or rejects: requests fail over, and none \
              runs twice",
-        most_seeds: 40,
+        max_seeds: 40,
         twice_every: 6,
         draw: upstream,
         requires: Requires {
@@ -123,9 +123,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-http-provider",
-        about: "the upstream counts like a real provider, and another client uses 30% of its limit: pods learn how \
+        description: "the upstream counts like a real provider, and another client uses 30% of its limit: pods learn how \
              much is left",
-        most_seeds: 14,
+        max_seeds: 14,
         twice_every: 14,
         draw: provider,
         requires: Requires { sometimes: &[("answered", 1.0), ("refused", 1.0)], ..Requires::NOTHING },
@@ -148,13 +148,13 @@ const WINDOW: Micros = 5 * SECOND;
 
 /// Returns a plan with three pods under load. Requests stop 1.5 s into the last window.
 fn fleet(seed: u64, rng: &mut Rng) -> Plan {
-    let mut plan = base(seed, rng, 3, WINDOW / SECOND);
+    let mut plan = base_plan(seed, rng, 3, WINDOW / SECOND);
     plan.clock_range_ms = 0;
     plan.drift_ppm = 0;
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Uniform, Shape::Zipf]);
     plan.workload.costs = Costs::Llm { scale: 0.1 };
     let load = rng.pick(&[0.8, 1.5, 3.0]);
-    size(&mut plan, 20.0, load);
+    set_load(&mut plan, 20.0, load);
     plan.workload.hold = (SECOND / 20, 3 * SECOND / 2);
     plan.wait = Duration::from_millis(rng.pick(&[20, 200]));
     let edge = 30 * SECOND - plan.phase;
@@ -181,7 +181,7 @@ fn fleet(seed: u64, rng: &mut Rng) -> Plan {
 }
 
 /// Edits the plan's HTTP settings.
-fn around(plan: &mut Plan, change: impl FnOnce(&mut Http)) {
+fn edit_http(plan: &mut Plan, change: impl FnOnce(&mut Http)) {
     if let Some(http) = &mut plan.http {
         change(http);
     }
@@ -198,17 +198,17 @@ fn cut(seed: u64) -> Plan {
     plan.workload.cancelled = 0.4;
     // In half of the seeds all requests are streams, and disconnects happen in mid-stream. Charges are then close to
     // the real usage, so an undercharged stream is detected. Otherwise the overestimated prompt would hide it.
-    let sharp = seed.is_multiple_of(2);
-    if sharp {
+    let streams_only = seed.is_multiple_of(2);
+    if streams_only {
         plan.workload.costs = Costs::Llm { scale: 1.0 };
-        size(&mut plan, 15.0, 1.5);
+        set_load(&mut plan, 15.0, 1.5);
     } else {
         plan.workload.impatient = 0.1;
         plan.workload.unsettled = 0.1;
     }
-    around(&mut plan, |http| {
-        http.streams = if sharp { 1.0 } else { 0.8 };
-        http.before_first = if sharp { 0.01 } else { 0.5 };
+    edit_http(&mut plan, |http| {
+        http.streams = if streams_only { 1.0 } else { 0.8 };
+        http.before_first = if streams_only { 0.01 } else { 0.5 };
         http.first_byte = Duration::from_secs(4);
     });
     plan
@@ -218,7 +218,7 @@ fn slow(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-slow");
     let mut plan = fleet(seed, &mut rng);
     plan.workload.hold = (SECOND / 2, 6 * SECOND);
-    around(&mut plan, |http| {
+    edit_http(&mut plan, |http| {
         http.stalls = 0.2;
         http.hangs = 0.1;
         // The stub sends chunks at even intervals shorter than this, so a longer pause is a stall.
@@ -233,8 +233,8 @@ fn slow_connect(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-connect");
     let mut plan = fleet(seed, &mut rng);
     // Below the limit, so that requests are still admitted at the end of a window.
-    size(&mut plan, 20.0, 0.6);
-    around(&mut plan, |http| {
+    set_load(&mut plan, 20.0, 0.6);
+    edit_http(&mut plan, |http| {
         http.connect_delay = Duration::from_millis(rng.pick(&[300, 600, 900]));
         http.first_byte = Duration::from_secs(4);
         http.quiet_from -= SECOND;
@@ -247,14 +247,14 @@ fn drain(seed: u64) -> Plan {
     let mut plan = fleet(seed, &mut rng);
     // A request is 20% of a share, so many requests are queued.
     let load = rng.pick(&[1.5, 3.0]);
-    size(&mut plan, 5.0, load);
+    set_load(&mut plan, 5.0, load);
     plan.wait = Duration::from_millis(rng.pick(&[300, 800]));
     plan.network.delay = (20_000, 80_000);
     plan.workload.hold = (SECOND / 10, 3 * SECOND);
     // The last request may be queued for all of `wait` and then get the slowest possible response.
     let longest = plan.wait.as_micros() as Micros + plan.workload.hold.1 + SECOND / 10;
     let quiet_from = plan.end - longest;
-    around(&mut plan, |http| {
+    edit_http(&mut plan, |http| {
         http.first_byte = Duration::from_secs(4);
         http.idle = Duration::from_secs(4);
         http.quiet_from = quiet_from;
@@ -279,14 +279,14 @@ fn split(seed: u64) -> Plan {
 fn upstream(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-upstream");
     let mut plan = fleet(seed, &mut rng);
-    around(&mut plan, |http| {
+    edit_http(&mut plan, |http| {
         http.upstreams = 2;
         http.upstream_fails = true;
         http.quiet_from -= WINDOW;
     });
     let fault = match rng.below(4) {
-        0 => Fault::UpstreamAway { upstream: 0, only_answers: false },
-        1 => Fault::UpstreamAway { upstream: 0, only_answers: true },
+        0 => Fault::UpstreamAway { upstream: 0, only_responses: false },
+        1 => Fault::UpstreamAway { upstream: 0, only_responses: true },
         _ => Fault::UpstreamFails { upstream: 0, with: rng.pick(&["429", "503", "529"]) },
     };
     let from = rng.between(6, 10) * SECOND;
@@ -303,19 +303,19 @@ fn provider(seed: u64) -> Plan {
     // Azure may count in either way.
     let (rule, refills) = if name == "azure" && seed % 28 >= 14 { ("azure-bucket", true) } else { (name, refills) };
     plan.quotas = vec![quotum::Quota::tokens(1).per_minute()];
-    size(&mut plan, 100.0, 3.0);
+    set_load(&mut plan, 100.0, 3.0);
     plan.workload.shape = Shape::Uniform;
     plan.wait = Duration::from_millis(20);
     plan.phase = 0;
     // A provider that does not report its limit is probed about every 8 minutes and then rejects a request or two.
-    let is_told = !["vertex", "bedrock"].contains(&name);
-    plan.end = if is_told { 480 } else { 1_440 } * SECOND;
+    let reports_limit = !["vertex", "bedrock"].contains(&name);
+    plan.end = if reports_limit { 480 } else { 1_440 } * SECOND;
     plan.storm = plan.end;
-    let promise = (if refills { 0.9 } else { 0.95 }, if is_told { 0.001 } else { 0.0015 });
-    let lowered = (is_told && seed % 2 == 1).then_some((150 * SECOND, 0.7));
-    let provider = Provider { name, rule, stranger: 0.3, lowered, measure_from: 240 * SECOND, promise };
+    let promise = (if refills { 0.9 } else { 0.95 }, if reports_limit { 0.001 } else { 0.0015 });
+    let lowered = (reports_limit && seed % 2 == 1).then_some((150 * SECOND, 0.7));
+    let provider = Provider { name, rule, outside_usage: 0.3, lowered, measure_from: 240 * SECOND, promise };
     let end = plan.end;
-    around(&mut plan, |http| {
+    edit_http(&mut plan, |http| {
         http.quiet_from = end - 5 * SECOND;
         http.first_byte = Duration::from_secs(4);
         http.idle = Duration::from_secs(4);

@@ -9,7 +9,7 @@ use quotum::ledger::{Directory, WindowKind, Zone};
 use quotum::{Margin, Mode, Portion, Quota, Unit};
 
 use super::efficiency::measured;
-use super::{SECOND, base, size, swarm_faults};
+use super::{SECOND, base_plan, set_load, swarm_faults};
 use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
 use crate::scenario::Plan;
@@ -23,14 +23,14 @@ pub(super) fn vary(plan: &mut Plan, seed: u64) {
         let kind = rng.pick(&[0, 1, 1, 2, 2]);
         let mode = if kind == 0 { rng.pick(&[1, 1, 2]) } else { rng.pick(&[0, 0, 1, 2]) };
         match kind {
-            1 => slide(plan, &mut rng),
-            2 => pour(plan, &mut rng),
+            1 => make_sliding(plan, &mut rng),
+            2 => make_bucket(plan, &mut rng),
             _ => {}
         }
         plan.mode = match mode {
             0 => Mode::Strict,
             2 if sum_fits(plan) => sum(&mut rng),
-            _ => lenient(&mut rng),
+            _ => elastic_mode(&mut rng),
         };
     }
     if rng.chance(0.15) {
@@ -48,26 +48,26 @@ fn sum(rng: &mut Rng) -> Mode {
     Mode::Sum { margin: if rng.chance(0.3) { Margin::Auto } else { Margin::Fixed(Portion::percent(margin)) } }
 }
 
-fn lenient(rng: &mut Rng) -> Mode {
+fn elastic_mode(rng: &mut Rng) -> Mode {
     Mode::Elastic { beta: Portion::percent(rng.pick(&[5, 10, 30])) }
 }
 
 /// Converts every quota to a sliding window where possible.
-fn slide(plan: &mut Plan, rng: &mut Rng) {
+fn make_sliding(plan: &mut Plan, rng: &mut Rng) {
     let parts = if plan.measure_from.is_some() { 4 } else { rng.pick(&[1, 2, 4, 4]) };
-    turn(plan, |_| Some(WindowKind::Sliding { parts }));
+    convert_kinds(plan, |_| Some(WindowKind::Sliding { parts }));
 }
 
 /// Converts every quota to a token bucket where possible.
-fn pour(plan: &mut Plan, rng: &mut Rng) {
+fn make_bucket(plan: &mut Plan, rng: &mut Rng) {
     let part = rng.pick(&[0.5, 1.0, 1.0, 2.0]);
-    turn(plan, |quota| {
+    convert_kinds(plan, |quota| {
         let burst = NonZeroU64::new((quota.amount() as f64 * part) as u64)?;
         Some(WindowKind::Bucket { burst })
     });
 }
 
-fn turn(plan: &mut Plan, kind: impl Fn(&Quota) -> Option<WindowKind>) {
+fn convert_kinds(plan: &mut Plan, kind: impl Fn(&Quota) -> Option<WindowKind>) {
     for quota in &mut plan.quotas {
         if let Some(other) = kind(quota).and_then(|kind| quota.of_kind(kind).ok()) {
             *quota = other;
@@ -78,8 +78,8 @@ fn turn(plan: &mut Plan, kind: impl Fn(&Quota) -> Option<WindowKind>) {
 
 /// Limits the boundary guard to its maximum, a quarter of a slice.
 fn fit_edge(plan: &mut Plan) {
-    let most = plan.quotas.iter().map(|quota| quota.lead()).min().unwrap_or_default();
-    plan.edge = plan.edge.min(most);
+    let max_edge = plan.quotas.iter().map(|quota| quota.lead()).min().unwrap_or_default();
+    plan.edge = plan.edge.min(max_edge);
     plan.upstream_behind = plan.upstream_behind.min(plan.edge);
 }
 
@@ -102,11 +102,11 @@ fn healthy_or_storm(seed: u64, name: &str) -> (Plan, Rng) {
 
 fn healthy(seed: u64, rng: &mut Rng) -> Plan {
     let slots = rng.pick(&[2, 3, 5, 10]);
-    let mut plan = base(seed, rng, slots, 20);
+    let mut plan = base_plan(seed, rng, slots, 20);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One, Shape::Bursts]);
     let load = rng.pick(&[0.5, 0.9, 1.5, 5.0]);
     let reservations = rng.pick(&[20.0, 40.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     let mut plan = measured(plan);
     // A refund is lost if its slice has ended. Keep requests as short relative to a slice as requests of 1 to 7.5 s are
     // relative to a minute.
@@ -120,13 +120,13 @@ fn healthy(seed: u64, rng: &mut Rng) -> Plan {
 
 pub(super) fn sliding(seed: u64) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, "sliding");
-    slide(&mut plan, &mut rng);
+    make_sliding(&mut plan, &mut rng);
     plan
 }
 
 pub(super) fn bucket(seed: u64) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, "bucket");
-    pour(&mut plan, &mut rng);
+    make_bucket(&mut plan, &mut rng);
     plan
 }
 
@@ -142,7 +142,7 @@ pub(super) fn day(seed: u64) -> Plan {
     const HOUR: u64 = 3_600 * SECOND;
     let mut rng = Rng::stream(seed, "day");
     let slots = rng.pick(&[2, 3, 5]);
-    let mut plan = base(seed, &mut rng, slots, 86_400);
+    let mut plan = base_plan(seed, &mut rng, slots, 86_400);
     let (zone, start, hours) = rng.pick(DAYS);
     let zone = Zone::parse_posix(zone).expect("the zones in DAYS are valid");
     plan.phase = start * HOUR - 600 * SECOND;
@@ -157,7 +157,7 @@ pub(super) fn day(seed: u64) -> Plan {
     plan.workload.hold = (SECOND, 30 * SECOND);
     let load = rng.pick(&[0.5, 0.9, 1.5, 3.0]);
     let reservations = rng.pick(&[100.0, 300.0]);
-    size(&mut plan, reservations, load);
+    set_load(&mut plan, reservations, load);
     let quota = Quota::tokens(plan.quotas[0].amount()).per_day(zone);
     plan.quotas = vec![if rng.chance(0.3) { quota.at_once() } else { quota }];
     if rng.chance(0.5) {
@@ -203,9 +203,9 @@ pub(super) fn upstream(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "kinds-upstream");
     let mut plan = super::edge(seed);
     if rng.chance(0.5) {
-        slide(&mut plan, &mut rng);
+        make_sliding(&mut plan, &mut rng);
     } else {
-        pour(&mut plan, &mut rng);
+        make_bucket(&mut plan, &mut rng);
     }
     plan
 }
@@ -214,8 +214,8 @@ pub(super) fn elastic(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "elastic");
     let mut plan = swarm_faults(seed);
     match rng.below(4) {
-        0 => slide(&mut plan, &mut rng),
-        1 => pour(&mut plan, &mut rng),
+        0 => make_sliding(&mut plan, &mut rng),
+        1 => make_bucket(&mut plan, &mut rng),
         _ => {}
     }
     plan.mode = Mode::Elastic { beta: Portion::percent(5) };
@@ -226,7 +226,7 @@ pub(super) fn elastic(seed: u64) -> Plan {
 fn summed(seed: u64, name: &str, margin: Margin) -> Plan {
     let (mut plan, mut rng) = healthy_or_storm(seed, name);
     if rng.chance(0.3) {
-        slide(&mut plan, &mut rng);
+        make_sliding(&mut plan, &mut rng);
     }
     plan.mode = Mode::Sum { margin };
     plan
@@ -245,8 +245,8 @@ pub(super) fn sum_auto(seed: u64) -> Plan {
 pub(super) fn sum_alone(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "sum-alone");
     let slots = rng.between(2, 6) as usize;
-    let mut plan = base(seed, &mut rng, slots, 5);
-    size(&mut plan, 10.0, 20.0);
+    let mut plan = base_plan(seed, &mut rng, slots, 5);
+    set_load(&mut plan, 10.0, 20.0);
     plan.workload.rate = plan.workload.rate.min(400.0);
     plan.workload.hold = (50_000, 2 * SECOND);
     for slot in 0..slots {
@@ -261,7 +261,7 @@ pub(super) fn limit_change(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "limit-change");
     let mut plan = swarm_faults(seed);
     if rng.chance(0.3) {
-        slide(&mut plan, &mut rng);
+        make_sliding(&mut plan, &mut rng);
     }
     change_limits(&mut plan, &mut rng);
     plan

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quotum::Quota;
 use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings};
 
-use super::{SECOND, base};
+use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled, Swarm};
 use crate::rng::Rng;
@@ -61,7 +61,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         forget,
     ),
     Scenario {
-        most_seeds: u64::MAX,
+        max_seeds: u64::MAX,
         requires: Requires {
             sometimes: &[("rollout", 0.5), ("forced deletion", 0.3), ("lost node", 0.2), ("crash loop", 0.2)],
             ..Requires::NOTHING
@@ -71,7 +71,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const fn scenario(name: &'static str, about: &'static str, draw: fn(u64) -> Plan) -> Scenario {
-    Scenario { name, about, most_seeds: 200, twice_every: 10, draw, requires: Requires::NOTHING }
+    Scenario { name, description: about, max_seeds: 200, twice_every: 10, draw, requires: Requires::NOTHING }
 }
 
 /// Any 20 consecutive seeds of a rollout cover ten start times for each of two window lengths.
@@ -98,7 +98,7 @@ enum Workload {
 
 /// Returns a plan without faults, with one or two DNS caches.
 fn deployment(seed: u64, rng: &mut Rng, workload: Workload, window_s: u64) -> Plan {
-    let mut plan = base(seed, rng, 3, window_s);
+    let mut plan = base_plan(seed, rng, 3, window_s);
     plan.quotas = vec![Quota::tokens(1_000 * window_s).per(Duration::from_secs(window_s))];
     plan.workload.costs = Costs::Flat { tokens: 200 };
     plan.workload.rate = 15.0;
@@ -136,15 +136,15 @@ fn add_fault(plan: &mut Plan, at: Micros, fault: Fault) {
 }
 
 /// Requires every window after `since` to use a minimum fraction of the limit, and sets the end of the run.
-fn promise(plan: &mut Plan, least: f64, since: Since, end: Micros) {
-    plan.utilization = Some(Utilization { least, since });
+fn require_utilization(plan: &mut Plan, least: f64, since: Since, end: Micros) {
+    plan.utilization = Some(Utilization { min: least, since });
     (plan.storm, plan.end) = (end, end);
 }
 
 fn cold_start(seed: u64) -> Plan {
     let mut plan = any_deployment(seed, &mut Rng::stream(seed, "k8s-cold-start"));
     plan.may_give_up = false;
-    promise(&mut plan, 0.95, Since::Time(WARM_UP), WARM_UP + 30 * SECOND);
+    require_utilization(&mut plan, 0.95, Since::Time(WARM_UP), WARM_UP + 30 * SECOND);
     plan
 }
 
@@ -162,7 +162,7 @@ fn rollout(seed: u64, workload: Workload) -> Plan {
     let (first, window) = (first_full_window(&plan), plan.window());
     let at = first + window * (seed / 2 % 10) / 10;
     add_fault(&mut plan, at, Fault::Rollout);
-    promise(&mut plan, 0.9, Since::Time(first), at + 130 * SECOND + window);
+    require_utilization(&mut plan, 0.9, Since::Time(first), at + 130 * SECOND + window);
     plan
 }
 
@@ -175,7 +175,7 @@ fn quick_rollout(seed: u64) -> Plan {
     plan.workload.hold = (SECOND / 100, SECOND / 10);
     let first = first_full_window(&plan);
     add_fault(&mut plan, first + rng.between(52 * SECOND, 58 * SECOND), Fault::Rollout);
-    promise(&mut plan, 0.9, Since::Time(first), first + 181 * SECOND);
+    require_utilization(&mut plan, 0.9, Since::Time(first), first + 181 * SECOND);
     plan
 }
 
@@ -187,7 +187,7 @@ fn force_delete(seed: u64) -> Plan {
     }
     let (at, grace) = (WARM_UP + rng.below(30 * SECOND), 2 * SECOND);
     add_fault(&mut plan, at, Fault::ForceDelete { pod: rng.index(3), grace, reuses_address: false });
-    promise(&mut plan, 0.95, Since::Time(at + grace), at + 80 * SECOND);
+    require_utilization(&mut plan, 0.95, Since::Time(at + grace), at + 80 * SECOND);
     plan
 }
 
@@ -197,7 +197,7 @@ fn killed(seed: u64, reuses_address: bool) -> Plan {
     let mut plan = any_deployment(seed, &mut rng);
     let at = WARM_UP + rng.below(30 * SECOND);
     add_fault(&mut plan, at, Fault::ForceDelete { pod: rng.index(3), grace: 0, reuses_address });
-    promise_recovery(&mut plan, &mut rng, at);
+    require_recovery(&mut plan, &mut rng, at);
     plan
 }
 
@@ -208,17 +208,17 @@ fn lost_node(seed: u64) -> Plan {
     let at = WARM_UP + rng.below(10 * SECOND);
     let until = at + 20 * SECOND;
     plan.faults.push(Scheduled { at, until, fault: Fault::LoseNode { pod: rng.index(3), keeps_running: false } });
-    promise_recovery(&mut plan, &mut rng, until);
+    require_recovery(&mut plan, &mut rng, until);
     plan
 }
 
 /// Requires that the share of a pod deleted at `at` returns to the fleet. In even seeds all pods are replaced while the
 /// absence timer runs.
-fn promise_recovery(plan: &mut Plan, rng: &mut Rng, at: Micros) {
+fn require_recovery(plan: &mut Plan, rng: &mut Rng, at: Micros) {
     if plan.seed.is_multiple_of(2) {
         add_fault(plan, at + rng.between(35 * SECOND, 60 * SECOND), Fault::Rollout);
     }
-    promise(plan, 0.95, Since::Absence { margin: MARGIN }, at + ABSENT_FOR + MARGIN + 60 * SECOND);
+    require_utilization(plan, 0.95, Since::Absence { margin: MARGIN }, at + ABSENT_FOR + MARGIN + 60 * SECOND);
 }
 
 fn forget(seed: u64) -> Plan {
@@ -226,7 +226,7 @@ fn forget(seed: u64) -> Plan {
     let mut plan = any_deployment(seed, &mut rng);
     let (at, pod) = (WARM_UP + rng.below(10 * SECOND), rng.index(3));
     let forgotten = at + 90 * SECOND;
-    promise(&mut plan, 0.95, Since::Time(forgotten + MARGIN), forgotten + MARGIN + 30 * SECOND);
+    require_utilization(&mut plan, 0.95, Since::Time(forgotten + MARGIN), forgotten + MARGIN + 30 * SECOND);
     plan.faults.push(match seed % 2 {
         0 => Scheduled { at, until: at + 20 * SECOND, fault: Fault::LoseNode { pod, keeps_running: false } },
         _ => Scheduled { at, until: plan.end + 1, fault: Fault::CrashLoop { pod } },
@@ -256,7 +256,7 @@ fn storm(seed: u64) -> Plan {
         plan.settings.first_window = FirstWindow::Wait;
         plan.clock_range_ms = rng.pick(&[5, 900]);
         let (slots, storm, window, phase) = (2 * plan.slots, plan.storm, plan.window(), plan.phase);
-        plan.faults = Swarm { slots, storm, window, phase, new_slots: true }.draw_network(&mut rng);
+        plan.faults = Swarm { slots, faults_end: storm, window, phase, new_slots: true }.draw_network(&mut rng);
     }
     for _ in 0..rng.between(2, 7) {
         let at = rng.between(20 * SECOND, plan.storm);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::Directory;
 
-use super::{SECOND, base, size};
+use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
@@ -19,81 +19,81 @@ use crate::workload::Shape;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-swarm",
-        about: "the faults, kinds, modes and workloads of swarm, on whole pods",
-        most_seeds: 400,
+        description: "the faults, kinds, modes and workloads of swarm, on whole pods",
+        max_seeds: 400,
         twice_every: 6,
         draw: swarm,
         requires: Requires { sometimes: SWARM_SOMETIMES, ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-healthy",
-        about: "efficiency: 3 whole pods without faults, with the cluster loop, chitchat and encrypted frames",
-        most_seeds: 60,
+        description: "efficiency: 3 whole pods without faults, with the cluster loop, chitchat and encrypted frames",
+        max_seeds: 60,
         twice_every: 6,
         draw: healthy,
         requires: Requires { efficiency: 0.985, sometimes: &[], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-sigterm",
-        about: "efficiency: every pod is shut down gracefully and replaced in turn, under load",
-        most_seeds: 60,
+        description: "efficiency: every pod is shut down gracefully and replaced in turn, under load",
+        max_seeds: 60,
         twice_every: 6,
         draw: sigterm,
         requires: Requires { sometimes: &[("left gracefully", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-window-edge",
-        about: "responses that outlast a window and settle late: the upstream's count stays within the limit",
-        most_seeds: 60,
+        description: "responses that outlast a window and settle late: the upstream's count stays within the limit",
+        max_seeds: 60,
         twice_every: 6,
         draw: window_edge,
         requires: Requires { sometimes: &[("late settlement", 0.9), ("boundary guard", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-endless",
-        about: "endless responses on pods that shut down: they are cut off after the drain and still charged",
-        most_seeds: 60,
+        description: "endless responses on pods that shut down: they are cut off after the drain and still charged",
+        max_seeds: 60,
         twice_every: 6,
         draw: endless,
         requires: Requires { sometimes: &[("cut off while it left", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-slow-upstream",
-        about: "a slow upstream, with usage above reservations, unsettled permits and callers that give up",
-        most_seeds: 60,
+        description: "a slow upstream, with usage above reservations, unsettled permits and callers that give up",
+        max_seeds: 60,
         twice_every: 6,
         draw: slow_upstream,
         requires: Requires { sometimes: &[("late settlement", 0.9), ("debt", 0.3)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-parked",
-        about: "pods shut down while requests wait for rights: every request gets a result",
-        most_seeds: 60,
+        description: "pods shut down while requests wait for rights: every request gets a result",
+        max_seeds: 60,
         twice_every: 6,
         draw: parked,
         requires: Requires { sometimes: &[("left gracefully", 0.5)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-directory",
-        about: "DNS responses lag by seconds while pods join and leave",
-        most_seeds: 60,
+        description: "DNS responses lag by seconds while pods join and leave",
+        max_seeds: 60,
         twice_every: 6,
         draw: lagging_directory,
         requires: Requires { sometimes: &[("stale discovery", 0.9), ("joined", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-lying-directory",
-        about: "condition broken: DNS omits live pods during a cold start",
-        most_seeds: 60,
+        description: "condition broken: DNS omits live pods during a cold start",
+        max_seeds: 60,
         twice_every: 6,
         draw: lying_directory,
         requires: Requires { sometimes: &[("incomplete discovery", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-keys",
-        about: "the gossip key is rotated in three steps, pod by pod, while pods run and are replaced: no frame is \
+        description: "the gossip key is rotated in three steps, pod by pod, while pods run and are replaced: no frame is \
              dropped",
-        most_seeds: 60,
+        max_seeds: 60,
         twice_every: 6,
         draw: keys,
         requires: Requires {
@@ -103,16 +103,16 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-versions",
-        about: "garbage and frames of other wire versions accompany half of the frames and have no effect",
-        most_seeds: 60,
+        description: "garbage and frames of other wire versions accompany half of the frames and have no effect",
+        max_seeds: 60,
         twice_every: 6,
         draw: versions,
         requires: Requires { efficiency: 0.97, sometimes: &[("other wire versions", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-upgrade",
-        about: "upgrade, rollback and upgrade again under load: no pod is sent a wire version that it cannot read",
-        most_seeds: 100,
+        description: "upgrade, rollback and upgrade again under load: no pod is sent a wire version that it cannot read",
+        max_seeds: 100,
         twice_every: 6,
         draw: upgrade,
         requires: Requires {
@@ -128,24 +128,24 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-chitchat",
-        about: "chitchat stops in one pod after another: it is restarted, and no quota state is lost",
-        most_seeds: 60,
+        description: "chitchat stops in one pod after another: it is restarted, and no quota state is lost",
+        max_seeds: 60,
         twice_every: 6,
         draw: chitchat,
         requires: Requires { efficiency: 0.97, sometimes: &[("chitchat started again", 0.9)], ..Requires::NOTHING },
     },
     Scenario {
         name: "pods-hundred",
-        about: "100 whole pods: rosters are fragmented, no datagram is too large, and all pods join",
-        most_seeds: 4,
+        description: "100 whole pods: rosters are fragmented, no datagram is too large, and all pods join",
+        max_seeds: 4,
         twice_every: 4,
         draw: hundred,
         requires: Requires::NOTHING,
     },
     Scenario {
         name: "pods-three-hundred",
-        about: "300 whole pods: rosters are sent in parts, and all pods join",
-        most_seeds: 4,
+        description: "300 whole pods: rosters are sent in parts, and all pods join",
+        max_seeds: 4,
         twice_every: 4,
         draw: three_hundred,
         requires: Requires::NOTHING,
@@ -205,10 +205,10 @@ fn fleet(seed: u64, rng: &mut Rng) -> Plan {
 
 /// Pods under load, measured from the second window on.
 fn fleet_of(slots: usize, seed: u64, rng: &mut Rng) -> Plan {
-    let mut plan = base(seed, rng, slots, 5);
+    let mut plan = base_plan(seed, rng, slots, 5);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::Bursts]);
     let load = rng.pick(&[0.9, 1.5, 5.0]);
-    size(&mut plan, 20.0, load);
+    set_load(&mut plan, 20.0, load);
     plan.workload.hold = (SECOND / 10, 2 * SECOND);
     plan.end = 30 * SECOND;
     plan.storm = plan.end;
@@ -227,7 +227,7 @@ pub(super) fn swarm(seed: u64) -> Plan {
     let window_s = rng.pick(&[2, 2, 3]);
     let mut plan = super::storm::storm(seed, &mut rng, slots, window_s, 30 * SECOND);
     super::kinds::vary(&mut plan, seed);
-    super::changes::sometimes(&mut plan, seed);
+    super::changes::maybe_reconfigure(&mut plan, seed);
     pods(plan)
 }
 
@@ -249,15 +249,15 @@ fn sigterm(seed: u64) -> Plan {
 
 fn window_edge(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-window-edge");
-    let mut plan = base(seed, &mut rng, 3, 2);
+    let mut plan = base_plan(seed, &mut rng, 3, 2);
     plan.clock_range_ms = 0;
     plan.drift_ppm = 0;
-    size(&mut plan, 20.0, 3.0);
+    set_load(&mut plan, 20.0, 3.0);
     plan.workload.hold = (SECOND, 6 * SECOND);
     plan.workload.above = rng.pick(&[0.0, 0.2]);
     plan.end = 25 * SECOND;
     plan.storm = plan.end;
-    super::fall_behind(&mut plan);
+    super::skew_upstream_clock(&mut plan);
     pods(plan)
 }
 
@@ -291,7 +291,7 @@ fn parked(seed: u64) -> Plan {
     let mut plan = fleet(seed, &mut rng);
     plan.measure_from = None;
     // A request is a third of a share and links are slow, so most requests have to wait.
-    size(&mut plan, 3.0, 4.0);
+    set_load(&mut plan, 3.0, 4.0);
     plan.workload.hold = (SECOND / 10, SECOND);
     plan.wait = Duration::from_millis(rng.pick(&[300, 800]));
     plan.network.delay = (20_000, 120_000);
@@ -400,18 +400,18 @@ fn chitchat(seed: u64) -> Plan {
 }
 
 fn hundred(seed: u64) -> Plan {
-    crowd(seed, &mut Rng::stream(seed, "pods-hundred"), 100, Duration::from_millis(250))
+    large_fleet(seed, &mut Rng::stream(seed, "pods-hundred"), 100, Duration::from_millis(250))
 }
 
 fn three_hundred(seed: u64) -> Plan {
-    crowd(seed, &mut Rng::stream(seed, "pods-three-hundred"), 300, Duration::from_millis(500))
+    large_fleet(seed, &mut Rng::stream(seed, "pods-three-hundred"), 300, Duration::from_millis(500))
 }
 
-fn crowd(seed: u64, rng: &mut Rng, slots: usize, interval: Duration) -> Plan {
-    let mut plan = base(seed, rng, slots, 5);
+fn large_fleet(seed: u64, rng: &mut Rng, slots: usize, interval: Duration) -> Plan {
+    let mut plan = base_plan(seed, rng, slots, 5);
     plan.interval = interval;
     plan.wait = Duration::from_millis(50);
-    size(&mut plan, 3.0, 1.5);
+    set_load(&mut plan, 3.0, 1.5);
     plan.workload.hold = (SECOND / 10, 2 * SECOND);
     plan.end = 18 * SECOND;
     plan.storm = SECOND;

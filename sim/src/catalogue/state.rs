@@ -12,8 +12,8 @@ use crate::scenario::{Plan, Promise, Requires, Scenario};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "state",
-        about: "the whole fleet restarts inside a window with first_window: admit and resumes from persisted state",
-        most_seeds: 200,
+        description: "the whole fleet restarts inside a window with first_window: admit and resumes from persisted state",
+        max_seeds: 200,
         twice_every: 10,
         draw: restart,
         requires: Requires {
@@ -23,8 +23,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "swarm-state",
-        about: "the faults of swarm plus crashes of the whole fleet, with persisted state",
-        most_seeds: u64::MAX,
+        description: "the faults of swarm plus crashes of the whole fleet, with persisted state",
+        max_seeds: u64::MAX,
         twice_every: 4,
         draw: storm,
         requires: Requires {
@@ -36,13 +36,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn restart(seed: u64) -> Plan {
-    Plan { keeps_state: true, promise: Promise::Zero, ..first_window_admit(seed) }
+    Plan { persists_state: true, promise: Promise::Zero, ..first_window_admit(seed) }
 }
 
 fn storm(seed: u64) -> Plan {
     let mut plan = swarm_amounts(seed);
     let mut rng = Rng::stream(seed, "state");
-    plan.keeps_state = true;
+    plan.persists_state = true;
     if plan.settings.directory == Directory::Static {
         // With `wait`, a new process without state could be the first to start after the whole fleet has died.
         plan.settings.first_window = FirstWindow::Admit;

@@ -8,7 +8,7 @@ use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::Directory;
 use quotum::{Quota, Unit};
 
-use super::{SECOND, base, changes, kinds, size};
+use super::{SECOND, base_plan, changes, kinds, set_load};
 use crate::Micros;
 use crate::fault::Swarm;
 use crate::rng::Rng;
@@ -72,7 +72,7 @@ pub(super) const SWARM_SOMETIMES: &[(&str, f64)] = &[
 
 pub(super) fn swarm(seed: u64) -> Plan {
     let mut plan = swarm_amounts(seed);
-    changes::sometimes(&mut plan, seed);
+    changes::maybe_reconfigure(&mut plan, seed);
     plan
 }
 
@@ -101,7 +101,7 @@ pub(super) fn swarm_faults(seed: u64) -> Plan {
 
 /// Returns a plan with random faults and then a recovery phase, for a given fleet size and window length.
 pub(super) fn storm(seed: u64, rng: &mut Rng, slots: usize, window_s: u64, end: Micros) -> Plan {
-    let mut plan = base(seed, rng, slots, window_s);
+    let mut plan = base_plan(seed, rng, slots, window_s);
     plan.end = end;
     let named = rng.chance(0.5);
     let directory = if named { Directory::Name } else { Directory::Static };
@@ -123,7 +123,7 @@ pub(super) fn storm(seed: u64, rng: &mut Rng, slots: usize, window_s: u64, end: 
     plan.drift_ppm = rng.pick(&[0, 100, 1_000]);
     plan.network.loss = rng.pick(&[0.0, 0.0, 0.0, 0.01]);
     swarm_workload(&mut plan, rng);
-    let swarm = Swarm { slots, storm: plan.storm, window: plan.window(), phase: plan.phase, new_slots: named };
+    let swarm = Swarm { slots, faults_end: plan.storm, window: plan.window(), phase: plan.phase, new_slots: named };
     plan.faults = swarm.draw(rng);
     plan.releases = releases(seed, plan.storm);
     plan
@@ -155,7 +155,7 @@ fn swarm_workload(plan: &mut Plan, rng: &mut Rng) {
     workload.impatient = rng.pick(&[0.0, 0.1]);
     let load = rng.pick(&[0.5, 0.9, 1.0, 1.5, 3.0, 5.0, 20.0]);
     let reservations = rng.pick(&[0.3, 1.0, 3.0, 10.0, 30.0]);
-    size(plan, reservations, load);
+    set_load(plan, reservations, load);
     plan.workload.rate = plan.workload.rate.min(300.0);
     let amount = plan.quotas[0].amount();
     if rng.chance(0.3) {

@@ -6,7 +6,7 @@
 use quotum::{Margin, Mode, Portion};
 
 use super::efficiency::measured;
-use super::{SECOND, base, size};
+use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::rng::Rng;
@@ -14,7 +14,7 @@ use crate::scenario::{Network, Plan};
 
 /// A strategy for counting usage across the fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Strategy {
     /// Each replica counts alone, like proxies without a shared store. Modelled as `sum` with no margin and no gossip.
     Isolated,
     Sum,
@@ -22,7 +22,7 @@ pub(crate) enum Way {
     Strict,
 }
 
-impl Way {
+impl Strategy {
     pub(crate) const ALL: [Self; 4] = [Self::Isolated, Self::Sum, Self::Elastic, Self::Strict];
 
     pub(crate) const fn name(self) -> &'static str {
@@ -56,16 +56,16 @@ pub(crate) struct Study {
 
 impl Study {
     /// Returns the plan of a seed.
-    pub(crate) fn draw(&self, way: Way, value: f64, seed: u64) -> Plan {
+    pub(crate) fn draw(&self, way: Strategy, value: f64, seed: u64) -> Plan {
         let mut rng = Rng::stream(seed, self.name);
-        let mut plan = base(seed, &mut rng, SLOTS, WINDOW_S);
-        size(&mut plan, 20.0, 3.0);
+        let mut plan = base_plan(seed, &mut rng, SLOTS, WINDOW_S);
+        set_load(&mut plan, 20.0, 3.0);
         let mut plan = measured(plan);
         plan.end = 130 * SECOND;
         plan.storm = plan.end;
         plan.mode = way.mode();
         (self.vary)(&mut plan, value, &mut rng);
-        if way == Way::Isolated {
+        if way == Strategy::Isolated {
             let cut = |slot| Scheduled { at: 0, until: plan.end, fault: Fault::Flap { slot, period: 0 } };
             plan.faults = (0..SLOTS).map(cut).collect();
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quotum::Unit;
 use quotum::ledger::FirstWindow;
 
-use super::base;
+use super::base_plan;
 use super::pods::pods;
 use crate::rng::Rng;
 use crate::scenario::Plan;
@@ -45,7 +45,7 @@ pub(super) fn draw(seed: u64) -> Plan {
         requests: rng.pick(&[6, 12, 30]),
         end: START + (3 * window).min(7_000),
     };
-    let mut plan = pods(base(seed, rng, scale.pods, 60));
+    let mut plan = pods(base_plan(seed, rng, scale.pods, 60));
     plan.phase -= plan.phase % 1_000;
     plan.end = scale.end * 1_000;
     plan.interval = Duration::from_millis(rng.pick(&[100, 250]));

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use quotum::ledger::{Grid, Key, LimitId, Message, ReplicaId, Say, Target, Transmit};
+use quotum::ledger::{CallerOp, Grid, Key, LimitId, Message, ReplicaId, Target, Transmit};
 use quotum::{Caller, CallerDenied, CallerPermit, Claim, Limiter, Quota, Timestamp, Unit};
 
 use super::world::World;
@@ -18,39 +18,39 @@ use crate::rng::Rng;
 
 /// The number of frequent callers, and of all callers. Frequent callers have overlapping requests. The others are so
 /// rare that a replica may have left before their first request.
-const OFTEN: usize = 3;
+const FREQUENT_CALLERS: usize = 3;
 const CALLERS: usize = 60;
 
 /// The number of additional sticky callers. Each sends only to the replicas of one slot, or of a few.
-const REGULARS: usize = 4;
+const STICKY_CALLERS: usize = 4;
 
 /// Maximum number of waiting and admitted caller requests at one replica.
-const MOST: usize = 40;
+const MAX_IN_FLIGHT: usize = 40;
 
-type Asking = Pin<Box<dyn Future<Output = Result<CallerPermit, CallerDenied>>>>;
+type AcquireFuture = Pin<Box<dyn Future<Output = Result<CallerPermit, CallerDenied>>>>;
 
 /// The callers of one replica, with their waiting and admitted requests.
-pub(super) struct Askers {
+pub(super) struct CallerLoad {
     callers: Vec<Caller>,
-    asking: Vec<(usize, Asking)>,
+    waiting: Vec<(usize, AcquireFuture)>,
     held: Vec<(usize, CallerPermit, Micros)>,
 }
 
 /// Fleet-wide record of the callers' reservations and handoffs.
 #[derive(Debug)]
-pub(super) struct Reserved {
+pub(super) struct CallerReservations {
     rng: Rng,
     /// The amount reserved, by caller, quota and window start.
     sums: BTreeMap<(usize, Quota, Timestamp), u64>,
     /// The times at which each long window's count restarted from zero. Each restart allows the full limit again.
     recounts: BTreeMap<WindowName, BTreeSet<Timestamp>>,
     /// The first window start of each replica that has joined.
-    firsts: BTreeMap<usize, Timestamp>,
+    first_windows: BTreeMap<usize, Timestamp>,
     /// The window starts covered by each share assignment that a leaving replica has sent, by replica and assignment
     /// number.
-    seats: BTreeMap<(ReplicaId, u8), Range<Timestamp>>,
+    assignments: BTreeMap<(ReplicaId, u8), Range<Timestamp>>,
     /// Bit set of the share assignments that a leaving replica has handed off with each window.
-    handed: BTreeMap<(ReplicaId, WindowName), u64>,
+    handed_off: BTreeMap<(ReplicaId, WindowName), u64>,
     /// The handoff target that has confirmed a window of a leaving replica.
     targets: BTreeMap<(ReplicaId, WindowName), ReplicaId>,
 }
@@ -60,15 +60,15 @@ type WindowName = (Unit, Grid, Timestamp);
 /// The name of the callers' limits.
 const NAME: &str = "user";
 
-impl Reserved {
+impl CallerReservations {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             rng: Rng::stream(seed, "callers"),
             sums: BTreeMap::new(),
             recounts: BTreeMap::new(),
-            firsts: BTreeMap::new(),
-            seats: BTreeMap::new(),
-            handed: BTreeMap::new(),
+            first_windows: BTreeMap::new(),
+            assignments: BTreeMap::new(),
+            handed_off: BTreeMap::new(),
             targets: BTreeMap::new(),
         }
     }
@@ -78,12 +78,14 @@ impl Reserved {
         let mut confirms = false;
         for Transmit { to, message } in transmits {
             match (to, message) {
-                (_, Message::Seat(seat)) => _ = self.seats.insert((from, seat.number), seat.first..seat.end),
+                (_, Message::Seat(seat)) => _ = self.assignments.insert((from, seat.number), seat.first..seat.end),
                 (Target::Replica(to), Message::Totals(totals)) => {
                     let window = (totals.key.quota.unit(), totals.key.quota.grid(), totals.window.start());
                     match totals.say {
-                        Say::HandedOver { seats, .. } => *self.handed.entry((from, window)).or_default() |= seats,
-                        Say::Received { callers } if callers < u64::MAX => {
+                        CallerOp::HandedOver { seats, .. } => {
+                            *self.handed_off.entry((from, window)).or_default() |= seats
+                        }
+                        CallerOp::Received { callers } if callers < u64::MAX => {
                             self.targets.insert((*to, window), from);
                             confirms = true;
                         }
@@ -99,27 +101,27 @@ impl Reserved {
     /// Returns whether a replica received, by handoff, a share assignment that covers the count of `window` starting at
     /// `basis`.
     fn has_inherited(&self, id: ReplicaId, window: WindowName, basis: Timestamp) -> bool {
-        self.seats.iter().any(|((from, number), starts)| {
+        self.assignments.iter().any(|((from, number), starts)| {
             starts.contains(&basis)
                 && self.targets.get(&(*from, window)) == Some(&id)
-                && self.handed.get(&(*from, window)).is_some_and(|seats| seats & (1 << number) != 0)
+                && self.handed_off.get(&(*from, window)).is_some_and(|seats| seats & (1 << number) != 0)
         })
     }
 }
 
-impl Askers {
+impl CallerLoad {
     /// Creates the callers on a replica's limiter.
     pub(super) fn new(limiter: &Limiter, quotas: &[Quota]) -> Self {
         let template = (!quotas.is_empty()).then(|| limiter.callers(NAME, quotas.iter().copied()));
         let template = template.transpose().expect("the plan's caller limits are valid");
         let callers = template
             .iter()
-            .flat_map(|template| (0..CALLERS + REGULARS).map(move |caller| template.caller([[caller as u8]])));
-        Self { callers: callers.collect(), asking: Vec::new(), held: Vec::new() }
+            .flat_map(|template| (0..CALLERS + STICKY_CALLERS).map(move |caller| template.caller([[caller as u8]])));
+        Self { callers: callers.collect(), waiting: Vec::new(), held: Vec::new() }
     }
 }
 
-impl fmt::Debug for Askers {
+impl fmt::Debug for CallerLoad {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Askers").field("held", &self.held.len()).finish_non_exhaustive()
     }
@@ -131,8 +133,8 @@ impl World {
     fn check_recounts(&mut self, replica: usize) {
         let process = self.replicas[replica].process.as_ref().filter(|_| !self.plan.callers.is_empty());
         let Some(limiter) = process.map(|process| process.limiter.clone()) else { return };
-        if !self.reserved.firsts.contains_key(&replica) {
-            self.reserved.firsts.extend(limiter.status().joined.map(|first| (replica, first)));
+        if !self.reserved.first_windows.contains_key(&replica) {
+            self.reserved.first_windows.extend(limiter.status().joined.map(|first| (replica, first)));
         }
         for quota in self.plan.callers.clone() {
             let start = quota.grid().window_at(limiter.now()).start();
@@ -168,15 +170,15 @@ impl World {
         let serves = self.replicas[replica].serves();
         let slot = self.replicas[replica].slot;
         let Some(process) = &mut self.replicas[replica].process else { return };
-        let Askers { callers, asking, held } = &mut process.askers;
+        let CallerLoad { callers, waiting: asking, held } = &mut process.caller_load;
         if callers.is_empty() {
             return;
         }
         let (at, rng, reserved) = (self.at, &mut self.reserved.rng, &mut self.reserved.sums);
-        let (recounts, firsts) = (&self.reserved.recounts, &self.reserved.firsts);
+        let (recounts, firsts) = (&self.reserved.recounts, &self.reserved.first_windows);
         let mut reached = Vec::new();
-        while let Some(place) = held.iter().position(|(_, _, ends)| *ends <= at) {
-            let (caller, mut permit, _) = held.swap_remove(place);
+        while let Some(index) = held.iter().position(|(_, _, ends)| *ends <= at) {
+            let (caller, mut permit, _) = held.swap_remove(index);
             let claim = permit.claim();
             let used = Claim::tokens(rng.below(claim.amount(Unit::Tokens) + 1));
             let actual = match rng.below(8) {
@@ -194,25 +196,25 @@ impl World {
             }
         }
         for _ in 0..if serves { rng.below(4) } else { 0 } {
-            let of = if rng.chance(0.7) { OFTEN } else { CALLERS };
+            let of = if rng.chance(0.7) { FREQUENT_CALLERS } else { CALLERS };
             // Sticky callers exercise prefetching: their replica requests rights for their next window in advance.
-            let caller = if rng.chance(0.2) { CALLERS + slot % REGULARS } else { rng.index(of) };
+            let caller = if rng.chance(0.2) { CALLERS + slot % STICKY_CALLERS } else { rng.index(of) };
             let limit = callers[caller].quotas().map(|quota| quota.amount()).max().unwrap_or(1);
             let part = rng.pick(&[1, 3, 10, 30]);
             let claim = Claim::tokens(rng.between(1, (limit / part).max(1)));
             let asked = callers[caller].clone();
-            if held.len() + asking.len() < MOST {
+            if held.len() + asking.len() < MAX_IN_FLIGHT {
                 asking.push((caller, Box::pin(async move { asked.acquire(claim).await })));
             }
         }
         let mut over = None;
         let mut context = Context::from_waker(Waker::noop());
         asking.retain_mut(|(caller, future)| {
-            let Poll::Ready(answer) = future.as_mut().poll(&mut context) else {
+            let Poll::Ready(result) = future.as_mut().poll(&mut context) else {
                 reached.push("a caller waits for its rights");
                 return true;
             };
-            let Ok(permit) = answer else { return false };
+            let Ok(permit) = result else { return false };
             for (quota, start) in permit.charged() {
                 let sum = reserved.entry((*caller, quota, start)).or_default();
                 *sum += permit.claim().amount(quota.unit());

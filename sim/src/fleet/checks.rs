@@ -20,22 +20,22 @@ use crate::workload::Request;
 pub(super) type Rights = Vec<(usize, u64, u64)>;
 
 /// The total that a replica has transferred to its peers, by window.
-pub(super) type Gifts = BTreeMap<(Key, WindowId), u64>;
+pub(super) type Transfers = BTreeMap<(Key, WindowId), u64>;
 
 /// A rights request: its sequence number, quota key and window.
-pub(super) type Asked = (u64, Key, WindowId);
+pub(super) type RightsRequestId = (u64, Key, WindowId);
 
 impl World {
     /// Returns the rights that a replica has transferred away in its open windows.
-    pub(super) fn gifts_of(&self, replica: usize) -> Gifts {
+    pub(super) fn transfers_of(&self, replica: usize) -> Transfers {
         let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
         let rows = process.map(|process| process.limiter.with_ledger(|ledger, _| ledger.own_rows()));
-        let mut gifts = Gifts::new();
+        let mut transfers = Transfers::new();
         for row in rows.into_iter().flatten() {
             let given: u64 = row.given.iter().map(|(_, total)| total).sum();
-            *gifts.entry((row.key, row.window)).or_default() += given;
+            *transfers.entry((row.key, row.window)).or_default() += given;
         }
-        gifts
+        transfers
     }
 
     /// Returns the rights that a replica owns in its open windows.
@@ -52,13 +52,13 @@ impl World {
         rights
     }
 
-    fn open_windows(&self, limiter: &Limiter) -> Vec<(usize, u64, Open)> {
+    fn open_windows(&self, limiter: &Limiter) -> Vec<(usize, u64, OpenWindow)> {
         let mut all = Vec::new();
         for (index, quota) in self.plan.quotas.iter().enumerate() {
             let windows = limiter.with_ledger(|ledger, _| ledger.open_windows_of(DEPLOYMENT, *quota));
             for (start, reserved, refunded, rights) in windows {
                 let number = quota.grid().window_at(start).number();
-                all.push((index, number, Open { reserved, refunded, rights }));
+                all.push((index, number, OpenWindow { reserved, refunded, rights }));
             }
         }
         all
@@ -126,14 +126,16 @@ impl World {
         let plan = &self.plan.quotas[quota];
         let Grid::Even(length) = plan.grid() else {
             let latest = self.replicas.iter().map(|replica| replica.latest_ms).max().unwrap_or(0);
-            let most = self.oracle.most_rights(quota, latest);
-            let Some((from, to)) = self.oracle.day(quota, latest).filter(|_| !plan.is_at_once()) else { return most };
+            let max_rights = self.oracle.max_rights(quota, latest);
+            let Some((from, to)) = self.oracle.day(quota, latest).filter(|_| !plan.is_at_once()) else {
+                return max_rights;
+            };
             if plan.grid().window_at(Timestamp::from_unix_ms(latest)).number() != window {
-                return most;
+                return max_rights;
             }
             // 25% is released at midnight and the rest in 144 equal steps, the first of them also at midnight.
             let steps = ((latest - from) * 144 / (to - from) + 1).min(144);
-            return (most as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as u64;
+            return (max_rights as f64 * (0.25 + 0.75 * steps as f64 / 144.0) + 1e-6) as u64;
         };
         // A bucket pays for two things with the rights of later slices: usage above the reservation in a slice that has
         // ended, and the elastic allowance. Allow that many extra rights.
@@ -148,27 +150,33 @@ impl World {
         } else {
             0
         };
-        self.oracle.most_rights(quota, window * length.ms().get()) + covered
+        self.oracle.max_rights(quota, window * length.ms().get()) + covered
     }
 
     /// Checks that a repeated rights request does not cause a second transfer. If a frame has several requests, one new
     /// request is enough, because a request that arrived too early is served when it is repeated.
-    pub(super) fn check_answers(&mut self, replica: usize, from: ReplicaId, asked: Vec<Asked>, before: &Gifts) {
+    pub(super) fn check_granted_once(
+        &mut self,
+        replica: usize,
+        from: ReplicaId,
+        requests: Vec<RightsRequestId>,
+        before: &Transfers,
+    ) {
         // Compare the replica's transfer totals. Its rights are no indicator, because they also fall when a bucket's
         // slices end.
-        let after = self.gifts_of(replica);
+        let after = self.transfers_of(replica);
         let given = after.into_iter().filter(|(place, given)| given > before.get(place).unwrap_or(&0));
         let given: BTreeSet<_> = given.map(|((key, window), _)| (key.limit, key.quota.unit(), window)).collect();
         if given.is_empty() {
             return;
         }
-        let mut news = false;
-        for (number, key, window) in asked {
+        let mut has_new_request = false;
+        for (number, key, window) in requests {
             if given.contains(&(key.limit, key.quota.unit(), window)) {
-                news |= self.answered.insert((replica, from, number));
+                has_new_request |= self.granted.insert((replica, from, number));
             }
         }
-        if !news {
+        if !has_new_request {
             self.oracle.violated(self.at, "a rights request is granted only once", || {
                 format!("replica {replica} transferred rights again for an old request from {from}")
             });
@@ -177,18 +185,18 @@ impl World {
 
     /// Checks that a rejection is justified: the replica's own rights do not cover the request, or other requests are
     /// queued ahead of it.
-    pub(super) fn check_refusal(&mut self, replica: usize, request: &Request, since: Micros, denied: &Denied) {
+    pub(super) fn check_rejection(&mut self, replica: usize, request: &Request, since: Micros, denied: &Denied) {
         let Some(process) = &self.replicas[replica].process else { return };
         let quota = denied.by();
-        let asked = amount_of(quota.unit(), request, false);
+        let requested = amount_of(quota.unit(), request, false);
         match denied {
             Denied::TooLarge { .. } => {
                 self.reached.insert("too large");
-                if asked <= self.plan.mode.largest(quota.largest_claim()) as i64
+                if requested <= self.plan.mode.largest(quota.largest_claim()) as i64
                     && self.options.canary.is_none_or(|canary| !canary.is_configured())
                 {
                     self.oracle.violated(self.at, "rejections are justified", || {
-                        format!("replica {replica} rejected {asked} as too large, but it fits {quota}")
+                        format!("replica {replica} rejected {requested} as too large, but it fits {quota}")
                     });
                 }
                 return;
@@ -207,10 +215,10 @@ impl World {
         let unknown = process.twin.is_some() || !self.plan.sets.is_empty();
         // With classes, the remaining rights may be reserved for another class.
         let is_shared = !self.plan.classes.is_empty();
-        if self.replicas[replica].leaving.is_some() || !process.parked.is_empty() || unknown || is_shared {
+        if self.replicas[replica].leaving.is_some() || !process.queued.is_empty() || unknown || is_shared {
             return;
         }
-        let open: BTreeMap<(usize, u64), Open> = self
+        let open: BTreeMap<(usize, u64), OpenWindow> = self
             .open_windows(&process.limiter)
             .into_iter()
             .map(|(quota, window, open)| ((quota, window), open))
@@ -228,7 +236,7 @@ impl World {
             let number = request.number;
             self.oracle.violated(self.at, "rejections are justified", || {
                 format!(
-                    "replica {replica} rejected request {number} for {asked} although it has enough rights: {denied}"
+                    "replica {replica} rejected request {number} for {requested} although it has enough rights: {denied}"
                 )
             });
         }
@@ -255,7 +263,7 @@ impl World {
     }
 
     /// Kills and restarts one more process near the end of the run. Its successor must learn the usage from its peers.
-    pub(super) fn finale(&mut self) {
+    pub(super) fn kill_last_replica(&mut self) {
         self.check_recovery();
         let serving = (0..self.replicas.len()).rev().find(|number| self.replicas[*number].serves());
         if let Some(replica) = serving {
@@ -268,7 +276,7 @@ impl World {
 
     fn check_recovery(&mut self) {
         let steady = self.is_steady();
-        let missing = self.is_anybody_missing();
+        let missing = self.is_any_replica_missing();
         if missing {
             self.reach("unconfirmed death");
         }
@@ -279,8 +287,9 @@ impl World {
     }
 
     /// Returns whether a dead replica has not been confirmed dead yet, or a listed address has no running replica.
-    fn is_anybody_missing(&self) -> bool {
-        let empty_slot = !self.plan.is_named() && (0..self.slots.len()).any(|slot| self.at_slot(slot).is_none());
+    fn is_any_replica_missing(&self) -> bool {
+        let empty_slot =
+            !self.plan.uses_headless_service() && (0..self.slots.len()).any(|slot| self.at_slot(slot).is_none());
         empty_slot
             || self.replicas.iter().filter_map(|replica| replica.process.as_ref()).any(|process| {
                 process.limiter.with_ledger(|ledger, now| {
@@ -299,7 +308,7 @@ impl World {
         clocks.sort_unstable();
         let clock = self.replicas[number].local_ms(self.at, self.plan.phase);
         let middle = u64::midpoint(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
-        clocks.len() > 2 && clock.abs_diff(middle) > MAY_BE_OFF_MS
+        clocks.len() > 2 && clock.abs_diff(middle) > MAX_CLOCK_OFFSET_MS
     }
 
     /// Checks that every serving replica has a share and is not starved. Requires that all dead replicas are confirmed
@@ -313,7 +322,7 @@ impl World {
             }
             process.clock.set(replica.local_ms(self.at, self.plan.phase));
             let status = process.limiter.status();
-            if self.plan.is_named() && status.joined > Some(process.clock.now()) {
+            if self.plan.uses_headless_service() && status.joined > Some(process.clock.now()) {
                 // It joined only recently, because it waited for a dead process that DNS still listed.
                 self.reach("joined late");
                 continue;
@@ -330,8 +339,8 @@ impl World {
                 continue;
             }
             let (offered, wrongful) = (replica.calm_offered, replica.calm_wrongful);
-            let roomy = self.plan.wait.as_millis() >= 20 && self.is_roomy();
-            if roomy && offered >= 20 && wrongful * 2 > offered {
+            let is_ample = self.plan.wait.as_millis() >= 20 && self.has_ample_shares();
+            if is_ample && offered >= 20 && wrongful * 2 > offered {
                 self.oracle.violated(self.at, "no replica is starved", || {
                     format!(
                         "replica {number} rejected {wrongful} of {offered} requests although the fleet had \
@@ -344,14 +353,14 @@ impl World {
 
     /// Returns whether the starvation check applies: each share covers several requests, and the clocks agree on the
     /// window.
-    fn is_roomy(&self) -> bool {
+    fn has_ample_shares(&self) -> bool {
         if self.plan.clock_range_ms > 20 || self.replicas.iter().any(|replica| replica.offset_ms.abs() > 20) {
             return false; // Peers whose clocks are behind have no rights to a window yet.
         }
         let (reserved, _) = self.plan.workload.costs.means();
         let share = self.plan.quotas[0].amount() / self.replicas.iter().filter(|r| r.is_alive()).count().max(1) as u64;
         let held_back = matches!(self.plan.mode, Mode::Sum { .. });
-        let usual = !held_back && self.plan.is_plain() && self.versions.len() == 1;
+        let usual = !held_back && self.plan.has_fixed_windows() && self.versions.len() == 1;
         usual && self.plan.workload.large == 0.0 && self.plan.quotas.len() == 1 && share as f64 >= 5.0 * reserved
     }
 
@@ -361,7 +370,9 @@ impl World {
         // After a change of limits, a replica keeps the old ones for windows that it has already opened. Its counts for
         // those windows cannot be compared with its peers'.
         let longest = self.plan.quotas.iter().map(|quota| quota.window().ms().get() * 1_000).max().unwrap_or(0);
-        let switching = self.last_told.is_some_and(|told| told + 2 * longest + SWITCHES_AHEAD > self.at);
+        let switching = self
+            .last_reconfigured
+            .is_some_and(|reconfigured_at| reconfigured_at + 2 * longest + MAX_OPEN_AHEAD > self.at);
         if self.last_change + QUIET_AFTER_CHANGE > self.at || switching || !self.plan.sets.is_empty() {
             return;
         }
@@ -394,7 +405,7 @@ impl World {
             // A dead replica's last charges and refunds may never have reached its peers.
             let dead = || self.replicas.iter().enumerate().filter(|(_, replica)| !replica.is_alive());
             let lost: i64 = dead().map(|(dead, _)| self.oracle.charged_by(dead, index, number).max(0)).sum();
-            let unheard: i64 = dead().map(|(dead, _)| self.oracle.given_back_by(dead, index, number)).sum();
+            let unsent_refunds: i64 = dead().map(|(dead, _)| self.oracle.refunded_by(dead, index, number)).sum();
             let (unit, at) = (quota.unit(), self.at);
             if let Some((other, _, theirs)) = known.iter().find(|(.., theirs)| *theirs != used) {
                 let (first, theirs) = (known[0].0, *theirs);
@@ -404,7 +415,7 @@ impl World {
                          reports {theirs}"
                     )
                 });
-            } else if (used as i64) > truth + unheard || (used as i64) < truth - lost - unheard {
+            } else if (used as i64) > truth + unsent_refunds || (used as i64) < truth - lost - unsent_refunds {
                 self.oracle.violated(at, "replicas converge", || {
                     format!(
                         "all replicas report {used} {unit} used in window {number}, but the true usage is \
@@ -434,13 +445,13 @@ fn slice_ms(quota: Quota) -> Micros {
 
 /// A replica's counters for one open window.
 #[derive(Clone, Copy, Debug, Default)]
-struct Open {
+struct OpenWindow {
     reserved: u64,
     refunded: u64,
     rights: u64,
 }
 
-impl Open {
+impl OpenWindow {
     const fn balance(&self) -> i64 {
         self.rights as i64 - self.reserved as i64 + self.refunded as i64
     }
@@ -450,7 +461,7 @@ impl Open {
 const QUIET_AFTER_CHANGE: Micros = 1_200_000;
 
 /// How far in advance a window may be opened: the longest lead time plus clock skew.
-const SWITCHES_AHEAD: Micros = 6_000_000;
+const MAX_OPEN_AHEAD: Micros = 6_000_000;
 
 /// The offset below which a wrong clock is accepted again: 90% of epsilon, minus the measurement error.
-const MAY_BE_OFF_MS: u64 = 1_700;
+const MAX_CLOCK_OFFSET_MS: u64 = 1_700;

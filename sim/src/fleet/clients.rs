@@ -29,9 +29,9 @@ impl World {
     pub(super) fn offer(&mut self, request: Request) {
         let serves = |number: &usize| {
             let replica = &self.replicas[*number];
-            let asked = replica.serves() || self.is_still_asked(*number);
+            let gets_requests = replica.serves() || self.still_gets_requests(*number);
             let is_ready = self.kubernetes.as_ref().is_none_or(|cluster| cluster.is_ready(*number));
-            asked && is_ready && replica.process.as_ref().is_some_and(|process| process.knows)
+            gets_requests && is_ready && replica.process.as_ref().is_some_and(|process| process.has_deployment)
         };
         let serving: Vec<usize> = (0..self.replicas.len()).filter(serves).collect();
         if serving.is_empty() {
@@ -40,19 +40,19 @@ impl World {
         if self.weights.len() < serving.len() {
             self.weights = crate::workload::zipf_weights(serving.len() * 2);
         }
-        let chosen = choose(self.plan.workload.shape, request.place, self.at, serving.len(), &self.weights);
+        let chosen = choose(self.plan.workload.shape, request.position, self.at, serving.len(), &self.weights);
         let replica = serving[chosen];
         self.oracle.figures.offered += 1;
         if self.is_steady() {
             self.replicas[replica].calm_offered += 1;
         }
         self.measure_offer(replica, &request);
-        self.ask(replica, request);
+        self.send_request(replica, request);
     }
 
-    fn ask(&mut self, replica: usize, request: Request) {
+    fn send_request(&mut self, replica: usize, request: Request) {
         if self.plan.http.is_some() && self.pods.is_some() {
-            return self.ask_over_tcp(replica, &request);
+            return self.send_over_tcp(replica, &request);
         }
         self.set_clock(replica);
         self.next_permit += 1;
@@ -72,14 +72,14 @@ impl World {
         // Every third request comes from the same caller.
         let caller = if request.number.is_multiple_of(3) { 0 } else { request.number % 50 };
         let handle = handle.for_caller(caller.to_le_bytes(), claim).clone();
-        let mut waiting = Waiting::ask(&handle, claim, request, at, process.woken.bell(ticket));
+        let mut waiting = Waiting::new(&handle, claim, request, at, process.woken.waker(ticket));
         match waiting.poll() {
-            Poll::Ready(answer) => self.answered(replica, ticket, request, at, answer),
+            Poll::Ready(result) => self.on_decision(replica, ticket, request, at, result),
             Poll::Pending => {
-                process.parked.insert(ticket, waiting);
+                process.queued.insert(ticket, waiting);
                 self.reach("queued");
                 if let Some(after) = request.leaves_after {
-                    self.queue.push(at + after, Event::GoAway { replica, ticket });
+                    self.queue.push(at + after, Event::HangUp { replica, ticket });
                 }
             }
         }
@@ -114,16 +114,16 @@ impl World {
             }
             for ticket in woken {
                 let Some(process) = &mut self.replicas[replica].process else { return };
-                let Some(mut waiting) = process.parked.remove(&ticket) else { continue };
+                let Some(mut waiting) = process.queued.remove(&ticket) else { continue };
                 match waiting.poll() {
-                    Poll::Ready(answer) => {
-                        if answer.is_ok() {
+                    Poll::Ready(result) => {
+                        if result.is_ok() {
                             self.reach("queued and admitted");
                         }
-                        self.answered(replica, ticket, waiting.request, waiting.since, answer);
+                        self.on_decision(replica, ticket, waiting.request, waiting.since, result);
                     }
                     Poll::Pending => {
-                        process.parked.insert(ticket, waiting);
+                        process.queued.insert(ticket, waiting);
                     }
                 }
             }
@@ -131,39 +131,39 @@ impl World {
     }
 
     /// Cancels a queued request because its client hangs up.
-    pub(super) fn go_away(&mut self, replica: usize, ticket: u64) {
+    pub(super) fn hang_up(&mut self, replica: usize, ticket: u64) {
         self.set_clock(replica);
         let Some(process) = &mut self.replicas[replica].process else { return };
-        if process.parked.remove(&ticket).is_some() {
+        if process.queued.remove(&ticket).is_some() {
             self.trace.note(&[8, replica as u64, ticket]);
             self.reach("a caller left while queued");
             self.flush(replica);
         }
     }
 
-    fn answered(
+    fn on_decision(
         &mut self,
         replica: usize,
         ticket: u64,
         request: Request,
         since: Micros,
-        answer: Result<Permit<'static>, Denied>,
+        result: Result<Permit<'static>, Denied>,
     ) {
-        self.trace.note(&[9, replica as u64, request.number, u64::from(answer.is_ok())]);
-        match answer {
+        self.trace.note(&[9, replica as u64, request.number, u64::from(result.is_ok())]);
+        match result {
             Ok(permit) => {
                 if self.at > since {
                     self.waits.push(self.at - since);
                 }
-                self.admitted(replica, ticket, request, permit);
+                self.on_admitted(replica, ticket, request, permit);
             }
             Err(denied) => {
-                self.refused(replica, request, since, &denied);
+                self.on_rejected(replica, request, since, &denied);
             }
         }
     }
 
-    fn admitted(&mut self, replica: usize, ticket: u64, request: Request, mut permit: Permit<'static>) {
+    fn on_admitted(&mut self, replica: usize, ticket: u64, request: Request, mut permit: Permit<'static>) {
         let reserved_ms = permit.reserved_at().unix_ms();
         self.line(Some(replica), || format!("admits request {} for {}", request.number, request.reserved()));
         self.oracle.admitted(self.at, replica, ticket, &request, reserved_ms);
@@ -176,10 +176,10 @@ impl World {
         let behind = self.plan.upstream_behind.as_micros() as u64;
         let arrived_ms = (self.true_ms() * 1_000 + request.transit - behind) / 1_000;
         let window = self.plan.quotas[0].window().ms().get();
-        if self.plan.is_plain() && arrived_ms / window > reserved_ms / window {
+        if self.plan.has_fixed_windows() && arrived_ms / window > reserved_ms / window {
             self.reach("upstream window crossed");
         }
-        if self.plan.is_plain() && arrived_ms / window < reserved_ms / window {
+        if self.plan.has_fixed_windows() && arrived_ms / window < reserved_ms / window {
             self.reach("upstream window before");
         }
         let Some(process) = &mut self.replicas[replica].process else { return };
@@ -188,21 +188,21 @@ impl World {
         self.queue.push(ends, Event::End { replica, permit: ticket });
     }
 
-    fn refused(&mut self, replica: usize, request: Request, since: Micros, denied: &Denied) {
+    fn on_rejected(&mut self, replica: usize, request: Request, since: Micros, denied: &Denied) {
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
         let asked_ms = self.replicas[replica].local_ms(since, self.plan.phase);
         let at = self.at;
-        let wrongful = self.oracle.refused(&request, asked_ms.max(local));
-        let rightly = if wrongful { "UNNECESSARILY" } else { "correctly" };
+        let wrongful = self.oracle.rejected(&request, asked_ms.max(local));
+        let verdict = if wrongful { "UNNECESSARILY" } else { "correctly" };
         self.line(Some(replica), || {
             let waited = (at - since) / 1_000;
             format!(
-                "rejects {rightly}, after {waited} ms, request {} for {}: {denied}",
+                "rejects {verdict}, after {waited} ms, request {} for {}: {denied}",
                 request.number,
                 request.reserved()
             )
         });
-        self.measure_refusal(wrongful);
+        self.measure_rejection(wrongful);
         if wrongful && self.is_steady() {
             self.replicas[replica].calm_wrongful += 1;
         }
@@ -210,7 +210,7 @@ impl World {
         if !self.plan.classes.is_empty() {
             self.reach("a class is short");
         }
-        self.check_refusal(replica, &request, since, denied);
+        self.check_rejection(replica, &request, since, denied);
         if let Some(after) = denied.retry_after()
             && request.retries > 0
         {

@@ -62,9 +62,9 @@ impl World {
             return self.lookup_in_cluster(replica);
         }
         let own = self.replicas[replica].addr;
-        let answer = self.directory_answer(replica);
-        self.with(replica, |ledger, now| ledger.handle_listing(&answer, now));
-        if self.replicas[replica].behind_ms != 0 && answer.contains(&own) {
+        let addresses = self.lookup_result(replica);
+        self.with(replica, |ledger, now| ledger.handle_listing(&addresses, now));
+        if self.replicas[replica].behind_ms != 0 && addresses.contains(&own) {
             self.replicas[replica].behind_ms = 0;
         }
         self.refresh_peers(replica);
@@ -74,9 +74,9 @@ impl World {
     }
 
     /// Returns the addresses that a replica's lookup finds at this time.
-    pub(super) fn directory_answer(&mut self, replica: usize) -> Vec<SocketAddr> {
+    pub(super) fn lookup_result(&mut self, replica: usize) -> Vec<SocketAddr> {
         let own = self.replicas[replica].addr;
-        let mut answer = if self.plan.is_named() {
+        let mut addresses = if self.plan.uses_headless_service() {
             let lag = self.pods_rng.below(self.plan.directory_lag + 1) + self.registry.stale;
             self.registry.as_of(self.at.saturating_sub(lag))
         } else {
@@ -85,12 +85,12 @@ impl World {
         let lies = self.registry.lies || self.options.canary == Some(Canary::IncompleteList);
         if lies && self.plan.settings.directory != Directory::Alone {
             let keep = self.pods_rng.below(3);
-            answer.retain(|addr| *addr == own || keep == 2 || (u64::from(addr.port()) + keep) % 2 == 1);
+            addresses.retain(|addr| *addr == own || keep == 2 || (u64::from(addr.port()) + keep) % 2 == 1);
         }
-        self.trace.note(&[1, replica as u64, answer.len() as u64]);
-        let count = answer.len();
+        self.trace.note(&[1, replica as u64, addresses.len() as u64]);
+        let count = addresses.len();
         self.line(Some(replica), || format!("discovery returns {count} addresses"));
-        answer
+        addresses
     }
 
     /// Removes an address from the headless Service, unless a new process is using it.

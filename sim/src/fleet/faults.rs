@@ -42,7 +42,7 @@ impl World {
                 if (self.plan.phase + self.at) / window < (self.plan.phase + scheduled.until) / window {
                     self.reach("split across a window boundary");
                 }
-                self.measure_cut();
+                self.measure_partition();
             }
             Fault::Flap { slot, period } => self.links.flaps.push((slot, period)),
             Fault::Slow { slot, by } => self.links.slow.push((slot, by)),
@@ -52,8 +52,10 @@ impl World {
             Fault::LyingDirectory => self.registry.lies = true,
             Fault::Limits { percent, pause } => self.roll_out(percent, pause),
             Fault::Change { to, only, pause } => self.change(to, only, pause),
-            Fault::Crowd { slot } => self.crowd(slot),
-            Fault::UpstreamAway { upstream, only_answers } => self.cut_upstream(upstream, only_answers, true),
+            Fault::Crowd { slot } => self.overflow_chitchat(slot),
+            Fault::UpstreamAway { upstream, only_responses: only_answers } => {
+                self.cut_upstream(upstream, only_answers, true)
+            }
             Fault::UpstreamFails { upstream, with } => self.fail_upstream(upstream, with),
             Fault::Rollout
             | Fault::ForceDelete { .. }
@@ -79,12 +81,12 @@ impl World {
             Fault::Rolling { pause, same_slot } => {
                 let slots = self.replicas.iter().filter(|replica| replica.serves()).map(|replica| replica.slot);
                 let slots = slots.collect();
-                self.roll_on(slots, pause, same_slot);
+                self.replace_next(slots, pause, same_slot);
             }
             Fault::Scale { to } => self.scale(to),
             Fault::AllDie { down } => {
                 let alive: Vec<usize> = (0..self.replicas.len()).filter(|at| self.replicas[*at].is_alive()).collect();
-                let elsewhere = self.plan.is_named() && down % 2 == 0;
+                let elsewhere = self.plan.uses_headless_service() && down % 2 == 0;
                 for replica in alive {
                     self.die(replica);
                     let slot = if elsewhere { self.new_slot() } else { self.replicas[replica].slot };
@@ -128,7 +130,9 @@ impl World {
             Fault::StaleDirectory(_) => self.registry.stale = 0,
             Fault::LyingDirectory => self.registry.lies = false,
             Fault::Scale { .. } => self.scale(self.plan.slots),
-            Fault::UpstreamAway { upstream, only_answers } => self.cut_upstream(upstream, only_answers, false),
+            Fault::UpstreamAway { upstream, only_responses: only_answers } => {
+                self.cut_upstream(upstream, only_answers, false)
+            }
             Fault::UpstreamFails { upstream, .. } => self.fail_upstream(upstream, ""),
             _ => {}
         }
@@ -147,7 +151,7 @@ impl World {
     fn pause(&mut self, slot: usize, paused: bool) {
         for replica in self.replicas.iter_mut().filter(|replica| replica.slot == slot) {
             replica.paused = paused;
-            replica.free_since = self.at;
+            replica.resumed_at = self.at;
         }
         if let Some((pods, addr)) = self.pods.as_mut().zip(self.slots.get(slot)) {
             pods.set_stuck(*addr, paused && self.by_addr.contains_key(addr));
@@ -178,7 +182,7 @@ impl World {
         self.leave(replica);
     }
 
-    pub(super) fn roll_on(&mut self, mut slots: Vec<usize>, pause: Micros, same_slot: bool) {
+    pub(super) fn replace_next(&mut self, mut slots: Vec<usize>, pause: Micros, same_slot: bool) {
         if slots.is_empty() {
             return;
         }
@@ -201,7 +205,7 @@ impl World {
 }
 
 fn remove<T: PartialEq>(from: &mut Vec<T>, what: &T) {
-    if let Some(place) = from.iter().position(|entry| entry == what) {
-        from.remove(place);
+    if let Some(index) = from.iter().position(|entry| entry == what) {
+        from.remove(index);
     }
 }

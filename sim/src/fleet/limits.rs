@@ -7,7 +7,7 @@ use std::time::Duration;
 use quotum::ledger::{OnSilence, Slot, WindowKind};
 use quotum::{Builder, Limiter, Policy, Quota};
 
-use super::lives::{DEPLOYMENT, known};
+use super::lives::{DEPLOYMENT, deployment_name};
 use super::queue::Event;
 use super::world::World;
 use crate::Micros;
@@ -17,7 +17,7 @@ impl World {
     /// Returns the version of the limits that a process in this slot starts with.
     pub(super) fn version_of(&self, slot: usize) -> usize {
         let first = if slot < self.plan.slots { 0 } else { self.versions.len() - 1 };
-        self.told.get(&slot).copied().unwrap_or(first)
+        self.slot_versions.get(&slot).copied().unwrap_or(first)
     }
 
     /// Returns the limiter configuration for a version of the limits.
@@ -39,7 +39,7 @@ impl World {
             builder = builder.clock_ahead(Duration::ZERO);
         }
         if self.plan.unknown || !self.plan.sets.is_empty() {
-            let builder = builder.deployment(known(false), [Quota::requests(1).per_second()]);
+            let builder = builder.deployment(deployment_name(false), [Quota::requests(1).per_second()]);
             if quotas.is_empty() {
                 return builder;
             }
@@ -63,7 +63,7 @@ impl World {
         // Pin each existing slot to its current version. Slots created later start with the latest one.
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
-            self.told.insert(slot, version);
+            self.slot_versions.insert(slot, version);
         }
         self.versions.push(quotas);
         self.sets.push(0);
@@ -77,13 +77,13 @@ impl World {
     pub(super) fn change(&mut self, to: usize, only: Option<usize>, pause: Micros) {
         for slot in 0..self.slots.len() {
             let version = self.version_of(slot);
-            self.told.insert(slot, version);
+            self.slot_versions.insert(slot, version);
         }
         self.versions.push(self.plan.sets[to].quotas.clone());
         self.sets.push(to);
         let version = self.versions.len() - 1;
-        for (place, slot) in only.map_or(0..self.slots.len(), |slot| slot..slot + 1).enumerate() {
-            self.queue.push(self.at + 1 + place as Micros * pause, Event::Reconfigure { slot, version });
+        for (index, slot) in only.map_or(0..self.slots.len(), |slot| slot..slot + 1).enumerate() {
+            self.queue.push(self.at + 1 + index as Micros * pause, Event::Reconfigure { slot, version });
         }
     }
 
@@ -92,7 +92,7 @@ impl World {
         if self.version_of(slot) >= version {
             return;
         }
-        self.told.insert(slot, version);
+        self.slot_versions.insert(slot, version);
         self.trace.note(&[13, slot as u64, version as u64]);
         if let Some(replica) = self.at_slot(slot) {
             self.reconfigure_replica(replica, version);
@@ -109,10 +109,10 @@ impl World {
 
     fn reconfigure_replica(&mut self, replica: usize, version: usize) {
         self.line(Some(replica), || format!("is reconfigured to version {version} of the limits"));
-        self.last_told = Some(self.at);
+        self.last_reconfigured = Some(self.at);
         let (true_ms, set) = (self.true_ms(), self.sets[version]);
         if let Some(changes) = &mut self.oracle.changes {
-            changes.told(replica, set, true_ms);
+            changes.reconfigured(replica, set, true_ms);
         }
         self.set_clock(replica);
         match self.options.canary {
@@ -127,7 +127,7 @@ impl World {
         let Some(process) = &mut self.replicas[replica].process else { return };
         process.limiter = process.limiter.reconfigure(builder).expect("the plan's quotas are valid");
         // Handles created before a change stay valid. To test that, every second pod keeps its old handle.
-        let is_kept = !replica.is_multiple_of(2) && process.knows;
+        let is_kept = !replica.is_multiple_of(2) && process.has_deployment;
         if is_removed {
             self.reached.insert(if is_kept {
                 "a removed deployment's handle is kept"
@@ -135,9 +135,10 @@ impl World {
                 "a deployment is removed"
             });
             if !is_kept {
-                process.handle = process.limiter.handle(known(false)).expect("this deployment is always configured");
+                process.handle =
+                    process.limiter.handle(deployment_name(false)).expect("this deployment is always configured");
             }
-            process.knows = is_kept;
+            process.has_deployment = is_kept;
             if let Some(changes) = self.oracle.changes.as_mut().filter(|_| !is_kept) {
                 changes.forgets(replica);
             }
@@ -146,7 +147,7 @@ impl World {
         if !is_kept {
             process.handle = process.limiter.handle(DEPLOYMENT).expect("it was just configured");
         }
-        process.knows = true;
+        process.has_deployment = true;
         self.flush(replica);
     }
 }

@@ -11,8 +11,8 @@ use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::{Directory, FirstWindow, Ledger, OnSilence, ReplicaId, Slot};
 use quotum::{Limiter, Timestamp};
 
-use super::askers::Askers;
-use super::events::Hand;
+use super::askers::CallerLoad;
+use super::events::LoopState;
 use super::pods;
 use super::queue::Event;
 use super::replica::{Drive, Process, Replica, SharedClock, Woken};
@@ -39,16 +39,16 @@ impl World {
             born: self.at,
             died: None,
             leaving: None,
-            wire: self.wire_of_now(),
+            wire: self.current_wire_version(),
             misdirected: 0,
             offset_ms,
             drift_ppm,
             paused: false,
-            free_since: self.at,
+            resumed_at: self.at,
             behind_ms: 0,
             process: None,
             left_behind: Vec::new(),
-            left_in_order: false,
+            left_gracefully: false,
             respawns: false,
             latest_ms: 0,
             calm_wrongful: 0,
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Returns the newest wire version supported by a process that starts at this time.
-    fn wire_of_now(&mut self) -> u8 {
+    fn current_wire_version(&mut self) -> u8 {
         let release = self.plan.releases.iter().rev().find(|(from, _)| *from <= self.at);
         let wire = release.map_or(WIRE_VERSION, |(_, wire)| *wire);
         if self.replicas.iter().any(|replica| replica.is_alive() && replica.wire != wire) {
@@ -115,17 +115,17 @@ impl World {
             changes.starts(number, set, true_ms);
         }
         let limiter = self.limiter(&clock, version);
-        if self.plan.keeps_state {
-            self.go_on(number, &limiter);
+        if self.plan.persists_state {
+            self.restore_state(number, &limiter);
         }
-        let askers = Askers::new(&limiter, &self.plan.callers);
+        let askers = CallerLoad::new(&limiter, &self.plan.callers);
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
                 let wire = self.replicas[number].wire;
                 limiter.with_ledger(|ledger, _| ledger.handle_versions(wire, &BTreeMap::new()));
                 limiter.attach(id, slot.clone(), settings, self.plan.interval).expect("a new limiter");
-                Drive::Hand(Box::new(Hand::new(id, self.replicas[number].wire)))
+                Drive::Simulated(Box::new(LoopState::new(id, self.replicas[number].wire)))
             }
             Some(pods) => {
                 let is_silent = self.options.canary == Some(Canary::NewestNotSaid);
@@ -140,15 +140,15 @@ impl World {
             twin
         });
         Process {
-            handle: limiter.handle(known(knows)).expect("the deployment was just added"),
+            handle: limiter.handle(deployment_name(knows)).expect("the deployment was just added"),
             limiter,
-            knows,
+            has_deployment: knows,
             twin,
             clock,
-            parked: Default::default(),
+            queued: Default::default(),
             flights: Default::default(),
             woken: Woken::default(),
-            askers,
+            caller_load: askers,
             drive,
         }
     }
@@ -193,10 +193,10 @@ impl World {
     }
 
     /// Notifies the oracle that the membership changed: a replica joined, began to leave or was confirmed dead.
-    pub(super) fn note_lives(&mut self) {
+    pub(super) fn note_membership_change(&mut self) {
         let true_ms = self.true_ms();
         if let Some(changes) = &mut self.oracle.changes {
-            changes.lives(true_ms);
+            changes.membership_events(true_ms);
         }
     }
 
@@ -206,9 +206,9 @@ impl World {
             return;
         }
         self.replicas[replica].leaving = Some(self.at);
-        self.note_lives();
-        let has_parked = self.replicas[replica].process.as_ref().is_some_and(|process| !process.parked.is_empty());
-        if has_parked || self.has_parked_callers(replica) {
+        self.note_membership_change();
+        let has_parked = self.replicas[replica].process.as_ref().is_some_and(|process| !process.queued.is_empty());
+        if has_parked || self.has_queued_requests(replica) {
             self.reach("queued while the pod left");
         }
         self.trace.note(&[6, replica as u64]);
@@ -221,17 +221,17 @@ impl World {
     }
 
     /// Ends a leaving replica once it has handed off, or when its drain time has run out.
-    pub(super) fn leave_at_last(&mut self, replica: usize) {
+    pub(super) fn finish_leaving(&mut self, replica: usize) {
         let Some(since) = self.replicas[replica].leaving else { return };
         let Some(process) = &self.replicas[replica].process else { return };
-        let idle = process.flights.is_empty() && process.parked.is_empty();
+        let idle = process.flights.is_empty() && process.queued.is_empty();
         let done = idle
             && match &process.drive {
-                Drive::Hand(_) => process.limiter.with_ledger(|ledger, now| ledger.has_left(now)),
+                Drive::Simulated(_) => process.limiter.with_ledger(|ledger, now| ledger.has_left(now)),
                 Drive::Pod(pod) => pod.leave(),
             };
         if done || self.at >= since + self.plan.drain {
-            self.replicas[replica].left_in_order = done;
+            self.replicas[replica].left_gracefully = done;
             self.reach(if done { "left gracefully" } else { "cut off while it left" });
             self.die(replica);
         }
@@ -285,7 +285,7 @@ pub(super) fn node(addr: SocketAddr) -> String {
 const OTHER: &str = "other";
 
 /// Returns [`DEPLOYMENT`] if the replica has it configured, and [`OTHER`] if not.
-pub(super) const fn known(knows: bool) -> &'static str {
+pub(super) const fn deployment_name(knows: bool) -> &'static str {
     if knows { DEPLOYMENT } else { OTHER }
 }
 

@@ -19,15 +19,15 @@ pub(super) struct Measure {
     /// Only windows that start after this time are measured.
     from: Micros,
     central: Central,
-    cut: Option<Cut>,
+    partition: Option<Partition>,
     /// The amounts admitted during the partition: by the fleet, and by one central counter for each side.
-    during_cut: Option<(i64, i64)>,
+    during_partition: Option<(i64, i64)>,
     offered: u64,
     wrongful: u64,
 }
 
 #[derive(Debug)]
-struct Cut {
+struct Partition {
     central: Central,
     /// The amount charged in each window when the partition began.
     before: BTreeMap<u64, i64>,
@@ -37,7 +37,7 @@ struct Cut {
 impl Measure {
     pub(super) fn new(plan: &Plan, from: Micros) -> Self {
         let central = Central::new(&plan.quotas, &plan.midnights, plan.edge.as_millis() as u64);
-        Self { from, central, cut: None, during_cut: None, offered: 0, wrongful: 0 }
+        Self { from, central, partition: None, during_partition: None, offered: 0, wrongful: 0 }
     }
 
     /// Returns, for each window, the amounts admitted by the fleet and by the fleet-wide central counter.
@@ -67,7 +67,7 @@ impl Measure {
         let central: i64 =
             self.central.admitted.iter().filter(|(window, _)| counts(**window)).map(|(_, sum)| *sum).sum();
         let ratio = |(mine, theirs): (i64, i64)| (theirs > 0).then(|| mine as f64 / theirs as f64);
-        (ratio((admitted, central)), self.during_cut.and_then(ratio))
+        (ratio((admitted, central)), self.during_partition.and_then(ratio))
     }
 }
 
@@ -78,7 +78,7 @@ impl World {
         let at = self.at;
         let Some(measure) = &mut self.measure else { return };
         measure.central.offer(request, 0, at, true_ms);
-        if let Some(cut) = &mut measure.cut {
+        if let Some(cut) = &mut measure.partition {
             cut.central.offer(request, component, at, true_ms);
         }
         if at >= measure.from + self.plan.window() {
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    pub(super) fn measure_refusal(&mut self, wrongful: bool) {
+    pub(super) fn measure_rejection(&mut self, wrongful: bool) {
         let window = self.plan.window();
         let Some(measure) = &mut self.measure else { return };
         if wrongful && self.at >= measure.from + window {
@@ -104,18 +104,19 @@ impl World {
     }
 
     /// Starts measuring a partition. Each side's counter starts with the unspent rights of the replicas on that side.
-    pub(super) fn measure_cut(&mut self) {
-        if self.measure.as_ref().is_none_or(|measure| measure.cut.is_some() || measure.during_cut.is_some()) {
+    pub(super) fn measure_partition(&mut self) {
+        if self.measure.as_ref().is_none_or(|measure| measure.partition.is_some() || measure.during_partition.is_some())
+        {
             return;
         }
         let mut rights: BTreeMap<(usize, usize, u64), i64> = BTreeMap::new();
-        let mut heads: BTreeMap<usize, usize> = BTreeMap::new();
+        let mut sizes: BTreeMap<usize, usize> = BTreeMap::new();
         let mut central = Central::new(&self.plan.quotas, &self.plan.midnights, self.plan.edge.as_millis() as u64);
         let mut flights = Vec::new();
         for number in 0..self.replicas.len() {
             let Some(process) = &self.replicas[number].process else { continue };
             let component = self.links.component(self.replicas[number].slot);
-            *heads.entry(component).or_default() += 1;
+            *sizes.entry(component).or_default() += 1;
             for (quota, window, owned) in self.rights_of(number) {
                 let left = owned as i64 - self.oracle.charged_by(number, quota, window);
                 *rights.entry((component, quota, window)).or_default() += left;
@@ -123,9 +124,9 @@ impl World {
             let pending = process.flights.values();
             flights.extend(pending.map(|flight| (component, flight.permit.reserved_at(), flight.request, flight.ends)));
         }
-        let fleet: usize = heads.values().sum();
-        let components = heads.keys().max().map_or(0, |most| most + 1);
-        let parts = (0..components).map(|part| heads.get(&part).copied().unwrap_or(0) as f64 / fleet as f64).collect();
+        let fleet: usize = sizes.values().sum();
+        let components = sizes.keys().max().map_or(0, |most| most + 1);
+        let parts = (0..components).map(|part| sizes.get(&part).copied().unwrap_or(0) as f64 / fleet as f64).collect();
         central.divide(rights, parts);
         for (component, at, request, ends) in flights {
             central.expect(component, &request, at.unix_ms(), ends);
@@ -133,7 +134,7 @@ impl World {
         let first_window = self.true_ms() / self.plan.quotas[0].window().ms().get();
         let before = self.oracle.first_quota().collect();
         if let Some(measure) = &mut self.measure {
-            measure.cut = Some(Cut { central, before, first_window });
+            measure.partition = Some(Partition { central, before, first_window });
         }
     }
 
@@ -141,7 +142,7 @@ impl World {
     pub(super) fn measure_heal(&mut self) {
         let at = self.at;
         let Some(measure) = &mut self.measure else { return };
-        let Some(mut cut) = measure.cut.take() else { return };
+        let Some(mut cut) = measure.partition.take() else { return };
         cut.central.settle_until(at);
         let counted = |window: &u64| *window >= cut.first_window;
         let mine: i64 = (self.oracle.first_quota())
@@ -149,6 +150,6 @@ impl World {
             .map(|(window, sum)| sum - cut.before.get(&window).copied().unwrap_or(0))
             .sum();
         let theirs = cut.central.admitted.iter().filter(|(window, _)| counted(window)).map(|(_, sum)| *sum).sum();
-        measure.during_cut = Some((mine, theirs));
+        measure.during_partition = Some((mine, theirs));
     }
 }

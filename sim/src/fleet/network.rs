@@ -71,7 +71,7 @@ fn component(slot: usize, ways: usize, salt: u64) -> usize {
 }
 
 impl World {
-    pub(super) fn put_on_the_wire(&mut self, datagram: Datagram) {
+    pub(super) fn send_datagram(&mut self, datagram: Datagram) {
         let Some(to_slot) = super::faults::slot_of(datagram.to) else { return };
         let loss = self.plan.network.loss.max(self.links.loss);
         if self.links.is_cut(datagram.from_slot, to_slot, self.at) || (loss > 0.0 && self.network_rng.chance(loss)) {
@@ -91,8 +91,8 @@ impl World {
     }
 
     fn delay(&mut self) -> Micros {
-        let (least, most) = self.plan.network.delay;
-        let mut delay = self.network_rng.between(least, most);
+        let (min, max) = self.plan.network.delay;
+        let mut delay = self.network_rng.between(min, max);
         if self.network_rng.chance(self.plan.network.tail) {
             delay *= 10;
         }
@@ -126,8 +126,8 @@ impl World {
             match &mut forged.bytes {
                 // An attacker without the key could send this, so authentication must reject it.
                 Bytes::Sealed(bytes) => {
-                    let place = flip as usize % bytes.len();
-                    bytes[place] ^= (flip >> 32) as u8 | 1;
+                    let index = flip as usize % bytes.len();
+                    bytes[index] ^= (flip >> 32) as u8 | 1;
                 }
                 // Without encryption, a corrupted payload that still decodes would act like a message from a key
                 // holder. Truncate the payload instead, so that the decoder must reject it.
@@ -208,7 +208,7 @@ impl World {
         self.note_version(replica, &datagram);
         match &mut self.pods {
             Some(pods) => pods.deliver(datagram),
-            None => self.hear(replica, datagram),
+            None => self.receive_datagram(replica, datagram),
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) enum Event {
         permit: u64,
     },
     /// The client of a queued request hangs up.
-    GoAway {
+    HangUp {
         replica: usize,
         ticket: u64,
     },

@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use quotum::ledger::ReplicaId;
 use quotum::{Clock, Denied, Handle, Limiter, Permit, Timestamp};
 
-use super::askers::Askers;
-use super::events::Hand;
+use super::askers::CallerLoad;
+use super::events::LoopState;
 use super::pods::Pod;
 use crate::Micros;
 use crate::workload::Request;
@@ -39,14 +39,14 @@ pub(super) struct Replica {
     pub(super) drift_ppm: i64,
     pub(super) paused: bool,
     /// The time at which it started or last resumed from a pause.
-    pub(super) free_since: Micros,
+    pub(super) resumed_at: Micros,
     /// How far a planted bug sets the clock back, until discovery first lists this replica.
     pub(super) behind_ms: i64,
     pub(super) process: Option<Process>,
     /// The rights that it owned when it died, as (quota index, window number, rights).
     pub(super) left_behind: Vec<(usize, u64, u64)>,
     /// Whether it left gracefully, so that its peers can know that it is gone.
-    pub(super) left_in_order: bool,
+    pub(super) left_gracefully: bool,
     /// Whether a new process starts in its slot when it has gone.
     pub(super) respawns: bool,
     /// The highest reading of its clock so far.
@@ -61,15 +61,15 @@ pub(super) struct Replica {
 pub(super) struct Process {
     pub(super) limiter: Limiter,
     /// Whether the clients' deployment is configured in this process.
-    pub(super) knows: bool,
+    pub(super) has_deployment: bool,
     /// A second limiter with the same id, created by some planted bugs.
     pub(super) twin: Option<Limiter>,
     pub(super) handle: Handle,
     pub(super) clock: SharedClock,
-    pub(super) parked: BTreeMap<u64, Waiting>,
+    pub(super) queued: BTreeMap<u64, Waiting>,
     pub(super) flights: BTreeMap<u64, Flight>,
     pub(super) woken: Woken,
-    pub(super) askers: Askers,
+    pub(super) caller_load: CallerLoad,
     pub(super) drive: Drive,
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Process {
 #[derive(Debug)]
 pub(super) enum Drive {
     /// The simulator, one event at a time.
-    Hand(Box<Hand>),
+    Simulated(Box<LoopState>),
     /// The production cluster loop.
     Pod(Pod),
 }
@@ -86,7 +86,7 @@ impl Process {
     /// Returns whether its ledger has an id. Until then no request is served.
     pub(super) fn is_running(&self) -> bool {
         match &self.drive {
-            Drive::Hand(_) => true,
+            Drive::Simulated(_) => true,
             Drive::Pod(pod) => pod.is_running(),
         }
     }
@@ -113,13 +113,19 @@ pub(super) struct Waiting {
 
 impl Waiting {
     /// Creates the `acquire` future without polling it.
-    pub(super) fn ask(handle: &Handle, claim: quotum::Claim, request: Request, since: Micros, wake: Arc<Bell>) -> Self {
+    pub(super) fn new(
+        handle: &Handle,
+        claim: quotum::Claim,
+        request: Request,
+        since: Micros,
+        wake: Arc<TicketWaker>,
+    ) -> Self {
         let handle = handle.clone();
         // Every second request uses `wait_in_burst`, with a deliberately unrealistic usage estimate.
         let wait = handle.policy().wait * u32::from(request.number.is_multiple_of(2));
-        let outlook = move || quotum::Outlook { claim, likely: quotum::Claim::tokens(1), back: claim };
+        let outlook = move || quotum::UsageEstimate { claim, likely: quotum::Claim::tokens(1), back: claim };
         let future =
-            Box::pin(async move { handle.acquire(claim).in_bursts(wait, &outlook).await.map(Permit::into_owned) });
+            Box::pin(async move { handle.acquire(claim).wait_in_burst(wait, &outlook).await.map(Permit::into_owned) });
         Self { request, since, future, waker: Waker::from(wake) }
     }
 
@@ -144,19 +150,19 @@ impl Woken {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(super) fn bell(&self, ticket: u64) -> Arc<Bell> {
-        Arc::new(Bell { ticket, woken: self.clone() })
+    pub(super) fn waker(&self, ticket: u64) -> Arc<TicketWaker> {
+        Arc::new(TicketWaker { ticket, woken: self.clone() })
     }
 }
 
 /// Wakes one request.
 #[derive(Debug)]
-pub(super) struct Bell {
+pub(super) struct TicketWaker {
     ticket: u64,
     woken: Woken,
 }
 
-impl Wake for Bell {
+impl Wake for TicketWaker {
     fn wake(self: Arc<Self>) {
         self.woken.0.lock().unwrap_or_else(PoisonError::into_inner).push(self.ticket);
     }

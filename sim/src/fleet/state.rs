@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quotum::Limiter;
-use quotum::ledger::{Boot, Keep, PART, Saved};
+use quotum::ledger::{Boot, PART, Saved, StateStore};
 
 use super::world::World;
 
@@ -12,12 +12,12 @@ const BOOT: Boot = [1; 16];
 
 /// An in-memory state file, shared by the successive processes of a slot.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pages(Arc<Mutex<Vec<u8>>>);
+pub(super) struct MemoryStore(Arc<Mutex<Vec<u8>>>);
 
-impl Keep for Pages {
-    fn write(&mut self, place: usize, part: &[u8; PART]) -> bool {
+impl StateStore for MemoryStore {
+    fn write(&mut self, index: usize, part: &[u8; PART]) -> bool {
         let mut bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let end = (place + 1) * PART;
+        let end = (index + 1) * PART;
         if bytes.len() < end {
             bytes.resize(end, 0);
         }
@@ -29,14 +29,14 @@ impl Keep for Pages {
 impl World {
     /// Restores the state that the slot's previous process persisted. The restored rights are subtracted from those
     /// recorded as lost with that process.
-    pub(super) fn go_on(&mut self, replica: usize, limiter: &Limiter) {
+    pub(super) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
         let slot = self.replicas[replica].slot;
-        let pages = self.pages.entry(slot).or_default().clone();
+        let pages = self.stores.entry(slot).or_default().clone();
         let saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);
         let quotas = self.plan.quotas.clone();
         let before = self.replicas[..replica].iter_mut().rev().find(|earlier| earlier.slot == slot);
         let left_behind = before.map(|before| &mut before.left_behind);
-        let mut went_on = false;
+        let mut restored = false;
         for (quota, number, had) in left_behind.into_iter().flatten() {
             let is_this = |rights: &quotum::ledger::Rights| {
                 let window = quotas[*quota].grid().window_at(rights.start);
@@ -45,9 +45,9 @@ impl World {
             let left = saved.iter().flat_map(|saved| &saved.rights).find(|(_, rights)| is_this(rights));
             let left = left.map_or(0, |(_, rights)| rights.left);
             *had = had.saturating_sub(left);
-            went_on |= left > 0;
+            restored |= left > 0;
         }
-        if went_on {
+        if restored {
             self.reach("resumed from persisted state");
         }
         limiter.with_ledger(|ledger, now| ledger.keep(saved, BOOT, Box::new(pages), now));

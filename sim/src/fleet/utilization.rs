@@ -32,12 +32,12 @@ impl World {
             None => self.oracle.violated(self.at, "every window is used", || {
                 format!("no whole window starts after {:.1} s, so nothing was checked", seconds(from))
             }),
-            Some((start, used)) if used < promise.least => self.oracle.violated(start, "every window is used", || {
+            Some((start, used)) if used < promise.min => self.oracle.violated(start, "every window is used", || {
                 format!(
                     "the window at {:.1} s used {:.0}% of the limit, and {:.0}% is promised from {:.1} s on; {summary}",
                     seconds(start),
                     used * 100.0,
-                    promise.least * 100.0,
+                    promise.min * 100.0,
                     seconds(from)
                 )
             }),

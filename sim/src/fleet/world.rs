@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use quotum::ledger::ReplicaId;
 use quotum::{Mode, Quota};
 
-use super::askers::Reserved;
+use super::askers::CallerReservations;
 use super::directory::Registry;
 use super::events::Boundary;
 use super::kubernetes::{Action, Cluster};
@@ -18,7 +18,7 @@ use super::network::Links;
 use super::pods::Pods;
 use super::queue::{Event, Queue};
 use super::replica::{EPOCH_MS, Replica};
-use super::state::Pages;
+use super::state::MemoryStore;
 use crate::Micros;
 use crate::canary::Canary;
 use crate::oracle::{Figures, Oracle, Violation};
@@ -64,7 +64,7 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
         world.run_pods();
         return world.finish();
     }
-    let most = MOST_PENDING * world.plan.slots.div_ceil(100).max(1);
+    let max_pending = MAX_PENDING * world.plan.slots.div_ceil(100).max(1);
     while let Some((at, event)) = world.queue.pop() {
         // A run that measures every window continues after a violation, so that its figures are complete.
         if at > world.plan.end || (world.oracle.violation.is_some() && world.plan.utilization.is_none()) {
@@ -72,8 +72,8 @@ pub(crate) fn run(plan: &Plan, options: RunOptions) -> Outcome {
         }
         world.at = at;
         world.step(event);
-        if world.queue.len() > most {
-            world.oracle.violated(at, "messages do not multiply", || format!("over {most} events are pending"));
+        if world.queue.len() > max_pending {
+            world.oracle.violated(at, "messages do not multiply", || format!("over {max_pending} events are pending"));
             break;
         }
     }
@@ -103,12 +103,12 @@ pub(super) struct World {
     /// For each version, its index in the plan's `sets`, if the plan has any.
     pub(super) sets: Vec<usize>,
     /// The version of the limits that each slot has. A slot created later starts with the latest.
-    pub(super) told: BTreeMap<usize, usize>,
+    pub(super) slot_versions: BTreeMap<usize, usize>,
     pub(super) registry: Registry,
     pub(super) kubernetes: Option<Cluster>,
     pub(super) links: Links,
     /// The persisted state of each slot, if the plan enables it.
-    pub(super) pages: BTreeMap<usize, Pages>,
+    pub(super) stores: BTreeMap<usize, MemoryStore>,
     /// The pods, on the turmoil layer only.
     pub(super) pods: Option<Box<Pods>>,
     pub(super) boundary: Boundary,
@@ -118,10 +118,10 @@ pub(super) struct World {
     pub(super) weights: Vec<f64>,
     pub(super) network_rng: Rng,
     pub(super) pods_rng: Rng,
-    pub(super) reserved: Reserved,
+    pub(super) reserved: CallerReservations,
     pub(super) next_permit: u64,
     /// Rights requests that were granted, as (donor, requester, sequence number).
-    pub(super) answered: BTreeSet<(usize, ReplicaId, u64)>,
+    pub(super) granted: BTreeSet<(usize, ReplicaId, u64)>,
     /// Confirmed deaths, as (observing replica, dead replica).
     pub(super) deaths: BTreeSet<(usize, ReplicaId)>,
     /// The replicas whose status shows that they have joined. Used on the turmoil layer only.
@@ -129,7 +129,7 @@ pub(super) struct World {
     /// The last time at which a replica started, joined, died or was confirmed dead.
     pub(super) last_change: Micros,
     /// The last time at which a replica got new limits.
-    pub(super) last_told: Option<Micros>,
+    pub(super) last_reconfigured: Option<Micros>,
 }
 
 impl World {
@@ -156,11 +156,11 @@ impl World {
                 None => plan.quotas.clone(),
             }],
             sets: vec![0],
-            told: BTreeMap::new(),
+            slot_versions: BTreeMap::new(),
             registry: Registry::default(),
             kubernetes: plan.kubernetes.map(|spec| Cluster::new(spec, plan.slots, plan.seed)),
             links: Links::default(),
-            pages: BTreeMap::new(),
+            stores: BTreeMap::new(),
             pods: (plan.layer == Layer::Turmoil).then(|| Box::new(Pods::new(&plan, options.canary))),
             boundary: Boundary::new(options.canary),
             arrivals: Arrivals::new(plan.workload.clone(), plan.seed),
@@ -169,13 +169,13 @@ impl World {
             weights: zipf_weights(plan.slots + 64),
             network_rng,
             pods_rng: Rng::stream(plan.seed, "pods"),
-            reserved: Reserved::new(plan.seed),
+            reserved: CallerReservations::new(plan.seed),
             next_permit: 0,
-            answered: BTreeSet::new(),
+            granted: BTreeSet::new(),
             deaths: BTreeSet::new(),
             joined: BTreeSet::new(),
             last_change: 0,
-            last_told: None,
+            last_reconfigured: None,
             plan,
             options,
         }
@@ -218,14 +218,14 @@ impl World {
             Event::Arrival(request) => self.arrive(*request),
             Event::Retry(request) => self.offer(*request),
             Event::End { replica, permit } => self.end(replica, permit),
-            Event::GoAway { replica, ticket } => self.go_away(replica, ticket),
+            Event::HangUp { replica, ticket } => self.hang_up(replica, ticket),
             Event::Begin { fault } => self.begin_fault(fault),
             Event::Finish { fault } => self.finish_fault(fault),
-            Event::Roll { slots, pause, same_slot } => self.roll_on(slots, pause, same_slot),
+            Event::Roll { slots, pause, same_slot } => self.replace_next(slots, pause, same_slot),
             Event::Reconfigure { slot, version } => self.reconfigure(slot, version),
             Event::Delist { addr } => self.delist(addr),
             Event::Kubernetes(action) => self.run_action(action),
-            Event::Finale => self.finale(),
+            Event::Finale => self.kill_last_replica(),
             Event::Check => {
                 self.check();
                 self.queue.push(self.at + self.check_every(), Event::Check);
@@ -294,7 +294,7 @@ impl World {
 const FINALE: Micros = 2_700_000;
 
 /// Maximum number of pending events per 100 slots. 100 replicas with 0.5 s of datagrams in flight stay below it.
-const MOST_PENDING: usize = 100_000;
+const MAX_PENDING: usize = 100_000;
 
 /// The default interval between invariant checks.
 const CHECK_EVERY: Micros = 200_000;

@@ -12,14 +12,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use self::plot::{Labels, Row, Series, lines, rows};
-use self::study::{Point, SEEDS, carry_out};
-use crate::catalogue::studies::{SLOTS, STUDIES, Study, Way};
+use self::study::{Point, SEEDS, run_study};
+use crate::catalogue::studies::{SLOTS, STUDIES, Strategy, Study};
 use crate::report::Summary;
 use crate::scenario::{Layer, Promise, Scenario};
 
 /// The results of a sweep.
 #[derive(Debug)]
-pub(crate) struct Swept<'a> {
+pub(crate) struct SweepResults<'a> {
     pub(crate) scenarios: &'a [(&'static Scenario, Summary)],
     pub(crate) violations: u64,
     pub(crate) hash: u64,
@@ -33,10 +33,10 @@ pub(crate) struct Swept<'a> {
 /// # Errors
 ///
 /// Fails if the folder cannot be written or a study violates a guarantee.
-pub(crate) fn write(folder: &Path, swept: &Swept<'_>) -> Result<PathBuf, Box<dyn Error>> {
+pub(crate) fn write(folder: &Path, swept: &SweepResults<'_>) -> Result<PathBuf, Box<dyn Error>> {
     fs::create_dir_all(folder)?;
     let mut page = Page { folder, body: String::new() };
-    page.head(swept);
+    page.header(swept);
     for study in STUDIES {
         page.study(study)?;
     }
@@ -56,7 +56,7 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    fn head(&mut self, swept: &Swept<'_>) {
+    fn header(&mut self, swept: &SweepResults<'_>) {
         let seeds: u64 = swept.scenarios.iter().map(|(_, summary)| summary.seeds).sum();
         let windows: u64 = swept.scenarios.iter().map(|(_, summary)| summary.windows).sum();
         let hours: f64 = swept.scenarios.iter().map(|(_, summary)| summary.simulated_seconds).sum::<f64>() / 3_600.0;
@@ -112,7 +112,7 @@ impl Page<'_> {
     }
 
     fn study(&mut self, study: &Study) -> Result<(), Box<dyn Error>> {
-        let ways = carry_out(study).map_err(|violation| format!("study {}: {}", study.name, violation.text))?;
+        let ways = run_study(study).map_err(|violation| format!("study {}: {}", study.name, violation.text))?;
         let _ = write!(
             self.body,
             "<h2>Overshoot against {}</h2><p>{SLOTS} replicas are offered three times the limit, in windows of \
@@ -121,7 +121,7 @@ impl Page<'_> {
             study.name
         );
         let series = |figure: fn(&Point) -> f64| -> Vec<Series> {
-            let of = |(color, (way, points)): (usize, &(Way, Vec<Point>))| Series {
+            let of = |(color, (way, points)): (usize, &(Strategy, Vec<Point>))| Series {
                 name: way.name().to_owned(),
                 color,
                 points: points.iter().map(|point| (point.value, 100.0 * figure(point))).collect(),
@@ -140,7 +140,7 @@ impl Page<'_> {
         for (way, points) in &ways {
             let _ = write!(self.body, "<tr><td>{}</td>", way.name());
             for point in points {
-                let _ = write!(self.body, "<td>{:.1} ({:.1})</td>", 100.0 * point.over_mean, 100.0 * point.over_most);
+                let _ = write!(self.body, "<td>{:.1} ({:.1})</td>", 100.0 * point.over_mean, 100.0 * point.over_max);
             }
             self.body.push_str("</tr>");
         }
@@ -268,7 +268,7 @@ impl Page<'_> {
                 number(summary.efficiency_mean(), 4),
                 number(summary.wrongful_mean().map(|mean| 100.0 * mean), 2),
                 number(Some(summary.measured_over_bound).filter(|part| *part > 0.0), 3),
-                escaped(scenario.about),
+                escaped(scenario.description),
             );
         }
         self.body.push_str("</table>");
@@ -336,7 +336,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let mut page = Page { folder: folder.path(), body: String::new() };
         let scenarios = [(healthy, summary), (scenario("pods-hundred").expect("it exists"), Summary::default())];
-        page.head(&Swept { scenarios: &scenarios, violations: 1, hash: 3, command: "a < b".to_owned() });
+        page.header(&SweepResults { scenarios: &scenarios, violations: 1, hash: 3, command: "a < b".to_owned() });
         page.efficiency(&scenarios).expect("it can be drawn");
         page.waits(&scenarios).expect("it can be drawn");
         page.table(&scenarios);
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn study_offers_same_requests_to_every_strategy() {
         for study in STUDIES {
-            let plans = Way::ALL.map(|way| study.draw(way, study.values[1], 4));
+            let plans = Strategy::ALL.map(|way| study.draw(way, study.values[1], 4));
             assert!(plans.iter().all(|plan| plan.workload == plans[0].workload && plan.phase == plans[0].phase));
         }
     }

@@ -108,8 +108,8 @@ pub(super) fn rows(label: &str, within: Range<f64>, rows: &[Row]) -> Picture {
             let y = number as f64 + 0.5;
             let misses = row.goal.is_some_and(|goal| row.value < goal);
             let color = if misses { COLORS[0] } else { COLORS[3] };
-            if let Some((least, most)) = row.range {
-                let line = [(inside(least), y), (inside(most), y)];
+            if let Some((min, max)) = row.range {
+                let line = [(inside(min), y), (inside(max), y)];
                 chart.draw_series([PathElement::new(line, color.mix(0.45).stroke_width(3))])?;
             }
             if let Some(goal) = row.goal {
@@ -130,12 +130,12 @@ pub(super) fn rows(label: &str, within: Range<f64>, rows: &[Row]) -> Picture {
 
 /// Returns the range of `values` with some padding on both sides.
 fn padded(values: impl Iterator<Item = f64>, more: f64) -> Range<f64> {
-    let (least, most) = values.fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(value), most.max(value)));
-    if least > most {
+    let (min, max) = values.fold((f64::MAX, f64::MIN), |(min, max), value| (min.min(value), max.max(value)));
+    if min > max {
         return 0.0..1.0;
     }
-    let pad = ((most - least) * more).max(1e-3);
-    least - pad..most + pad
+    let pad = ((max - min) * more).max(1e-3);
+    min - pad..max + pad
 }
 
 const WIDTH: u32 = 860;

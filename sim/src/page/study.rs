@@ -2,7 +2,7 @@
 //!
 //! Invariant: every point is the mean over the same seeds, and violations are reported as in any sweep.
 
-use crate::catalogue::studies::{Study, Way};
+use crate::catalogue::studies::{Strategy, Study};
 use crate::fleet::RunOptions;
 use crate::oracle::Violation;
 use crate::runner::{in_parallel, run_plan};
@@ -13,15 +13,15 @@ pub(super) struct Point {
     pub(super) value: f64,
     /// Overshoot of the worst window as a fraction of the limit: the mean and the maximum over the seeds.
     pub(super) over_mean: f64,
-    pub(super) over_most: f64,
+    pub(super) over_max: f64,
     /// Admitted tokens relative to a central counter, averaged over the seeds.
     pub(super) admitted: f64,
 }
 
 /// Runs a study and returns the points of each counting strategy.
-pub(super) fn carry_out(study: &Study) -> Result<Vec<(Way, Vec<Point>)>, Violation> {
-    let cells: Vec<(Way, f64)> =
-        Way::ALL.into_iter().flat_map(|way| study.values.iter().map(move |value| (way, *value))).collect();
+pub(super) fn run_study(study: &Study) -> Result<Vec<(Strategy, Vec<Point>)>, Violation> {
+    let cells: Vec<(Strategy, f64)> =
+        Strategy::ALL.into_iter().flat_map(|way| study.values.iter().map(move |value| (way, *value))).collect();
     let seeds = SEEDS as usize;
     let mut points = vec![Point::default(); cells.len()];
     let mut violation = None;
@@ -36,7 +36,7 @@ pub(super) fn carry_out(study: &Study) -> Result<Vec<(Way, Vec<Point>)>, Violati
                 let over = outcome.figures.over_limit_max.max(0.0);
                 point.value = cells[number / seeds].1;
                 point.over_mean += over / SEEDS as f64;
-                point.over_most = point.over_most.max(over);
+                point.over_max = point.over_max.max(over);
                 point.admitted += outcome.efficiency.unwrap_or(0.0) / SEEDS as f64;
                 violation = violation.take().or(outcome.violation);
             }
@@ -47,7 +47,7 @@ pub(super) fn carry_out(study: &Study) -> Result<Vec<(Way, Vec<Point>)>, Violati
         return Err(violation);
     }
     let each = points.chunks(study.values.len());
-    Ok(Way::ALL.into_iter().zip(each).map(|(way, points)| (way, points.to_vec())).collect())
+    Ok(Strategy::ALL.into_iter().zip(each).map(|(way, points)| (way, points.to_vec())).collect())
 }
 
 /// Number of seeds averaged for each point.

@@ -121,7 +121,7 @@ impl Search {
                     deliver(&state.rosters[from].clone(), &mut state.rosters[to], now(to), now(to));
                 }
             }
-            self.look(state, number, round);
+            self.lookup(state, number, round);
         }
         let current = state.rosters[VETERAN].absences(now(VETERAN));
         let mut arriving = match round.timers {
@@ -140,10 +140,10 @@ impl Search {
             }
             state.rosters.iter_mut().skip(NEWCOMER).for_each(|newcomer| newcomer.handle_absence(absence));
         }
-        self.look(state, number, round);
+        self.lookup(state, number, round);
     }
 
-    fn look(&self, state: &mut State, number: u64, round: Round) {
+    fn lookup(&self, state: &mut State, number: u64, round: Round) {
         let listed = (0..state.rosters.len()).filter(|replica| *replica != SUSPECT || round.listed);
         let listed: Vec<SocketAddr> = listed.map(address).collect();
         for (replica, roster) in state.rosters.iter_mut().enumerate() {

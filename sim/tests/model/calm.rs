@@ -7,25 +7,25 @@
 //! run from every state that a search reaches. A counterexample is therefore a finite schedule, and cycles cannot hide
 //! one.
 
-use super::replica::{Book, CALM, Event, LIMIT, LIVES, NEXT, Removed, Rule, bits};
+use super::replica::{CALM, Event, LIMIT, LIVES, NEXT, Removed, Rule, TransitionCache, bits};
 
 /// Maximum rounds of a recovery. A fleet that has not converged by then counts as stuck.
 pub const MOST_ROUNDS: u8 = 6;
 
 /// A variant of the recovery phase. Every state is checked with all of [`CALMS`].
 #[derive(Clone, Copy, Debug)]
-struct Calm {
+struct Recovery {
     /// Whether replicas that are waiting to join repeat their lookup, which then omits the dead.
     looks_again: bool,
     /// Whether a death is reported to the newest replica that knows the dead one, or to the oldest.
-    newest_is_told: bool,
+    reports_to_newest: bool,
     /// Whether all replicas take their shares of both windows before the first message arrives.
     touches: bool,
 }
 
-const CALMS: [Calm; 2] = [
-    Calm { looks_again: false, newest_is_told: false, touches: false },
-    Calm { looks_again: true, newest_is_told: true, touches: true },
+const CALMS: [Recovery; 2] = [
+    Recovery { looks_again: false, reports_to_newest: false, touches: false },
+    Recovery { looks_again: true, reports_to_newest: true, touches: true },
 ];
 
 /// The result of a recovery.
@@ -54,20 +54,20 @@ impl Outcome {
 }
 
 /// Returns the worst outcome over all recovery variants.
-pub fn outcome(rule: &Rule, book: &mut Book, living: &[u32]) -> Outcome {
+pub fn outcome(rule: &Rule, book: &mut TransitionCache, living: &[u32]) -> Outcome {
     CALMS.iter().fold(Outcome::default(), |worst, calm| worst.or(calm.outcome(rule, book, living).0))
 }
 
 /// Returns a description of the first recovery variant that fails, and the replicas' states after it.
-pub fn example(rule: &Rule, book: &mut Book, living: &[u32]) -> Option<(String, Vec<u32>)> {
+pub fn example(rule: &Rule, book: &mut TransitionCache, living: &[u32]) -> Option<(String, Vec<u32>)> {
     let mut ends = CALMS.iter().map(|calm| (format!("{calm:?}"), calm.outcome(rule, book, living)));
     ends.find_map(|(calm, (outcome, living))| {
         (outcome.stuck || outcome.withheld || outcome.refused).then(|| (format!("{calm}: {outcome:?}"), living))
     })
 }
 
-impl Calm {
-    fn outcome(self, rule: &Rule, book: &mut Book, living: &[u32]) -> (Outcome, Vec<u32>) {
+impl Recovery {
+    fn outcome(self, rule: &Rule, book: &mut TransitionCache, living: &[u32]) -> (Outcome, Vec<u32>) {
         let mut fleet = Living::new(book, living);
         let rounds = self.settle(rule, book, &mut fleet);
         let outcome = fleet.in_next_window(rule, book);
@@ -77,16 +77,16 @@ impl Calm {
     }
 
     /// Runs rounds until one changes nothing. Returns the number of earlier rounds, or `None` without convergence.
-    fn settle(self, rule: &Rule, book: &mut Book, fleet: &mut Living) -> Option<u8> {
+    fn settle(self, rule: &Rule, book: &mut TransitionCache, fleet: &mut Living) -> Option<u8> {
         if self.touches {
-            (0..2).for_each(|window| fleet.everybody(rule, book, Event::Freeze { window }));
+            (0..2).for_each(|window| fleet.broadcast(rule, book, Event::Freeze { window }));
         }
         for round in 0..=MOST_ROUNDS {
-            let before = (fleet.replicas.clone(), fleet.heard);
-            self.look(rule, book, fleet);
-            self.prove(rule, book, fleet);
+            let before = (fleet.replicas.clone(), fleet.received);
+            self.lookup(rule, book, fleet);
+            self.confirm_deaths(rule, book, fleet);
             fleet.exchange(rule, book);
-            if before == (fleet.replicas.clone(), fleet.heard) {
+            if before == (fleet.replicas.clone(), fleet.received) {
                 return Some(round);
             }
         }
@@ -94,11 +94,11 @@ impl Calm {
     }
 
     /// Performs discovery lookups, which list only the live replicas.
-    fn look(self, rule: &Rule, book: &mut Book, fleet: &mut Living) {
-        for place in 0..fleet.replicas.len() {
-            let view = book.view(fleet.replicas[place]);
+    fn lookup(self, rule: &Rule, book: &mut TransitionCache, fleet: &mut Living) {
+        for index in 0..fleet.replicas.len() {
+            let view = book.view(fleet.replicas[index]);
             if !view.looked || self.looks_again && view.first.is_none() {
-                fleet.step(rule, book, place, Event::Look { listed: fleet.slots });
+                fleet.step(rule, book, index, Event::Lookup { listed: fleet.slots });
             }
         }
     }
@@ -106,23 +106,23 @@ impl Calm {
     /// Simulates `quotum forget`. Each dead replica is forgotten once, at a replica that knows it and is not leaving,
     /// because a leaving replica might not pass it on. An unused address is forgotten at every replica that waits for
     /// it, because addresses are not propagated.
-    fn prove(self, rule: &Rule, book: &mut Book, fleet: &mut Living) {
+    fn confirm_deaths(self, rule: &Rule, book: &mut TransitionCache, fleet: &mut Living) {
         let views: Vec<_> = fleet.replicas.iter().map(|replica| *book.view(*replica)).collect();
         let stay = || views.iter().filter(|view| !view.leaving);
         let known_gone = stay().fold(fleet.proven, |mask, view| mask | view.gone);
         let dead = stay().fold(0, |mask, view| mask | view.knows) & !fleet.lives & !known_gone;
         for life in bits(dead) {
-            let knows = |place: &usize| !views[*place].leaving && views[*place].knows & (1 << life) != 0;
+            let knows = |index: &usize| !views[*index].leaving && views[*index].knows & (1 << life) != 0;
             let mut places = 0..views.len();
-            let told = if self.newest_is_told { places.rfind(knows) } else { places.find(knows) };
+            let told = if self.reports_to_newest { places.rfind(knows) } else { places.find(knows) };
             fleet.step(rule, book, told.expect("a live replica knows the dead one"), Event::Forget { life });
         }
         fleet.proven |= dead;
-        for (place, view) in views.iter().enumerate() {
+        for (index, view) in views.iter().enumerate() {
             for slot in bits(view.unresolved & !fleet.slots) {
                 // A sponsored join in between may have dropped the address.
-                if book.view(fleet.replicas[place]).unresolved & (1 << slot) != 0 {
-                    fleet.step(rule, book, place, Event::ForgetSlot { slot });
+                if book.view(fleet.replicas[index]).unresolved & (1 << slot) != 0 {
+                    fleet.step(rule, book, index, Event::ForgetSlot { slot });
                 }
             }
         }
@@ -135,69 +135,69 @@ struct Living {
     lives: u8,
     slots: u8,
     /// Each replica's roster message at the start of the recovery.
-    said: Vec<u32>,
+    initial_messages: Vec<u32>,
     /// For each replica, the peers whose frames it has received since their lookup, and can therefore echo.
-    heard: [u8; LIVES],
+    received: [u8; LIVES],
     /// Bitmask of the processes whose death an operator has confirmed.
     proven: u8,
 }
 
 impl Living {
-    fn new(book: &Book, living: &[u32]) -> Self {
+    fn new(book: &TransitionCache, living: &[u32]) -> Self {
         let views = || living.iter().map(|replica| book.view(*replica));
         Self {
             replicas: living.to_vec(),
             lives: views().fold(0, |mask, view| mask | 1 << view.life),
             slots: views().fold(0, |mask, view| mask | 1 << view.slot),
-            said: views().map(|view| view.letter).collect(),
-            heard: [0; LIVES],
+            initial_messages: views().map(|view| view.message).collect(),
+            received: [0; LIVES],
             proven: 0,
         }
     }
 
-    fn step(&mut self, rule: &Rule, book: &mut Book, place: usize, event: Event) {
-        self.replicas[place] = book.step(rule, self.replicas[place], CALM, event);
+    fn step(&mut self, rule: &Rule, book: &mut TransitionCache, index: usize, event: Event) {
+        self.replicas[index] = book.step(rule, self.replicas[index], CALM, event);
     }
 
-    fn everybody(&mut self, rule: &Rule, book: &mut Book, event: Event) {
-        (0..self.replicas.len()).for_each(|place| self.step(rule, book, place, event));
+    fn broadcast(&mut self, rule: &Rule, book: &mut TransitionCache, event: Event) {
+        (0..self.replicas.len()).for_each(|index| self.step(rule, book, index, event));
     }
 
     /// Delivers each replica's roster message to the peers that it considers alive and to the addresses that have not
     /// replied. This models the ledger's retransmission.
-    fn exchange(&mut self, rule: &Rule, book: &mut Book) {
+    fn exchange(&mut self, rule: &Rule, book: &mut TransitionCache) {
         let views: Vec<_> = self.replicas.iter().map(|replica| *book.view(*replica)).collect();
-        let heard = self.heard;
-        for (place, from) in views.iter().enumerate() {
-            if rule.removed == Removed::Repetition && from.letter == self.said[place] {
+        let heard = self.received;
+        for (index, from) in views.iter().enumerate() {
+            if rule.removed == Removed::Retransmission && from.message == self.initial_messages[index] {
                 continue;
             }
-            for (other, to) in views.iter().enumerate().filter(|(other, _)| *other != place) {
+            for (other, to) in views.iter().enumerate().filter(|(other, _)| *other != index) {
                 let writes = from.knows & !from.gone & (1 << to.life) != 0 || from.unresolved & (1 << to.slot) != 0;
                 // A member also greets every listed address at which it knows no live replica.
                 if writes || rule.cached && from.first.is_some() && from.knows & (1 << to.life) == 0 {
-                    let echoed = heard[place] & (1 << to.life) != 0;
-                    self.step(rule, book, other, Event::Deliver { letter: from.letter, echoed });
-                    self.heard[other] |= u8::from(from.looked) << from.life;
+                    let echoed = heard[index] & (1 << to.life) != 0;
+                    self.step(rule, book, other, Event::Deliver { letter: from.message, echoed });
+                    self.received[other] |= u8::from(from.looked) << from.life;
                 }
             }
         }
     }
 
     /// Checks the shares that replicas take of the window that follows the two searched ones.
-    fn in_next_window(&self, rule: &Rule, book: &Book) -> Outcome {
+    fn in_next_window(&self, rule: &Rule, book: &TransitionCache) -> Outcome {
         let views: Vec<_> = self.replicas.iter().map(|replica| book.view(*replica)).collect();
-        let members: Vec<usize> = (0..views.len()).filter(|place| !views[*place].leaving).collect();
-        let lives = members.iter().fold(0, |mask, place| mask | 1 << views[*place].life);
+        let members: Vec<usize> = (0..views.len()).filter(|index| !views[*index].leaving).collect();
+        let lives = members.iter().fold(0, |mask, index| mask | 1 << views[*index].life);
         let mut outcome = Outcome::default();
         let mut shares = [0_u64; LIVES];
-        for place in &members {
-            let Some(taken) = book.takes(rule, self.replicas[*place], NEXT) else {
+        for index in &members {
+            let Some(taken) = book.takes(rule, self.replicas[*index], NEXT) else {
                 outcome.stuck = true;
                 continue;
             };
-            shares[*place] = u64::from(taken.share);
-            outcome.withheld |= taken.counted | 1 << views[*place].life != lives || taken.counted_slots != 0;
+            shares[*index] = u64::from(taken.share);
+            outcome.withheld |= taken.counted | 1 << views[*index].life != lives || taken.counted_slots != 0;
         }
         outcome.withheld |= !members.is_empty() && !outcome.stuck && shares.iter().sum::<u64>() != LIMIT;
         // A replica requests the whole limit. A peer transfers its share if each considers the other alive.
@@ -205,7 +205,7 @@ impl Living {
         for asks in &members {
             let gives =
                 |gives: &&usize| *gives == asks || takes_for_alive(*asks, **gives) && takes_for_alive(**gives, *asks);
-            outcome.refused |= members.iter().filter(gives).map(|place| shares[*place]).sum::<u64>() != LIMIT;
+            outcome.refused |= members.iter().filter(gives).map(|index| shares[*index]).sum::<u64>() != LIMIT;
         }
         outcome
     }

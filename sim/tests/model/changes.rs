@@ -21,9 +21,9 @@ const STEPS: u32 = 7;
 const PASSES_MS: u64 = 13_000;
 
 #[derive(Clone, Debug, Default)]
-struct Hand(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_unix_ms(self.0.load(Ordering::Relaxed))
     }
@@ -39,8 +39,8 @@ fn configured(quota: Option<Quota>) -> Builder {
 }
 
 /// Runs one sequence. The base-4 digits of `history` are its steps.
-fn follow(history: u32) {
-    let clock = Hand::default();
+fn run_history(history: u32) {
+    let clock = ManualClock::default();
     clock.0.store(START_MS + 1_000, Ordering::Relaxed);
     let mut limiter = configured(Some(every(60))).clock(clock.clone()).seed(1).build().expect("valid");
     let mut handles = vec![limiter.handle("a").expect("configured")];
@@ -88,5 +88,5 @@ fn follow(history: u32) {
 
 #[test]
 fn reconfiguration_never_allocates_a_period_twice() {
-    (0..4u32.pow(STEPS)).for_each(follow);
+    (0..4u32.pow(STEPS)).for_each(run_history);
 }

@@ -5,7 +5,7 @@
 use stateright::Property;
 
 use super::fleet::{Bounds, Fleet, State};
-use super::replica::{Book, LIMIT, LIVES, Removed, STARTS, View, bits};
+use super::replica::{LIMIT, LIVES, Removed, STARTS, TransitionCache, View, bits};
 
 /// A predicate on a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ pub fn properties(bounds: &Bounds) -> Vec<Property<Fleet>> {
 }
 
 /// Computes the facts of a state.
-pub fn of(fleet: &Fleet, state: &State, book: &mut Book) -> Facts {
+pub fn of(fleet: &Fleet, state: &State, book: &mut TransitionCache) -> Facts {
     let mut facts = Facts::default();
     // For each window, the replicas that hold a share or could take one at this instant.
     let mut held = [0_u8; 2];
@@ -141,7 +141,7 @@ pub fn of(fleet: &Fleet, state: &State, book: &mut Book) -> Facts {
     }
     of_pairs(state, book, &mut facts);
     if fleet.rule.removed == Removed::Nothing || fleet.rule.removed.only_blocks() {
-        let calm = fleet.calm(state, book);
+        let calm = fleet.recovery(state, book);
         facts.add(Fact::Stuck, calm.stuck);
         facts.add(Fact::Withheld, calm.withheld);
         facts.add(Fact::Refused, calm.refused);
@@ -150,7 +150,7 @@ pub fn of(fleet: &Fleet, state: &State, book: &mut Book) -> Facts {
 }
 
 /// Checks the safety invariants in one window. Returns the bitmask of its share holders.
-fn of_window(fleet: &Fleet, state: &State, book: &mut Book, window: u8, facts: &mut Facts) -> u8 {
+fn of_window(fleet: &Fleet, state: &State, book: &mut TransitionCache, window: u8, facts: &mut Facts) -> u8 {
     let mut held = [None; LIVES];
     (0..state.started).for_each(|life| held[usize::from(life)] = fleet.held(state, book, life, window));
     let holders =
@@ -174,7 +174,7 @@ fn of_window(fleet: &Fleet, state: &State, book: &mut Book, window: u8, facts: &
     holders
 }
 
-fn of_process(state: &State, book: &Book, life: u8, held: [u8; 2], facts: &mut Facts) {
+fn of_process(state: &State, book: &TransitionCache, life: u8, held: [u8; 2], facts: &mut Facts) {
     let process = &state.processes[usize::from(life)];
     let view = book.view(process.replica);
     let dead = |other: &u8| !state.processes[usize::from(*other)].alive;
@@ -209,7 +209,7 @@ fn of_process(state: &State, book: &Book, life: u8, held: [u8; 2], facts: &mut F
     }
 }
 
-fn of_pairs(state: &State, book: &Book, facts: &mut Facts) {
+fn of_pairs(state: &State, book: &TransitionCache, facts: &mut Facts) {
     let view = |life: u8| book.view(state.processes[usize::from(life)].replica);
     let joining = |life: &u8| view(*life).first.is_none() && view(*life).looked;
     let answered = |view: &View| view.knows & !view.waits_for & !view.gone;

@@ -10,7 +10,7 @@ use stateright::{Model, Property};
 
 use super::calm::{self, Outcome};
 use super::facts::{self, Fact, Facts};
-use super::replica::{Book, Event, Frozen, GIFTS, LIVES, Removed, Rule, bits};
+use super::replica::{Event, Frozen, LIVES, MAX_TRANSFERS, Removed, Rule, TransitionCache, bits};
 
 /// The bounds of a search.
 #[derive(Clone, Copy, Debug)]
@@ -25,11 +25,11 @@ pub struct Bounds {
     /// once nothing but a fault or a confirmed death can change a replica.
     pub cut: &'static [(u8, u8)],
     /// Whether messages can reach a process before its first lookup.
-    pub early_letters: bool,
+    pub early_messages: bool,
     /// Whether messages that were superseded before a process started can still reach it.
-    pub old_letters: bool,
+    pub old_messages: bool,
     /// Whether a newcomer may repeat its lookup before joining.
-    pub looks_again: bool,
+    pub repeats_lookup: bool,
     /// Maximum number of processes that ever start.
     pub lives: u8,
     /// Maximum number of processes that run at the same time.
@@ -40,7 +40,7 @@ pub struct Bounds {
     pub proofs: u8,
     /// Whether a newcomer may give up waiting for dead peers.
     pub gives_up: bool,
-    pub gifts: u8,
+    pub transfers: u8,
     /// Whether a process may start at the address of a dead one, and an operator may forget an address.
     pub reuses: bool,
     /// Facts of which the search must find an example.
@@ -68,7 +68,7 @@ pub struct Process {
 
 /// A transfer of one unit. Transfers are merged by maximum, so each is credited at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Gift {
+pub struct Transfer {
     from: u8,
     to: u8,
     window: u8,
@@ -90,7 +90,7 @@ pub struct State {
     /// Every published message that can still have an effect, with the bitmask of the processes to which it was sent
     /// again after their lookup.
     pub network: Vec<(u32, u8)>,
-    pub gifts: Vec<Gift>,
+    pub transfers: Vec<Transfer>,
     /// The facts derived from the other fields.
     pub facts: Facts,
 }
@@ -128,17 +128,17 @@ pub enum Action {
 pub struct Fleet {
     pub rule: Rule,
     pub bounds: Bounds,
-    book: Mutex<Book>,
+    book: Mutex<TransitionCache>,
     /// Cached recovery outcomes, by the states of the live replicas.
-    calms: Mutex<HashMap<Vec<u32>, Outcome>>,
+    recoveries: Mutex<HashMap<Vec<u32>, Outcome>>,
 }
 
 impl Fleet {
     pub fn new(rule: Rule, bounds: Bounds) -> Self {
-        Self { rule, bounds, book: Mutex::default(), calms: Mutex::default() }
+        Self { rule, bounds, book: Mutex::default(), recoveries: Mutex::default() }
     }
 
-    pub fn book(&self) -> MutexGuard<'_, Book> {
+    pub fn book(&self) -> MutexGuard<'_, TransitionCache> {
         self.book.lock().expect("no step panicked")
     }
 
@@ -152,7 +152,7 @@ impl Fleet {
             proofs: 0,
             processes: [Process::default(); LIVES],
             network: Vec::new(),
-            gifts: Vec::new(),
+            transfers: Vec::new(),
             facts: Facts::default(),
         };
         let mut book = self.book();
@@ -169,10 +169,10 @@ impl Fleet {
     }
 
     /// Lets all running processes join: each does a lookup, and every message is delivered.
-    fn warm_up(&self, state: &mut State, book: &mut Book) {
+    fn warm_up(&self, state: &mut State, book: &mut TransitionCache) {
         let listed = state.slots(state.alive());
         for life in bits(state.alive()) {
-            self.happens(state, book, life, 0, Event::Look { listed }, 0);
+            self.happens(state, book, life, 0, Event::Lookup { listed }, 0);
         }
         let mut events = Vec::new();
         while bits(state.alive()).any(|life| {
@@ -192,7 +192,7 @@ impl Fleet {
         self.bounds.instants[usize::from(state.time)]
     }
 
-    fn start(&self, state: &mut State, book: &mut Book, slot: u8) {
+    fn start(&self, state: &mut State, book: &mut TransitionCache, slot: u8) {
         let life = state.started;
         let replica = book.start(&self.rule, life, slot, self.instant(state));
         state.processes[usize::from(life)] = Process { replica, slot, alive: true, ..Process::default() };
@@ -200,9 +200,17 @@ impl Fleet {
         state.publish(book, life);
     }
 
-    fn happens(&self, state: &mut State, book: &mut Book, life: u8, touched: u8, event: Event, instant: u8) -> bool {
-        let place = usize::from(life);
-        let mut before = state.processes[place].replica;
+    fn happens(
+        &self,
+        state: &mut State,
+        book: &mut TransitionCache,
+        life: u8,
+        touched: u8,
+        event: Event,
+        instant: u8,
+    ) -> bool {
+        let index = usize::from(life);
+        let mut before = state.processes[index].replica;
         if touched != 0 {
             // Whether a window was first used before or after the event matters only if the event changes the share.
             let after = book.step(&self.rule, before, instant, event);
@@ -220,26 +228,26 @@ impl Fleet {
             return false;
         }
         let (old, new) = (*book.view(before), *book.view(after));
-        state.processes[place].replica = after;
+        state.processes[index].replica = after;
         let admits = self.rule.first_window == FirstWindow::Admit;
         if new.looked && !old.looked {
-            state.processes[place].alive_at_look = if admits { state.alive() } else { 0 };
+            state.processes[index].alive_at_look = if admits { state.alive() } else { 0 };
             // After this lookup, every live process may send its current message again.
             for other in bits(state.alive()) {
-                let letter = book.view(state.processes[usize::from(other)].replica).letter;
+                let letter = book.view(state.processes[usize::from(other)].replica).message;
                 state.post(letter, 1 << life);
             }
         }
-        let admitting = self.rule.admitting_floor(state.processes[place].slot, instant);
+        let admitting = self.rule.admitting_floor(state.processes[index].slot, instant);
         if admits && new.first.is_some() && old.first.is_none() && new.floor == admitting {
-            state.processes[place].excepted = state.excepted_for(life);
+            state.processes[index].excepted = state.excepted_for(life);
         }
         if new.first.is_some() {
-            state.processes[place].alive_at_look = 0;
+            state.processes[index].alive_at_look = 0;
         }
-        if new.letter != old.letter {
+        if new.message != old.message {
             if self.bounds.newest {
-                state.network.retain(|(letter, _)| *letter != old.letter);
+                state.network.retain(|(letter, _)| *letter != old.message);
             }
             state.publish(book, life);
         }
@@ -252,21 +260,21 @@ impl Fleet {
     }
 
     /// Collects the events that can happen to one replica in this state, except faults.
-    fn events(&self, state: &State, book: &Book, life: u8, events: &mut Vec<Event>) {
+    fn events(&self, state: &State, book: &TransitionCache, life: u8, events: &mut Vec<Event>) {
         let process = &state.processes[usize::from(life)];
         let view = book.view(process.replica);
-        let looks = !view.looked || view.first.is_none() && self.bounds.looks_again;
+        let looks = !view.looked || view.first.is_none() && self.bounds.repeats_lookup;
         if looks && self.rule.cached && state.cached < state.started {
-            events.push(Event::Look { listed: state.slots((1 << state.cached) - 1) });
+            events.push(Event::Lookup { listed: state.slots((1 << state.cached) - 1) });
         } else if looks {
             let running = state.slots(state.alive());
             let dead = state.slots(state.ended()) & !running;
             // Try every subset of the dead, because discovery may still list any of them.
             let mut some = dead;
             loop {
-                events.push(Event::Look { listed: running | some });
+                events.push(Event::Lookup { listed: running | some });
                 if self.rule.removed == Removed::Listing {
-                    events.push(Event::Look { listed: 1 << process.slot | some });
+                    events.push(Event::Lookup { listed: 1 << process.slot | some });
                 }
                 if some == 0 {
                     break;
@@ -280,9 +288,9 @@ impl Fleet {
                 events.push(Event::GiveUp { silent });
             }
         }
-        let reads = view.looked || self.bounds.early_letters;
+        let reads = view.looked || self.bounds.early_messages;
         for (letter, echoed) in state.network.iter().filter(|_| reads) {
-            let from = book.letter(*letter).from;
+            let from = book.envelope(*letter).from;
             let is_cut = state.time == 0 && self.bounds.cut.contains(&(from, life));
             if from != life && !is_cut {
                 // Before the first lookup, an echo only renews a lease. It is recent only if its sender is still alive.
@@ -331,12 +339,12 @@ impl Fleet {
             Action::Give { from, to, window } => {
                 let process = &mut next.processes[usize::from(from)];
                 process.replica = book.step(&self.rule, process.replica, self.instant(state), Event::Freeze { window });
-                next.gifts.push(Gift { from, to, window, credited: 0 });
-                next.gifts.sort_unstable();
+                next.transfers.push(Transfer { from, to, window, credited: 0 });
+                next.transfers.sort_unstable();
             }
             Action::Credit { gift } => {
-                next.gifts[usize::from(gift)].credited += 1;
-                next.gifts.sort_unstable();
+                next.transfers[usize::from(gift)].credited += 1;
+                next.transfers.sort_unstable();
             }
         }
         self.prune(&mut next, &mut book);
@@ -346,18 +354,18 @@ impl Fleet {
 
     /// Drops messages that can have no further effect. A message without effect now never has one later, because its
     /// contents are merged by union, minimum or first write.
-    fn prune(&self, state: &mut State, book: &mut Book) {
-        if state.started < self.bounds.lives && self.bounds.old_letters {
+    fn prune(&self, state: &mut State, book: &mut TransitionCache) {
+        if state.started < self.bounds.lives && self.bounds.old_messages {
             return;
         }
         let instant = self.instant(state);
         let alive: Vec<u8> = bits(state.alive()).collect();
         let processes = state.processes;
         state.network.retain_mut(|(letter, echoed)| {
-            let from = book.letter(*letter).from;
+            let from = book.envelope(*letter).from;
             *echoed &= alive.iter().fold(0, |mask, life| mask | 1 << life);
-            let is_said =
-                processes[usize::from(from)].alive && book.view(processes[usize::from(from)].replica).letter == *letter;
+            let is_said = processes[usize::from(from)].alive
+                && book.view(processes[usize::from(from)].replica).message == *letter;
             is_said
                 || alive.iter().any(|life| {
                     let echoed = *echoed & (1 << life) != 0;
@@ -370,16 +378,16 @@ impl Fleet {
     }
 
     /// Returns a process's share of a window, or the share that it would take at this instant.
-    pub fn held(&self, state: &State, book: &mut Book, life: u8, window: u8) -> Option<Frozen> {
+    pub fn held(&self, state: &State, book: &mut TransitionCache, life: u8, window: u8) -> Option<Frozen> {
         let process = &state.processes[usize::from(life)];
         let held =
             if process.alive { book.holds(&self.rule, process.replica, self.instant(state)) } else { process.remains };
         held[usize::from(window)]
     }
 
-    pub fn rights(&self, state: &State, book: &mut Book, life: u8, window: u8) -> i64 {
+    pub fn rights(&self, state: &State, book: &mut TransitionCache, life: u8, window: u8) -> i64 {
         let mut rights = self.held(state, book, life, window).map_or(0, |frozen| i64::from(frozen.share));
-        for gift in state.gifts.iter().filter(|gift| gift.window == window) {
+        for gift in state.transfers.iter().filter(|gift| gift.window == window) {
             if gift.from == life && self.rule.removed != Removed::Debit {
                 rights -= 1;
             }
@@ -391,20 +399,20 @@ impl Fleet {
     }
 
     /// Returns the outcome of a recovery phase that starts in this state.
-    pub fn calm(&self, state: &State, book: &mut Book) -> Outcome {
+    pub fn recovery(&self, state: &State, book: &mut TransitionCache) -> Outcome {
         let living = state.living();
-        let mut calms = self.calms.lock().expect("no step panicked");
+        let mut calms = self.recoveries.lock().expect("no step panicked");
         *calms.entry(living.clone()).or_insert_with(|| calm::outcome(&self.rule, book, &living))
     }
 
     /// Returns the number of distinct fleets checked for recovery, and the most rounds that one needed.
-    pub fn calms(&self) -> (usize, u8) {
-        let calms = self.calms.lock().expect("no step panicked");
+    pub fn recoveries(&self) -> (usize, u8) {
+        let calms = self.recoveries.lock().expect("no step panicked");
         (calms.len(), calms.values().map(|outcome| outcome.rounds).max().unwrap_or_default())
     }
 
     /// Returns whether only a fault, a confirmed death or the passing of time can still change a replica.
-    fn is_settled(&self, state: &State, book: &mut Book) -> bool {
+    fn is_settled(&self, state: &State, book: &mut TransitionCache) -> bool {
         let mut events = Vec::new();
         bits(state.alive()).all(|life| {
             events.clear();
@@ -444,16 +452,16 @@ impl State {
         self.mask(|process| slots & (1 << process.slot) != 0)
     }
 
-    fn publish(&mut self, book: &Book, life: u8) {
+    fn publish(&mut self, book: &TransitionCache, life: u8) {
         let looked = bits(self.alive()).filter(|life| book.view(self.processes[usize::from(*life)].replica).looked);
         let looked = looked.fold(0, |mask, life| mask | 1 << life);
-        self.post(book.view(self.processes[usize::from(life)].replica).letter, looked);
+        self.post(book.view(self.processes[usize::from(life)].replica).message, looked);
     }
 
     fn post(&mut self, letter: u32, echoed: u8) {
         match self.network.binary_search_by_key(&letter, |(letter, _)| *letter) {
-            Ok(place) => self.network[place].1 |= echoed,
-            Err(place) => self.network.insert(place, (letter, echoed)),
+            Ok(index) => self.network[index].1 |= echoed,
+            Err(index) => self.network.insert(index, (letter, echoed)),
         }
     }
 
@@ -520,7 +528,7 @@ impl Model for Fleet {
                 let touched = (0..4_u8).filter(|touched| touched & !may_touch == 0);
                 actions.extend(touched.map(|touched| Action::Happens { life, touched, event }));
             }
-            self.gifts(state, &mut book, life, actions);
+            self.transfer_actions(state, &mut book, life, actions);
         }
     }
 
@@ -534,14 +542,14 @@ impl Model for Fleet {
 }
 
 impl Fleet {
-    fn gifts(&self, state: &State, book: &mut Book, life: u8, actions: &mut Vec<Action>) {
-        for (place, gift) in state.gifts.iter().enumerate() {
-            let most = if self.rule.removed == Removed::MergeOfGifts { 2 } else { 1 };
+    fn transfer_actions(&self, state: &State, book: &mut TransitionCache, life: u8, actions: &mut Vec<Action>) {
+        for (index, gift) in state.transfers.iter().enumerate() {
+            let most = if self.rule.removed == Removed::MergeOfTransfers { 2 } else { 1 };
             if gift.to == life && gift.credited < most {
-                actions.push(Action::Credit { gift: place as u8 });
+                actions.push(Action::Credit { gift: index as u8 });
             }
         }
-        if state.gifts.len() >= usize::from(self.bounds.gifts).min(GIFTS) {
+        if state.transfers.len() >= usize::from(self.bounds.transfers).min(MAX_TRANSFERS) {
             return;
         }
         let knows = book.view(state.processes[usize::from(life)].replica).knows;

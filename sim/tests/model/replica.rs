@@ -20,7 +20,7 @@ pub const LIMIT: u64 = 4;
 pub const LIVES: usize = 4;
 
 /// Maximum number of transfers in a search.
-pub const GIFTS: usize = 3;
+pub const MAX_TRANSFERS: usize = 3;
 
 const HOUR: u64 = 3_600_000;
 const MINUTE: u64 = 60_000;
@@ -72,7 +72,7 @@ pub enum Removed {
     /// acknowledgement and takes the current window (H3, J1).
     LateFloor,
     /// The reply from a listed address omits the sender's floor (J3).
-    FloorOfAnswer,
+    FloorOfReply,
     /// A newcomer takes a share of a window to which it is not entitled (H5).
     Entitlement,
     /// A death is dated 1 ms too early, exactly at the start of a window of which the dead replica took a share (H6).
@@ -84,13 +84,13 @@ pub enum Removed {
     /// Discovery omits a replica that registered before the lookup (condition D).
     Listing,
     /// A transfer is credited each time it arrives.
-    MergeOfGifts,
+    MergeOfTransfers,
     /// A replica publishes a transfer without debiting it.
     Debit,
     /// Roster messages are not retransmitted, so a newcomer whose request was lost never retries.
-    Repetition,
+    Retransmission,
     /// A confirmed death is not propagated to peers.
-    Telling,
+    DeathPropagation,
     /// A leaving replica does not announce that it leaves.
     Goodbye,
     /// Confirming a death has no effect.
@@ -104,7 +104,7 @@ pub enum Removed {
 impl Removed {
     /// Returns whether removing this rule breaks only liveness, not safety.
     pub fn only_blocks(self) -> bool {
-        matches!(self, Self::Repetition | Self::Telling | Self::Goodbye | Self::Forgetting | Self::Echo)
+        matches!(self, Self::Retransmission | Self::DeathPropagation | Self::Goodbye | Self::Forgetting | Self::Echo)
     }
 }
 
@@ -124,7 +124,7 @@ pub struct Rule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
     /// Discovery returns this bitmask of slots.
-    Look { listed: u8 },
+    Lookup { listed: u8 },
     /// A roster message arrives. `echoed` is set if its sender has received a frame from this replica since its lookup.
     Deliver { letter: u32, echoed: bool },
     /// An operator declares a replica dead.
@@ -177,7 +177,7 @@ pub struct View {
     pub unresolved: u8,
     pub frozen: [Option<Frozen>; 2],
     /// Index of its current roster message.
-    pub letter: u32,
+    pub message: u32,
 }
 
 /// The part of a message that the fleet model reads.
@@ -188,28 +188,28 @@ pub struct Envelope {
 
 /// Transition cache. Interns replica states and messages as indices, and memoizes the transitions between states.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct TransitionCache {
     replicas: Vec<(Arc<Replica>, View)>,
     numbers: HashMap<Arc<Replica>, u32>,
-    letters: Vec<(Arc<RosterMessage>, Envelope)>,
-    letter_numbers: HashMap<Arc<RosterMessage>, u32>,
+    messages: Vec<(Arc<RosterMessage>, Envelope)>,
+    message_numbers: HashMap<Arc<RosterMessage>, u32>,
     steps: HashMap<(u32, u8, Event), u32>,
     starts: HashMap<(u8, u8, u8), u32>,
     holds: HashMap<(u32, u8), [Option<Frozen>; 2]>,
 }
 
-impl Book {
+impl TransitionCache {
     pub fn view(&self, replica: u32) -> &View {
         &self.replicas[replica as usize].1
     }
 
-    pub fn letter(&self, letter: u32) -> Envelope {
-        self.letters[letter as usize].1
+    pub fn envelope(&self, letter: u32) -> Envelope {
+        self.messages[letter as usize].1
     }
 
     /// Returns the numbers of distinct replica states, messages and transitions seen.
     pub fn sizes(&self) -> (usize, usize, usize) {
-        (self.replicas.len(), self.letters.len(), self.steps.len())
+        (self.replicas.len(), self.messages.len(), self.steps.len())
     }
 
     pub fn describe(&self, replica: u32) -> String {
@@ -243,7 +243,7 @@ impl Book {
         }
         let mut next = Replica::clone(&self.replicas[replica as usize].0);
         let letter = match event {
-            Event::Deliver { letter, .. } => Some(Arc::clone(&self.letters[letter as usize].0)),
+            Event::Deliver { letter, .. } => Some(Arc::clone(&self.messages[letter as usize].0)),
             _ => None,
         };
         next.handle(rule, rule.clock(next.slot, instant), event, letter.as_deref());
@@ -272,7 +272,7 @@ impl Book {
     }
 
     fn number(&mut self, mut replica: Replica) -> u32 {
-        replica.roster = replica.roster.essence();
+        replica.roster = replica.roster.canonical();
         if let Some(known) = self.numbers.get(&replica) {
             return *known;
         }
@@ -282,10 +282,10 @@ impl Book {
         message.members.iter_mut().for_each(|member| member.seen = 0);
         let floor = message.floor;
         let message = Arc::new(message);
-        let next = self.letters.len() as u32;
-        let letter = *self.letter_numbers.entry(Arc::clone(&message)).or_insert(next);
+        let next = self.messages.len() as u32;
+        let letter = *self.message_numbers.entry(Arc::clone(&message)).or_insert(next);
         if letter == next {
-            self.letters.push((message, Envelope { from: replica.life }));
+            self.messages.push((message, Envelope { from: replica.life }));
         }
         let number = u32::try_from(self.replicas.len()).expect("fewer than 2^32");
         let view = replica.view(letter, floor);
@@ -310,7 +310,7 @@ impl Rule {
 impl Replica {
     fn handle(&mut self, rule: &Rule, now: Timestamp, event: Event, letter: Option<&RosterMessage>) {
         match event {
-            Event::Look { listed } => {
+            Event::Lookup { listed } => {
                 let addresses: Vec<SocketAddr> = bits(listed).map(address).collect();
                 let read = if rule.removed == Removed::Floor { Timestamp::ZERO } else { now };
                 self.roster.handle_listing(&addresses, read);
@@ -333,7 +333,7 @@ impl Replica {
             Event::GiveUp { silent } => {
                 if rule.removed == Removed::LateFloor {
                     for life in bits(silent & !(1 << self.life)) {
-                        self.answer_for(rule, life, now);
+                        self.forge_ack(rule, life, now);
                     }
                 }
                 self.roster.handle_time(running(now), WindowLength::HOUR.duration(), now);
@@ -360,8 +360,8 @@ impl Replica {
                 message.members.insert(place, member(me, self.slot));
             }
             Removed::Counts => message.members.iter_mut().for_each(|member| member.counts = Timestamp::ZERO),
-            Removed::FloorOfAnswer => message.floor = Timestamp::ZERO,
-            Removed::Telling => message.members.iter_mut().for_each(|member| {
+            Removed::FloorOfReply => message.floor = Timestamp::ZERO,
+            Removed::DeathPropagation => message.members.iter_mut().for_each(|member| {
                 member.gone = member.gone.filter(|_| member.id == message.from);
             }),
             Removed::Goodbye => message.members.iter_mut().for_each(|member| {
@@ -374,20 +374,20 @@ impl Replica {
                 let gone: Vec<ReplicaId> =
                     message.members.iter().filter(|member| member.gone.is_some()).map(|member| member.id).collect();
                 message.members.iter_mut().for_each(|member| member.gone = None);
-                self.hear(rule, &message, echoed, now);
+                self.handle_frame(rule, &message, echoed, now);
                 for id in gone.into_iter().filter(|id| *id != me) {
-                    self.answer_for(rule, life_of(id), now);
+                    self.forge_ack(rule, life_of(id), now);
                 }
                 return;
             }
             _ => {}
         }
-        self.hear(rule, &message, echoed, now);
+        self.handle_frame(rule, &message, echoed, now);
     }
 
     /// Handles a frame as the ledger does: the header, the message, and the header again in case its sender was
     /// unknown.
-    fn hear(&mut self, rule: &Rule, message: &RosterMessage, echoed: bool, now: Timestamp) {
+    fn handle_frame(&mut self, rule: &Rule, message: &RosterMessage, echoed: bool, now: Timestamp) {
         // Echo the latest possible send time, which is never before the lookup.
         let echoed = echoed && rule.removed != Removed::Echo;
         let contact = Contact { from: message.from, sent_at: now, echo: echoed.then_some(now) };
@@ -397,14 +397,14 @@ impl Replica {
     }
 
     /// Forges an acknowledgement in which `life` counts this replica as a member from the epoch on.
-    fn answer_for(&mut self, rule: &Rule, life: u8, now: Timestamp) {
+    fn forge_ack(&mut self, rule: &Rule, life: u8, now: Timestamp) {
         let known = self.roster.everybody().find(|(id, ..)| life_of(*id) == life);
         let Some((from, slot)) = known.map(|(id, slot, _)| (id, slot.clone())) else { return };
         let me = self.id();
         let mut members = vec![Member { slot, ..member(from, 0) }, member(me, self.slot)];
         members.sort_by_key(|member| member.id);
         let message = RosterMessage { from, revision: 0, floor: Timestamp::ZERO, watermark: Timestamp::ZERO, members };
-        self.hear(rule, &message, true, now);
+        self.handle_frame(rule, &message, true, now);
     }
 
     fn freeze(&mut self, rule: &Rule, window: u8, now: Timestamp) {
@@ -470,7 +470,7 @@ impl Replica {
             waits_for: mask(&mut everybody().map(|(id, ..)| id).filter(|id| waits.contains(&id.to_string()))),
             unresolved: self.unresolved(),
             frozen: self.frozen,
-            letter,
+            message: letter,
         }
     }
 

@@ -11,14 +11,14 @@ use super::fleet::{Action, Bounds, Fleet, State};
 use super::replica::Rule;
 
 /// Maximum number of steps in a walk.
-const LONGEST: usize = 250;
+const MAX_STEPS: usize = 250;
 
 /// The transition cache is cleared after this many walks, because few of its entries are reused.
-const WALKS_OF_A_BOOK: usize = 500;
+const WALKS_PER_CACHE: usize = 500;
 
 /// Statistics of a series of walks.
 #[derive(Debug, Default)]
-pub struct Walked {
+pub struct WalkStats {
     pub walks: usize,
     /// Number of states visited, including repeats.
     pub steps: usize,
@@ -29,16 +29,16 @@ pub struct Walked {
 }
 
 /// A counterexample: the model, the name of the violated invariant, and the path.
-pub type Broken = (Fleet, &'static str, Vec<(State, Option<Action>)>);
+pub type Counterexample = (Fleet, &'static str, Vec<(State, Option<Action>)>);
 
 /// Walks for at least `steps` steps, or until an invariant is violated.
-pub fn walk(rule: Rule, bounds: Bounds, seed: u64, steps: usize) -> Result<Walked, Box<Broken>> {
-    let mut walked = Walked::default();
+pub fn walk(rule: Rule, bounds: Bounds, seed: u64, steps: usize) -> Result<WalkStats, Box<Counterexample>> {
+    let mut walked = WalkStats::default();
     let mut random = Random(seed);
     let mut fleet = Fleet::new(rule, bounds);
     let properties = fleet.properties();
     while walked.steps < steps {
-        if walked.walks.is_multiple_of(WALKS_OF_A_BOOK) {
+        if walked.walks.is_multiple_of(WALKS_PER_CACHE) {
             fleet = Fleet::new(rule, bounds);
         }
         walked.walks += 1;
@@ -55,14 +55,14 @@ pub fn walk(rule: Rule, bounds: Bounds, seed: u64, steps: usize) -> Result<Walke
                     _ => {}
                 }
             }
-            if path.len() == LONGEST {
+            if path.len() == MAX_STEPS {
                 break;
             }
             let Some((action, next)) = random.step(&fleet, &state) else { break };
             path.push((std::mem::replace(&mut state, next), Some(action)));
             walked.steps += 1;
         }
-        walked.rounds = walked.rounds.max(fleet.calms().1);
+        walked.rounds = walked.rounds.max(fleet.recoveries().1);
     }
     Ok(walked)
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::{Accounts, Left};
 use crate::callers::account::Account;
 use crate::callers::report::{self, Kind, Usage};
-use crate::callers::table::Name;
-use crate::ledger::{Fleet, ReplicaId, Say, Shared};
+use crate::callers::table::AccountKey;
+use crate::ledger::{CallerOp, Fleet, ReplicaId, Shared};
 use crate::quota::{CallerId, Key, Timestamp, WindowId};
 
 /// How long the primary's summary is used without a new query.
@@ -45,7 +45,7 @@ impl Accounts {
         now: Timestamp,
     ) -> Option<Figures> {
         let Left { here, elsewhere, owed } = self.left(caller, now)?;
-        let name = self.running_name(caller, now);
+        let name = self.current_key(caller, now);
         let account = self.accounts.get(name)?;
         let reported = || account.fleet_usage(name.start, self.shared(name, account, fleet), fleet);
         // Without reports, transferred rights count as used, and so do shares that the primary could not recall.
@@ -62,7 +62,7 @@ impl Accounts {
     /// Sends the caller's primary a report or a query, if either side's view of the usage is stale.
     pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
-        let name = self.running_name(caller, now);
+        let name = self.current_key(caller, now);
         if self.accounts.get(name).is_some() || self.open(name, limit, fleet) {
             self.report(name, true, fleet);
         }
@@ -70,14 +70,14 @@ impl Accounts {
 
     /// Returns whether the reply to a query is worth waiting for.
     pub(crate) fn awaits_reply(&self, caller: CallerId, now: Timestamp) -> bool {
-        let account = self.accounts.get(self.running_name(caller, now));
+        let account = self.accounts.get(self.current_key(caller, now));
         let queried_at = account.and_then(|account| account.reports.as_ref()?.queried_at);
         queried_at.is_some_and(|at| now.since(at) < REPLY_WITHIN)
     }
 
     /// Records that a request with this reservation has started.
     pub(crate) fn begin_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
-        let name = Name { start, caller };
+        let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.in_flight = account.in_flight.saturating_add(amount);
         self.report(name, true, fleet);
@@ -85,30 +85,38 @@ impl Accounts {
 
     /// Records that the request has been settled.
     pub(crate) fn end_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Fleet) {
-        let name = Name { start, caller };
+        let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.in_flight = account.in_flight.saturating_sub(amount);
-        if start == self.running.start() {
+        if start == self.current.start() {
             self.report(name, false, fleet);
         }
     }
 
     /// Sends a usage report ahead of a message about rights.
-    pub(super) fn attach_usage(&mut self, name: Name, place: usize, say: Say, fleet: &Fleet) {
+    pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Fleet) {
         match say {
             _ if !self.reports_usage => {}
-            Say::Give { .. } => self.send_usage(name, place, Kind::Summary, fleet),
-            Say::Ask { .. } | Say::Return { .. } | Say::HandOver => self.send_usage(name, place, Kind::Attached, fleet),
+            CallerOp::Give { .. } => self.send_usage(name, index, Kind::Summary, fleet),
+            CallerOp::Ask { .. } | CallerOp::Return { .. } | CallerOp::HandOver => {
+                self.send_usage(name, index, Kind::Attached, fleet)
+            }
             _ => {}
         }
     }
 
     /// Stores a report, and replies if it is a query.
-    pub(super) fn hear_usage(&mut self, from: ReplicaId, name: Name, (kind, usage): (Kind, Usage), fleet: &Fleet) {
+    pub(super) fn receive_usage(
+        &mut self,
+        from: ReplicaId,
+        name: AccountKey,
+        (kind, usage): (Kind, Usage),
+        fleet: &Fleet,
+    ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
         let known = account.others.len();
-        let place = account.place_of(from);
-        let other = &mut account.others[place];
+        let index = account.index_of(from);
+        let other = &mut account.others[index];
         other.sends_usage = true;
         if kind == Kind::Summary {
             let reports = account.reports();
@@ -117,16 +125,16 @@ impl Accounts {
         }
         other.usage = Some(usage);
         // The peer has an open account, so it may hold a share that the primary must recall later.
-        other.holds |= kind != Kind::Attached && (place == known || usage.left > 0);
+        other.may_hold_rights |= kind != Kind::Attached && (index == known || usage.left > 0);
         if kind == Kind::Query {
-            self.send_usage(name, place, Kind::Summary, fleet);
+            self.send_usage(name, index, Kind::Summary, fleet);
         }
         self.correct_summaries(name, fleet);
     }
 
     /// Sends a new summary to each replica that still uses an outdated one. A replica whose summary has expired gets
     /// nothing, because it queries before its next response.
-    fn correct_summaries(&mut self, name: Name, fleet: &Fleet) {
+    fn correct_summaries(&mut self, name: AccountKey, fleet: &Fleet) {
         let Some(account) = self.accounts.get(name) else { return };
         let others = account.others.iter().enumerate();
         let mut in_use = others.filter(|(_, other)| self.now < other.summary.1).peekable();
@@ -139,22 +147,22 @@ impl Accounts {
             let elsewhere = total.saturating_sub(other.usage.map_or(0, |usage| usage.used));
             elsewhere.saturating_sub(other.summary.0) > account.limit / TOLERANCE && other.sends_usage
         });
-        for place in outdated.map(|(place, _)| place).collect::<Vec<_>>() {
-            self.send_usage(name, place, Kind::Summary, fleet);
+        for index in outdated.map(|(index, _)| index).collect::<Vec<_>>() {
+            self.send_usage(name, index, Kind::Summary, fleet);
         }
     }
 
-    fn send_usage(&mut self, name: Name, place: usize, kind: Kind, fleet: &Fleet) {
+    fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Fleet) {
         let Some(account) = self.accounts.get(name) else { return };
-        let (to, own) = (account.others[place].id, account.own_usage(name.start));
+        let (to, own) = (account.others[index].id, account.own_usage(name.start));
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         let usage = match kind {
-            Kind::Summary => own.plus(account.sum_reports(Some(place), self.shared(name, account, fleet), fleet)),
-            _ => Usage { used: own.used.saturating_add(account.inherited(Some(place))), ..own },
+            Kind::Summary => own.plus(account.sum_reports(Some(index), self.shared(name, account, fleet), fleet)),
+            _ => Usage { used: own.used.saturating_add(account.inherited(Some(index))), ..own },
         };
         match self.accounts.get_mut(name) {
             Some(account) if kind == Kind::Summary => {
-                account.others[place].summary = (usage.used, self.now.plus(FRESH))
+                account.others[index].summary = (usage.used, self.now.plus(FRESH))
             }
             Some(account) => account.reports().sent = Some(usage),
             None => {}
@@ -162,12 +170,12 @@ impl Accounts {
         self.outbox.push((to, report::encode(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
-    fn report(&mut self, name: Name, may_query: bool, fleet: &Fleet) {
+    fn report(&mut self, name: AccountKey, may_query: bool, fleet: &Fleet) {
         if !self.reports_usage {
             return;
         }
-        let home = fleet.usage_home(name.caller, fleet.basis(&self.key, name.start));
-        if home == fleet.me() {
+        let primary = fleet.usage_primary(name.caller, fleet.basis(&self.key, name.start));
+        if primary == fleet.me() {
             return self.correct_summaries(name, fleet);
         }
         let Some(account) = self.accounts.get_mut(name) else { return };
@@ -192,19 +200,19 @@ impl Accounts {
         } else if !has_changed && !has_settled {
             return;
         }
-        let place = account.place_of(home);
+        let index = account.index_of(primary);
         let sent = self.outbox.len();
-        self.send_usage(name, place, if wants_reply { Kind::Query } else { Kind::Update }, fleet);
+        self.send_usage(name, index, if wants_reply { Kind::Query } else { Kind::Update }, fleet);
         if !wants_reply && !has_changed {
-            self.unhurried.extend(self.outbox.drain(sent..));
+            self.deferred.extend(self.outbox.drain(sent..));
         }
     }
 
-    fn running_name(&self, caller: CallerId, now: Timestamp) -> Name {
-        Name { start: self.window_at(self.now.max(now)).start(), caller }
+    fn current_key(&self, caller: CallerId, now: Timestamp) -> AccountKey {
+        AccountKey { start: self.window_at(self.now.max(now)).start(), caller }
     }
 
-    fn shared(&self, name: Name, account: &Account, fleet: &Fleet) -> Shared {
+    fn shared(&self, name: AccountKey, account: &Account, fleet: &Fleet) -> Shared {
         let start = fleet.basis(&self.key, name.start);
         Shared { caller: name.caller, start, amount: account.limit, holders: self.shares.holders }
     }

@@ -4,10 +4,10 @@
 //! step in which this replica ceases to deal.
 
 use super::Accounts;
-use crate::callers::queue::FIRST_PAUSE;
+use crate::callers::queue::INITIAL_BACKOFF;
 use crate::callers::shares::{Handed, Received};
-use crate::callers::table::Name;
-use crate::ledger::{Fleet, Leaving, ReplicaId, Say, Totals};
+use crate::callers::table::AccountKey;
+use crate::ledger::{CallerOp, CallerUpdate, Fleet, Leaving, ReplicaId};
 use crate::quota::{EPSILON, Timestamp, WindowId};
 
 impl Accounts {
@@ -51,15 +51,15 @@ impl Accounts {
             let seats = self.shares.seats(start, leaving);
             let callers = self.accounts.callers(start, |_| true);
             for caller in &callers {
-                let Some(account) = self.accounts.get_mut(Name { start, caller: *caller }) else { continue };
-                account.empty_till(start);
-                account.deal(self.shares.share(account, (*caller, start), fleet));
+                let Some(account) = self.accounts.get_mut(AccountKey { start, caller: *caller }) else { continue };
+                account.drain_wallet(start);
+                account.allocate(self.shares.share(account, (*caller, start), fleet));
                 account.is_shared = true;
-                let place = account.place_of(leaving.heir);
+                let place = account.index_of(leaving.heir);
                 account.others[place].is_handed_over = true;
             }
             let callers = callers.len() as u64;
-            self.shares.handed.insert(start, Handed { callers, seats, again: now, pause: FIRST_PAUSE });
+            self.shares.handed.insert(start, Handed { callers, seats, again: now, pause: INITIAL_BACKOFF });
         }
         self.shares.is_closed = true;
     }
@@ -68,16 +68,16 @@ impl Accounts {
     fn tell_heir(&mut self, start: Timestamp, heir: ReplicaId, fleet: &Fleet, now: Timestamp) -> usize {
         let listed = self.accounts.callers(start, |account| account.is_handed_over(heir));
         for caller in &listed {
-            let name = Name { start, caller: *caller };
+            let name = AccountKey { start, caller: *caller };
             let Some(account) = self.accounts.get_mut(name) else { continue };
-            let place = account.place_of(heir);
-            account.give(place, u64::MAX);
-            self.tell(name, place, Say::HandOver, fleet);
+            let place = account.index_of(heir);
+            account.transfer(place, u64::MAX);
+            self.send(name, place, CallerOp::HandOver, fleet);
         }
         if let Some(handed) = self.shares.handed.get_mut(&start) {
             handed.pause *= 2;
             handed.again = now.plus(handed.pause);
-            let say = Say::HandedOver { callers: handed.callers, seats: handed.seats };
+            let say = CallerOp::HandedOver { callers: handed.callers, seats: handed.seats };
             self.say_of_all(start, heir, say);
         }
         listed.len() + 1
@@ -88,7 +88,7 @@ impl Accounts {
     pub(super) fn hear_handed_over(
         &mut self,
         from: ReplicaId,
-        Name { start, .. }: Name,
+        AccountKey { start, .. }: AccountKey,
         (callers, seats): (u64, u64),
         fleet: &Fleet,
     ) {
@@ -103,7 +103,7 @@ impl Accounts {
             self.shares.received.retain(|old| self.now < grid.window_at(old.start).end().plus(EPSILON));
             self.shares.received.push(received);
         }
-        self.say_of_all(start, from, Say::Received { callers: came });
+        self.say_of_all(start, from, CallerOp::Received { callers: came });
     }
 
     /// Takes the heir's word for how many callers have come.
@@ -114,8 +114,8 @@ impl Accounts {
     }
 
     /// Tells another replica something of all callers that can be here.
-    fn say_of_all(&mut self, start: Timestamp, to: ReplicaId, say: Say) {
+    fn say_of_all(&mut self, start: Timestamp, to: ReplicaId, say: CallerOp) {
         let (key, caller, window) = (self.key, self.shares.part, WindowId::starting(start));
-        self.outbox.push((to, Totals { key, window, caller, given: 0, had: 0, owed: 0, say }));
+        self.outbox.push((to, CallerUpdate { key, window, caller, given: 0, had: 0, owed: 0, say }));
     }
 }

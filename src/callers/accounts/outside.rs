@@ -4,8 +4,8 @@
 //! Invariant: refunds never exceed the charges in the window, so they cannot create rights.
 
 use super::{Accounts, Charge};
-use crate::callers::table::Name;
-use crate::ledger::{Fleet, Say, Shared};
+use crate::callers::table::AccountKey;
+use crate::ledger::{CallerOp, Fleet, Shared};
 use crate::quota::{CallerId, Timestamp};
 
 /// Flag in the `asked` bitmask: a peer could not apply the refund and is sending it back to the primary.
@@ -27,7 +27,7 @@ impl Accounts {
     ) -> bool {
         let now = self.advance(now);
         let start = self.window_at(now).start();
-        let has_room = self.open(Name { start, caller }, limit, fleet);
+        let has_room = self.open(AccountKey { start, caller }, limit, fleet);
         if has_room {
             self.settle(Charge { caller, start, reserved: 0, used: amount.min(MAX_AMOUNT) }, fleet, now);
         }
@@ -38,28 +38,34 @@ impl Accounts {
     /// caller's primary, to replicas that may have been charged.
     pub(crate) fn give_back(&mut self, (caller, limit): (CallerId, u64), amount: u64, fleet: &Fleet, now: Timestamp) {
         let now = self.advance(now);
-        let name = Name { start: self.window_at(now).start(), caller };
+        let name = AccountKey { start: self.window_at(now).start(), caller };
         if self.open(name, limit, fleet) {
-            let rest = self.take_back(name, amount.min(MAX_AMOUNT), fleet);
-            self.pass_on(name, rest, None, fleet);
+            let rest = self.refund_locally(name, amount.min(MAX_AMOUNT), fleet);
+            self.forward_refund(name, rest, None, fleet);
         }
     }
 
     /// Handles a refund that a peer could not apply. `asked` is a bitmask of the replicas that the primary has already
     /// tried.
-    pub(super) fn hear_unplaced(&mut self, name: Name, place: usize, (total, asked): (u64, u64), fleet: &Fleet) {
+    pub(super) fn receive_unplaced(
+        &mut self,
+        name: AccountKey,
+        index: usize,
+        (total, asked): (u64, u64),
+        fleet: &Fleet,
+    ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
-        let other = &mut account.others[place];
-        let new = other.unplaced.hear(total);
-        other.holds = true; // The peer has an open account, so it may hold a share.
-        let rest = self.take_back(name, new, fleet);
-        self.pass_on(name, rest, Some((place, asked)), fleet);
+        let other = &mut account.others[index];
+        let new = other.unplaced.merge_received(total);
+        other.may_hold_rights = true; // The peer has an open account, so it may hold a share.
+        let rest = self.refund_locally(name, new, fleet);
+        self.forward_refund(name, rest, Some((index, asked)), fleet);
     }
 
     /// Refunds at most what was charged on this replica, and returns the remainder.
-    fn take_back(&mut self, name: Name, amount: u64, fleet: &Fleet) -> u64 {
+    fn refund_locally(&mut self, name: AccountKey, amount: u64, fleet: &Fleet) -> u64 {
         let Some(account) = self.accounts.get_mut(name) else { return amount };
-        account.empty_till(name.start);
+        account.drain_wallet(name.start);
         let placed = amount.min(account.used);
         let charge = Charge { caller: name.caller, start: name.start, reserved: placed, used: 0 };
         self.settle(charge, fleet, self.now);
@@ -68,48 +74,48 @@ impl Accounts {
 
     /// Forwards a refund that could not be applied here to the caller's primary. The primary tries the peers that had
     /// rights, one after another. Any amount that none of them can apply is counted as never charged.
-    fn pass_on(&mut self, name: Name, mut rest: u64, from: Option<(usize, u64)>, fleet: &Fleet) {
-        let home = fleet.home(name.caller, fleet.basis(&self.key, name.start));
+    fn forward_refund(&mut self, name: AccountKey, mut rest: u64, from: Option<(usize, u64)>, fleet: &Fleet) {
+        let primary = fleet.primary(name.caller, fleet.basis(&self.key, name.start));
         let Some(account) = self.accounts.get_mut(name).filter(|_| rest > 0) else { return };
-        let mut told = Vec::new();
-        if home != fleet.me() {
+        let mut forwards = Vec::new();
+        if primary != fleet.me() {
             match from {
-                None => told.push((account.place_of(home), std::mem::take(&mut rest), 0)),
-                Some((place, asked)) if asked & RETURNED == 0 && asked > 0 => {
-                    told.push((place, std::mem::take(&mut rest), asked | RETURNED));
+                None => forwards.push((account.index_of(primary), std::mem::take(&mut rest), 0)),
+                Some((index, asked)) if asked & RETURNED == 0 && asked > 0 => {
+                    forwards.push((index, std::mem::take(&mut rest), asked | RETURNED));
                 }
                 Some(_) => {}
             }
         } else {
-            let asked = from.map_or(0, |(place, asked)| asked & !RETURNED | bit(place));
-            let Name { caller, start } = name;
+            let asked = from.map_or(0, |(index, asked)| asked & !RETURNED | bit(index));
+            let AccountKey { caller, start } = name;
             let start = fleet.basis(&self.key, start);
             let holders = fleet.holders(Shared { caller, start, amount: account.limit, holders: self.shares.holders });
             holders.iter().for_each(|holder| account.expect_share_at(*holder));
             let share = account.limit.div_ceil(holders.len().max(2) as u64);
-            let others = account.others.iter().enumerate().filter(|(place, _)| bit(*place) & !asked != 0);
-            let others = others.map(|(place, other)| {
-                let dealt = if holders.contains(&other.id) { share } else { 0 };
-                (other.may_have_used(dealt), place)
+            let others = account.others.iter().enumerate().filter(|(index, _)| bit(*index) & !asked != 0);
+            let others = others.map(|(index, other)| {
+                let allocated = if holders.contains(&other.id) { share } else { 0 };
+                (other.may_have_used(allocated), index)
             });
             let mut others: Vec<(u64, usize)> = others.collect();
             others.sort_unstable_by_key(|(most, _)| std::cmp::Reverse(*most));
-            for (most, place) in others {
+            for (most, index) in others {
                 let part = rest.min(most);
                 rest -= part;
-                told.extend((part > 0).then_some((place, part, asked | bit(place))));
+                forwards.extend((part > 0).then_some((index, part, asked | bit(index))));
             }
         }
-        for (place, part, asked) in told {
+        for (index, part, asked) in forwards {
             let Some(account) = self.accounts.get_mut(name) else { return };
-            let total = account.others[place].unplaced.tell(part);
-            self.tell(name, place, Say::Unplaced { total, asked }, fleet);
+            let total = account.others[index].unplaced.add_sent(part);
+            self.send(name, index, CallerOp::Unplaced { total, asked }, fleet);
         }
         self.unplaced = self.unplaced.saturating_add(rest);
     }
 }
 
 /// Returns a peer's bit in the `asked` bitmask. Peers after the first 63 have no bit, and are never tried.
-fn bit(place: usize) -> u64 {
-    if place < 63 { 1 << place } else { 0 }
+fn bit(index: usize) -> u64 {
+    if index < 63 { 1 << index } else { 0 }
 }

@@ -25,10 +25,10 @@ impl World {
     fn serve(&mut self, replica: usize, amount: u64) -> Usage {
         let (before, limit) = (self.held.len(), self.limit);
         self.request(replica, 7, amount, WAIT);
-        self.settle_down();
+        self.deliver_all();
         if self.held.len() > before {
             self.on(replica, |accounts, fleet, now| accounts.refresh((CALLER, limit), fleet, now));
-            self.settle_down();
+            self.deliver_all();
         }
         self.figures_after(replica, self.held.len() == before)
     }
@@ -132,7 +132,7 @@ fn reservations_in_flight_on_another_replica_are_known_until_they_are_settled() 
     world.on(order[2], |accounts, fleet, _| accounts.begin_request(name, 80, fleet));
     assert_eq!(world.serve(order[0], 50), Usage { used: 80, left: 20, in_flight: 80 });
     world.on(order[2], |accounts, fleet, _| accounts.end_request(name, 80, fleet));
-    world.settle_down();
+    world.deliver_all();
     assert_eq!(world.figures(order[0]), Usage { used: 80, left: 20, in_flight: 0 });
 }
 
@@ -145,7 +145,7 @@ fn a_replica_without_recent_requests_gets_no_summaries() {
         world.wait(ms);
         world.request(order[0], 7, 100, WAIT);
         world.on(order[0], |accounts, fleet, now| accounts.refresh((CALLER, 900), fleet, now));
-        world.mail.len()
+        world.messages.len()
     });
     assert_eq!(sent, [1, 0]);
 }
@@ -157,7 +157,7 @@ fn a_replica_that_holds_the_whole_limit_sends_no_reports() {
     world.serve(last, 60);
     world.request(last, 7, 20, WAIT);
     world.on(last, |accounts, fleet, now| accounts.refresh((CALLER, 100), fleet, now));
-    assert_eq!((world.mail.len(), world.figures(last).left), (0, 20));
+    assert_eq!((world.messages.len(), world.figures(last).left), (0, 20));
 }
 
 #[test]

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Accounts, Admission, Charge, No, Request, Ticket};
-use crate::ledger::{Fleet, Holders, Leaving, ReplicaId, Seats, Totals};
+use super::{Accounts, Admission, Charge, RejectReason, Request, Ticket};
+use crate::ledger::{CallerUpdate, Fleet, Holders, Leaving, ReplicaId, Seats};
 use crate::quota::{CallerId, Key, LimitId, Quota, Timestamp, WindowLength};
-use crate::wallet::Till;
+use crate::wallet::CallerWallet;
 
 /// One-second windows, so that a test spans many of them.
 const WINDOW: u64 = 1_000;
@@ -51,17 +51,17 @@ struct World {
     limit: u64,
     replicas: Vec<Replica>,
     /// Messages in flight.
-    mail: Vec<(usize, ReplicaId, Totals)>,
+    messages: Vec<(usize, ReplicaId, CallerUpdate)>,
     /// Pairs of replicas that are partitioned from each other.
-    cut: Vec<(usize, usize)>,
-    parked: BTreeMap<(usize, Ticket), (CallerId, u64)>,
+    partitions: Vec<(usize, usize)>,
+    queued: BTreeMap<(usize, Ticket), (CallerId, u64)>,
     /// The wallets of retained caller handles, by replica and caller.
-    tills: BTreeMap<(usize, CallerId), Arc<Till>>,
+    wallets: BTreeMap<(usize, CallerId), Arc<CallerWallet>>,
     held: Vec<Held>,
     /// The oracle: reserved and not refunded, by window and caller, over all replicas including dead ones. Negative if
     /// external refunds exceeded the charges.
     used: BTreeMap<(Timestamp, CallerId), i64>,
-    decided: Vec<Result<(), No>>,
+    decided: Vec<Result<(), RejectReason>>,
     /// Which replicas have shares: two, as for a one-minute window, or all, as for a one-hour window.
     holders: Holders,
 }
@@ -74,8 +74,19 @@ impl World {
     fn held_by(replicas: usize, limit: u64, holders: Holders) -> Self {
         let (at, mail, cut, held, decided) = (BEGIN, Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (parked, tills, used) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let mut world =
-            Self { at, limit, replicas: Vec::new(), mail, cut, parked, tills, held, used, decided, holders };
+        let mut world = Self {
+            at,
+            limit,
+            replicas: Vec::new(),
+            messages: mail,
+            partitions: cut,
+            queued: parked,
+            wallets: tills,
+            held,
+            used,
+            decided,
+            holders,
+        };
         (0..replicas).for_each(|_| world.join(Timestamp::ZERO, 0));
         world
     }
@@ -104,12 +115,12 @@ impl World {
         let heirs = heirs.collect();
         let others = self.replicas.iter().enumerate().filter(|(other, _)| *other != me);
         let others = others.map(|(other, replica)| {
-            let is_cut = self.cut.contains(&(me.min(other), me.max(other)));
+            let is_cut = self.partitions.contains(&(me.min(other), me.max(other)));
             (replica.id, replica.first.minus(Duration::from_millis(WINDOW)), replica.end, replica.lives && !is_cut)
         });
         let answers: BTreeMap<ReplicaId, bool> = others.clone().map(|(id, .., answers)| (id, answers)).collect();
-        let mut fleet = Fleet::seen((id, first, end), others);
-        fleet.keep(|id| answers.get(&id).copied(), &heirs);
+        let mut fleet = Fleet::for_test((id, first, end), others);
+        fleet.set_contacts(|id| answers.get(&id).copied(), &heirs);
         fleet.inherit(Arc::clone(&self.replicas[me].seats), self.replicas[me].leaving.clone());
         fleet
     }
@@ -119,11 +130,11 @@ impl World {
         let (fleet, now) = (self.fleet(replica), self.now(replica));
         let accounts = &mut self.replicas[replica].accounts;
         let result = act(accounts, &fleet, now);
-        let sent = [accounts.take_unhurried(), accounts.take_totals()].concat();
+        let sent = [accounts.take_deferred(), accounts.take_totals()].concat();
         let decided = accounts.take_decided();
-        self.mail.extend(sent.into_iter().map(|(to, totals)| (replica, to, totals)));
+        self.messages.extend(sent.into_iter().map(|(to, totals)| (replica, to, totals)));
         for (ticket, decision) in decided {
-            let (caller, amount) = self.parked.remove(&(replica, ticket)).expect("the request was queued");
+            let (caller, amount) = self.queued.remove(&(replica, ticket)).expect("the request was queued");
             if decision.is_ok() {
                 self.hold(Held { replica, caller, start: ticket.start, amount });
             }
@@ -141,7 +152,7 @@ impl World {
 
     fn request(&mut self, replica: usize, caller: u128, amount: u64, wait: Duration) -> Admission {
         let (caller, limit) = (CallerId::from_bits(caller), self.limit);
-        if let Some(start) = self.hit(replica, caller, amount) {
+        if let Some(start) = self.try_fast_path(replica, caller, amount) {
             self.hold(Held { replica, caller, start, amount });
             return Admission::Admitted(start);
         }
@@ -149,8 +160,8 @@ impl World {
         let admission = self.on(replica, |accounts, fleet, now| accounts.admit(request, fleet, now));
         match admission {
             Admission::Admitted(start) => self.hold(Held { replica, caller, start, amount }),
-            Admission::Parked(ticket) => {
-                self.parked.insert((replica, ticket), (caller, amount));
+            Admission::Queued(ticket) => {
+                self.queued.insert((replica, ticket), (caller, amount));
             }
             Admission::Denied(_) => {}
         }
@@ -159,11 +170,11 @@ impl World {
 
     /// Tries the fast path. Even amounts use a retained handle's wallet. Odd amounts act like a new handle and use the
     /// account directly.
-    fn hit(&mut self, replica: usize, caller: CallerId, amount: u64) -> Option<Timestamp> {
+    fn try_fast_path(&mut self, replica: usize, caller: CallerId, amount: u64) -> Option<Timestamp> {
         let now = self.now(replica);
         let till = amount
             .is_multiple_of(2)
-            .then(|| &*self.tills.entry((replica, caller)).or_insert_with(|| Arc::new(Till::new())));
+            .then(|| &*self.wallets.entry((replica, caller)).or_insert_with(|| Arc::new(CallerWallet::new())));
         if let Some(start) = till.and_then(|till| till.take_now(now, amount)) {
             return Some(start);
         }
@@ -171,14 +182,14 @@ impl World {
     }
 
     /// Settles a reservation, on the replica that made it, with a usage of at most the reserved amount.
-    fn settle(&mut self, place: usize, used: u64) {
-        let Held { replica, caller, start, amount } = self.held.swap_remove(place);
+    fn settle(&mut self, index: usize, used: u64) {
+        let Held { replica, caller, start, amount } = self.held.swap_remove(index);
         if !self.replicas[replica].lives {
             return;
         }
         let used = used.min(amount);
         *self.used.get_mut(&(start, caller)).unwrap() -= (amount - used) as i64;
-        let till = self.tills.get(&(replica, caller));
+        let till = self.wallets.get(&(replica, caller));
         if till.is_some_and(|till| till.put(start, amount - used)) {
             return;
         }
@@ -194,19 +205,19 @@ impl World {
         self.on(replica, |accounts, fleet, now| accounts.give_back((caller, limit), amount, fleet, now));
     }
 
-    fn deliver(&mut self, place: usize) {
-        let (from, to, totals) = self.mail.remove(place);
+    fn deliver(&mut self, index: usize) {
+        let (from, to, totals) = self.messages.remove(index);
         let from_id = self.replicas[from].id;
         let Some(to) = self.replicas.iter().position(|replica| replica.id == to && replica.lives) else { return };
-        if !self.cut.contains(&(from.min(to), from.max(to))) {
+        if !self.partitions.contains(&(from.min(to), from.max(to))) {
             self.on(to, |accounts, fleet, now| accounts.handle(from_id, &totals, fleet, now));
         }
     }
 
     /// Delivers everything, in order.
-    fn settle_down(&mut self) {
+    fn deliver_all(&mut self) {
         for _ in 0..10_000 {
-            if self.mail.is_empty() {
+            if self.messages.is_empty() {
                 return;
             }
             self.deliver(0);
@@ -220,16 +231,16 @@ impl World {
             if self.replicas[replica].lives {
                 self.on(replica, |accounts, fleet, now| accounts.handle_timeout(fleet, now));
                 self.hand_over(replica, 3);
-                self.ask_ahead(replica);
+                self.prefetch(replica);
             }
         }
     }
 
-    fn ask_ahead(&mut self, replica: usize) {
+    fn prefetch(&mut self, replica: usize) {
         self.on(replica, |accounts, fleet, now| {
             let next = WindowLength::SECOND.window_at(now.plus(Duration::from_millis(WINDOW)));
-            let regulars = accounts.take_regulars(next, &mut 100, now);
-            accounts.ask_ahead(&regulars, next, fleet);
+            let regulars = accounts.take_sticky_callers(next, &mut 100, now);
+            accounts.prefetch(&regulars, next, fleet);
         });
     }
 
@@ -258,7 +269,7 @@ impl World {
     fn end(&mut self, replica: usize) {
         self.leave(replica, replica);
         self.replicas[replica].lives = false;
-        self.parked.retain(|(at, _), _| *at != replica);
+        self.queued.retain(|(at, _), _| *at != replica);
     }
 
     /// Makes a replica leave gracefully, handing off to the most recently started one.
@@ -266,7 +277,7 @@ impl World {
         let heir = (0..self.replicas.len()).rfind(|other| self.replicas[*other].lives && *other != replica);
         self.leave(replica, heir.expect("another replica is alive"));
         while !self.hand_over(replica, usize::MAX) {
-            self.settle_down();
+            self.deliver_all();
             self.at += 1;
         }
         self.end(replica);
@@ -279,10 +290,10 @@ impl World {
         let mut order = Vec::new();
         while !left.is_empty() {
             let others = left[1..].iter().map(|other| (self.replicas[*other].id, Timestamp::ZERO, NEVER, true));
-            let home =
-                Fleet::seen((self.replicas[left[0]].id, Timestamp::ZERO, NEVER), others).home(caller, Timestamp::ZERO);
-            let place = left.iter().position(|replica| self.replicas[*replica].id == home).unwrap();
-            order.push(left.remove(place));
+            let home = Fleet::for_test((self.replicas[left[0]].id, Timestamp::ZERO, NEVER), others)
+                .primary(caller, Timestamp::ZERO);
+            let index = left.iter().position(|replica| self.replicas[*replica].id == home).unwrap();
+            order.push(left.remove(index));
         }
         order
     }
@@ -294,20 +305,20 @@ fn caller_on_one_pod_gets_its_whole_limit_after_two_waits() {
     let last = world.order(7)[4];
     let mut waits = 0;
     for _ in 0..10 {
-        if matches!(world.request(last, 7, 10, WAIT), Admission::Parked(_)) {
+        if matches!(world.request(last, 7, 10, WAIT), Admission::Queued(_)) {
             waits += 1;
-            world.settle_down();
+            world.deliver_all();
         }
     }
     assert_eq!((world.held.len(), waits), (10, 2), "one wait for the primary's half, and one for the other half");
-    assert!(matches!(world.request(last, 7, 1, WAIT), Admission::Parked(_)));
-    world.settle_down();
-    assert_eq!(world.decided.pop(), Some(Err(No::Exhausted)));
+    assert!(matches!(world.request(last, 7, 1, WAIT), Admission::Queued(_)));
+    world.deliver_all();
+    assert_eq!(world.decided.pop(), Some(Err(RejectReason::Exhausted)));
     // The primary's rejection is cached, so the next request is rejected without a message.
-    assert_eq!(world.request(last, 7, 1, WAIT), Admission::Denied(No::Exhausted));
+    assert_eq!(world.request(last, 7, 1, WAIT), Admission::Denied(RejectReason::Exhausted));
     world.wait(WINDOW);
-    assert!(matches!(world.request(last, 7, 60, WAIT), Admission::Parked(_)));
-    world.settle_down();
+    assert!(matches!(world.request(last, 7, 60, WAIT), Admission::Queued(_)));
+    world.deliver_all();
     assert_eq!(world.decided.pop(), Some(Ok(())), "a request larger than either half is admitted");
 }
 
@@ -317,7 +328,7 @@ fn unused_rights_move_to_other_replicas() {
     let order = world.order(7);
     for (replica, amount) in [(order[3], 10), (order[2], 60), (order[3], 10), (order[0], 10), (order[1], 10)] {
         world.request(replica, 7, amount, WAIT);
-        world.settle_down();
+        world.deliver_all();
     }
     assert_eq!(world.held.len(), 5, "{:?}", world.decided);
 }
@@ -328,14 +339,14 @@ fn refunds_can_be_spent_on_other_replicas() {
     let order = world.order(7);
     for replica in [order[3], order[2]] {
         world.request(replica, 7, 50, WAIT);
-        world.settle_down();
+        world.deliver_all();
     }
     assert_eq!(world.held.len(), 2);
     world.settle(0, 5);
     world.settle(0, 5);
-    world.settle_down();
+    world.deliver_all();
     world.request(order[1], 7, 90, WAIT);
-    world.settle_down();
+    world.deliver_all();
     assert_eq!(world.decided.pop(), Some(Ok(())));
 }
 
@@ -345,14 +356,14 @@ fn lost_transfer_is_resent_not_repeated() {
     let order = world.order(7);
     world.request(order[2], 7, 40, WAIT);
     world.deliver(0); // the rights request
-    assert_eq!(world.mail.len(), 1);
-    world.mail.clear(); // the transfer
+    assert_eq!(world.messages.len(), 1);
+    world.messages.clear(); // the transfer
     world.wait(20);
-    world.settle_down();
+    world.deliver_all();
     assert_eq!(world.decided, [Ok(())]);
     // No rights were lost, so the rest of the limit can be spent.
     world.request(order[2], 7, 60, WAIT);
-    world.settle_down();
+    world.deliver_all();
     assert_eq!(world.decided, [Ok(()), Ok(())]);
 }
 
@@ -364,9 +375,9 @@ fn second_holder_serves_its_half_when_the_primary_is_unreachable() {
     world.replicas[order[0]].end = NEVER; // not confirmed dead
     for amount in [50, 1] {
         world.request(order[2], 7, amount, WAIT);
-        world.settle_down();
+        world.deliver_all();
     }
-    assert_eq!(world.decided, [Ok(()), Err(No::Exhausted)]);
+    assert_eq!(world.decided, [Ok(()), Err(RejectReason::Exhausted)]);
 }
 
 #[test]
@@ -375,13 +386,13 @@ fn leaving_replica_hands_off_unused_rights() {
         let mut world = World::new(3, 100);
         let order = world.order(7);
         world.request(order[leaver], 7, 60, WAIT);
-        world.settle_down();
+        world.deliver_all();
         world.settle(0, 10);
-        world.settle_down();
+        world.deliver_all();
         world.replace(order[leaver]);
-        world.settle_down();
+        world.deliver_all();
         world.request(order[(leaver + 1) % 3], 7, 90, WAIT);
-        world.settle_down();
+        world.deliver_all();
         assert_eq!((world.held.len(), world.decided.last()), (1, Some(&Ok(()))), "{leaver}");
     }
 }
@@ -392,7 +403,7 @@ fn new_callers_have_their_limit_after_all_replicas_were_replaced() {
     let mut world = World::new(3, 100);
     for caller in 0..20 {
         world.request(caller % 3, caller as u128, 30, WAIT);
-        world.settle_down();
+        world.deliver_all();
     }
     for _ in 0..2 {
         for replica in 0..world.replicas.len() {
@@ -405,13 +416,13 @@ fn new_callers_have_their_limit_after_all_replicas_were_replaced() {
     assert!(world.at < BEGIN + WINDOW && world.replicas.len() == 9, "{}", world.at - BEGIN);
     for caller in 0..90 {
         let left = if caller < 20 { 70 } else { 100 };
-        for (amount, decision) in [(left, Ok(())), (1, Err(No::Exhausted))] {
+        for (amount, decision) in [(left, Ok(())), (1, Err(RejectReason::Exhausted))] {
             let asked = 6 + caller % 3;
             match world.request(asked, caller as u128, amount, WAIT) {
                 Admission::Admitted(_) => assert_eq!(decision, Ok(()), "{caller}"),
                 Admission::Denied(no) => assert_eq!(decision, Err(no), "{caller}"),
-                Admission::Parked(_) => {
-                    world.settle_down();
+                Admission::Queued(_) => {
+                    world.deliver_all();
                     assert_eq!(world.decided.pop(), Some(decision), "{caller}");
                 }
             }
@@ -430,7 +441,7 @@ fn a_crash_in_a_long_window_costs_a_part_of_each_limit() {
             let before = world.held.len();
             for turn in 0..most {
                 world.request(at[turn % at.len()], 7, 1, WAIT);
-                world.settle_down();
+                world.deliver_all();
             }
             world.held.len() - before
         };
@@ -452,23 +463,23 @@ fn incomplete_handoff_allocates_no_shares() {
     world.join(Timestamp::from_unix_ms(BEGIN + 4 * WINDOW), 0);
     world.leave(0, 1);
     world.hand_over(0, usize::MAX);
-    let lost = world.mail.remove(3);
-    world.settle_down();
+    let lost = world.messages.remove(3);
+    world.deliver_all();
     assert!(!world.hand_over(0, 0), "the handoff is incomplete");
     world.end(0);
     let asks = |world: &mut World, caller| {
         world.request(1, caller, 1, WAIT);
-        world.settle_down();
+        world.deliver_all();
         world.held.last().is_some_and(|held| held.replica == 1 && held.caller == CallerId::from_bits(caller))
     };
     assert!(asks(&mut world, 0), "rights that have arrived can be spent");
     assert!(!asks(&mut world, 99), "an unknown caller could be the one whose message was lost");
     world.replicas[0].lives = true;
-    world.mail.push(lost);
-    world.settle_down();
+    world.messages.push(lost);
+    world.deliver_all();
     world.at += 50;
     while !world.hand_over(0, usize::MAX) {
-        world.settle_down();
+        world.deliver_all();
         world.at += 20;
     }
     world.wait(300);
@@ -481,11 +492,11 @@ fn request_times_out_without_a_reply() {
     let order = world.order(7);
     world.request(order[1], 7, 60, WAIT);
     for _ in 0..25 {
-        world.mail.clear();
+        world.messages.clear();
         assert_eq!(world.decided, []);
         world.wait(10);
     }
-    assert_eq!(world.decided, [Err(No::Unanswered)]);
+    assert_eq!(world.decided, [Err(RejectReason::Unanswered)]);
     assert!(world.replicas[order[1]].accounts.poll_timeout().is_none());
 }
 
@@ -496,7 +507,7 @@ fn duplicated_messages_add_no_rights() {
     world.request(order[2], 7, 30, WAIT);
     world.request(order[1], 7, 10, WAIT);
     let mut said = Vec::new();
-    while let Some(message) = world.mail.first().copied() {
+    while let Some(message) = world.messages.first().copied() {
         said.push(message);
         world.deliver(0);
     }
@@ -505,8 +516,8 @@ fn duplicated_messages_add_no_rights() {
         world.replicas.iter_mut().filter_map(left).map(|left| left.here).sum()
     };
     assert_eq!(free(&mut world), 60);
-    world.mail.extend(said);
-    world.settle_down();
+    world.messages.extend(said);
+    world.deliver_all();
     assert_eq!(free(&mut world), 60);
 }
 
@@ -515,11 +526,11 @@ fn raised_limit_applies_immediately_and_adds_only_the_difference() {
     let mut world = World::new(1, 100);
     world.request(0, 7, 100, WAIT);
     world.limit = 130;
-    assert_eq!(world.request(0, 7, 31, WAIT), Admission::Denied(No::Exhausted));
+    assert_eq!(world.request(0, 7, 31, WAIT), Admission::Denied(RejectReason::Exhausted));
     assert!(matches!(world.request(0, 7, 30, WAIT), Admission::Admitted(_)));
     // A lower limit neither revokes nor allocates rights.
     world.limit = 20;
-    assert_eq!(world.request(0, 7, 1, WAIT), Admission::Denied(No::Exhausted));
+    assert_eq!(world.request(0, 7, 1, WAIT), Admission::Denied(RejectReason::Exhausted));
 }
 
 #[test]
@@ -528,12 +539,12 @@ fn expired_window_is_not_reopened() {
     let order = world.order(7);
     world.request(order[1], 7, 60, WAIT);
     world.deliver(0);
-    let late = std::mem::take(&mut world.mail);
+    let late = std::mem::take(&mut world.messages);
     assert!(!late.is_empty());
     world.wait(WINDOW + 2_000);
-    world.mail.clear();
-    world.mail.extend(late);
-    world.settle_down();
+    world.messages.clear();
+    world.messages.extend(late);
+    world.deliver_all();
     assert!(world.held.is_empty());
     // The clock steps back into the expired window.
     world.at -= WINDOW + 2_000;
@@ -550,7 +561,8 @@ fn flood_of_new_callers_does_not_displace_existing_ones() {
         assert!(matches!(world.request(0, known, 1, WAIT), Admission::Admitted(_)));
     }
     world.wait(WINDOW);
-    let flood = (1_000..2_000).filter(|value| world.request(0, *value, 1, WAIT) == Admission::Denied(No::TooMany));
+    let flood =
+        (1_000..2_000).filter(|value| world.request(0, *value, 1, WAIT) == Admission::Denied(RejectReason::TooMany));
     assert_eq!(flood.count(), 950, "50 of the 100 slots are reserved for known callers");
     for known in 0..50 {
         assert!(matches!(world.request(0, known, 1, WAIT), Admission::Admitted(_)));
@@ -562,7 +574,7 @@ fn standalone_rights_are_forfeited_on_joining() {
     let mut world = World::new(1, 100);
     world.request(0, 7, 10, WAIT);
     world.replicas[0].accounts.forfeit();
-    assert_eq!(world.request(0, 7, 1, WAIT), Admission::Denied(No::Exhausted));
+    assert_eq!(world.request(0, 7, 1, WAIT), Admission::Denied(RejectReason::Exhausted));
     world.wait(WINDOW);
     assert!(matches!(world.request(0, 7, 100, WAIT), Admission::Admitted(_)));
 }
@@ -573,14 +585,14 @@ fn overuse_is_covered_by_rights_of_peers() {
     let order = world.order(7);
     world.request(order[2], 7, 10, WAIT);
     world.request(order[1], 7, 10, WAIT);
-    world.settle_down();
+    world.deliver_all();
     let Held { caller, start, .. } = world.held[0];
     let charge = Charge { caller, start, reserved: 10, used: 70 };
     world.on(order[2], |accounts, fleet, now| accounts.settle(charge, fleet, now));
-    world.settle_down();
-    for (amount, fits) in [(21, Err(No::Exhausted)), (20, Ok(()))] {
+    world.deliver_all();
+    for (amount, fits) in [(21, Err(RejectReason::Exhausted)), (20, Ok(()))] {
         world.request(order[0], 7, amount, WAIT);
-        world.settle_down();
+        world.deliver_all();
         let decision = world.decided.pop();
         assert!(decision == Some(fits) || (decision.is_none() && fits.is_ok()), "{amount}: {decision:?}");
     }

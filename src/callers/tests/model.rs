@@ -35,7 +35,7 @@ enum Step {
 }
 
 /// Builds an initial state for the search.
-type Beginning = fn() -> World;
+type InitialState = fn() -> World;
 
 fn new_caller() -> World {
     World::new(3, LIMIT)
@@ -46,16 +46,16 @@ fn long_window() -> World {
 }
 
 /// A window has just begun, and its prefetch request is still in flight.
-fn asked_ahead() -> World {
+fn prefetch_in_flight() -> World {
     let mut world = new_caller();
     for _ in 0..2 {
         world.request(world.order(CALLER)[2], CALLER, 1, WAIT);
-        world.settle_down();
+        world.deliver_all();
     }
     world.held.clear();
     world.wait(WINDOW - 100);
     world.wait(100);
-    assert_eq!(world.mail.len(), 1);
+    assert_eq!(world.messages.len(), 1);
     world
 }
 
@@ -72,8 +72,8 @@ fn take(world: &mut World, step: Step) {
     match step {
         Step::Request { replica, amount } => drop(world.request(replica, CALLER, amount, WAIT)),
         Step::Deliver(place) => {
-            world.mail.push(world.mail[place]);
-            world.deliver(world.mail.len() - 1);
+            world.messages.push(world.messages[place]);
+            world.deliver(world.messages.len() - 1);
         }
         Step::Refund => world.settle(0, 0),
         Step::Wait => world.wait(10),
@@ -88,10 +88,10 @@ fn take(world: &mut World, step: Step) {
 
 fn steps(world: &World) -> Vec<Step> {
     let requests = (0..3).flat_map(|replica| [1, LIMIT].map(|amount| Step::Request { replica, amount }));
-    let new = (0..world.mail.len()).filter(|place| !world.mail[..*place].contains(&world.mail[*place]));
-    let mut steps: Vec<Step> = requests.filter(|_| world.parked.len() < 2).chain(new.map(Step::Deliver)).collect();
+    let new = (0..world.messages.len()).filter(|place| !world.messages[..*place].contains(&world.messages[*place]));
+    let mut steps: Vec<Step> = requests.filter(|_| world.queued.len() < 2).chain(new.map(Step::Deliver)).collect();
     steps.extend((!world.held.is_empty()).then_some(Step::Refund));
-    steps.extend((!world.parked.is_empty()).then_some(Step::Wait));
+    steps.extend((!world.queued.is_empty()).then_some(Step::Wait));
     steps.extend(world.replicas.iter().all(|replica| replica.leaving.is_none()).then_some(Step::Leave));
     steps
 }
@@ -106,13 +106,13 @@ fn rights(world: &mut World) -> u64 {
 }
 
 fn fingerprint(world: &World) -> u64 {
-    let mail: BTreeSet<String> = world.mail.iter().map(|message| format!("{message:?}")).collect();
+    let mail: BTreeSet<String> = world.messages.iter().map(|message| format!("{message:?}")).collect();
     let accounts: Vec<&Accounts> = world.replicas.iter().map(|replica| &replica.accounts).collect();
     BuildHasherDefault::<DefaultHasher>::default().hash_one((mail, world.at, format!("{accounts:?} {:?}", world.held)))
 }
 
 /// Searches breadth-first. Returns the number of states, or the first path after which the rights exceed the limit.
-fn search(beginning: Beginning, planted: &[Step]) -> Result<usize, Vec<Step>> {
+fn search(beginning: InitialState, planted: &[Step]) -> Result<usize, Vec<Step>> {
     let mut seen = BTreeSet::new();
     let mut paths = vec![Vec::new()];
     for depth in 0..=DEPTH {
@@ -133,7 +133,7 @@ fn search(beginning: Beginning, planted: &[Step]) -> Result<usize, Vec<Step>> {
 #[test]
 #[ignore = "study: exhaustive model check"]
 fn rights_never_exceed_the_limit_in_any_order() {
-    let beginnings: [Beginning; 4] = [new_caller, long_window, asked_ahead, handing_over];
+    let beginnings: [InitialState; 4] = [new_caller, long_window, prefetch_in_flight, handing_over];
     for beginning in beginnings {
         let states = search(beginning, &[]).unwrap();
         println!("{states} states in {DEPTH} steps");

@@ -6,11 +6,11 @@ use super::*;
 fn estimate(world: &mut World, charged: usize, told: usize) -> bool {
     let before = world.held.len();
     world.request(charged, 7, 100, WAIT);
-    world.settle_down();
+    world.deliver_all();
     let is_admitted = world.held.len() > before;
     if is_admitted {
         world.give_back(told, 7, 90);
-        world.settle_down();
+        world.deliver_all();
     }
     is_admitted
 }
@@ -48,15 +48,15 @@ fn refund_without_a_charge_creates_no_rights() {
     let mut world = World::new(3, 100);
     let order = world.order(7);
     world.request(order[2], 7, 30, WAIT);
-    world.settle_down();
+    world.deliver_all();
     (0..3).for_each(|replica| world.give_back(replica, 7, 50));
-    world.settle_down();
+    world.deliver_all();
     world.used.clear();
     let unplaced: u64 = world.replicas.iter_mut().map(|replica| replica.accounts.take_unplaced()).sum();
     assert_eq!(unplaced, 120);
-    for (amount, decision) in [(100, Ok(())), (1, Err(No::Exhausted))] {
+    for (amount, decision) in [(100, Ok(())), (1, Err(RejectReason::Exhausted))] {
         world.request(order[1], 7, amount, WAIT);
-        world.settle_down();
+        world.deliver_all();
         assert_eq!(world.decided.last(), Some(&decision), "{amount}");
     }
 }
@@ -69,13 +69,13 @@ fn charge_beyond_the_rights_blocks_all_replicas() {
     // Each request first probes the limit with 1 token, and is charged 300 when it ends.
     while asked < 9 {
         world.request(order[asked % 3], 7, 1, WAIT);
-        world.settle_down();
+        world.deliver_all();
         if world.held.len() <= asked {
             break;
         }
         let replica = (asked + 1) % 3;
         world.on(order[replica], |accounts, fleet, now| accounts.charge((caller, 1_000), 300, fleet, now));
-        world.settle_down();
+        world.deliver_all();
         asked += 1;
     }
     assert_eq!(asked, 4);
@@ -87,12 +87,12 @@ fn rejected_replica_learns_of_usage_beyond_the_limit() {
     let (order, caller) = (world.order(7), CallerId::from_bits(7));
     let charge = |world: &mut World, replica: usize, amount: u64| {
         world.on(order[replica], |accounts, fleet, now| accounts.charge((caller, 100), amount, fleet, now));
-        world.settle_down();
+        world.deliver_all();
     };
     let owed = |world: &mut World, replica: usize| {
         world.request(order[replica], 7, 1, WAIT);
-        world.settle_down();
-        assert_eq!(world.decided.pop(), Some(Err(No::Exhausted)));
+        world.deliver_all();
+        assert_eq!(world.decided.pop(), Some(Err(RejectReason::Exhausted)));
         let now = world.now(order[replica]);
         world.replicas[order[replica]].accounts.left(caller, now).unwrap().owed
     };

@@ -10,23 +10,23 @@ fn spend(world: &mut World, replica: usize, requests: usize) -> (usize, usize) {
     let before = world.held.len();
     let waits = (0..requests).filter(|_| {
         let admission = world.request(replica, 7, 10, WAIT);
-        world.settle_down();
-        matches!(admission, Admission::Parked(_))
+        world.deliver_all();
+        matches!(admission, Admission::Queued(_))
     });
     let waits = waits.count();
     (world.held.len() - before, waits)
 }
 
 /// Advances to the next window, and calls `meanwhile` while the prefetch requests are in flight.
-fn turn(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
+fn next_window(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
     world.wait(AHEAD);
     meanwhile(world);
-    world.settle_down();
+    world.deliver_all();
     world.wait(WINDOW - AHEAD);
 }
 
 /// Returns a fleet whose caller has spent 60 of 100 on the replica with this rank, and that replica.
-fn with_a_regular(rank: usize) -> (World, usize) {
+fn with_sticky_caller(rank: usize) -> (World, usize) {
     let mut world = World::new(4, 100);
     let replica = world.order(7)[rank];
     assert_eq!(spend(&mut world, replica, 6).0, 6);
@@ -36,9 +36,9 @@ fn with_a_regular(rank: usize) -> (World, usize) {
 #[test]
 fn sticky_caller_waits_only_in_its_first_window() {
     for rank in 0..3 {
-        let (mut world, replica) = with_a_regular(rank);
+        let (mut world, replica) = with_sticky_caller(rank);
         for requests in [10, 1, 10] {
-            turn(&mut world, |_| {});
+            next_window(&mut world, |_| {});
             assert_eq!(spend(&mut world, replica, requests), (requests, 0), "rank {rank}");
         }
     }
@@ -46,28 +46,28 @@ fn sticky_caller_waits_only_in_its_first_window() {
 
 #[test]
 fn no_prefetch_for_one_off_spread_or_idle_callers() {
-    let is_quiet = |world: &mut World| assert_eq!(world.mail, []);
+    let is_quiet = |world: &mut World| assert_eq!(world.messages, []);
     let mut once = World::new(4, 100);
     let order = once.order(7);
     spend(&mut once, order[2], 1);
-    turn(&mut once, is_quiet);
+    next_window(&mut once, is_quiet);
 
-    let (mut several, _) = with_a_regular(2);
+    let (mut several, _) = with_sticky_caller(2);
     spend(&mut several, order[3], 2);
-    turn(&mut several, is_quiet);
+    next_window(&mut several, is_quiet);
 
-    let (mut gone, _) = with_a_regular(2);
-    turn(&mut gone, |world| assert_eq!(world.mail.len(), 1));
-    turn(&mut gone, is_quiet);
+    let (mut gone, _) = with_sticky_caller(2);
+    next_window(&mut gone, |world| assert_eq!(world.messages.len(), 1));
+    next_window(&mut gone, is_quiet);
 }
 
 #[test]
 fn prefetched_rights_follow_a_caller_that_moves() {
     for leaves in [false, true] {
-        let (mut world, replica) = with_a_regular(2);
+        let (mut world, replica) = with_sticky_caller(2);
         let other = world.order(7)[3];
-        turn(&mut world, |world| {
-            world.settle_down();
+        next_window(&mut world, |world| {
+            world.deliver_all();
             if leaves {
                 world.replace(replica);
             }
@@ -79,10 +79,10 @@ fn prefetched_rights_follow_a_caller_that_moves() {
 #[test]
 fn lost_prefetch_message_loses_no_rights() {
     for delivered in 0..4 {
-        let (mut world, replica) = with_a_regular(2);
-        turn(&mut world, |world| {
+        let (mut world, replica) = with_sticky_caller(2);
+        next_window(&mut world, |world| {
             (0..delivered).for_each(|_| world.deliver(0));
-            assert!(world.mail.pop().is_some());
+            assert!(world.messages.pop().is_some());
         });
         assert_eq!(spend(&mut world, replica, 11).0, 10, "after {delivered}");
     }
@@ -90,22 +90,22 @@ fn lost_prefetch_message_loses_no_rights() {
 
 #[test]
 fn lowered_limit_applies_despite_a_larger_prefetch() {
-    let (mut world, replica) = with_a_regular(2);
+    let (mut world, replica) = with_sticky_caller(2);
     let other = world.order(7)[3];
     world.limit = 30;
-    turn(&mut world, |_| {});
+    next_window(&mut world, |_| {});
     assert_eq!(spend(&mut world, replica, 10).0, 3);
     world.limit = 50;
     assert_eq!(spend(&mut world, replica, 10).0, 2, "a raised limit applies immediately");
-    turn(&mut world, |_| {});
+    next_window(&mut world, |_| {});
     assert_eq!(spend(&mut world, other, 10).0, 5);
 }
 
 #[test]
 fn caller_that_reached_its_limit_is_still_prefetched() {
-    let (mut world, replica) = with_a_regular(2);
+    let (mut world, replica) = with_sticky_caller(2);
     assert_eq!(spend(&mut world, replica, 5).0, 4);
-    turn(&mut world, |_| {});
+    next_window(&mut world, |_| {});
     assert_eq!(spend(&mut world, replica, 11), (10, 1));
     // Another pod can recall the refund that this pod kept.
     world.settle(world.held.len() - 1, 0);

@@ -46,7 +46,7 @@ fn step() -> impl Strategy<Value = Step> {
 fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
     let mut world = World::held_by(replicas, limit, holders);
     for step in steps {
-        let (all, mail) = (world.replicas.len(), world.mail.len().max(1));
+        let (all, mail) = (world.replicas.len(), world.messages.len().max(1));
         match step {
             Step::Request { replica, caller, amount, waits } if world.replicas[replica % all].lives => {
                 world.request(replica % all, caller, amount.min(limit), if waits { WAIT } else { Duration::ZERO });
@@ -70,14 +70,16 @@ fn play(limit: u64, replicas: usize, holders: Holders, steps: Vec<Step>) {
                     accounts.refresh((CallerId::from_bits(caller), limit), fleet, now);
                 });
             }
-            Step::Deliver(place) if !world.mail.is_empty() => world.deliver(place % mail),
-            Step::Repeat(place) if !world.mail.is_empty() => world.mail.push(world.mail[place % mail]),
-            Step::Lose(place) if !world.mail.is_empty() => {
-                world.mail.swap_remove(place % mail);
+            Step::Deliver(place) if !world.messages.is_empty() => world.deliver(place % mail),
+            Step::Repeat(place) if !world.messages.is_empty() => world.messages.push(world.messages[place % mail]),
+            Step::Lose(place) if !world.messages.is_empty() => {
+                world.messages.swap_remove(place % mail);
             }
             Step::Wait(ms) => world.wait(ms),
-            Step::Cut(one, other) => world.cut.push(((one % all).min(other % all), (one % all).max(other % all))),
-            Step::Heal => world.cut.clear(),
+            Step::Cut(one, other) => {
+                world.partitions.push(((one % all).min(other % all), (one % all).max(other % all)))
+            }
+            Step::Heal => world.partitions.clear(),
             Step::Leave { replica, heir } if world.replicas[replica % all].lives => {
                 world.leave(replica % all, heir % all);
             }
@@ -123,7 +125,7 @@ proptest! {
             let amount = amount.min(limit);
             let before = world.held.len();
             world.request(replica.index(replicas), 7, amount, WAIT);
-            world.settle_down();
+            world.deliver_all();
             prop_assert_eq!(world.held.len() > before, used + amount <= limit, "{} of {} used, {} asked", used, limit, amount);
             used += if world.held.len() > before { amount } else { 0 };
         }

@@ -1,7 +1,7 @@
 //! Tests for a caller whose requests are spread over several replicas.
 
 use super::*;
-use crate::ledger::Say;
+use crate::ledger::CallerOp;
 
 /// Returns a fleet in which two replicas without a share have each reserved 20 of 100, and the caller's order of
 /// replicas.
@@ -14,7 +14,7 @@ fn with_two_askers() -> (World, Vec<usize>) {
         world.held.clear();
         for replica in [order[2], order[3]] {
             world.request(replica, 7, 20, WAIT);
-            world.settle_down();
+            world.deliver_all();
         }
     }
     (world, order)
@@ -25,17 +25,17 @@ fn primary_recalls_the_other_share_first() {
     let (mut world, order) = with_two_askers();
     world.request(order[4], 7, 20, WAIT);
     world.deliver(0);
-    let asked: Vec<_> = world.mail.iter().map(|(_, to, totals)| (*to, totals.say)).collect();
-    assert_eq!(asked, [(world.replicas[order[1]].id, Say::Recall)]);
+    let asked: Vec<_> = world.messages.iter().map(|(_, to, totals)| (*to, totals.say)).collect();
+    assert_eq!(asked, [(world.replicas[order[1]].id, CallerOp::Recall)]);
 }
 
 #[test]
 fn refund_in_flight_is_available_to_the_next_request() {
     let (mut world, order) = with_two_askers();
     world.settle(0, 0);
-    assert!(world.mail.pop().is_some());
+    assert!(world.messages.pop().is_some());
     world.request(order[4], 7, 80, WAIT);
-    world.settle_down();
+    world.deliver_all();
     assert_eq!(world.decided.pop(), Some(Ok(())));
 }
 
@@ -43,7 +43,7 @@ fn refund_in_flight_is_available_to_the_next_request() {
 fn remaining_quota_after_a_refund_includes_the_other_share() {
     let (mut world, order) = with_two_askers();
     world.settle(0, 5);
-    world.settle_down();
+    world.deliver_all();
     let now = world.now(order[0]);
     let left = world.replicas[order[0]].accounts.left(CallerId::from_bits(7), now).unwrap();
     assert_eq!(left.here + left.elsewhere, 75);

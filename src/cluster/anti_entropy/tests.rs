@@ -110,9 +110,9 @@ proptest! {
         let me = ReplicaId::from_bits(1);
         let value = limits_value(me, &told);
         prop_assert!(value.len() < 7_000, "{}", value.len());
-        let later = limits(me, &format!("{value}.added"));
+        let later = decode_limits(me, &format!("{value}.added"));
         prop_assert_eq!(later.as_ref(), Some(&told));
-        prop_assert_eq!(limits(me, &value), Some(told));
+        prop_assert_eq!(decode_limits(me, &value), Some(told));
     }
 
     #[test]
@@ -124,7 +124,7 @@ proptest! {
             let _ = pauses(&text);
             let _ = learned(&text);
             let _ = absences(&text);
-            let _ = limits(ReplicaId::from_bits(1), &text);
+            let _ = decode_limits(ReplicaId::from_bits(1), &text);
         }
     }
 
@@ -318,7 +318,7 @@ mod running {
             }
         };
         assert!(matches!(ended, Event::Ended(_)) && !a.is_running());
-        assert_eq!(a.exchange(&roster(1, 20), &[], &[], &[]), Heard::default());
+        assert_eq!(a.exchange(&roster(1, 20), &[], &[], &[]), PeerValues::default());
         assert!(matches!(a.next().await, Event::Started));
         a.exchange(&roster(1, 21), &[row(1, 7, 30)], &[], &to_b);
         talk(&mut a, &mut b).await;

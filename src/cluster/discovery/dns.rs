@@ -37,8 +37,8 @@ impl<N: Net> Dns<N> {
     }
 
     async fn lookup(&self) -> io::Result<Vec<SocketAddr>> {
-        let answer = tokio::time::timeout(LOOKUP_TIMEOUT, self.net.lookup(&self.host)).await;
-        let ips = answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+        let result = tokio::time::timeout(LOOKUP_TIMEOUT, self.net.lookup(&self.host)).await;
+        let ips = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         Ok(ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), self.port)).collect())
     }
 }

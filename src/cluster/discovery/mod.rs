@@ -144,24 +144,24 @@ pub(crate) async fn advertised<N: Net>(
 }
 
 /// Runs discovery lookups periodically.
-pub(crate) struct Asking {
+pub(crate) struct DiscoveryPoller {
     discovery: Arc<dyn Discovery>,
     /// Maximum delay between lookups. A pod that goes unconfirmed for half of `absent_for` stops taking new shares, so
     /// several lookups must fit into that time, in case one fails.
-    longest: Duration,
+    max_delay: Duration,
     /// When the next lookup is due, or `None` if no more are needed.
     due: Option<Instant>,
-    question: Option<Question>,
+    pending: Option<PendingLookup>,
 }
 
 /// A lookup in progress.
-type Question = Pin<Box<dyn Future<Output = Result<Answer, Unanswered>> + Send>>;
+type PendingLookup = Pin<Box<dyn Future<Output = Result<Answer, Unanswered>> + Send>>;
 
-impl Asking {
+impl DiscoveryPoller {
     /// Creates a poller whose first lookup is due immediately.
     pub(crate) fn new(discovery: Arc<dyn Discovery>, absent_for: Duration) -> Self {
         let due = (discovery.directory() != Directory::Alone).then(Instant::now);
-        Self { discovery, longest: absent_for / 8, due, question: None }
+        Self { discovery, max_delay: absent_for / 8, due, pending: None }
     }
 
     /// Waits for the next lookup result, with its addresses sorted and deduplicated. `clock` is read when the lookup
@@ -178,14 +178,14 @@ impl Asking {
         };
         tokio::time::sleep_until(due).await;
         let discovery = &self.discovery;
-        let question = self.question.get_or_insert_with(|| {
+        let pending = self.pending.get_or_insert_with(|| {
             let discovery = Arc::clone(discovery);
             let now = clock();
             Box::pin(async move { discovery.ask(now).await })
         });
-        let answer = question.as_mut().await;
-        self.question = None;
-        self.wait(false);
+        let answer = pending.as_mut().await;
+        self.pending = None;
+        self.schedule_next(false);
         let mut answer = answer?;
         if let Some(addrs) = &mut answer.listed {
             addrs.iter_mut().for_each(|addr| *addr = canonical(*addr));
@@ -204,15 +204,15 @@ impl Asking {
     /// Switches to the slower lookup interval. Call this when the result listed this replica and every listed address
     /// has replied.
     pub(crate) fn settled(&mut self) {
-        self.wait(true);
+        self.schedule_next(true);
     }
 
-    fn wait(&mut self, settled: bool) {
-        self.due = self.discovery.every(settled).map(|every| Instant::now() + every.min(self.longest));
+    fn schedule_next(&mut self, settled: bool) {
+        self.due = self.discovery.every(settled).map(|every| Instant::now() + every.min(self.max_delay));
     }
 }
 
-impl fmt::Debug for Asking {
+impl fmt::Debug for DiscoveryPoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DiscoveryPoller")
             .field("discovery", &self.discovery)
@@ -245,12 +245,12 @@ mod tests {
     }
 
     /// Returns the number of lookups made within `time`.
-    async fn asked(absent_for: Duration, time: Duration) -> usize {
-        let mut asking = Asking::new(Arc::new(Name), absent_for);
+    async fn count_lookups(absent_for: Duration, time: Duration) -> usize {
+        let mut poller = DiscoveryPoller::new(Arc::new(Name), absent_for);
         let end = Instant::now() + time;
         let mut answers = 0;
-        while tokio::time::timeout_at(end, asking.next(|| Timestamp::ZERO)).await.is_ok() {
-            asking.settled();
+        while tokio::time::timeout_at(end, poller.next(|| Timestamp::ZERO)).await.is_ok() {
+            poller.settled();
             answers += 1;
         }
         answers
@@ -258,7 +258,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn several_lookups_fit_into_half_of_absent_for() {
-        assert_eq!(asked(Duration::from_secs(6), Duration::from_millis(2_999)).await, 4);
-        assert_eq!(asked(Duration::from_secs(60), Duration::from_millis(29_999)).await, 6);
+        assert_eq!(count_lookups(Duration::from_secs(6), Duration::from_millis(2_999)).await, 4);
+        assert_eq!(count_lookups(Duration::from_secs(60), Duration::from_millis(29_999)).await, 6);
     }
 }

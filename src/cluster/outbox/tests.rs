@@ -214,6 +214,6 @@ fn send_times_are_bounded_and_the_oldest_is_evicted() {
     for id in 0..5_000u64 {
         outbox.heard(ReplicaId::from_bits(u128::from(id)), Timestamp::from_unix_ms(id));
     }
-    assert_eq!(outbox.heard.len(), MAX_HEARD);
+    assert_eq!(outbox.heard.len(), MAX_ECHOES);
     assert!(!outbox.heard.contains_key(&ReplicaId::from_bits(0)));
 }

@@ -151,9 +151,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the length of a list, each entry of which takes at least `entry` bytes.
-    pub(super) fn count(&mut self, most: usize, entry: usize) -> Result<usize, WireError> {
+    pub(super) fn count(&mut self, max: usize, entry: usize) -> Result<usize, WireError> {
         let count = self.number()?;
-        if count > most as u64 || count > (self.0.len() / entry) as u64 {
+        if count > max as u64 || count > (self.0.len() / entry) as u64 {
             return Err(WireError::Count(count));
         }
         Ok(count as usize)

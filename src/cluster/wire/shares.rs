@@ -18,7 +18,7 @@ const TO_ONE: u8 = 0x10;
 const MIN_CLASS: usize = 4 + 1 + 1 + 1;
 
 /// Maximum number of classes in one message. It allows for previously configured classes as well as the current ones.
-const MOST: usize = 4 * MAX_CLASSES;
+const MAX_ENCODED_CLASSES: usize = 4 * MAX_CLASSES;
 
 /// Encodes the message's fields. `row` is the key and window of the previous row in the payload.
 pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
@@ -35,8 +35,8 @@ pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
     }
     put_number(shares.version, &mut out);
     shares.share.into_iter().for_each(|share| put_number(share, &mut out));
-    put_number(shares.classes.len().min(MOST) as u64, &mut out);
-    for class in shares.classes.iter().take(MOST) {
+    put_number(shares.classes.len().min(MAX_ENCODED_CLASSES) as u64, &mut out);
+    for class in shares.classes.iter().take(MAX_ENCODED_CLASSES) {
         out.extend_from_slice(&class.class.bits().to_be_bytes());
         put_number(class.used.min(u64::MAX / 2) * 2 + u64::from(class.is_short), &mut out);
         put_number(class.asked.saturating_sub(class.used), &mut out);
@@ -64,7 +64,7 @@ impl Reader<'_> {
         let version = self.number()?;
         let is_to_one = flags & TO_ONE != 0;
         let share = if is_to_one { Some(self.number()?) } else { None };
-        let count = self.count(MOST, MIN_CLASS)?;
+        let count = self.count(MAX_ENCODED_CLASSES, MIN_CLASS)?;
         let mut classes = Vec::with_capacity(count);
         for _ in 0..count {
             let class = ClassId::from_bits(u32::from_be_bytes(self.array()?));

@@ -12,7 +12,7 @@
 use super::fields::{
     Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_number, put_quota, put_time, same_as,
 };
-use crate::ledger::{Say, Totals};
+use crate::ledger::{CallerOp, CallerUpdate};
 use crate::quota::{CallerId, Key, WindowId};
 
 /// Operation codes, stored in the high four bits of the flags.
@@ -28,18 +28,18 @@ const HANDED_OVER: u8 = 0x80;
 const RECEIVED: u8 = 0x90;
 
 /// Encodes the message's fields. `previous` is the key and window of the previous such message in the payload.
-pub(super) fn fields(totals: &Totals, told: Option<(Key, WindowId)>) -> Vec<u8> {
-    let left_out = same_as(told, totals.key, totals.window);
+pub(super) fn fields(totals: &CallerUpdate, previous: Option<(Key, WindowId)>) -> Vec<u8> {
+    let left_out = same_as(previous, totals.key, totals.window);
     let (say, numbers) = match totals.say {
-        Say::Ask { need, want } => (ASK, [Some(need), Some(want)]),
-        Say::Recall => (RECALL, [None, None]),
-        Say::Give { left, denied, alone } => (if alone { GIVE_ALONE } else { GIVE }, [Some(left), Some(denied)]),
-        Say::Return { left } => (RETURN, [Some(left), None]),
-        Say::Full => (FULL, [None, None]),
-        Say::Unplaced { total, asked } => (UNPLACED, [Some(total), Some(asked)]),
-        Say::HandOver => (HAND_OVER, [None, None]),
-        Say::HandedOver { callers, seats } => (HANDED_OVER, [Some(callers), Some(seats)]),
-        Say::Received { callers } => (RECEIVED, [Some(callers), None]),
+        CallerOp::Ask { need, want } => (ASK, [Some(need), Some(want)]),
+        CallerOp::Recall => (RECALL, [None, None]),
+        CallerOp::Give { left, denied, alone } => (if alone { GIVE_ALONE } else { GIVE }, [Some(left), Some(denied)]),
+        CallerOp::Return { left } => (RETURN, [Some(left), None]),
+        CallerOp::Full => (FULL, [None, None]),
+        CallerOp::Unplaced { total, asked } => (UNPLACED, [Some(total), Some(asked)]),
+        CallerOp::HandOver => (HAND_OVER, [None, None]),
+        CallerOp::HandedOver { callers, seats } => (HANDED_OVER, [Some(callers), Some(seats)]),
+        CallerOp::Received { callers } => (RECEIVED, [Some(callers), None]),
     };
     let mut out = vec![say | left_out];
     if left_out & SAME_LIMIT == 0 {
@@ -61,31 +61,31 @@ pub(super) fn fields(totals: &Totals, told: Option<(Key, WindowId)>) -> Vec<u8> 
 impl Reader<'_> {
     /// Decodes the message. `previous` holds the key and window of the previous such message, and is updated to this
     /// one's. Returns `None` if the operation code is from a later release.
-    pub(super) fn totals(&mut self, told: &mut Option<(Key, WindowId)>) -> Result<Option<Totals>, WireError> {
+    pub(super) fn totals(&mut self, previous: &mut Option<(Key, WindowId)>) -> Result<Option<CallerUpdate>, WireError> {
         let flags = self.byte()?;
-        let known = told.ok_or(WireError::LeftOut(flags));
+        let known = previous.ok_or(WireError::LeftOut(flags));
         let limit = if flags & SAME_LIMIT == 0 { self.limit()? } else { known?.0.limit };
         let quota = if flags & SAME_QUOTA == 0 { self.quota()? } else { known?.0.quota };
         let window = if flags & SAME_WINDOW == 0 { self.window()? } else { known?.1 };
-        *told = Some((Key { limit, quota }, window));
+        *previous = Some((Key { limit, quota }, window));
         let caller = CallerId::from_bits(u128::from_be_bytes(self.array()?));
         let given = self.number()?;
         let had = self.number()?;
         let say = match flags & !(SAME_LIMIT | SAME_QUOTA | SAME_WINDOW) {
-            ASK => Say::Ask { need: self.number()?, want: self.number()? },
-            RECALL => Say::Recall,
+            ASK => CallerOp::Ask { need: self.number()?, want: self.number()? },
+            RECALL => CallerOp::Recall,
             say @ (GIVE | GIVE_ALONE) => {
-                Say::Give { left: self.number()?, denied: self.number()?, alone: say == GIVE_ALONE }
+                CallerOp::Give { left: self.number()?, denied: self.number()?, alone: say == GIVE_ALONE }
             }
-            RETURN => Say::Return { left: self.number()? },
-            FULL => Say::Full,
-            UNPLACED => Say::Unplaced { total: self.number()?, asked: self.number()? },
-            HAND_OVER => Say::HandOver,
-            HANDED_OVER => Say::HandedOver { callers: self.number()?, seats: self.number()? },
-            RECEIVED => Say::Received { callers: self.number()? },
+            RETURN => CallerOp::Return { left: self.number()? },
+            FULL => CallerOp::Full,
+            UNPLACED => CallerOp::Unplaced { total: self.number()?, asked: self.number()? },
+            HAND_OVER => CallerOp::HandOver,
+            HANDED_OVER => CallerOp::HandedOver { callers: self.number()?, seats: self.number()? },
+            RECEIVED => CallerOp::Received { callers: self.number()? },
             _ => return Ok(None),
         };
         let owed = if self.0.is_empty() { 0 } else { self.number()? };
-        Ok(Some(Totals { key: Key { limit, quota }, window, caller, given, had, owed, say }))
+        Ok(Some(CallerUpdate { key: Key { limit, quota }, window, caller, given, had, owed, say }))
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, bail};
 
 use super::options::{Mode, Options};
-use crate::children::{Folder, Process, TRIES, free_ports, url};
+use crate::children::{Folder, Process, START_ATTEMPTS, free_ports, url};
 
 /// A stub and its pods.
 #[derive(Debug)]
@@ -30,14 +30,14 @@ impl Fleet {
             [],
         );
         let stub_process = stub_process.await?.context("the stub found no free port")?;
-        let stub = url(&stub_process.line["stub"])?;
-        for _ in 0..TRIES {
+        let stub = url(&stub_process.startup_line["stub"])?;
+        for _ in 0..START_ATTEMPTS {
             let Some(pods) = start_pods(&folder, options, mode, &stub).await? else { continue };
-            let proxies = pods.iter().map(|pod| url(&pod.line["proxy"])).collect::<Result<_>>()?;
-            let admins = pods.iter().map(|pod| url(&pod.line["admin"])).collect::<Result<_>>()?;
+            let proxies = pods.iter().map(|pod| url(&pod.startup_line["proxy"])).collect::<Result<_>>()?;
+            let admins = pods.iter().map(|pod| url(&pod.startup_line["admin"])).collect::<Result<_>>()?;
             return Ok(Self { pods, stub_process, stub, proxies, admins, _folder: folder });
         }
-        bail!("other processes took the ports chosen for the pods {TRIES} times in a row. Try again.");
+        bail!("other processes took the ports chosen for the pods {START_ATTEMPTS} times in a row. Try again.");
     }
 
     pub(super) fn stub(&self) -> &str {

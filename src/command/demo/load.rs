@@ -20,7 +20,7 @@ use crate::client::Client;
 const PROMPT_MEAN: f64 = 80.7;
 
 /// How long a request may take before it counts as failed.
-const GIVE_UP: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One request of the workload.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Arrival {
     prompt: usize,
     output: u64,
     /// A random number that selects the pod and whether the request uses streaming.
-    lot: u64,
+    random_bits: u64,
 }
 
 /// All requests of a run.
@@ -56,7 +56,7 @@ impl Trace {
                 at: Duration::from_secs_f64(at),
                 prompt: 20 + (random.exponential() * PROMPT_MEAN).min(380.0) as usize,
                 output: 50 + random.next() % 201,
-                lot: random.next(),
+                random_bits: random.next(),
             });
         }
     }
@@ -73,14 +73,14 @@ pub(super) struct Outcome {
     /// Time from sending the request to the last byte of the response.
     pub(super) took: Duration,
     /// How long the pod queued the request, from the `x-quotum-wait-ms` header.
-    pub(super) parked: Duration,
+    pub(super) queued: Duration,
 }
 
 /// How a request ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Admitted,
-    Refused,
+    Rejected,
     Failed(String),
 }
 
@@ -109,10 +109,10 @@ impl Load {
             if unix_now()? >= self.end_unix_ms {
                 break;
             }
-            let pod = &pods[usize::try_from(arrival.lot % pods.len() as u64)?];
+            let pod = &pods[usize::try_from(arrival.random_bits % pods.len() as u64)?];
             let url = format!("{pod}/v1/chat/completions");
             let stream = match self.stream {
-                Stream::Mix => (arrival.lot >> 32) & 1 == 1,
+                Stream::Mix => (arrival.random_bits >> 32) & 1 == 1,
                 Stream::All => true,
                 Stream::None => false,
             };
@@ -148,42 +148,42 @@ async fn request(client: &Client, url: &str, arrival: Arrival, id: String, strea
     let sent_unix_ms = unix_now()?;
     let sent = Instant::now();
     let exchange = exchange(client, url, headers, body.to_string().into(), stream);
-    let (kind, parked) = tokio::time::timeout(GIVE_UP, exchange)
+    let (kind, queued) = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
         .unwrap_or_else(|_| (Kind::Failed("timed out".into()), Duration::ZERO));
-    Ok(Outcome { id, sent_unix_ms, tokens, kind, took: sent.elapsed(), parked })
+    Ok(Outcome { id, sent_unix_ms, tokens, kind, took: sent.elapsed(), queued })
 }
 
 async fn exchange(client: &Client, url: &str, headers: HeaderMap, body: Bytes, stream: bool) -> (Kind, Duration) {
-    let answer = match client.send(Method::POST, url, headers, body).await {
-        Ok(answer) => answer,
+    let response = match client.send(Method::POST, url, headers, body).await {
+        Ok(response) => response,
         Err(error) => return (Kind::Failed(format!("{error:#}")), Duration::ZERO),
     };
-    let (head, body) = answer.into_parts();
-    let waited = head.headers.get("x-quotum-wait-ms").and_then(|ms| ms.to_str().ok()?.parse().ok());
-    let parked = Duration::from_millis(waited.unwrap_or(0));
-    let by_us = head.headers.get("x-quotum-refused-by").is_some_and(|by| by == "quotum");
+    let (parts, body) = response.into_parts();
+    let waited = parts.headers.get("x-quotum-wait-ms").and_then(|ms| ms.to_str().ok()?.parse().ok());
+    let queued = Duration::from_millis(waited.unwrap_or(0));
+    let by_us = parts.headers.get("x-quotum-refused-by").is_some_and(|by| by == "quotum");
     let body = match body.collect().await {
         Ok(body) => body.to_bytes(),
-        Err(_) => return (Kind::Failed("the response body was cut off".into()), parked),
+        Err(_) => return (Kind::Failed("the response body was cut off".into()), queued),
     };
-    let kind = match head.status {
-        StatusCode::OK if whole(&body, stream) => Kind::Admitted,
+    let kind = match parts.status {
+        StatusCode::OK if is_complete(&body, stream) => Kind::Admitted,
         StatusCode::OK => Kind::Failed("the response is incomplete or malformed".into()),
-        StatusCode::TOO_MANY_REQUESTS if by_us => Kind::Refused,
+        StatusCode::TOO_MANY_REQUESTS if by_us => Kind::Rejected,
         status => Kind::Failed(format!("{status}: {}", String::from_utf8_lossy(&body))),
     };
-    (kind, parked)
+    (kind, queued)
 }
 
 /// Returns whether a response is complete and contains nothing that the client did not request.
-fn whole(body: &[u8], stream: bool) -> bool {
+fn is_complete(body: &[u8], stream: bool) -> bool {
     if stream {
         // The client did not request usage, so the proxy must have removed the usage event.
         let text = String::from_utf8_lossy(body);
         return text.ends_with("data: [DONE]\n\n") && !text.contains("\"choices\":[]");
     }
-    serde_json::from_slice::<Value>(body).is_ok_and(|answer| answer["usage"]["total_tokens"].is_u64())
+    serde_json::from_slice::<Value>(body).is_ok_and(|response| response["usage"]["total_tokens"].is_u64())
 }
 
 /// SplitMix64 (Steele, Lea, Flood 2014): small, and good enough for a workload.

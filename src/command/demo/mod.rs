@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::Client;
-use crate::{BAD_CONFIG, complain, print};
+use crate::{BAD_CONFIG, print, print_error};
 use fleet::Fleet;
 use load::{Load, Trace, unix_now};
 use options::Mode;
@@ -25,13 +25,13 @@ use quotum::telemetry::PodStatus;
 use report::{Report, Run};
 
 /// Timeout for every pod to get its share of the limit. A cold start normally takes only a few gossip rounds.
-const SHARES_WITHIN: Duration = Duration::from_secs(30);
+const SHARE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the demo. Exits with 0 if the shared limit was enforced and no request failed, 1 if it was exceeded, and 2 if
 /// requests failed or the demo could not run.
 pub(crate) async fn run(options: Options) -> ExitCode {
     if let Err(why) = options.check() {
-        complain(format_args!("quotum: {why}"));
+        print_error(format_args!("quotum: {why}"));
         return ExitCode::from(BAD_CONFIG);
     }
     // A signal drops the `both_runs` future, which kills the child processes.
@@ -47,13 +47,13 @@ pub(crate) async fn run(options: Options) -> ExitCode {
                 Ok(()) => ExitCode::from(report.exit_code()),
                 // The report is the demo's only result, so failing to print it is an error.
                 Err(error) => {
-                    complain(format_args!("quotum: cannot print the demo's result: {error}"));
+                    print_error(format_args!("quotum: cannot print the demo's result: {error}"));
                     ExitCode::from(2)
                 }
             }
         }
         Err(error) => {
-            complain(format_args!("quotum: the demo failed to run: {error:#}"));
+            print_error(format_args!("quotum: the demo failed to run: {error:#}"));
             ExitCode::from(2)
         }
     }
@@ -86,7 +86,7 @@ async fn one_run(options: &Options, mode: Mode, trace: &Trace) -> Result<Run> {
     let client = Client::new();
     let began = tokio::time::Instant::now();
     while !every_pod_has_its_share(&client, &fleet).await? {
-        ensure!(began.elapsed() < SHARES_WITHIN, "some pods had no share of the limit after {SHARES_WITHIN:?}");
+        ensure!(began.elapsed() < SHARE_TIMEOUT, "some pods had no share of the limit after {SHARE_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let now = unix_now()?;
@@ -141,6 +141,6 @@ async fn settled_ledger(client: &Client, stub: &str) -> Result<Vec<Value>> {
 
 fn progress(options: &Options, what: &str) {
     if std::io::stderr().is_terminal() || !options.json {
-        complain(format_args!("{what}"));
+        print_error(format_args!("{what}"));
     }
 }

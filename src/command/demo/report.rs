@@ -24,10 +24,10 @@ pub(super) struct Run {
     offered: Vec<u64>,
     limit: u64,
     admitted: usize,
-    refused: usize,
+    rejected: usize,
     failures: Vec<String>,
     added_ms: Vec<f64>,
-    refusal_ms: Vec<f64>,
+    rejection_ms: Vec<f64>,
     /// How long each admitted request was queued for quota.
     wait_ms: Vec<f64>,
     decision_ns: (u64, u64),
@@ -44,9 +44,9 @@ impl Run {
         statuses: &[PodStatus],
     ) -> Result<Self> {
         let window_ms = u64::try_from(options.window.as_millis())?;
-        let place = |unix_ms: u64| {
-            let place = usize::try_from(unix_ms.checked_sub(first)? / window_ms).ok()?;
-            (place < options.windows as usize).then_some(place)
+        let window_index = |unix_ms: u64| {
+            let window_index = usize::try_from(unix_ms.checked_sub(first)? / window_ms).ok()?;
+            (window_index < options.windows as usize).then_some(window_index)
         };
         let mut windows: Vec<(u64, u64)> =
             (0..u64::from(options.windows)).map(|i| (first + i * window_ms, 0)).collect();
@@ -56,8 +56,8 @@ impl Run {
             if let Some(id) = record["id"].as_str() {
                 service_us.insert(id, number(record, "service_us")?);
             }
-            if let Some(place) = place(number(record, "arrived_unix_ms")?) {
-                windows[place].1 += number(record, "prompt_tokens")? + number(record, "completion_tokens")?;
+            if let Some(window_index) = window_index(number(record, "arrived_unix_ms")?) {
+                windows[window_index].1 += number(record, "prompt_tokens")? + number(record, "completion_tokens")?;
                 admitted += 1;
             }
         }
@@ -68,17 +68,17 @@ impl Run {
             offered: Vec::new(),
             limit: options.limit,
             admitted,
-            refused: 0,
+            rejected: 0,
             failures: Vec::new(),
             added_ms: Vec::new(),
-            refusal_ms: Vec::new(),
+            rejection_ms: Vec::new(),
             wait_ms: Vec::new(),
             decision_ns: (0, 0),
         };
         for outcome in outcomes {
-            let counted = place(outcome.sent_unix_ms);
-            if let Some(place) = counted {
-                offered[place] += outcome.tokens;
+            let counted = window_index(outcome.sent_unix_ms);
+            if let Some(window_index) = counted {
+                offered[window_index] += outcome.tokens;
             }
             match (&outcome.kind, counted) {
                 (Kind::Failed(why), _) => run.failures.push(why.clone()),
@@ -86,12 +86,12 @@ impl Run {
                     let service = service_us
                         .get(outcome.id.as_str())
                         .context("the stub upstream has no record of an admitted request")?;
-                    run.wait_ms.push(ms(outcome.parked));
+                    run.wait_ms.push(ms(outcome.queued));
                     run.added_ms.push(ms(outcome.took.saturating_sub(Duration::from_micros(*service))));
                 }
-                (Kind::Refused, Some(_)) => {
-                    run.refused += 1;
-                    run.refusal_ms.push(ms(outcome.took.saturating_sub(outcome.parked)));
+                (Kind::Rejected, Some(_)) => {
+                    run.rejected += 1;
+                    run.rejection_ms.push(ms(outcome.took.saturating_sub(outcome.queued)));
                 }
                 (_, None) => {}
             }
@@ -102,7 +102,7 @@ impl Run {
             run.decision_ns = (run.decision_ns.0.max(decisions.p50), run.decision_ns.1.max(decisions.p99));
         }
         run.added_ms.sort_by(f64::total_cmp);
-        run.refusal_ms.sort_by(f64::total_cmp);
+        run.rejection_ms.sort_by(f64::total_cmp);
         run.wait_ms.sort_by(f64::total_cmp);
         Ok(run)
     }
@@ -135,10 +135,10 @@ impl Run {
             "overshoot_tokens": self.overshoot(),
             "utilization": rounded(self.utilization()),
             "admitted_requests": self.admitted,
-            "refused_requests": self.refused,
+            "refused_requests": self.rejected,
             "failed_requests": self.failures.len(),
             "added_latency_ms": {"p50": quantile(&self.added_ms, 50), "p99": quantile(&self.added_ms, 99)},
-            "refusal_latency_ms": {"p50": quantile(&self.refusal_ms, 50), "p99": quantile(&self.refusal_ms, 99)},
+            "refusal_latency_ms": {"p50": quantile(&self.rejection_ms, 50), "p99": quantile(&self.rejection_ms, 99)},
             "wait_ms": {"p50": quantile(&self.wait_ms, 50), "p99": quantile(&self.wait_ms, 99)},
             "decision_ns": {"p50": self.decision_ns.0, "p99": self.decision_ns.1},
         })
@@ -214,11 +214,11 @@ impl Report {
         }
         row(&mut text, "tokens over limit (worst window)", &|run| run.overshoot().to_string());
         row(&mut text, "utilization", &|run| format!("{:.1}%", run.utilization() * 100.0));
-        row(&mut text, "requests admitted / rejected", &|run| format!("{} / {}", run.admitted, run.refused));
+        row(&mut text, "requests admitted / rejected", &|run| format!("{} / {}", run.admitted, run.rejected));
         row(&mut text, "requests failed", &|run| run.failures.len().to_string());
         row(&mut text, "added latency p50 / p99", &|run| p50_and_p99(&run.added_ms));
         row(&mut text, "  of which queued p50 / p99", &|run| p50_and_p99(&run.wait_ms));
-        row(&mut text, "rejection latency p50 / p99", &|run| p50_and_p99(&run.refusal_ms));
+        row(&mut text, "rejection latency p50 / p99", &|run| p50_and_p99(&run.rejection_ms));
         row(&mut text, "limiter decision p50 / p99", &|run| {
             format!("{} / {} ns", run.decision_ns.0, run.decision_ns.1)
         });

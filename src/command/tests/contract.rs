@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::deploy::deploy;
 use super::monitoring::{every_event, every_metric};
 use super::reference::{
-    Names, UNITS, choices, exit_codes, fields, file, flags, headers, known_in, refusal_codes, routes, variables,
+    Names, UNITS, choices, error_codes, exit_codes, fields, file, flags, headers, routes, section_fields, variables,
 };
 use crate::Cli;
 
@@ -24,22 +24,22 @@ const FOLDER: &str = "tests/contract";
 /// Asserts that every name in the contract file `file` is among the program's current names.
 ///
 /// With `QUOTUM_CONTRACT=add`, also adds new names to the file. Use that when preparing a release.
-fn keeps(file: &str, program: Names) {
+fn assert_contract(file: &str, program: Names) {
     let path = deploy().join("..").join(FOLDER).join(file);
     let text = fs::read_to_string(&path).unwrap_or_default();
-    let promised: Names = text.lines().map(str::to_owned).collect();
-    let gone: Vec<&String> = promised.difference(&program).collect();
+    let released: Names = text.lines().map(str::to_owned).collect();
+    let gone: Vec<&String> = released.difference(&program).collect();
     assert!(
         gone.is_empty(),
         "\n\nThese released names are missing from the program:\n\n    {}\n\nKeep the old names working \
          alongside any new ones. Lines in {FOLDER}/{file} may be added, but never removed or changed.\n",
         gone.iter().map(|name| name.as_str()).collect::<Vec<_>>().join("\n    ")
     );
-    if std::env::var("QUOTUM_CONTRACT").is_ok_and(|asked| asked == "add") {
-        let all: Vec<&str> = promised.union(&program).map(String::as_str).collect();
+    if std::env::var("QUOTUM_CONTRACT").is_ok_and(|action| action == "add") {
+        let all: Vec<&str> = released.union(&program).map(String::as_str).collect();
         fs::write(&path, all.join("\n") + "\n").unwrap();
     } else {
-        assert!(!promised.is_empty(), "{} is empty or missing", path.display());
+        assert!(!released.is_empty(), "{} is empty or missing", path.display());
     }
 }
 
@@ -47,21 +47,21 @@ fn keeps(file: &str, program: Names) {
 fn released_config_fields_exist() {
     let (mut known, sections) = fields();
     known.extend(sections);
-    assert!(known_in("deployments[].limits[]").is_some());
-    keeps("fields.txt", known);
+    assert!(section_fields("deployments[].limits[]").is_some());
+    assert_contract("fields.txt", known);
     let choices = choices();
     assert!(choices.contains("deployments[].limits[].unit: tokens"), "{choices:?}");
-    keeps("choices.txt", choices);
+    assert_contract("choices.txt", choices);
 }
 
 #[test]
 fn released_commands_flags_and_exit_codes_exist() {
     let commands: Vec<String> = Cli::command().get_subcommands().map(|command| command.get_name().to_owned()).collect();
     let flags = flags().into_keys().map(|(command, flag)| format!("{command} {flag}"));
-    keeps("flags.txt", commands.iter().cloned().chain(flags).collect());
+    assert_contract("flags.txt", commands.iter().cloned().chain(flags).collect());
     let codes =
         |command: &String| exit_codes(command).into_iter().map(|code| format!("{command} {code}")).collect::<Names>();
-    keeps("exit-codes.txt", commands.iter().flat_map(codes).collect());
+    assert_contract("exit-codes.txt", commands.iter().flat_map(codes).collect());
 }
 
 /// Returns the environment variables that are looked up for a configuration when only `set` are defined.
@@ -111,7 +111,7 @@ fn released_variables_are_read() {
     }
     names.extend(variables());
     names.extend(python_literals("QUOTUM_"));
-    keeps("variables.txt", names);
+    assert_contract("variables.txt", names);
 }
 
 /// Returns the string literals of the Python package's modules that are one word with this prefix.
@@ -145,13 +145,16 @@ fn released_paths_headers_and_error_codes_exist() {
     let address = file("src/server/proxy/path.rs");
     let bases = address.split_once("const BASES").unwrap().1.split_once("];").unwrap().0.split('"').skip(1).step_by(2);
     let more = envoy.map(|path| format!("rls {path}")).chain(bases.map(|base| format!("proxy-base {base}/")));
-    keeps("routes.txt", all.chain(more).collect());
+    assert_contract("routes.txt", all.chain(more).collect());
     let of_each = |name: String| match name.contains("ratelimit") {
         true => UNITS.map(|unit| name.replace("tokens", unit)).into(),
         false => vec![name],
     };
-    keeps("headers.txt", headers().into_iter().flat_map(of_each).chain(python_literals("x-quotum-")).collect());
-    keeps("refusal-codes.txt", refusal_codes());
+    assert_contract(
+        "headers.txt",
+        headers().into_iter().flat_map(of_each).chain(python_literals("x-quotum-")).collect(),
+    );
+    assert_contract("refusal-codes.txt", error_codes());
 }
 
 #[test]
@@ -160,8 +163,8 @@ fn released_metrics_and_log_events_exist() {
         let labels: Vec<String> = labels.iter().map(|label| format!("{name}{{{label}}}")).collect();
         [name].into_iter().chain(labels)
     });
-    keeps("metrics.txt", with_labels.collect());
-    keeps("events.txt", every_event());
+    assert_contract("metrics.txt", with_labels.collect());
+    assert_contract("events.txt", every_event());
 }
 
 #[test]
@@ -176,7 +179,7 @@ fn released_status_keys_exist() {
     let mut keys = Names::new();
     find_keys("", &serde_json::to_value(status).unwrap(), &mut keys);
     assert!(keys.contains("limits[].quotas[].used"), "{keys:?}");
-    keeps("status.txt", keys);
+    assert_contract("status.txt", keys);
 }
 
 fn find_keys(path: &str, value: &Value, keys: &mut Names) {

@@ -91,7 +91,7 @@ impl Manifests {
     }
 
     /// Returns the variants that run `quotum serve`, as opposed to embedding quotum.
-    fn that_serve() -> [Self; 4] {
+    fn serving_variants() -> [Self; 4] {
         let [default, everything, own] = ["default", "everything", "secrets-of-your-own"].map(Self::rendered);
         [Self::base(), default, everything, own]
     }
@@ -181,13 +181,13 @@ impl Manifests {
             flags.config.is_none() && flags.seeds.is_none(),
             "settings must come from environment variables, not flags"
         );
-        let (env, asked) = (self.env(), RefCell::new(BTreeSet::new()));
+        let (env, looked_up) = (self.env(), RefCell::new(BTreeSet::new()));
         let variable = |name: &str| {
-            asked.borrow_mut().insert(name.to_owned());
+            looked_up.borrow_mut().insert(name.to_owned());
             env.get(name).map(|value| value.replace("/etc/quotum", &at(root, "/etc/quotum")))
         };
         let config = config::load(None, &variable, &Flags::default()).unwrap_or_else(|error| panic!("{error}"));
-        (config, asked.into_inner())
+        (config, looked_up.into_inner())
     }
 }
 
@@ -242,7 +242,7 @@ fn bytes(value: &Value) -> u64 {
 
 #[test]
 fn pod_config_is_valid_and_matches_container_ports() {
-    for manifests in Manifests::that_serve() {
+    for manifests in Manifests::serving_variants() {
         let root = folder(manifests.name);
         let (config, asked) = manifests.serve(&root);
         fs::remove_dir_all(&root).unwrap();
@@ -261,7 +261,7 @@ fn pod_config_is_valid_and_matches_container_ports() {
                 "the manifest sets {name}, but the program does not read it"
             );
         }
-        may_ask_for_its_pods_alone(&manifests, &config);
+        assert_minimal_discovery_role(&manifests, &config);
         let headless = manifests.service(true);
         let Seeds::Name { host, port } = &config.gossip.seeds else { panic!("{:?}", config.gossip.seeds) };
         assert_eq!(headless["metadata"]["name"], host.as_str());
@@ -271,7 +271,7 @@ fn pod_config_is_valid_and_matches_container_ports() {
 
 /// If the pod uses API server discovery, asserts that its Role allows only listing and watching pods, and that its
 /// selector is the pod's own labels. Otherwise asserts that there is no Role.
-fn may_ask_for_its_pods_alone(manifests: &Manifests, config: &Config) {
+fn assert_minimal_discovery_role(manifests: &Manifests, config: &Config) {
     let roles = Manifests::all("Role", &manifests.objects);
     let Some(pods) = &config.gossip.pods else {
         assert_eq!(roles, Vec::<Value>::new(), "{}", manifests.name);
@@ -293,7 +293,7 @@ fn may_ask_for_its_pods_alone(manifests: &Manifests, config: &Config) {
 
 #[test]
 fn services_match_pod_ports_and_headless_service_lists_unready_pods() {
-    for manifests in Manifests::that_serve() {
+    for manifests in Manifests::serving_variants() {
         let labels = &manifests.pod()["metadata"]["labels"];
         let names: BTreeMap<String, Value> = manifests.container()["ports"]
             .as_array()
@@ -323,7 +323,7 @@ fn services_match_pod_ports_and_headless_service_lists_unready_pods() {
 async fn probes_use_existing_admin_endpoints() {
     let limiter = Limiter::builder().build().unwrap();
     let admin = server::admin_alone(limiter);
-    for manifests in Manifests::that_serve() {
+    for manifests in Manifests::serving_variants() {
         let container = manifests.container();
         for (probe, path) in [("readinessProbe", "/readyz"), ("livenessProbe", "/livez")] {
             let get = &container[probe]["httpGet"];
@@ -352,7 +352,7 @@ async fn probes_use_existing_admin_endpoints() {
 
 #[test]
 fn grace_period_covers_linger_drain_and_leave() {
-    for manifests in Manifests::that_serve() {
+    for manifests in Manifests::serving_variants() {
         let root = folder(&format!("grace-{}", manifests.name));
         let (config, _) = manifests.serve(&root);
         fs::remove_dir_all(&root).unwrap();
@@ -370,7 +370,7 @@ fn grace_period_covers_linger_drain_and_leave() {
 
 #[test]
 fn pod_runs_with_least_privilege() {
-    for manifests in Manifests::that_serve() {
+    for manifests in Manifests::serving_variants() {
         let (pod, container) = (manifests.pod(), manifests.container());
         let inside = &container["securityContext"];
         assert_eq!(pod["spec"]["securityContext"]["runAsNonRoot"], true);
@@ -380,9 +380,9 @@ fn pod_runs_with_least_privilege() {
             (&json!(true), &json!(false))
         );
         assert_eq!(inside["capabilities"]["drop"], json!(["ALL"]));
-        let asks = !Manifests::all("Role", &manifests.objects).is_empty();
+        let has_role = !Manifests::all("Role", &manifests.objects).is_empty();
         assert_eq!(
-            pod["spec"]["automountServiceAccountToken"], asks,
+            pod["spec"]["automountServiceAccountToken"], has_role,
             "only a pod with a Role may mount a service account token"
         );
         assert_eq!(manifests.one("ServiceAccount")["automountServiceAccountToken"], false);

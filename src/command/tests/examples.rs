@@ -65,13 +65,13 @@ fn all_documented_examples_are_valid() {
     for example in &examples {
         let result = match example.language.as_str() {
             "" => Ok(()), // A diagram or command output.
-            "rust" | "rust,no_run" => is_compiled(&example.page),
-            "yaml" => is_configuration(&example.text),
-            "toml" => has_our_features(&example.text),
-            "console" => can_be_typed(&example.text),
-            "dockerfile" => installs_our_wheel(&example.text),
-            "python" => is_run(&example.page),
-            "py" => is_run_with_the_stub(&example.page),
+            "rust" | "rust,no_run" => check_rust(&example.page),
+            "yaml" => check_yaml(&example.text),
+            "toml" => check_cargo_features(&example.text),
+            "console" => check_console(&example.text),
+            "dockerfile" => check_wheel_name(&example.text),
+            "python" => check_python(&example.page),
+            "py" => check_python_with_stub(&example.page),
             other => Err(format!("there is no check for `{other}` code blocks. Add one to this test")),
         };
         let known = unknown_variable(&example.text)
@@ -83,25 +83,25 @@ fn all_documented_examples_are_valid() {
 }
 
 /// Checks that src/lib.rs includes this page, so that rustdoc compiles its examples.
-fn is_compiled(page: &str) -> Result<(), String> {
+fn check_rust(page: &str) -> Result<(), String> {
     let is_included = file("src/lib.rs").contains(&format!("#[doc = include_str!(\"../{page}\")]"));
     if is_included { Ok(()) } else { Err("src/lib.rs does not include this page, so nothing compiles it".into()) }
 }
 
 /// Checks that the wrapper's tests run the examples of this page, which need an upstream.
-fn is_run_with_the_stub(page: &str) -> Result<(), String> {
+fn check_python_with_stub(page: &str) -> Result<(), String> {
     let tests = "bindings/python/tests/test_wrap.py";
     if file(tests).contains(&format!("\"{page}\"")) { Ok(()) } else { Err(format!("{tests} does not run this page")) }
 }
 
 /// Checks that the page is in a folder whose Python examples `bindings/python/tests/test_pages.py` runs.
-fn is_run(page: &str) -> Result<(), String> {
+fn check_python(page: &str) -> Result<(), String> {
     let is_known = !page.contains('/') || page.starts_with("docs/") || page.starts_with("bindings/");
     if is_known { Ok(()) } else { Err("test_pages.py does not search this folder".into()) }
 }
 
 /// Returns a temporary file path that includes the address of `text`, so that parallel tests do not collide.
-fn place(name: &str, text: &str) -> PathBuf {
+fn temp_path(name: &str, text: &str) -> PathBuf {
     std::env::temp_dir().join(format!("quotum-page-{name}-{}-{:x}.yaml", std::process::id(), text.as_ptr() as usize))
 }
 
@@ -109,13 +109,13 @@ fn place(name: &str, text: &str) -> PathBuf {
 ///
 /// A fragment of a LiteLLM config is first completed to a full file. For Helm values of LiteLLM's chart, the config
 /// under `proxy_config` is validated.
-fn is_configuration(text: &str) -> Result<(), String> {
+fn check_yaml(text: &str) -> Result<(), String> {
     let mut value: Value = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
     if value.get("keys").is_some() {
-        return is_file_of_callers(text);
+        return check_callers_file(text);
     }
     if value.get("domain").is_some() {
-        return is_rule_file(text);
+        return check_rule_file(text);
     }
     if let Some(inner) = value.get("proxy_config") {
         value = inner.clone();
@@ -128,7 +128,7 @@ fn is_configuration(text: &str) -> Result<(), String> {
             value["model_list"][0]["model_info"] = about;
         }
     }
-    let path = place("whole", text);
+    let path = temp_path("whole", text);
     fs::write(&path, value.to_string()).unwrap();
     let checked = config::check_offline(&path);
     fs::remove_file(&path).unwrap();
@@ -144,8 +144,8 @@ fn is_configuration(text: &str) -> Result<(), String> {
     }
 }
 
-fn is_file_of_callers(text: &str) -> Result<(), String> {
-    let [callers, whole] = ["callers", "with"].map(|name| place(name, text));
+fn check_callers_file(text: &str) -> Result<(), String> {
+    let [callers, whole] = ["callers", "with"].map(|name| temp_path(name, text));
     let limits = json!([{"unit": "requests", "amount": 1, "window": "1s"}]);
     let deployment = json!({"model": "m", "upstream": "http://127.0.0.1:1/v1", "limits": limits});
     fs::write(&callers, text).unwrap();
@@ -160,15 +160,15 @@ fn is_file_of_callers(text: &str) -> Result<(), String> {
 }
 
 /// Validates a rule file for Envoy's rate limit service.
-fn is_rule_file(text: &str) -> Result<(), String> {
-    let rules = place("rules", text);
+fn check_rule_file(text: &str) -> Result<(), String> {
+    let rules = temp_path("rules", text);
     fs::write(&rules, text).unwrap();
     let checked = config::check_path(&rules, true);
     fs::remove_file(rules).unwrap();
     checked.map(drop).map_err(|error| error.to_string())
 }
 
-fn has_our_features(text: &str) -> Result<(), String> {
+fn check_cargo_features(text: &str) -> Result<(), String> {
     let ours = file("Cargo.toml");
     let mut named = text.split("features = [").skip(1).flat_map(|rest| {
         let list = rest.split(']').next().unwrap_or_default();
@@ -180,14 +180,14 @@ fn has_our_features(text: &str) -> Result<(), String> {
     }
 }
 
-fn installs_our_wheel(text: &str) -> Result<(), String> {
+fn check_wheel_name(text: &str) -> Result<(), String> {
     let wheel = format!("quotum-{}-cp310-abi3-", env!("CARGO_PKG_VERSION"));
     if text.contains(&wheel) { Ok(()) } else { Err(format!("the wheel is called {wheel}...")) }
 }
 
 /// Checks a console example: the shell syntax is valid, its `quotum` commands parse, and the repository paths in it
 /// exist.
-fn can_be_typed(text: &str) -> Result<(), String> {
+fn check_console(text: &str) -> Result<(), String> {
     // In a block with `$ ` prompts, the other lines are output.
     let typed: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
     let text = if typed.is_empty() { text.to_owned() } else { typed.join("\n") };
@@ -243,12 +243,12 @@ fn broken_examples_are_detected() {
         "$ quotum dev --pod 3\nprinted\n",
         "tests/nothing/run\n",
     ] {
-        assert!(can_be_typed(text).is_err(), "{text}");
+        assert!(check_console(text).is_err(), "{text}");
     }
     for text in ["deployments: [{ model: m }]\n", "quotum: { withot: [guardrails] }\n", "model_list: [\n"] {
-        assert!(is_configuration(text).is_err(), "{text}");
+        assert!(check_yaml(text).is_err(), "{text}");
     }
-    assert!(has_our_features("quotum = { features = [\"clusters\"] }").is_err());
-    assert!(is_compiled("docs/quickstart.md").is_err());
+    assert!(check_cargo_features("quotum = { features = [\"clusters\"] }").is_err());
+    assert!(check_rust("docs/quickstart.md").is_err());
     assert_eq!(unknown_variable("QUOTUM_SEED=a:1 quotum serve").as_deref(), Some("QUOTUM_SEED"));
 }

@@ -46,13 +46,13 @@ pub(crate) fn every_metric() -> BTreeMap<String, BTreeSet<String>> {
     let callers_file = telemetry.reload_states().add();
     callers_file.reject("callers.yaml", "callers.yaml is empty".into());
     telemetry.turned_away("connections");
-    telemetry.fell_back(true);
+    telemetry.set_discovery_fallback(true);
     telemetry.answered("a", "ok");
     telemetry.refused("a", "upstream_paused");
-    telemetry.carried(vec![Traffic { way: "direct", ..Traffic::default() }]);
+    telemetry.set_gossip_traffic(vec![Traffic { way: "direct", ..Traffic::default() }]);
     telemetry.waited(Duration::from_millis(3));
     let class = Class { quotas: vec![ClassQuota::default()], ..Class::default() };
-    telemetry.shared(vec![("a".into(), vec![class])]);
+    telemetry.set_classes(vec![("a".into(), vec![class])]);
     let learned = LearnedLimit { unit: "tokens".into(), limit: 9, used_by_others: 3 };
     telemetry.learned([("a".into(), vec![learned])].into());
     quotum::layer::Observer::unreported(&telemetry, "none");
@@ -155,9 +155,9 @@ fn core_metrics_exist() {
 fn dashboard_and_alerts_use_existing_metrics() {
     let metrics: BTreeSet<_> = every_metric().into_keys().collect();
     for file in ["chart/monitoring/dashboard.json", "chart/monitoring/prometheusrule.yaml"] {
-        let asked = metrics_in(&read(file));
-        assert!(asked.len() > 5, "{file}");
-        assert_eq!(asked.difference(&metrics).collect::<Vec<_>>(), Vec::<&String>::new(), "{file}");
+        let queried = metrics_in(&read(file));
+        assert!(queried.len() > 5, "{file}");
+        assert_eq!(queried.difference(&metrics).collect::<Vec<_>>(), Vec::<&String>::new(), "{file}");
     }
     let dashboard: Value = serde_json::from_str(&read("chart/monitoring/dashboard.json")).unwrap();
     let shown = metrics_in(&dashboard["panels"].to_string());

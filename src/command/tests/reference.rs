@@ -65,21 +65,21 @@ pub(crate) fn after<'a>(source: &'a str, before: &'a str) -> impl Iterator<Item 
     source.split(before).skip(1).filter_map(|rest| rest.split('"').next())
 }
 
-fn nobody(_: &str) -> Option<String> {
+fn empty_env(_: &str) -> Option<String> {
     None
 }
 
 /// Returns the error message for a configuration, or an empty string if it is valid.
 fn problems(config: &Value) -> String {
-    match config::parse(&config.to_string(), "q.yaml", &nobody, &Flags::default()) {
+    match config::parse(&config.to_string(), "q.yaml", &empty_env, &Flags::default()) {
         Ok(_) => String::new(),
         Err(error) => error.to_string(),
     }
 }
 
 /// Returns the `Debug` output of the parsed configuration, so that two configurations can be compared.
-fn understood(config: &Value) -> String {
-    let parsed = config::parse(&config.to_string(), "q.yaml", &nobody, &Flags::default());
+fn parsed_debug(config: &Value) -> String {
+    let parsed = config::parse(&config.to_string(), "q.yaml", &empty_env, &Flags::default());
     let mut shown = format!("{:?}", parsed.unwrap_or_else(|error| panic!("{error}: {config}")));
     for port in [4000, 7946, 8080, 8081, 9090] {
         // Treat the default listen address as `[::]`. It differs only in falling back to IPv4.
@@ -89,13 +89,13 @@ fn understood(config: &Value) -> String {
 }
 
 /// Returns a valid configuration with one deployment and one limit.
-fn least() -> Value {
+fn minimal_config() -> Value {
     let limit = json!({"unit": "tokens", "amount": 100_000, "window": "60s"});
     json!({"deployments": [{"id": "a", "model": "m", "upstream": "http://127.0.0.1:1/v1", "limits": [limit]}]})
 }
 
 /// Returns the value at a field path such as `deployments[].wait`, where `[]` selects the first element.
-fn place<'a>(config: &'a mut Value, path: &str) -> &'a mut Value {
+fn field_mut<'a>(config: &'a mut Value, path: &str) -> &'a mut Value {
     path.split('.').fold(config, |config, name| match name.strip_suffix("[]") {
         Some(list) => &mut config[list][0],
         None => &mut config[name],
@@ -103,18 +103,18 @@ fn place<'a>(config: &'a mut Value, path: &str) -> &'a mut Value {
 }
 
 /// Converts a documented field path to the form used in error messages.
-fn named(path: &str) -> String {
+fn error_path(path: &str) -> String {
     path.replace("[]", "[0]")
 }
 
 /// Parses a documented value as JSON, or as a plain string if it is not valid JSON.
-fn written(text: &str) -> Value {
+fn parse_value(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| json!(text))
 }
 
 /// Returns the field names of the section at `path`, or `None` if it is not a section. The names are taken from the
 /// parser's error message for an unknown field.
-pub(crate) fn known_in(path: &str) -> Option<Vec<String>> {
+pub(crate) fn section_fields(path: &str) -> Option<Vec<String>> {
     let unknown = json!({"zzz": 1});
     let config = path.split('.').rev().filter(|name| !name.is_empty()).fold(unknown, |inner, name| {
         let mut map = serde_json::Map::new();
@@ -124,16 +124,16 @@ pub(crate) fn known_in(path: &str) -> Option<Vec<String>> {
         };
         Value::Object(map)
     });
-    let told = problems(&config);
-    let (_, known) = told.split_once("unknown field `zzz`, expected one of ")?;
+    let message = problems(&config);
+    let (_, known) = message.split_once("unknown field `zzz`, expected one of ")?;
     Some(known.lines().next()?.split(", ").map(str::to_owned).collect())
 }
 
 /// Recursively collects the paths of all fields and subsections of a section.
 fn find(section: &str, fields: &mut Names, sections: &mut Names) {
-    for name in known_in(section).unwrap() {
+    for name in section_fields(section).unwrap() {
         let path = if section.is_empty() { name } else { format!("{section}.{name}") };
-        let inside = [path.clone(), format!("{path}[]")].into_iter().find(|path| known_in(path).is_some());
+        let inside = [path.clone(), format!("{path}[]")].into_iter().find(|path| section_fields(path).is_some());
         match inside {
             Some(inside) => {
                 sections.insert(path);
@@ -168,7 +168,7 @@ fn documented_defaults_match_parser() {
     let mut compared = 0;
     for row in rows(&config_page(), "field") {
         let (path, default) = (&quoted(&row[0])[0], &row[2]);
-        let mut config = least();
+        let mut config = minimal_config();
         // Some documented defaults apply only when another field is set.
         match path.rsplit('.').next().unwrap() {
             "parts" => config["deployments"][0]["limits"][0]["kind"] = json!("sliding"),
@@ -183,19 +183,20 @@ fn documented_defaults_match_parser() {
             config["rls"] = json!({});
         }
         if let Some(default) = value(default) {
-            let absent = understood(&config);
-            *place(&mut config, path) = written(default);
-            assert_eq!(understood(&config), absent, "{path}: {default}");
+            let absent = parsed_debug(&config);
+            *field_mut(&mut config, path) = parse_value(default);
+            assert_eq!(parsed_debug(&config), absent, "{path}: {default}");
             compared += 1;
         } else if default == "required" {
             let both = json!({"certificate": "/none", "key": "/none"});
             if path.starts_with("proxy.tls.") {
                 config["proxy"]["tls"] = both;
             }
-            *place(&mut config, path) = Value::Null;
-            let told = problems(&config);
-            let missing = told.contains(&format!("{}: is missing", named(path))) || told.contains("needs both files");
-            assert!(missing, "{path}: {told}");
+            *field_mut(&mut config, path) = Value::Null;
+            let message = problems(&config);
+            let missing =
+                message.contains(&format!("{}: is missing", error_path(path))) || message.contains("needs both files");
+            assert!(missing, "{path}: {message}");
         } else {
             assert!(!default.is_empty() && !default.starts_with('`'), "{path} has no default");
         }
@@ -209,7 +210,7 @@ fn documented_ranges_match_error_messages() {
     for row in rows(&config_page(), "field") {
         let (path, range) = (&quoted(&row[0])[0], &row[3]);
         let values = quoted(range);
-        let (wrong, told) = match range.contains("` to `") {
+        let (wrong, message) = match range.contains("` to `") {
             true => {
                 let shown = |text: &String| scalar::duration(text).map_or(text.clone(), |value| format!("{value:?}"));
                 let wrong = match (scalar::duration(&values[1]), values[1].parse::<i64>()) {
@@ -222,10 +223,10 @@ fn documented_ranges_match_error_messages() {
             false if !values.is_empty() => ("zzz", format!("is not one of: {}", values.join(", "))),
             false => continue,
         };
-        let mut config = least();
-        *place(&mut config, path) = written(wrong);
+        let mut config = minimal_config();
+        *field_mut(&mut config, path) = parse_value(wrong);
         let problems = problems(&config);
-        assert!(problems.contains(&named(path)) && problems.contains(&told), "{path}: {told}: {problems}");
+        assert!(problems.contains(&error_path(path)) && problems.contains(&message), "{path}: {message}: {problems}");
         compared += 1;
     }
     assert!(compared > 25, "{compared}");
@@ -234,10 +235,10 @@ fn documented_ranges_match_error_messages() {
 /// Returns the allowed values of all enum fields, each as `field: value`.
 pub(crate) fn choices() -> Names {
     let of = |path: &String| {
-        let mut config = least();
-        *place(&mut config, path) = json!("zzz");
-        let told = problems(&config);
-        let (_, choices) = told.split_once("is not one of: ").unwrap_or_default();
+        let mut config = minimal_config();
+        *field_mut(&mut config, path) = json!("zzz");
+        let message = problems(&config);
+        let (_, choices) = message.split_once("is not one of: ").unwrap_or_default();
         let choices = choices.lines().next().unwrap_or_default().split(", ");
         choices.filter(|choice| !choice.is_empty()).map(|choice| format!("{path}: {choice}")).collect::<Names>()
     };
@@ -247,17 +248,17 @@ pub(crate) fn choices() -> Names {
 #[test]
 fn documented_modes_exist() {
     let settings = rows(&config_page(), "setting").into_iter().map(|row| quoted(&row[0]).remove(0)).collect::<Names>();
-    let mut config = least();
+    let mut config = minimal_config();
     config["deployments"][0]["mode"] = json!("zzz");
-    let told = problems(&config);
-    let named = |mode: &str| settings.iter().any(|setting| setting.split('.').next() == Some(mode));
+    let message = problems(&config);
+    let error_path = |mode: &str| settings.iter().any(|setting| setting.split('.').next() == Some(mode));
     for mode in ["strict", "observe", "elastic", "sum"] {
-        assert!(told.contains(mode) && named(mode), "{mode}: {told}");
+        assert!(message.contains(mode) && error_path(mode), "{mode}: {message}");
     }
     for (mode, setting) in settings.iter().filter_map(|setting| setting.split_once('.')) {
         config["deployments"][0]["mode"] = json!({mode: {}});
-        let told = problems(&config);
-        assert!(told.contains(&format!("mode.{mode}.{setting}: is missing")), "{told}");
+        let message = problems(&config);
+        assert!(message.contains(&format!("mode.{mode}.{setting}: is missing")), "{message}");
     }
 }
 
@@ -322,12 +323,12 @@ fn example_config_is_valid_and_has_every_field() {
 
 /// Returns the names of the environment variables that the config loader and the commands read.
 pub(crate) fn variables() -> Names {
-    let asked = RefCell::new(Names::new());
+    let looked_up = RefCell::new(Names::new());
     let env = |name: &str| {
-        asked.borrow_mut().insert(name.to_owned());
+        looked_up.borrow_mut().insert(name.to_owned());
         name.starts_with("KUBERNETES_").then(|| "h".to_owned())
     };
-    let mut config = least();
+    let mut config = minimal_config();
     config["gossip"] = json!({"insecure": true, "seeds": ["a:7946"], "pods": "app=quotum"});
     let entry = |model: &str| json!({"model_name": "m", "litellm_params": {"model": model, "api_base": "http://h", "api_version": "2024-10-21"}});
     let litellm = ["openai/a", "anthropic/a", "azure/a", "groq/a"].map(entry);
@@ -336,11 +337,11 @@ pub(crate) fn variables() -> Names {
         let _ = config::parse(&text, "q.yaml", &env, &Flags::default());
     }
     let _ = config::load(None, &env, &Flags::default());
-    let mut asked = asked.into_inner();
+    let mut looked_up = looked_up.into_inner();
     for source in ["src/command/main.rs", "src/command/ask.rs", "src/command/demo/mod.rs", "src/server/mod.rs"] {
-        asked.extend(after(&file(source), "environment(\"").map(str::to_owned));
+        looked_up.extend(after(&file(source), "environment(\"").map(str::to_owned));
     }
-    asked
+    looked_up
 }
 
 #[test]
@@ -397,17 +398,17 @@ fn serve_help_lists_every_variable_and_default() {
         }
     }
     for arg in serve.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set()) {
-        let says = arg.get_help().unwrap().to_string();
-        assert!(says.contains("[env: QUOTUM_") && says.contains("[default: "), "{says}");
+        let help = arg.get_help().unwrap().to_string();
+        assert!(help.contains("[env: QUOTUM_") && help.contains("[default: "), "{help}");
     }
     // The defaults in the help text must match the real ones.
-    let config = config::parse(&least().to_string(), "q.yaml", &nobody, &Flags::default()).unwrap();
+    let config = config::parse(&minimal_config().to_string(), "q.yaml", &empty_env, &Flags::default()).unwrap();
     assert!(text.contains(&format!("[default: {}]", config.gossip.cluster)), "{text}");
-    let mut open = least();
+    let mut open = minimal_config();
     open["proxy"] = json!({"open": true});
     for (listen, port) in [("gossip", 7946), ("admin", 9090), ("proxy", 4000)] {
         assert!(text.contains(&format!("[default: [::]:{port}")), "{listen}: {text}");
-        assert!(understood(&open).contains(&format!("At([::]:{port})")), "{listen}");
+        assert!(parsed_debug(&open).contains(&format!("At([::]:{port})")), "{listen}");
     }
 }
 
@@ -486,7 +487,7 @@ fn every_endpoint_and_port_is_documented() {
     for route in ["src/server/proxy/mod.rs", "src/pod/admin.rs"].into_iter().flat_map(routes) {
         assert!(page.contains(&format!(" {route}`")) || page.contains(&format!("`{route}`")), "{route}");
     }
-    let usual = understood(&json!({"proxy": {"open": true}, "deployments": least()["deployments"]}));
+    let usual = parsed_debug(&json!({"proxy": {"open": true}, "deployments": minimal_config()["deployments"]}));
     for row in rows(&page, "port | default") {
         assert!(usual.contains(&format!("At([::]:{})", row[1])), "{row:?}");
     }
@@ -520,7 +521,7 @@ pub(crate) fn headers() -> Names {
 pub(crate) const UNITS: [&str; 4] = ["tokens", "requests", "input-tokens", "output-tokens"];
 
 /// Returns every `code` that can appear in an error response.
-pub(crate) fn refusal_codes() -> Names {
+pub(crate) fn error_codes() -> Names {
     let mut codes = Names::new();
     for path in [
         "layer/refusal.rs",
@@ -556,7 +557,7 @@ fn every_header_and_error_code_is_documented() {
     }
     assert_eq!(listed, headers());
     let listed: Names = rows(&page, "status | `code`").iter().flat_map(|row| quoted(&row[1])).collect();
-    assert_eq!(listed, refusal_codes());
+    assert_eq!(listed, error_codes());
 }
 
 #[test]

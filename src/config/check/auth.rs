@@ -36,7 +36,7 @@ pub(super) fn access(
     upstream: &Uri,
     field: &str,
 ) -> Arc<Access> {
-    let plain = Access::of_address(upstream);
+    let plain = Access::from_url(upstream);
     let Some(written) = written else { return plain };
     let field = format!("{field}.auth");
     let (method, value) = match &written.value {
@@ -85,7 +85,7 @@ fn apply(
     };
     let mut settings = settings(check, method, value, known)?;
     let Some(env) = check.env else {
-        check.is_unseen(field, "the pod's identity");
+        check.skip_if_offline(field, "the pod's identity");
         return Ok(());
     };
     match method {

@@ -13,7 +13,7 @@ use serde_saphyr::{Location, Spanned};
 
 use super::{Check, deployment};
 use crate::Quota;
-use crate::config::callers::{Callers, KEY, KeyHash, Known, MODEL, Template, USER};
+use crate::config::callers::{Callers, KEY, KeyEntry, KeyHash, MODEL, PerCallerRule, USER};
 use crate::config::file::{Limit, Text};
 use crate::config::secret_files::{self, FileError};
 use crate::config::tree::Tree;
@@ -22,10 +22,10 @@ use crate::layer::parts::Profile;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Written {
+struct RawCallers {
     // Optional, because removing the last entry of a block list leaves `keys:` with a null value.
-    callers: Option<Vec<Spanned<WrittenTemplate>>>,
-    keys: Option<WrittenKeys>,
+    callers: Option<Vec<Spanned<RawRule>>>,
+    keys: Option<RawKeys>,
 }
 
 /// Maximum number of keys in a file. A limit also tracks this many callers in each window.
@@ -33,15 +33,15 @@ const MAX_KEYS: usize = 100_000;
 
 /// A list of at most [`MAX_KEYS`] keys. Parsing stops as soon as there are more.
 #[derive(Debug, Default)]
-struct WrittenKeys(Vec<Spanned<WrittenKey>>);
+struct RawKeys(Vec<Spanned<RawKey>>);
 
-impl<'de> Deserialize<'de> for WrittenKeys {
+impl<'de> Deserialize<'de> for RawKeys {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_seq(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for WrittenKeys {
+impl<'de> Visitor<'de> for RawKeys {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -63,14 +63,14 @@ impl<'de> Visitor<'de> for WrittenKeys {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct WrittenTemplate {
+struct RawRule {
     each: Option<Spanned<Tree>>,
     limits: Option<Spanned<Vec<Spanned<Limit>>>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct WrittenKey {
+struct RawKey {
     sha256: Text,
     user: Text,
     team: Text,
@@ -92,7 +92,7 @@ pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
 
 /// Parses the text of a callers file. Returns `None` if it is empty.
 pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>, Vec<Problem>> {
-    let written: Option<Written> = diagnostics::parse(text, name)
+    let written: Option<RawCallers> = diagnostics::parse(text, name)
         .map_err(|problems| problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())?;
     let mut check = Check::new(name, None);
     let callers = written.map(|written| callers(&mut check, written));
@@ -113,17 +113,17 @@ fn without_unknown_name(mut problem: Problem) -> Problem {
     problem
 }
 
-fn callers(check: &mut Check<'_>, written: Written) -> Callers {
-    let mut keys: BTreeMap<KeyHash, Arc<Known>> = BTreeMap::new();
+fn callers(check: &mut Check<'_>, written: RawCallers) -> Callers {
+    let mut keys: BTreeMap<KeyHash, Arc<KeyEntry>> = BTreeMap::new();
     for (i, key) in written.keys.unwrap_or_default().0.into_iter().enumerate() {
         let at = key.referenced;
         let field = format!("keys[{i}]");
-        let Some((hash, known)) = key_of(check, key.value, at, &field) else { continue };
+        let Some((hash, known)) = parse_key(check, key.value, at, &field) else { continue };
         if keys.insert(hash, Arc::new(known)).is_some() {
             check.problem(at, field, "its sha256 appears twice in the file. Remove one of the entries");
         }
     }
-    let mut templates: Vec<Template> = Vec::new();
+    let mut templates: Vec<PerCallerRule> = Vec::new();
     for (i, template) in written.callers.into_iter().flatten().enumerate() {
         let at = template.referenced;
         let field = format!("callers[{i}]");
@@ -146,10 +146,10 @@ fn callers(check: &mut Check<'_>, written: Written) -> Callers {
         if templates.iter().any(|template| template.labels == named) {
             check.problem(at, path, "appears twice. Merge the limits of both rules into one list");
         } else {
-            templates.push(Template { labels: named, quotas });
+            templates.push(PerCallerRule { labels: named, quotas });
         }
     }
-    Callers { templates, keys }
+    Callers { rules: templates, keys }
 }
 
 /// Parses one label name or a list of them.
@@ -167,11 +167,11 @@ fn names(written: Tree) -> Option<Vec<String>> {
     }
 }
 
-fn key_of(check: &mut Check<'_>, written: WrittenKey, at: Location, field: &str) -> Option<(KeyHash, Known)> {
+fn parse_key(check: &mut Check<'_>, written: RawKey, at: Location, field: &str) -> Option<(KeyHash, KeyEntry)> {
     let path = format!("{field}.sha256");
     let hash = check.required(written.sha256, at, &path, "the output of `printf %s KEY | sha256sum`");
     let hash = hash.and_then(|hash| {
-        let parsed = hash_of(&hash.value);
+        let parsed = parse_hash(&hash.value);
         if parsed.is_none() {
             // Do not quote the value: it may be the key itself.
             check.problem(
@@ -201,7 +201,7 @@ fn key_of(check: &mut Check<'_>, written: WrittenKey, at: Location, field: &str)
         }
     }
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
-    Some((hash?, Known { labels: labels.into(), quotas, headers }))
+    Some((hash?, KeyEntry { labels: labels.into(), quotas, headers }))
 }
 
 fn quotas(
@@ -220,7 +220,7 @@ fn quotas(
     quotas
 }
 
-fn hash_of(text: &str) -> Option<KeyHash> {
+fn parse_hash(text: &str) -> Option<KeyHash> {
     // Accept both LiteLLM's plain hex digits and the output of sha256sum, which appends ` -`.
     let digits = text.trim().trim_end_matches('-').trim();
     let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
@@ -228,8 +228,8 @@ fn hash_of(text: &str) -> Option<KeyHash> {
         return None;
     }
     let mut hash = [0; 32];
-    for (byte, place) in hash.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&digits[place..place + 2], 16).ok()?;
+    for (byte, offset) in hash.iter_mut().zip((0..64).step_by(2)) {
+        *byte = u8::from_str_radix(&digits[offset..offset + 2], 16).ok()?;
     }
     Some(hash)
 }
@@ -253,8 +253,8 @@ mod tests {
             HASH.replace('2', "3"),
         );
         let callers = read(&text).unwrap();
-        assert_eq!(callers.templates[0].labels, ["model", "user"]);
-        assert_eq!(callers.templates[0].quotas, [Quota::tokens(20_000).per_minute()]);
+        assert_eq!(callers.rules[0].labels, ["model", "user"]);
+        assert_eq!(callers.rules[0].quotas, [Quota::tokens(20_000).per_minute()]);
         let [alice, gateway] = &callers.keys.values().collect::<Vec<_>>()[..] else { panic!("two keys") };
         assert_eq!(alice.labels, [("tier", "gold"), ("user", "alice")].map(|(a, b)| (a.into(), b.into())).into());
         assert_eq!(gateway.headers["user"], "x-user");

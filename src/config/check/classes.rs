@@ -50,7 +50,7 @@ pub(super) fn classes(
         guarantees.extend(guaranteed.map(|millionths| (class.clone(), millionths)));
         let path = if matches!(written.value, Tree::Map(_)) { format!("{path}.weight") } else { path };
         let weight = Spanned::new(terms.weight, locate(&written, &["weight"]), written.defined);
-        known.extend(check.small(Some(&weight), &path, 0).map(|weight| (class, weight)));
+        known.extend(check.bounded_integer(Some(&weight), &path, 0).map(|weight| (class, weight)));
     }
     if let Err(message) = Guarantee::check_sum(guarantees.iter().map(|(_, millionths)| *millionths)) {
         check.problem(at, &path, message);

@@ -23,7 +23,7 @@ use crate::pod::{terms, zone};
 const MAX_TOKENS: i64 = i32::MAX as i64;
 
 /// The routing weight of the deployment with the largest limit, when weights are derived from limits.
-const USUAL_WEIGHT: u32 = 100;
+const MAX_DERIVED_WEIGHT: u32 = 100;
 
 /// Returns the deployments, and the explicit routing weight of each, if any.
 pub(super) fn deployments(
@@ -31,7 +31,7 @@ pub(super) fn deployments(
     written: Vec<Spanned<file::Deployment>>,
 ) -> (Vec<Deployment>, Vec<Option<u32>>) {
     let mut ids: BTreeMap<String, Location> = BTreeMap::new();
-    let mut shared = Shared::default();
+    let mut shared = SharedLimits::default();
     let mut all = Vec::new();
     let mut weights = Vec::new();
     for (i, spanned) in written.into_iter().enumerate() {
@@ -39,7 +39,7 @@ pub(super) fn deployments(
         let id_at = spanned.value.id.as_ref().map_or(at, |id| id.referenced);
         let limits_at = spanned.value.limits.as_ref().map_or(at, |limits| limits.referenced);
         let mode_at = spanned.value.mode.as_ref().map_or(at, |mode| mode.referenced);
-        let weight = check.small(spanned.value.weight.as_ref(), &format!("deployments[{i}].weight"), 0);
+        let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("deployments[{i}].weight"), 0);
         let Some(deployment) = deployment(check, spanned.value, at, &format!("deployments[{i}]")) else { continue };
         if let Some(first) = ids.insert(deployment.id.clone(), id_at) {
             let first = check.place(first);
@@ -66,9 +66,9 @@ pub(super) fn deployments(
 
 /// The limits seen so far, by limit id, each as configured by the first deployment that uses it.
 #[derive(Debug, Default)]
-pub(in crate::config) struct Shared(BTreeMap<String, (String, Vec<Quota>, Mode, Classes)>);
+pub(in crate::config) struct SharedLimits(BTreeMap<String, (String, Vec<Quota>, Mode, Classes)>);
 
-impl Shared {
+impl SharedLimits {
     /// Compares a deployment with the first one that has the same limit id. Returns an error message if their limits or
     /// classes differ, and another if their modes differ.
     pub(in crate::config) fn differences(&mut self, deployment: &Deployment) -> (Option<String>, Option<String>) {
@@ -127,23 +127,23 @@ pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
 
 /// Fills in missing routing weights for each group of deployments with the same model and order. If any member has an
 /// explicit weight, the others get 1. Otherwise weights are proportional to the limits, so that all fill up evenly.
-pub(in crate::config) fn weigh(all: &mut [Deployment], written: &[Option<u32>]) {
+pub(in crate::config) fn fill_weights(all: &mut [Deployment], written: &[Option<u32>]) {
     let mut groups: BTreeMap<(&str, i32), Vec<usize>> = BTreeMap::new();
-    for (place, deployment) in all.iter().enumerate() {
-        groups.entry((&deployment.model, deployment.order)).or_default().push(place);
+    for (index, deployment) in all.iter().enumerate() {
+        groups.entry((&deployment.model, deployment.order)).or_default().push(index);
     }
     let mut weights = vec![1; all.len()];
     for group in groups.into_values() {
-        if group.iter().any(|place| written[*place].is_some()) {
-            group.iter().for_each(|place| weights[*place] = written[*place].unwrap_or(1));
+        if group.iter().any(|index| written[*index].is_some()) {
+            group.iter().for_each(|index| weights[*index] = written[*index].unwrap_or(1));
             continue;
         }
         let rates: Option<Vec<f64>> =
-            Unit::ALL.into_iter().find_map(|unit| group.iter().map(|place| rate(&all[*place], unit)).collect());
+            Unit::ALL.into_iter().find_map(|unit| group.iter().map(|index| rate(&all[*index], unit)).collect());
         let Some(rates) = rates else { continue };
-        let most = rates.iter().copied().fold(0.0, f64::max);
-        for (place, rate) in group.iter().zip(rates) {
-            weights[*place] = (rate / most * f64::from(USUAL_WEIGHT)).round().max(1.0) as u32;
+        let max_rate = rates.iter().copied().fold(0.0, f64::max);
+        for (index, rate) in group.iter().zip(rates) {
+            weights[*index] = (rate / max_rate * f64::from(MAX_DERIVED_WEIGHT)).round().max(1.0) as u32;
         }
     }
     all.iter_mut().zip(weights).for_each(|(deployment, weight)| deployment.weight = weight);
@@ -161,7 +161,7 @@ pub(in crate::config) fn deployment(
     at: Location,
     field: &str,
 ) -> Option<Deployment> {
-    let failing = super::failover::failing(check, &mut written, field);
+    let failing = super::failover::failover_settings(check, &mut written, field);
     let path = format!("{field}.model");
     let model = check.required(written.model, at, &path, "the model name that callers use, such as gpt-4o");
     let model = model.map(|model| check.written(model, path));
@@ -223,11 +223,12 @@ pub(in crate::config) fn deployment(
     if !matches!(mode, Mode::Sum { .. }) {
         quotas.extend(paired_buckets);
     }
-    let is_wait_named = written.wait.is_some();
+    let has_explicit_wait = written.wait.is_some();
     let wait = check.duration(written.wait, &format!("{field}.wait"), WAIT, (ms(0), ms(60_000)));
-    let usual = if is_wait_named { wait } else { BURST_WAIT };
-    let burst_wait =
-        check.duration(written.burst_wait, &format!("{field}.burst_wait"), usual, (ms(0), ms(60_000))).max(wait);
+    let default_burst_wait = if has_explicit_wait { wait } else { BURST_WAIT };
+    let burst_wait = check
+        .duration(written.burst_wait, &format!("{field}.burst_wait"), default_burst_wait, (ms(0), ms(60_000)))
+        .max(wait);
     let reserves = [("auto", Reserve::Auto), ("bound", Reserve::Bound), ("learned", Reserve::Learned)];
     let reserve = check.choice(written.reserve, &format!("{field}.reserve"), &reserves);
     let tokenizer_at = written.tokenizer.as_ref().map(|tokenizer| tokenizer.referenced);
@@ -261,7 +262,7 @@ pub(in crate::config) fn deployment(
         }
         tokens.value.unsigned_abs()
     });
-    let is_cache_weighed = written.weights.cached_input.is_some();
+    let has_cache_weight = written.weights.cached_input.is_some();
     let cached_input = written.weights.cached_input.and_then(|weight| {
         let portion = Portion::new(weight.value);
         if portion.is_err() && weight.value != 1.0 {
@@ -274,7 +275,7 @@ pub(in crate::config) fn deployment(
         }
         portion.ok()
     });
-    let output = check.small(written.weights.output.as_ref(), &format!("{field}.weights.output"), 1);
+    let output = check.bounded_integer(written.weights.output.as_ref(), &format!("{field}.weights.output"), 1);
     let output = output.or_else(|| profile.output_weight(upstream_model.as_deref().or(model.as_deref())));
     let counting = Counting { output: output.unwrap_or(profile.counting.output), ..profile.counting };
     const ENDPOINTS: [&str; 5] = ["/chat/completions", "/completions", "/embeddings", "/responses", "/messages"];
@@ -282,7 +283,7 @@ pub(in crate::config) fn deployment(
         let message = format!("must be a base URL, not the URL of one endpoint. Remove `{end}` from the end");
         check.problem(upstream_at, format!("{field}.upstream"), message);
     }
-    let order = check.small(written.order.as_ref(), &format!("{field}.order"), -1_000_000).unwrap_or(1);
+    let order = check.bounded_integer(written.order.as_ref(), &format!("{field}.order"), -1_000_000).unwrap_or(1);
     let model = model?;
     let upstream = upstream?;
     let tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(upstream_model.as_deref().unwrap_or(&model), &upstream));
@@ -306,7 +307,7 @@ pub(in crate::config) fn deployment(
         tokenizer,
         default_max_tokens,
         unreported,
-        cached_input: if is_cache_weighed { cached_input } else { profile.cached_input },
+        cached_input: if has_cache_weight { cached_input } else { profile.cached_input },
         counting,
         is_output_weight_assumed: output.is_none() && profile.weighs_by_model(),
         provider: profile,
@@ -342,12 +343,12 @@ pub(in crate::config) fn default_id(model: &str, upstream_model: &str, upstream:
 
 pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
     // The URL may contain a credential, so no message includes it.
-    let refusal = "is not a valid base URL. Write it like https://example.invalid/v1";
+    let invalid = "is not a valid base URL. Write it like https://example.invalid/v1";
     if text.contains("${") || text.contains("{{") {
         return Err("contains a variable reference, which is not expanded. Write the value itself".into());
     }
-    let uri: Uri = text.parse().map_err(|_| refusal.to_owned())?;
-    let authority = uri.authority().ok_or(refusal)?;
+    let uri: Uri = text.parse().map_err(|_| invalid.to_owned())?;
+    let authority = uri.authority().ok_or(invalid)?;
     if authority.as_str().contains('@') {
         return Err("must not contain a user name or password. Use api_key instead".into());
     }
@@ -359,11 +360,11 @@ pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
         }
     }
     if text.contains('#') {
-        return Err(format!("{refusal}, without a fragment"));
+        return Err(format!("{invalid}, without a fragment"));
     }
     match uri.scheme_str() {
         Some("http" | "https") => Ok(uri),
-        _ => Err(format!("{refusal}. Only http and https are supported")),
+        _ => Err(format!("{invalid}. Only http and https are supported")),
     }
 }
 
@@ -371,7 +372,7 @@ fn api_key(check: &mut Check<'_>, key: &Spanned<Secret>, field: &str) -> Option<
     let field = format!("{field}.api_key");
     let text = key.value.reveal();
     let secret = match text.strip_prefix("os.environ/") {
-        Some(_) if check.is_unseen(&field, text) => return None,
+        Some(_) if check.skip_if_offline(&field, text) => return None,
         Some(variable) => match check.variable(variable) {
             Some(value) => Secret::new(value),
             None => {
@@ -411,21 +412,21 @@ fn kind(written: Option<Spanned<Tree>>, beside: [(&str, Option<Spanned<Tree>>); 
 }
 
 fn timeouts(check: &mut Check<'_>, written: file::Timeouts, field: &str) -> Timeouts {
-    let usual = Timeouts::default();
+    let defaults = Timeouts::default();
     let range = (Duration::from_millis(1), Duration::from_secs(86_400));
     Timeouts {
-        connect: check.duration(written.connect, &format!("{field}.timeouts.connect"), usual.connect, range),
+        connect: check.duration(written.connect, &format!("{field}.timeouts.connect"), defaults.connect, range),
         first_byte: check.duration(
             written.first_byte,
             &format!("{field}.timeouts.first_byte"),
-            usual.first_byte,
+            defaults.first_byte,
             range,
         ),
-        idle: check.duration(written.idle, &format!("{field}.timeouts.idle"), usual.idle, range),
+        idle: check.duration(written.idle, &format!("{field}.timeouts.idle"), defaults.idle, range),
         keep_alive: check.duration(
             written.keep_alive,
             &format!("{field}.timeouts.keep_alive"),
-            usual.keep_alive,
+            defaults.keep_alive,
             range,
         ),
     }
@@ -463,9 +464,9 @@ fn quotas_and_buckets(
     for (i, limit) in written.value.into_iter().enumerate() {
         let at = limit.referenced;
         let field = format!("{field}.limits[{i}]");
-        let is_kind_named = names_kind(&limit.value);
+        let has_explicit_kind = names_kind(&limit.value);
         let Some(quota) = quota(check, limit.value, at, &field, profile) else { continue };
-        buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !is_kind_named));
+        buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !has_explicit_kind));
         if quotas.iter().any(|other| same_window(*other, quota)) {
             let message =
                 format!("duplicates an earlier limit on {} with the same window. Remove one of them", quota.unit());
@@ -546,6 +547,6 @@ fn quota(check: &mut Check<'_>, written: file::Limit, at: Location, field: &str,
         check.problem(at, format!("{field}.{part}"), error.to_string());
     });
     let quota = quota.ok()?;
-    let quota = if names_kind { quota } else { profile.usual(quota) };
+    let quota = if names_kind { quota } else { profile.with_default_kind(quota) };
     Some(if written.at_once { quota.at_once() } else { quota })
 }

@@ -8,7 +8,7 @@ use axum::http::Uri;
 use serde_saphyr::Location;
 
 use super::{Check, rules};
-use crate::config::envoy::{Answers, Charge, Health, Secured, Service, Xds};
+use crate::config::envoy::{Charge, GrpcTls, Health, ResponseOptions, Service, Xds};
 use crate::config::file::{self, Text};
 use crate::config::metrics::Metrics;
 use crate::config::rules::Rules;
@@ -22,18 +22,18 @@ const HTTP_PORT: u16 = 8_080;
 
 impl Check<'_> {
     /// Returns the service's settings, or `None` if it is disabled. `is_ratelimit` enables it without an `rls` section.
-    pub(super) fn envoy(&mut self, file: Option<file::Rls>, is_asked: bool) -> Option<Service> {
-        let file = file.or_else(|| is_asked.then(file::Rls::default))?;
-        self.report_unsupported(is_asked);
-        let grpc = self.reference_address(["GRPC_HOST", "GRPC_PORT"], file.listen, "rls.listen", GRPC_PORT);
-        let http = self.reference_address(["HOST", "PORT"], file.http, "rls.http", HTTP_PORT);
+    pub(super) fn envoy(&mut self, file: Option<file::Rls>, is_ratelimit: bool) -> Option<Service> {
+        let file = file.or_else(|| is_ratelimit.then(file::Rls::default))?;
+        self.report_unsupported(is_ratelimit);
+        let grpc = self.listen_address(["GRPC_HOST", "GRPC_PORT"], file.listen, "rls.listen", GRPC_PORT);
+        let http = self.listen_address(["HOST", "PORT"], file.http, "rls.http", HTTP_PORT);
         let path = file.rules.map(|rules| rules.value).map_or_else(|| self.runtime_path(), PathBuf::from);
         let selection = self.selection(path == self.runtime_path());
-        let merges = self.is_set("MERGE_DOMAIN_CONFIG");
+        let merges = self.is_enabled("MERGE_DOMAIN_CONFIG");
         let xds = self.xds();
-        let secured = self.secured();
+        let secured = self.server_tls();
         let connection_age = self.connection_age();
-        let rules = if xds.is_some() || self.is_unseen("rls.rules", &path.display().to_string()) {
+        let rules = if xds.is_some() || self.skip_if_offline("rls.rules", &path.display().to_string()) {
             Rules::default()
         } else {
             // Invalid rules never prevent startup. The pod reports them when it loads the rules.
@@ -51,14 +51,14 @@ impl Check<'_> {
             self.variable_or("LIMIT_RESET_HEADER", "RateLimit-Reset"),
         ];
         let health = self.health(xds.is_some());
-        let stops = self.is_set("STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT");
-        let answers = Answers {
+        let stops = self.is_enabled("STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT");
+        let answers = ResponseOptions {
             charges,
             default_charge: if stops { Charge::Exceeded } else { Charge::Always },
-            headers: self.is_set("LIMIT_RESPONSE_HEADERS_ENABLED").then_some(headers),
-            metadata: self.is_set("RESPONSE_DYNAMIC_METADATA"),
-            shadow_mode: self.is_set("SHADOW_MODE"),
-            quota_mode: self.is_set("QUOTA_MODE"),
+            headers: self.is_enabled("LIMIT_RESPONSE_HEADERS_ENABLED").then_some(headers),
+            metadata: self.is_enabled("RESPONSE_DYNAMIC_METADATA"),
+            shadow_mode: self.is_enabled("SHADOW_MODE"),
+            quota_mode: self.is_enabled("QUOTA_MODE"),
         };
         let metrics = Metrics::default();
         Some(Service {
@@ -69,17 +69,17 @@ impl Check<'_> {
             selection,
             rules,
             xds,
-            secured,
+            grpc_tls: secured,
             connection_age,
-            answers,
+            response_options: answers,
             metrics,
             health,
         })
     }
 
     fn health(&mut self, has_control_plane: bool) -> Health {
-        let starts_at_once = self.is_set("FORCE_START_WITHOUT_INITIAL_CONFIG") || !has_control_plane;
-        match (self.is_set("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"), starts_at_once) {
+        let starts_immediately = self.is_enabled("FORCE_START_WITHOUT_INITIAL_CONFIG") || !has_control_plane;
+        match (self.is_enabled("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"), starts_immediately) {
             (true, _) => Health::WithRules,
             (false, true) => Health::Always,
             (false, false) => Health::AfterFirstSnapshot,
@@ -92,27 +92,27 @@ impl Check<'_> {
             self.variable("CONFIG_TYPE").filter(|kind| !kind.is_empty() && !kind.eq_ignore_ascii_case("FILE"))?;
         if !kind.eq_ignore_ascii_case("GRPC_XDS_SOTW") {
             let setting = Setting { text: kind, place: "environment".into(), field: "CONFIG_TYPE".into() };
-            self.wrong(&setting, "must be FILE or GRPC_XDS_SOTW");
+            self.reject(&setting, "must be FILE or GRPC_XDS_SOTW");
             return None;
         }
-        let is_secured = self.is_set("CONFIG_GRPC_XDS_SERVER_USE_TLS");
-        let at = self.named("CONFIG_GRPC_XDS_SERVER_URL").unwrap_or_else(|| Setting {
+        let is_secured = self.is_enabled("CONFIG_GRPC_XDS_SERVER_USE_TLS");
+        let at = self.variable_setting("CONFIG_GRPC_XDS_SERVER_URL").unwrap_or_else(|| Setting {
             text: "localhost:18000".into(),
             place: "environment".into(),
             field: "CONFIG_GRPC_XDS_SERVER_URL".into(),
         });
         let scheme = if is_secured { "https" } else { "http" };
         let Ok(server) = format!("{scheme}://{}", at.text.trim_start_matches("dns:///")).parse::<Uri>() else {
-            self.wrong(&at, "is not a valid address. Write it like envoy-gateway:18001");
+            self.reject(&at, "is not a valid address. Write it like envoy-gateway:18001");
             return None;
         };
-        let tls = |check: &mut Self, name| if is_secured { check.named(name) } else { None };
+        let tls = |check: &mut Self, name| if is_secured { check.variable_setting(name) } else { None };
         let files = ["CONFIG_GRPC_XDS_CLIENT_TLS_CERT", "CONFIG_GRPC_XDS_CLIENT_TLS_KEY"].map(|name| tls(self, name));
         let pair = match files {
             [Some(certificate), Some(key)] => self.pair(&certificate, &key).map(|tls| tls.pair),
             [None, None] => None,
             [Some(alone), None] | [None, Some(alone)] => {
-                self.wrong(
+                self.reject(
                     &alone,
                     "a client certificate needs two files. Set CONFIG_GRPC_XDS_CLIENT_TLS_CERT and \
                      CONFIG_GRPC_XDS_CLIENT_TLS_KEY",
@@ -131,14 +131,14 @@ impl Check<'_> {
     }
 
     /// Returns the TLS settings of the gRPC port, if TLS is enabled.
-    fn secured(&mut self) -> Option<Secured> {
-        let uses_tls = self.is_set("GRPC_SERVER_USE_TLS");
-        let client_name = self.client_name(uses_tls && self.reference_value("GRPC_CLIENT_TLS_CACERT").is_some());
+    fn server_tls(&mut self) -> Option<GrpcTls> {
+        let uses_tls = self.is_enabled("GRPC_SERVER_USE_TLS");
+        let client_name = self.client_name(uses_tls && self.ratelimit_variable("GRPC_CLIENT_TLS_CACERT").is_some());
         if !uses_tls {
             return None;
         }
         let [Some(certificate), Some(key)] =
-            ["GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY"].map(|name| self.named(name))
+            ["GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY"].map(|name| self.variable_setting(name))
         else {
             self.problem(
                 Location::UNKNOWN,
@@ -148,37 +148,37 @@ impl Check<'_> {
             return None;
         };
         let tls = self.pair(&certificate, &key)?;
-        let authorities = self.named("GRPC_CLIENT_TLS_CACERT").map_or(Some(Vec::new()), |file| {
+        let authorities = self.variable_setting("GRPC_CLIENT_TLS_CACERT").map_or(Some(Vec::new()), |file| {
             let path = Path::new(&file.text);
             let found = secret_files::read(path).and_then(|bytes| secret_files::authorities(path, &bytes));
             self.usable(&file, found)
         })?;
-        Some(Secured { tls, authorities, client_name })
+        Some(GrpcTls { tls, authorities, client_name })
     }
 
-    fn variable_or(&self, name: &str, usual: &str) -> String {
-        self.variable(name).unwrap_or_else(|| usual.into())
+    fn variable_or(&self, name: &str, default: &str) -> String {
+        self.variable(name).unwrap_or_else(|| default.into())
     }
 
     /// Returns an environment variable as a setting, unless it is unset or empty.
-    fn named(&mut self, name: &str) -> Option<Setting> {
+    fn variable_setting(&mut self, name: &str) -> Option<Setting> {
         let text = self.variable(name).filter(|text| !text.is_empty())?;
         Some(Setting { text, place: "environment".into(), field: name.into() })
     }
 
     /// Returns a listen address from envoyproxy/ratelimit's host and port variables, or else from the file.
-    fn reference_address(&mut self, [host, port]: [&str; 2], file: Text, field: &str, usual: u16) -> Listen {
-        let number = self.reference_value(port);
+    fn listen_address(&mut self, [host, port]: [&str; 2], file: Text, field: &str, default: u16) -> Listen {
+        let number = self.ratelimit_variable(port);
         let setting = match (self.variable(host), &number) {
             (None, None) => file.map(|text| self.written(text, field)),
             (named, number) => {
                 let named = named.unwrap_or_else(|| "0.0.0.0".into());
                 let named = if named.contains(':') { format!("[{named}]") } else { named };
-                let text = format!("{named}:{}", number.clone().unwrap_or_else(|| usual.to_string()));
+                let text = format!("{named}:{}", number.clone().unwrap_or_else(|| default.to_string()));
                 Some(Setting { text, place: "environment".into(), field: port.into() })
             }
         };
-        self.listen(setting).unwrap_or(Listen::Everywhere(usual))
+        self.listen(setting).unwrap_or(Listen::Everywhere(default))
     }
 
     /// Returns which rule files to read. `is_runtime` is true if the directory comes from the `RUNTIME_*` variables.
@@ -200,8 +200,8 @@ impl Check<'_> {
     }
 
     /// Returns whether a variable is true, in any spelling that Go accepts.
-    pub(in crate::config) fn is_set(&mut self, name: &str) -> bool {
-        let Some(text) = self.reference_value(name) else { return false };
+    pub(in crate::config) fn is_enabled(&mut self, name: &str) -> bool {
+        let Some(text) = self.ratelimit_variable(name) else { return false };
         ratelimit::boolean(&text).unwrap_or_else(|| {
             self.problem(Location::UNKNOWN, name, format!("`{text}` is not a boolean. Write true or false"));
             false

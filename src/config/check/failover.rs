@@ -8,13 +8,17 @@ use std::time::Duration;
 use serde_saphyr::Spanned;
 
 use crate::config::setting::{Check, Setting, name};
-use crate::config::{Deployment, Failing, file};
+use crate::config::{Deployment, FailoverSettings, file};
 
 /// Upper bound for retry and failure counts.
 const MAX_COUNT: u32 = 1_000;
 
 /// Returns the retry and cooldown settings of a deployment.
-pub(super) fn failing(check: &mut Check<'_>, written: &mut file::Deployment, field: &str) -> Failing {
+pub(super) fn failover_settings(
+    check: &mut Check<'_>,
+    written: &mut file::Deployment,
+    field: &str,
+) -> FailoverSettings {
     let mut retries_after = BTreeMap::new();
     for (status, retries) in written.retries_by_status.take().unwrap_or_default() {
         let field = format!("{field}.retries_by_status.{status}");
@@ -26,7 +30,7 @@ pub(super) fn failing(check: &mut Check<'_>, written: &mut file::Deployment, fie
         }
     }
     let cooldown = written.cooldown.take().map(|text| check.written(text, format!("{field}.cooldown")));
-    Failing {
+    FailoverSettings {
         retries: count(check, written.retries.as_ref(), &format!("{field}.retries")).unwrap_or_default(),
         retries_after,
         allowed: count(check, written.allowed_failures.as_ref(), &format!("{field}.allowed_failures")),
@@ -94,10 +98,12 @@ impl ModelNames {
                 let name = &fallback.text;
                 let target = aliases.get(name).unwrap_or(name);
                 if !seen.insert(target) {
-                    check.wrong(fallback, format!("`{name}` is this model or an earlier fallback. Remove it"));
+                    check.reject(fallback, format!("`{name}` is this model or an earlier fallback. Remove it"));
                 } else if is_complete && !self.models.contains(target) {
-                    check
-                        .wrong(fallback, format!("no deployment serves `{name}`. Use the name of a model or an alias"));
+                    check.reject(
+                        fallback,
+                        format!("no deployment serves `{name}`. Use the name of a model or an alias"),
+                    );
                 }
             }
         }
@@ -114,7 +120,7 @@ impl ModelNames {
         let ids: BTreeSet<&str> = all.iter().map(|one| one.id.as_str()).collect();
         for taken in added.iter().filter(|one| ids.contains(one.id.as_str())) {
             if let Some((alias, _)) = self.aliases.iter().find(|(alias, _)| alias.text == taken.model) {
-                check.wrong(
+                check.reject(
                     alias,
                     format!(
                         "needs the id `{}`, which another deployment already uses. Change that deployment's id",
@@ -132,11 +138,11 @@ impl ModelNames {
         for (alias, model) in &self.aliases {
             let text = &alias.text;
             if let Err(message) = name(text) {
-                check.wrong(alias, message);
+                check.reject(alias, message);
             } else if self.models.contains(text) {
-                check.wrong(alias, format!("`{text}` is already the name of a model. Choose another alias"));
+                check.reject(alias, format!("`{text}` is already the name of a model. Choose another alias"));
             } else if let Some(other) = valid.get(text).filter(|other| *other != model) {
-                check.wrong(alias, format!("`{text}` is already an alias of `{other}`. Choose another alias"));
+                check.reject(alias, format!("`{text}` is already an alias of `{other}`. Choose another alias"));
             } else {
                 valid.insert(text.clone(), model.clone());
             }

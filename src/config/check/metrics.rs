@@ -19,20 +19,20 @@ const PLAIN_FIELDS: [&str; 9] =
 impl Check<'_> {
     /// Returns the settings, and adds a warning for each variable that is not applied as written.
     pub(super) fn metrics(&mut self, admin: Listen, warnings: &mut Vec<String>) -> Metrics {
-        let mut metrics = Metrics { is_disabled: self.is_set("DISABLE_STATS"), ..Metrics::default() };
-        if let Some(text) = self.reference_value("NEAR_LIMIT_RATIO") {
+        let mut metrics = Metrics { is_disabled: self.is_enabled("DISABLE_STATS"), ..Metrics::default() };
+        if let Some(text) = self.ratelimit_variable("NEAR_LIMIT_RATIO") {
             match text.trim().parse::<f32>() {
                 Ok(ratio) if (0.0..=1.0).contains(&ratio) => metrics.near_limit_ratio = ratio,
                 _ => warnings.push(format!("NEAR_LIMIT_RATIO: `{text}` is not a number from 0 to 1. Using 0.8.")),
             }
         }
-        let in_milliseconds = self.is_set("PROMETHEUS_RESPONSE_TIME_AS_MILLISECONDS");
+        let in_milliseconds = self.is_enabled("PROMETHEUS_RESPONSE_TIME_AS_MILLISECONDS");
         if in_milliseconds {
             metrics.time_scale = 1.0;
         }
-        let is_wanted = self.is_set("USE_PROMETHEUS");
+        let is_wanted = self.is_enabled("USE_PROMETHEUS");
         let [address, path, mapper] =
-            ["PROMETHEUS_ADDR", "PROMETHEUS_PATH", "PROMETHEUS_MAPPER_YAML"].map(|name| self.reference_value(name));
+            ["PROMETHEUS_ADDR", "PROMETHEUS_PATH", "PROMETHEUS_MAPPER_YAML"].map(|name| self.ratelimit_variable(name));
         if metrics.is_disabled || !is_wanted {
             if metrics.is_disabled && is_wanted {
                 warnings.push("USE_PROMETHEUS has no effect, because DISABLE_STATS is set.".into());

@@ -66,10 +66,10 @@ impl Check<'_> {
         let [ca, certificate, key] = [(ca, "ca"), (certificate, "certificate"), (key, "key")].map(|(text, name)| {
             let setting = self.written(text?, format!("{field}.tls.{name}"));
             if setting.text.contains("-----BEGIN") {
-                self.wrong(&setting, "is PEM text. Save it in a file, and name that file.");
+                self.reject(&setting, "is PEM text. Save it in a file, and name that file.");
                 return None;
             }
-            (!self.is_unseen(&setting.field, &setting.text)).then_some(setting)
+            (!self.skip_if_offline(&setting.field, &setting.text)).then_some(setting)
         });
         let authorities = ca.and_then(|ca| {
             let found = self.tls_files.authorities(&ca.text, &mut self.files);

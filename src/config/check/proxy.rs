@@ -9,7 +9,7 @@ use axum::http::{HeaderValue, Uri};
 use serde_saphyr::Spanned;
 
 use super::callers;
-use super::{is_loopback, loopback, unseen_credential};
+use super::{is_loopback, loopback, placeholder_credential};
 use crate::config::callers::Callers;
 use crate::config::scalar::size;
 use crate::config::secret_files::{self, Pair};
@@ -31,7 +31,7 @@ impl Check<'_> {
         let callers = file.callers_file.map(|text| self.written(text, "proxy.callers_file"));
         let callers_file = callers.as_ref().map(|setting| PathBuf::from(&setting.text));
         let callers = callers.map(|setting| self.callers(&setting)).unwrap_or_default();
-        let guarded = file.open || !credentials.is_empty() || callers_file.is_some();
+        let is_protected = file.open || !credentials.is_empty() || callers_file.is_some();
         let setting =
             self.pick(&flags.proxy_listen, "--proxy-listen", "QUOTUM_PROXY_LISTEN", file.listen, "proxy.listen");
         let whole = setting.as_ref().map(|setting| Setting {
@@ -41,10 +41,10 @@ impl Check<'_> {
         });
         let listen = self.listen(setting);
         if let (Some(at), Some(whole)) = (listen, whole)
-            && !guarded
+            && !is_protected
             && !is_loopback(at)
         {
-            self.wrong(
+            self.reject(
                 &whole,
                 "other machines can reach this address, but no credential is required. Set \
                  proxy.credentials_file, or set proxy.open: true to allow unauthenticated access",
@@ -53,7 +53,7 @@ impl Check<'_> {
         let tls = file.tls.and_then(|tls| self.tls(tls));
         let upstream_ca = file.upstream_ca.map(|text| self.written(text, "proxy.upstream_ca"));
         let upstream_ca = upstream_ca.and_then(|setting| {
-            if self.is_unseen(&setting.field, &setting.text) {
+            if self.skip_if_offline(&setting.field, &setting.text) {
                 return None;
             }
             let path = Path::new(&setting.text);
@@ -61,7 +61,7 @@ impl Check<'_> {
             self.usable(&setting, found)
         });
         let cors_origins = file.cors_origins.map(|list| self.origins(list.value)).unwrap_or_default();
-        let usual = Bounds::default();
+        let defaults = Bounds::default();
         let max_header_bytes = file.max_header_bytes.map(|text| self.written(text, "proxy.max_header_bytes"));
         let max_header_bytes = self.parsed(max_header_bytes, |text| match size(text)? {
             bytes if (4 << 10..=1 << 20).contains(&bytes) => Ok(bytes),
@@ -83,7 +83,7 @@ impl Check<'_> {
         let drain = self.within(drain, (Duration::from_secs(1), hour * 24));
         let times = file.timeouts;
         Proxy {
-            listen: listen.unwrap_or(if guarded { Listen::Everywhere(PROXY_PORT) } else { loopback(PROXY_PORT) }),
+            listen: listen.unwrap_or(if is_protected { Listen::Everywhere(PROXY_PORT) } else { loopback(PROXY_PORT) }),
             credentials,
             fixed_credentials,
             credentials_file,
@@ -99,16 +99,16 @@ impl Check<'_> {
             linger: linger.unwrap_or_default(),
             drain,
             bounds: Bounds {
-                connections: self.count(file.max_connections, "max_connections", usual.connections, 1_000_000),
-                streams: self.count(file.max_streams, "max_streams", usual.streams, 10_000),
-                headers: self.count(file.max_headers, "max_headers", usual.headers, 1_000),
-                header_bytes: max_header_bytes.unwrap_or(usual.header_bytes),
-                handshake: self.time(times.handshake, "handshake", usual.handshake),
-                header: self.time(times.header, "header", usual.header),
-                body: self.time(times.body, "body", usual.body),
-                body_idle: self.time(times.body_idle, "body_idle", usual.body_idle),
-                unread: self.time(times.unread, "unread", usual.unread),
-                idle: self.time(times.idle, "idle", usual.idle),
+                connections: self.count(file.max_connections, "max_connections", defaults.connections, 1_000_000),
+                streams: self.count(file.max_streams, "max_streams", defaults.streams, 10_000),
+                headers: self.count(file.max_headers, "max_headers", defaults.headers, 1_000),
+                header_bytes: max_header_bytes.unwrap_or(defaults.header_bytes),
+                handshake: self.time(times.handshake, "handshake", defaults.handshake),
+                header: self.time(times.header, "header", defaults.header),
+                body: self.time(times.body, "body", defaults.body),
+                body_idle: self.time(times.body_idle, "body_idle", defaults.body_idle),
+                unread: self.time(times.unread, "unread", defaults.unread),
+                idle: self.time(times.idle, "idle", defaults.idle),
             },
         }
     }
@@ -121,20 +121,20 @@ impl Check<'_> {
         settings.into_iter().filter_map(|setting| self.parsed(Some(setting), origin)).collect()
     }
 
-    fn time(&mut self, text: file::Text, name: &str, usual: Duration) -> Duration {
+    fn time(&mut self, text: file::Text, name: &str, default: Duration) -> Duration {
         let range = (Duration::from_millis(100), Duration::from_secs(86_400));
-        self.duration(text, &format!("proxy.timeouts.{name}"), usual, range)
+        self.duration(text, &format!("proxy.timeouts.{name}"), default, range)
     }
 
-    fn count<T: TryFrom<i64>>(&mut self, written: Option<Spanned<i64>>, name: &str, usual: T, most: i64) -> T {
-        let Some(written) = written else { return usual };
+    fn count<T: TryFrom<i64>>(&mut self, written: Option<Spanned<i64>>, name: &str, default: T, max: i64) -> T {
+        let Some(written) = written else { return default };
         let value = written.value;
         match T::try_from(value) {
-            Ok(count) if (1..=most).contains(&value) => count,
+            Ok(count) if (1..=max).contains(&value) => count,
             _ => {
-                let message = format!("{value} is out of range; it must lie between 1 and {most}");
+                let message = format!("{value} is out of range; it must lie between 1 and {max}");
                 self.problem(written.referenced, format!("proxy.{name}"), message);
-                usual
+                default
             }
         }
     }
@@ -148,7 +148,7 @@ impl Check<'_> {
             self.problem(at, "proxy.tls", message);
             return None;
         };
-        let unseen = [&certificate, &key].map(|setting| self.is_unseen(&setting.field, &setting.text));
+        let unseen = [&certificate, &key].map(|setting| self.skip_if_offline(&setting.field, &setting.text));
         if unseen.contains(&true) {
             return None;
         }
@@ -169,7 +169,7 @@ impl Check<'_> {
     }
 
     fn callers(&mut self, setting: &Setting) -> Callers {
-        if self.is_unseen(&setting.field, &setting.text) {
+        if self.skip_if_offline(&setting.field, &setting.text) {
             return Callers::default();
         }
         let path = Path::new(&setting.text);
@@ -178,8 +178,8 @@ impl Check<'_> {
     }
 
     fn credentials(&mut self, setting: &Setting) -> Vec<Secret> {
-        if self.is_unseen(&setting.field, &setting.text) {
-            return vec![unseen_credential()];
+        if self.skip_if_offline(&setting.field, &setting.text) {
+            return vec![placeholder_credential()];
         }
         let path = Path::new(&setting.text);
         let found = secret_files::read(path).and_then(|bytes| secret_files::credentials(path, &bytes));

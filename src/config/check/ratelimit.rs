@@ -27,14 +27,14 @@ impl Check<'_> {
             let set = group.names.iter().filter_map(|name| Some((*name, ratelimit::value(env, name)?)));
             match group.support {
                 Support::Honoured | Support::StoreOnly => {}
-                Support::Refused { message } => set.for_each(|(name, _)| self.refuse_variable(name, message)),
+                Support::Refused { message } => set.for_each(|(name, _)| self.reject_variable(name, message)),
                 Support::Unsupported { consequence, is_irrelevant } => {
                     let enabled = set.filter(|(_, text)| ratelimit::boolean(text) != Some(false));
                     let names: Vec<&str> = enabled.map(|(name, _)| name).collect();
                     if !names.is_empty() && !is_irrelevant(env) {
                         let verb = if names.len() == 1 { "is" } else { "are" };
                         let names = names.join(", ");
-                        self.remarks.push(format!("environment: {names} {verb} unsupported. {consequence}"));
+                        self.warnings.push(format!("environment: {names} {verb} unsupported. {consequence}"));
                     }
                 }
             }
@@ -44,7 +44,7 @@ impl Check<'_> {
         let format = self.tuning("LOG_FORMAT", "text or json", ratelimit::is_json_log);
         for (name, is_set) in [("LOG_LEVEL", level.is_some()), ("LOG_FORMAT", format.is_some())] {
             if is_set && !is_ratelimit {
-                self.remarks.push(format!(
+                self.warnings.push(format!(
                     "environment: {name} applies only to the command `ratelimit`. `serve` ignores it, and takes its \
                      log level from RUST_LOG."
                 ));
@@ -57,9 +57,9 @@ impl Check<'_> {
         let max = self.interval("GRPC_MAX_CONNECTION_AGE");
         let grace = self.interval("GRPC_MAX_CONNECTION_AGE_GRACE");
         if max.is_none() && grace.is_some() {
-            let remark = "environment: GRPC_MAX_CONNECTION_AGE_GRACE has no effect, because connections have no maximum \
+            let warning = "environment: GRPC_MAX_CONNECTION_AGE_GRACE has no effect, because connections have no maximum \
                           age. Set GRPC_MAX_CONNECTION_AGE too.";
-            self.remarks.push(remark.into());
+            self.warnings.push(warning.into());
         }
         Some(ConnectionAge { max: max?, grace })
     }
@@ -67,13 +67,13 @@ impl Check<'_> {
     /// Returns the name that clients' certificates must have. `is_verified`: clients must present one.
     pub(super) fn client_name(&mut self, is_verified: bool) -> Option<ServerName<'static>> {
         const NAME: &str = "GRPC_CLIENT_TLS_SAN";
-        let name = ServerName::try_from(self.reference_value(NAME)?).ok();
+        let name = ServerName::try_from(self.ratelimit_variable(NAME)?).ok();
         if !is_verified {
             let message = "cannot be checked, because clients present no certificate. Set GRPC_SERVER_USE_TLS=true and \
                            GRPC_CLIENT_TLS_CACERT, or unset it";
-            self.refuse_variable(NAME, message);
+            self.reject_variable(NAME, message);
         } else if name.is_none() {
-            self.refuse_variable(NAME, "is not a DNS name or an IP address. Write one from Envoy's certificate");
+            self.reject_variable(NAME, "is not a DNS name or an IP address. Write one from Envoy's certificate");
         }
         name
     }
@@ -81,8 +81,8 @@ impl Check<'_> {
     /// Returns the options of the connection to the control plane.
     pub(super) fn xds_client(&mut self) -> XdsClient {
         const HEADERS: &str = "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS";
-        let headers = headers(&self.reference_value(HEADERS).unwrap_or_default()).unwrap_or_else(|| {
-            self.refuse_variable(HEADERS, "is not a list of headers. Write it like name1:value1,name2:value2");
+        let headers = headers(&self.ratelimit_variable(HEADERS).unwrap_or_default()).unwrap_or_else(|| {
+            self.reject_variable(HEADERS, "is not a list of headers. Write it like name1:value1,name2:value2");
             HeaderMap::new()
         });
         let default = XdsClient::default();
@@ -93,10 +93,10 @@ impl Check<'_> {
 
     fn node_metadata(&mut self) -> Vec<(String, String)> {
         const NAME: &str = "CONFIG_GRPC_XDS_NODE_METADATA";
-        let text = self.reference_value(NAME).unwrap_or_default();
+        let text = self.ratelimit_variable(NAME).unwrap_or_default();
         if entries(&text).any(|entry| !entry.contains('=')) {
-            let remark = format!("environment: {NAME} has an entry without `=`, which is ignored. Write key=value.");
-            self.remarks.push(remark);
+            let warning = format!("environment: {NAME} has an entry without `=`, which is ignored. Write key=value.");
+            self.warnings.push(warning);
         }
         entries(&text)
             .filter_map(|entry| entry.split_once('='))
@@ -127,19 +127,19 @@ impl Check<'_> {
 
     /// Parses an optional tuning variable. An invalid value causes a warning and is ignored.
     pub(super) fn tuning<T>(&mut self, name: &str, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
-        let parsed = parse(&self.reference_value(name)?);
+        let parsed = parse(&self.ratelimit_variable(name)?);
         if parsed.is_none() {
-            self.remarks.push(format!("environment: {name} is invalid, so the default applies. Write {expected}."));
+            self.warnings.push(format!("environment: {name} is invalid, so the default applies. Write {expected}."));
         }
         parsed
     }
 
-    pub(super) fn reference_value(&self, name: &str) -> Option<String> {
+    pub(super) fn ratelimit_variable(&self, name: &str) -> Option<String> {
         ratelimit::value(self.env?, name)
     }
 
-    fn refuse_variable(&mut self, name: &str, message: &str) {
-        self.wrong(&Setting { text: String::new(), place: "environment".into(), field: name.into() }, message);
+    fn reject_variable(&mut self, name: &str, message: &str) {
+        self.reject(&Setting { text: String::new(), place: "environment".into(), field: name.into() }, message);
     }
 }
 

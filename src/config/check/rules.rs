@@ -144,7 +144,7 @@ fn resembles(written: &str, known: &str) -> bool {
         letters
     };
     let written = written.to_ascii_lowercase();
-    diagnostics::is_alike(&written, known) || sorted(&written) == sorted(known)
+    diagnostics::is_similar(&written, known) || sorted(&written) == sorted(known)
 }
 
 struct Parser<'a> {
@@ -173,7 +173,7 @@ impl Parser<'_> {
         options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
         let root: Option<Node> = serde_saphyr::from_str_with_options(self.text, options).map_err(|error| {
             let at = error.location().unwrap_or(Location::UNKNOWN);
-            let why = diagnostics::foreign(self.text, at.line()).unwrap_or_else(|| yaml::message(&error));
+            let why = diagnostics::paste_error(self.text, at.line()).unwrap_or_else(|| yaml::message(&error));
             vec![problem(self.place(at), WHOLE_FILE, format!("{NOT_YAML}: {why}"))]
         })?;
         let Some(root) = root.filter(|root| !matches!(root.value, Tree::Nothing)) else {

@@ -4,7 +4,7 @@ use super::provider;
 use crate::config::access::azure_responses;
 
 /// The default API version.
-const USUAL_VERSION: &str = "2025-02-01-preview";
+const DEFAULT_VERSION: &str = "2025-02-01-preview";
 
 /// Routing prefixes that LiteLLM strips from a deployment name.
 const SERIES: [&str; 3] = ["o_series/", "gpt5_series/", "responses/"];
@@ -41,11 +41,11 @@ pub(super) fn before<'a>(base: &'a str, segment: &str) -> &'a str {
 pub(super) fn address(base: &str, model: &str, version: Option<&str>) -> Address {
     let model = SERIES.iter().find_map(|series| model.strip_prefix(series)).unwrap_or(model);
     let base = base.split('?').next().unwrap_or(base).trim_end_matches('/');
-    let usual = if is_v1(base) { "v1" } else { USUAL_VERSION };
+    let default_version = if is_v1(base) { "v1" } else { DEFAULT_VERSION };
     let version = match model.contains('*') && RESOURCES.iter().any(|host| base.contains(host)) {
         // Wildcard models can only be named in the request body, which needs the v1 API.
         true => "v1",
-        false => version.unwrap_or(usual),
+        false => version.unwrap_or(default_version),
     };
     let resource = before(base, "/openai");
     let is_dated = version.starts_with("20");
@@ -70,7 +70,7 @@ const FOUNDRY: &str = ".services.ai.azure.com";
 const ENDPOINTS: [&str; 2] = [".models.ai.azure.com", ".inference.ai.azure.com"];
 
 /// Name prefixes of Mistral and Cohere models.
-const OTHERS: [&str; 8] =
+const THIRD_PARTY_PREFIXES: [&str; 8] =
     ["mistral-", "ministral-", "magistral-", "codestral-", "devstral-", "pixtral-", "command-r", "command-a"];
 
 /// Returns whether a model is called at `base` unchanged. This applies to single-model endpoints, and to third-party
@@ -79,8 +79,8 @@ pub(super) fn is_endpoint(base: &str, model: &str) -> bool {
     let has = |hosts: &[&str]| hosts.iter().any(|host| base.contains(host));
     let version = model.rsplit('-').next().unwrap_or_default();
     let is_versioned = version == "latest" || version.starts_with(|first: char| first.is_ascii_digit());
-    let is_others = is_versioned && OTHERS.iter().any(|maker| model.starts_with(maker));
-    has(&ENDPOINTS) || (is_others && !has(&RESOURCES) && !has(&[FOUNDRY]))
+    let is_third_party = is_versioned && THIRD_PARTY_PREFIXES.iter().any(|maker| model.starts_with(maker));
+    has(&ENDPOINTS) || (is_third_party && !has(&RESOURCES) && !has(&[FOUNDRY]))
 }
 
 /// Returns whether a catalogue model is called as an Azure OpenAI deployment. This applies to OpenAI models, except on

@@ -7,7 +7,7 @@ const ROUTES: [&str; 5] = ["converse/", "converse_like/", "invoke/", "openai/", 
 const APIS: [(&str, &str); 3] = [("anthropic", "/anthropic/v1"), ("openai", "/openai/v1"), ("xai", "/openai/v1")];
 
 /// API paths that users often copy along with an endpoint URL.
-const ENDS: [&str; 2] = ["/openai/v1", "/anthropic/v1"];
+const API_PATHS: [&str; 2] = ["/openai/v1", "/anthropic/v1"];
 
 /// Splits a model into its name and its optional region prefix.
 pub(super) fn model(written: &str) -> (&str, Option<&str>) {
@@ -37,7 +37,7 @@ pub(super) fn endpoint(region: &str) -> String {
 /// Appends an API path to a configured endpoint, replacing the one that it may already end with.
 pub(super) fn base(endpoint: &str, path: &str) -> String {
     let endpoint = endpoint.trim_end_matches('/');
-    format!("{}{path}", ENDS.iter().find_map(|end| endpoint.strip_suffix(end)).unwrap_or(endpoint))
+    format!("{}{path}", API_PATHS.iter().find_map(|end| endpoint.strip_suffix(end)).unwrap_or(endpoint))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::config::scalar::placeholder;
 use crate::config::tree::Tree;
 
 /// Unsupported parameters that change a request's destination or identity. An entry that has one is skipped.
-const ELSEWHERE: [&str; 20] = [
+const UNSUPPORTED_ROUTING: [&str; 20] = [
     "use_litellm_proxy",
     "mock_response",
     "oauth_client_credentials",
@@ -40,7 +40,8 @@ const ELSEWHERE: [&str; 20] = [
 ];
 
 /// Parameters that make LiteLLM modify or check prompts before sending them.
-const PROMPTS: [&str; 5] = ["guardrails", "guardrailConfig", "prompt_id", "litellm_system_prompt", "vector_store_ids"];
+const PROMPT_HOOKS: [&str; 5] =
+    ["guardrails", "guardrailConfig", "prompt_id", "litellm_system_prompt", "vector_store_ids"];
 
 /// Parameters for which `default_litellm_params` takes precedence over the entry and its credential.
 const DEFAULTS_FIRST: [&str; 7] =
@@ -50,7 +51,7 @@ const DEFAULTS_FIRST: [&str; 7] =
 const ENTRA: [&str; 4] = ["azure_ad_token", "tenant_id", "client_id", "azure_username"];
 
 /// An entry's resolved upstream: base URL, model name and credentials.
-pub(super) struct Way {
+pub(super) struct ResolvedUpstream {
     pub(super) base: Uri,
     pub(super) upstream_model: String,
     pub(super) api_key: Option<Secret>,
@@ -58,7 +59,7 @@ pub(super) struct Way {
 }
 
 /// A provider's resolved URLs, and the places to look for its credentials.
-struct Found {
+struct ProviderEndpoint {
     base: String,
     /// Whether this URL requires an API key.
     needs_key: bool,
@@ -90,7 +91,12 @@ impl<'a> Entry<'a> {
 
 impl<'a> Reader<'a> {
     /// Returns an entry's upstreams. There are several if its wildcard covers the models of several providers.
-    pub(super) fn ways(&mut self, entry: &Entry<'a>, model: &str, named: &str) -> Result<Vec<Way>, Option<String>> {
+    pub(super) fn resolve_upstreams(
+        &mut self,
+        entry: &Entry<'a>,
+        model: &str,
+        named: &str,
+    ) -> Result<Vec<ResolvedUpstream>, Option<String>> {
         if !model.contains('*') {
             if named.contains('*') {
                 return Err(Some(format!(
@@ -98,13 +104,13 @@ impl<'a> Reader<'a> {
                      neither"
                 )));
             }
-            return Ok(vec![self.way(entry, named)?]);
+            return Ok(vec![self.resolve_upstream(entry, named)?]);
         }
-        let meant = self.providers_meant(entry, named)?;
+        let meant = self.wildcard_providers(entry, named)?;
         let mut ways = Vec::new();
         for provider in meant.iter().copied().map(Some).chain(meant.is_empty().then_some(None)) {
             let full = provider.map(|provider| format!("{provider}/{named}"));
-            let mut way = self.way(entry, full.as_deref().unwrap_or(named))?;
+            let mut way = self.resolve_upstream(entry, full.as_deref().unwrap_or(named))?;
             if way.base.to_string().contains('*') {
                 return Err(Some(
                     "its URL contains the model name, so it cannot use a wildcard. Write one entry for each model"
@@ -125,8 +131,8 @@ impl<'a> Reader<'a> {
 
     /// Resolves an entry's upstream. `Err(Some(reason))` skips the entry, and `Err(None)` means that an error was
     /// recorded.
-    fn way(&mut self, entry: &Entry<'a>, named: &str) -> Result<Way, Option<String>> {
-        if let Some(why) = self.unknown_way(entry) {
+    fn resolve_upstream(&mut self, entry: &Entry<'a>, named: &str) -> Result<ResolvedUpstream, Option<String>> {
+        if let Some(why) = self.unsupported_routing(entry) {
             return Err(Some(why));
         }
         let aliased =
@@ -142,13 +148,13 @@ impl<'a> Reader<'a> {
         let custom = self.text(entry.param("custom_llm_provider"), &entry.field(".litellm_params.custom_llm_provider"));
         // Older files select Azure with `deployment_id` or `azure: true`.
         let deployment = self.text(entry.param("deployment_id"), &entry.field(".litellm_params.deployment_id"));
-        let is_azure = entry.params.any("azure").is_some_and(|is_so| matches!(is_so.value, Tree::Flag(true)));
+        let is_azure = entry.params.any("azure").is_some_and(|flag| matches!(flag.value, Tree::Flag(true)));
         let custom = if is_azure || deployment.is_some() { Some("azure".to_owned()) } else { custom };
-        let asked = provider::provider_of(custom.as_deref(), named, written.as_deref());
-        let (provider, model) = asked.map_err(|why| {
+        let selected = provider::provider_of(custom.as_deref(), named, written.as_deref());
+        let (provider, model) = selected.map_err(|why| {
             // Keep a variable's value out of the logs, even if it should only be a model name.
-            let said = entry.param("model").and_then(|model| text_of(&model.value));
-            let variable = said.as_deref().and_then(|said| said.strip_prefix("os.environ/"));
+            let raw_model = entry.param("model").and_then(|model| text_of(&model.value));
+            let variable = raw_model.as_deref().and_then(|raw_model| raw_model.strip_prefix("os.environ/"));
             let of_variable = |variable| format!("{variable} names no known provider. Set it to PROVIDER/MODEL");
             variable.map(of_variable).or(why)
         })?;
@@ -160,10 +166,10 @@ impl<'a> Reader<'a> {
             "azure_ai" => self.azure_ai(entry, &model, written)?,
             "bedrock" => self.bedrock(entry, &model, written)?,
             "vertex_ai" | "vertex_ai_beta" => self.vertex(entry, &model, written)?,
-            _ => self.listed(&provider, &model, written)?,
+            _ => self.listed_provider(&provider, &model, written)?,
         };
         let mut access = self.access(entry, &provider)?;
-        let api_key = self.sign(entry, &provider, &found, &mut access)?;
+        let api_key = self.resolve_credentials(entry, &provider, &found, &mut access)?;
         let responses = found.responses.as_deref().map(|base| upstream_base(base.trim_end_matches('/')));
         match (upstream_base(found.base.trim_end_matches('/')), responses.transpose()) {
             (Ok(base), Ok(responses)) => {
@@ -173,7 +179,7 @@ impl<'a> Reader<'a> {
                     access.sign_with(credentials);
                 }
                 self.note_unused_identity(entry, &access);
-                Ok(Way { base, upstream_model: found.model, api_key, access })
+                Ok(ResolvedUpstream { base, upstream_model: found.model, api_key, access })
             }
             // Azure URLs contain the model name, so a placeholder such as `<your-deployment>` makes them invalid.
             _ if named.contains(['<', '>']) => {
@@ -193,7 +199,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a reason to skip an entry if quotum cannot send its requests the way LiteLLM would.
-    fn unknown_way(&self, entry: &Entry<'a>) -> Option<String> {
+    fn unsupported_routing(&self, entry: &Entry<'a>) -> Option<String> {
         if let Some(name) = entry.params.get("litellm_credential_name")
             && entry.credential.entries.is_empty()
         {
@@ -205,15 +211,15 @@ impl<'a> Reader<'a> {
         }
         let name = entry.sections().into_iter().flat_map(Map::entries).find_map(|(name, value)| match &value.value {
             Tree::Nothing | Tree::Flag(false) => None,
-            _ => ELSEWHERE.into_iter().chain(PROMPTS).find(|known| *known == name),
+            _ => UNSUPPORTED_ROUTING.into_iter().chain(PROMPT_HOOKS).find(|known| *known == name),
         });
         let setting = self.file.map("litellm_settings").any("use_litellm_proxy");
         let is_proxied = setting.is_some_and(|value| matches!(value.value, Tree::Flag(true)))
-            || (self.env)("USE_LITELLM_PROXY").is_some_and(|is_so| is_so.eq_ignore_ascii_case("true"));
+            || (self.env)("USE_LITELLM_PROXY").is_some_and(|flag| flag.eq_ignore_ascii_case("true"));
         let name = name.or(is_proxied.then_some("use_litellm_proxy"))?;
         Some(match name {
             "mock_response" => "it has a `mock_response`, which quotum does not support".to_owned(),
-            _ if PROMPTS.contains(&name) => {
+            _ if PROMPT_HOOKS.contains(&name) => {
                 format!("LiteLLM modifies or checks its prompts with `{name}`, which quotum does not support")
             }
             _ => {
@@ -223,7 +229,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the first of these `litellm_settings` that is set. They apply to all entries.
-    fn for_all(&mut self, names: &[String]) -> Option<String> {
+    fn global_setting(&mut self, names: &[String]) -> Option<String> {
         let section = self.file.map("litellm_settings");
         let name = names.iter().find(|name| section.get(name).is_some())?;
         self.text(section.get(name), &format!("litellm_settings.{name}"))
@@ -234,7 +240,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a provider's default URL, or a message that says what to configure.
-    pub(super) fn public(&self, provider: &provider::Provider) -> Result<String, String> {
+    pub(super) fn default_url(&self, provider: &provider::Provider) -> Result<String, String> {
         let Some(base) = provider.base else {
             return Err(format!("has no api_base. Set it to the base URL of its {} API", provider.name));
         };
@@ -246,13 +252,19 @@ impl<'a> Reader<'a> {
     }
 
     /// Resolves a provider that is listed in providers.txt.
-    fn listed(&mut self, name: &str, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
+    fn listed_provider(
+        &mut self,
+        name: &str,
+        model: &str,
+        written: Option<String>,
+    ) -> Result<ProviderEndpoint, Option<String>> {
         let Some(provider) = provider::named(name) else {
             return Err(Some(format!(
                 "the provider {name} uses an API or authentication method that quotum does not support"
             )));
         };
-        let base = written.or_else(|| if provider.for_all { self.for_all(&["api_base".into()]) } else { None });
+        let base = written
+            .or_else(|| if provider.uses_global_base { self.global_setting(&["api_base".into()]) } else { None });
         let base = base.or_else(|| self.variable(&provider.bases));
         let needs_key = base.is_none();
         let base = match base {
@@ -273,7 +285,7 @@ impl<'a> Reader<'a> {
                     None => format!("{}{}", base.strip_suffix(provider.end).unwrap_or(base), provider.end),
                 }
             }
-            None => self.public(&provider).map_err(Some)?,
+            None => self.default_url(&provider).map_err(Some)?,
         };
         if name == "huggingface" && model.matches('/').count() > 1 {
             return Err(Some(
@@ -290,18 +302,23 @@ impl<'a> Reader<'a> {
         let model = model.strip_prefix("responses/").unwrap_or(model);
         let model = if model.starts_with(short) { model.to_owned() } else { format!("{}{model}", provider.model) };
         let provider::Provider { settings, keys: variables, .. } = provider;
-        Ok(Found { base, needs_key, responses: None, model, settings, variables, aws: None })
+        Ok(ProviderEndpoint { base, needs_key, responses: None, model, settings, variables, aws: None })
     }
 
-    fn azure(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
+    fn azure(
+        &mut self,
+        entry: &Entry<'a>,
+        model: &str,
+        written: Option<String>,
+    ) -> Result<ProviderEndpoint, Option<String>> {
         let base = written
-            .or_else(|| self.for_all(&["api_base".into()]))
+            .or_else(|| self.global_setting(&["api_base".into()]))
             .or_else(|| self.variable(&["AZURE_API_BASE", "AZURE_OPENAI_ENDPOINT"]));
         let Some(base) = base else {
             return Err(Some("has no api_base. Set it to https://NAME.openai.azure.com".into()));
         };
         let version = self.text(entry.param("api_version"), &entry.field(".litellm_params.api_version"));
-        let version = version.or_else(|| self.for_all(&["api_version".into()]));
+        let version = version.or_else(|| self.global_setting(&["api_version".into()]));
         let version =
             version.or_else(|| if azure::is_v1(&base) { None } else { self.variable(&["AZURE_API_VERSION"]) });
         if let Some(wrong) = version.as_deref().filter(|version| !self.is_offline && !azure::is_version(version)) {
@@ -313,11 +330,16 @@ impl<'a> Reader<'a> {
         let (settings, variables) =
             (vec!["api_key".into(), "azure_key".into()], vec!["AZURE_OPENAI_API_KEY", "AZURE_API_KEY"]);
         let responses = Some(responses);
-        Ok(Found { base, needs_key: true, responses, model, settings, variables, aws: None })
+        Ok(ProviderEndpoint { base, needs_key: true, responses, model, settings, variables, aws: None })
     }
 
     /// Resolves a model from Azure's model catalogue.
-    fn azure_ai(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
+    fn azure_ai(
+        &mut self,
+        entry: &Entry<'a>,
+        model: &str,
+        written: Option<String>,
+    ) -> Result<ProviderEndpoint, Option<String>> {
         let base = written.or_else(|| self.variable(&["AZURE_AI_API_BASE"]));
         let Some(base) = base else {
             return Err(Some("has no api_base. Set it to https://NAME.services.ai.azure.com".into()));
@@ -339,11 +361,16 @@ impl<'a> Reader<'a> {
         let settings = Vec::new();
         let variables = vec!["AZURE_AI_API_KEY", "AZURE_OPENAI_API_KEY", "AZURE_API_KEY"];
         let responses = Some(responses).filter(|responses| *responses != base);
-        Ok(Found { base, needs_key: true, responses, model, settings, variables, aws: None })
+        Ok(ProviderEndpoint { base, needs_key: true, responses, model, settings, variables, aws: None })
     }
 
     /// Resolves Bedrock's OpenAI-compatible or Anthropic-compatible endpoint.
-    fn bedrock(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
+    fn bedrock(
+        &mut self,
+        entry: &Entry<'a>,
+        model: &str,
+        written: Option<String>,
+    ) -> Result<ProviderEndpoint, Option<String>> {
         let (model, before) = bedrock::model(model);
         let Some(path) = bedrock::path(model) else {
             return Err(Some(format!(
@@ -364,7 +391,7 @@ impl<'a> Reader<'a> {
         let has_key = entry.param("api_key").is_some() || self.token("bedrock").is_some();
         let has_key = has_key || self.variable(&variables).is_some();
         let aws = if has_key { None } else { self.aws_credentials(entry, region)? };
-        Ok(Found {
+        Ok(ProviderEndpoint {
             base: bedrock::base(&endpoint, path),
             needs_key: false,
             responses: None,
@@ -376,7 +403,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Resolves Vertex AI's OpenAI-compatible endpoint (Gemini and some third-party models), or its Anthropic endpoint.
-    fn vertex(&mut self, entry: &Entry<'a>, model: &str, written: Option<String>) -> Result<Found, Option<String>> {
+    fn vertex(
+        &mut self,
+        entry: &Entry<'a>,
+        model: &str,
+        written: Option<String>,
+    ) -> Result<ProviderEndpoint, Option<String>> {
         let (model, path) = match model {
             _ if model.starts_with("gemini-") && !model.contains("embedding") => {
                 (format!("google/{model}"), "/endpoints/openapi")
@@ -405,7 +437,15 @@ impl<'a> Reader<'a> {
                     publisher => (format!("{publisher}/{asked}"), "/endpoints/openapi"),
                 };
                 let base = format!("{place}{path}");
-                return Ok(Found { base, needs_key: false, responses: None, model, settings, variables, aws: None });
+                return Ok(ProviderEndpoint {
+                    base,
+                    needs_key: false,
+                    responses: None,
+                    model,
+                    settings,
+                    variables,
+                    aws: None,
+                });
             }
             let why = match (base.contains("//generativelanguage.googleapis.com"), &location) {
                 (true, _) => "its api_base belongs to AI Studio. Prefix the model with gemini/ and remove api_base",
@@ -424,15 +464,15 @@ impl<'a> Reader<'a> {
             region => format!("{region}-aiplatform.googleapis.com"),
         };
         let base = format!("https://{host}/v1/projects/{project}/locations/{location}{path}");
-        Ok(Found { base, needs_key: false, responses: None, model, settings, variables, aws: None })
+        Ok(ProviderEndpoint { base, needs_key: false, responses: None, model, settings, variables, aws: None })
     }
 
     /// Returns the entry's API key, if any. If it uses a token source instead, stores that in `access`.
-    fn sign(
+    fn resolve_credentials(
         &mut self,
         entry: &Entry<'a>,
         provider: &str,
-        found: &Found,
+        found: &ProviderEndpoint,
         access: &mut Access,
     ) -> Result<Option<Secret>, Option<String>> {
         let written = entry.param("api_key");
@@ -447,7 +487,7 @@ impl<'a> Reader<'a> {
         // An entry with its own Entra ID settings must not inherit a shared API key.
         let signs_in = provider.starts_with("azure") && ENTRA.iter().any(|name| entry.param(name).is_some());
         if written.is_none() && !signs_in {
-            let settings = self.for_all(&found.settings);
+            let settings = self.global_setting(&found.settings);
             key = settings.or_else(|| self.variable(&found.variables));
         }
         if key.is_none() && provider.starts_with("azure") {
@@ -536,10 +576,11 @@ impl<'a> Reader<'a> {
 }
 
 /// Returns a reason to skip an entry that LiteLLM blocks or restricts to certain teams.
-pub(super) fn withheld(entry: &Entry<'_>) -> Option<String> {
-    if matches!(entry.about.any("blocked").map(|blocked| &blocked.value), Some(Tree::Flag(true))) {
+pub(super) fn access_restriction(entry: &Entry<'_>) -> Option<String> {
+    if matches!(entry.model_info.any("blocked").map(|blocked| &blocked.value), Some(Tree::Flag(true))) {
         return Some("is disabled by model_info.blocked".to_owned());
     }
-    let is_kept = entry.about.get("team_id").is_some() || !entry.about.list("access_windows").is_empty();
-    is_kept.then(|| "is restricted to a team by its model_info, and quotum does not support LiteLLM teams".to_owned())
+    let is_team_only = entry.model_info.get("team_id").is_some() || !entry.model_info.list("access_windows").is_empty();
+    is_team_only
+        .then(|| "is restricted to a team by its model_info, and quotum does not support LiteLLM teams".to_owned())
 }

@@ -1,7 +1,7 @@
 //! Cloud identity settings of a LiteLLM entry, in LiteLLM's order of precedence.
 
 use super::section::{json_of, text_of};
-use super::{Entry, Reader, unread};
+use super::{Entry, Reader, describe_ignored};
 use crate::config::identity::input::variable;
 use crate::config::identity::{AzureProof, SecretSource, aws, azure};
 use crate::config::tree::Tree;
@@ -37,7 +37,7 @@ impl<'a> Reader<'a> {
         };
         let names = entry.params.entries().chain(entry.defaults.entries()).map(|(name, _)| name);
         let unused: Vec<&str> = names.filter(|name| is_param(name) && !is_used(name)).collect();
-        self.ignored.extend(unused.into_iter().map(|name| unread("litellm_params", name)));
+        self.ignored.extend(unused.into_iter().map(|name| describe_ignored("litellm_params", name)));
     }
 
     /// Returns a parameter, or else the variable `fallback`. An unset `os.environ/NAME` skips only this entry.
@@ -47,7 +47,7 @@ impl<'a> Reader<'a> {
         let Some(named) = text.strip_prefix("os.environ/") else { return Ok(Some(text.trim().to_owned())) };
         match variable(self.env, &[named]) {
             None if self.is_offline => {
-                self.read.unseen.push(format!("{} ({text})", entry.field(&format!(".litellm_params.{name}"))));
+                self.read.unchecked.push(format!("{} ({text})", entry.field(&format!(".litellm_params.{name}"))));
                 Ok(None)
             }
             None => Err(format!("its {name} is in the environment variable {named}, which is not set")),

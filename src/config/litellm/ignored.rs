@@ -1,7 +1,7 @@
 //! Detection of LiteLLM settings that quotum ignores, so that they can be reported.
 
 use super::section::Map;
-use super::{Entry, Reader, identity, is_read, limits, own, provider, retries, unread};
+use super::{Entry, Reader, describe_ignored, identity, is_read, limits, own, provider, retries};
 
 /// Ignored `model_info` fields that affect routing, limits or access in LiteLLM, or appear to. Other names are not
 /// reported, because that section also accepts arbitrary descriptions of a model.
@@ -39,7 +39,7 @@ fn is_provider_key(name: &str) -> bool {
 impl<'a> Reader<'a> {
     /// Records the ignored settings of an entry.
     pub(super) fn note_ignored(&mut self, entry: &Entry<'a>) {
-        for (name, _) in entry.whole.entries() {
+        for (name, _) in entry.root.entries() {
             let is_limit = limits::LIMITS.iter().any(|(limit, _)| *limit == name);
             if !is_limit && !["model_name", "litellm_params", "model_info"].contains(&name) {
                 self.ignored.insert(name.to_owned());
@@ -47,11 +47,11 @@ impl<'a> Reader<'a> {
         }
         for (name, _) in entry.sections().into_iter().flat_map(Map::entries) {
             if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) {
-                self.ignored.insert(unread("litellm_params", name));
+                self.ignored.insert(describe_ignored("litellm_params", name));
             }
         }
-        for (name, _) in entry.about.entries().filter(|(name, _)| UNREAD_MODEL_FIELDS.contains(name)) {
-            self.ignored.insert(unread("model_info", name));
+        for (name, _) in entry.model_info.entries().filter(|(name, _)| UNREAD_MODEL_FIELDS.contains(name)) {
+            self.ignored.insert(describe_ignored("model_info", name));
         }
     }
 
@@ -98,10 +98,10 @@ impl<'a> Reader<'a> {
                         .filter(|name| !known.contains(name))
                         .filter(|name| section == "general_settings" || !failover.contains(name))
                         .filter(|name| section != "litellm_settings" || !is_provider_key(name));
-                    self.ignored.extend(names.map(|name| unread(section, name)));
+                    self.ignored.extend(names.map(|name| describe_ignored(section, name)));
                 }
                 None if ["model_list", "include", "credential_list", "quotum"].contains(&section) => {}
-                None if own::GUARDED_BY.contains(&section) => {}
+                None if own::GUARDRAIL_SECTIONS.contains(&section) => {}
                 None => {
                     self.ignored.insert(section.to_owned());
                 }

@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 use serde_saphyr::{DuplicateKeyPolicy, Location, Spanned};
 
 use super::section::{Map, text_of};
-use crate::config::diagnostics::foreign;
+use crate::config::diagnostics::paste_error;
 use crate::config::tree::Tree;
 use crate::config::yaml;
 use crate::config::{Problem, secret_files, stamp_of};
 
 /// Maximum number of files in one configuration.
-const MOST: usize = 100;
+const MAX_FILES: usize = 100;
 
 /// A merged configuration, and the file that each `model_list` entry comes from.
 #[derive(Debug)]
-pub(super) struct Whole {
+pub(super) struct Merged {
     pub(super) tree: Spanned<Tree>,
     pub(super) origins: Vec<String>,
     /// Included files that an offline check did not open.
-    pub(super) unseen: Vec<String>,
+    pub(super) unchecked: Vec<String>,
     /// Included files that were read, each with a hash of its content.
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
 }
@@ -32,13 +32,13 @@ pub(super) fn parse(text: &str, name: &str) -> Result<Spanned<Tree>, Problem> {
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let at = error.location().filter(|at| at.line() > 0);
         let place = at.map_or_else(|| name.to_owned(), |at| place(Path::new(name), at));
-        let message = at.and_then(|at| foreign(text, at.line())).unwrap_or_else(|| yaml::message(&error));
+        let message = at.and_then(|at| paste_error(text, at.line())).unwrap_or_else(|| yaml::message(&error));
         Problem { place, field: "(the file)".into(), message, unreadable: false }
     })
 }
 
 /// Returns a configuration merged with all the files it includes. If `is_offline`, no file is opened.
-pub(super) fn whole(text: &str, name: &str, is_offline: bool) -> Result<Whole, Problem> {
+pub(super) fn merge_includes(text: &str, name: &str, is_offline: bool) -> Result<Merged, Problem> {
     let mut tree = parse(text, name)?;
     let root = PathBuf::from(name);
     let mut origins = vec![name.to_owned(); Map::of(&tree).list("model_list").len()];
@@ -57,8 +57,8 @@ pub(super) fn whole(text: &str, name: &str, is_offline: bool) -> Result<Whole, P
         if known.contains(&path) {
             continue;
         }
-        if known.len() == MOST {
-            return Err(unusable(place, format!("more than {MOST} files are included"), false));
+        if known.len() == MAX_FILES {
+            return Err(unusable(place, format!("more than {MAX_FILES} files are included"), false));
         }
         files.push((path.clone(), stamp_of(&path)));
         let text = secret_files::read(&path).and_then(|bytes| secret_files::text(&path, bytes));
@@ -72,7 +72,7 @@ pub(super) fn whole(text: &str, name: &str, is_offline: bool) -> Result<Whole, P
         join(&mut tree, included);
         known.push(path);
     }
-    Ok(Whole { tree, origins, unseen, files })
+    Ok(Merged { tree, origins, unchecked: unseen, files })
 }
 
 fn unusable(place: String, message: String, unreadable: bool) -> Problem {

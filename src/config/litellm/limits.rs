@@ -21,8 +21,11 @@ const DAILY: [(&str, Unit); 2] = [("tpd", Unit::Tokens), ("rpd", Unit::Requests)
 impl<'a> Entry<'a> {
     /// Returns a limit and the section that sets it. The three sections are checked in LiteLLM's order of precedence.
     pub(super) fn limit(&self, name: &str) -> Option<(&'static str, &'a Spanned<Tree>)> {
-        let places =
-            [("", self.whole.get(name)), (".litellm_params", self.param(name)), (".model_info", self.about.get(name))];
+        let places = [
+            ("", self.root.get(name)),
+            (".litellm_params", self.param(name)),
+            (".model_info", self.model_info.get(name)),
+        ];
         places.into_iter().find_map(|(place, value)| Some((place, value?)))
     }
 }

@@ -17,12 +17,16 @@ use crate::config::tree::Tree;
 impl<'a> Reader<'a> {
     /// Returns the providers covered by a wildcard that names no provider, such as `*` or `gpt-*`. Returns an empty
     /// list if the entry specifies its provider.
-    pub(super) fn providers_meant(&self, entry: &Entry<'a>, named: &str) -> Result<Vec<&'static str>, Option<String>> {
+    pub(super) fn wildcard_providers(
+        &self,
+        entry: &Entry<'a>,
+        named: &str,
+    ) -> Result<Vec<&'static str>, Option<String>> {
         let base = entry.param("base_url").or_else(|| entry.param("api_base")).and_then(|base| text_of(&base.value));
-        let is_told = named.contains('/')
+        let has_provider = named.contains('/')
             || entry.param("custom_llm_provider").is_some()
-            || base.as_deref().and_then(provider::at).is_some();
-        if !named.contains('*') || is_told {
+            || base.as_deref().and_then(provider::by_url).is_some();
+        if !named.contains('*') || has_provider {
             return Ok(Vec::new());
         }
         if named != "*" {
@@ -32,7 +36,7 @@ impl<'a> Reader<'a> {
             return Ok(vec!["openai", "anthropic"]);
         }
         let mut found: Vec<provider::Provider> = Vec::new();
-        for provider in provider::all().filter(|one| one.model.is_empty() && self.public(one).is_ok()) {
+        for provider in provider::all().filter(|one| one.model.is_empty() && self.default_url(one).is_ok()) {
             if self.variable(&provider.keys).is_some()
                 && !found.iter().any(|other| (&other.base, &other.keys) == (&provider.base, &provider.keys))
             {
@@ -68,14 +72,14 @@ impl<'a> Reader<'a> {
         let mentioned: BTreeSet<&str> = fallbacks.keys().chain(fallbacks.targets()).collect();
         for name in mentioned {
             if !name.contains('*') && aliases.any(name).is_none() && !self.paused.contains(name) {
-                self.by_name(name, name);
+                self.serve_as(name, name);
             }
         }
         let named = self.read.deployments.len();
         for (alias, name) in self.group_aliases() {
             if self.is_paused(&name) {
                 self.paused.insert(alias);
-            } else if !self.by_name(&alias, &name) {
+            } else if !self.serve_as(&alias, &name) {
                 self.ignored.insert(format!("router_settings.model_group_alias.{alias} (its model is not served)"));
             }
         }
@@ -103,7 +107,7 @@ impl<'a> Reader<'a> {
             let mut models = file.list("model_list").iter().map(|entry| Map::of(entry).map("litellm_params"));
             if self.is_served(&target) && !self.is_served(alias) {
                 let before = self.read.deployments.len();
-                self.by_name(alias, &target);
+                self.serve_as(alias, &target);
                 let chain = self.fallbacks.chain(&target);
                 self.read.deployments[before..].iter_mut().for_each(|added| added.failing.fallbacks.clone_from(&chain));
             } else if !models
@@ -132,7 +136,7 @@ impl<'a> Reader<'a> {
             chain.retain(|model| !paused.contains(model) && self.is_served(model));
             let Some((first, rest)) = chain.split_first() else { continue };
             let before = self.read.deployments.len();
-            self.by_name(name, first);
+            self.serve_as(name, first);
             for added in &mut self.read.deployments[before..] {
                 added.failing.fallbacks = rest.to_vec();
                 let access = Arc::make_mut(&mut added.access);
@@ -144,7 +148,7 @@ impl<'a> Reader<'a> {
 
     /// Serves the deployments of model `name` under `alias`. If only a wildcard matches `name`, its deployments are
     /// used. Returns whether any were found.
-    fn by_name(&mut self, alias: &str, name: &str) -> bool {
+    fn serve_as(&mut self, alias: &str, name: &str) -> bool {
         let all = &self.read.deployments;
 
         let mut found: Vec<(usize, String)> = Vec::new();
@@ -159,7 +163,7 @@ impl<'a> Reader<'a> {
             let mut patterns: Vec<(Wildcard, usize)> = patterns.collect();
             patterns.sort_by_key(|(wildcard, _)| Reverse(wildcard.specificity()));
             if let Some((first, _)) = pattern::find(&patterns, name) {
-                let beside = patterns.iter().filter(|(wildcard, _)| wildcard.is_beside(first));
+                let beside = patterns.iter().filter(|(wildcard, _)| wildcard.matches_same_names(first));
                 found.extend(beside.filter_map(|(wildcard, i)| Some((*i, wildcard.upstream_model(name)?))));
             }
         }

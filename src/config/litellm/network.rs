@@ -108,8 +108,8 @@ impl<'a> Reader<'a> {
     }
 
     fn not_checked(&mut self, name: &str) {
-        if !self.read.unseen.iter().any(|known| known == name) {
-            self.read.unseen.push(name.to_owned());
+        if !self.read.unchecked.iter().any(|known| known == name) {
+            self.read.unchecked.push(name.to_owned());
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::config::tree::Tree;
 const TOKEN: &str = "Write { command: gcloud auth print-access-token } or { file: /run/token }";
 
 /// LiteLLM callbacks that check or modify prompts and responses. They predate the `guardrails` section.
-const GUARDS: [&str; 12] = [
+const GUARDRAIL_CALLBACKS: [&str; 12] = [
     "presidio",
     "hide_secrets",
     "llamaguard_moderations",
@@ -28,10 +28,10 @@ const GUARDS: [&str; 12] = [
 ];
 
 /// The sections that configure checks on prompts and responses.
-pub(super) const GUARDED_BY: [&str; 3] = ["guardrails", "policies", "policy_attachments"];
+pub(super) const GUARDRAIL_SECTIONS: [&str; 3] = ["guardrails", "policies", "policy_attachments"];
 
 /// The access controls in `general_settings`, each with a description of the check that quotum does not perform.
-const CALLERS: [(&str, &str); 5] = [
+const ACCESS_CONTROLS: [(&str, &str); 5] = [
     ("custom_auth", "quotum does not run custom authentication"),
     ("enable_jwt_auth", "quotum does not check callers' JWTs"),
     ("enable_oauth2_auth", "quotum does not check callers' OAuth2 tokens"),
@@ -94,17 +94,17 @@ impl<'a> Reader<'a> {
         let without: Vec<String> = without.collect();
         let unchecked = "quotum does not run guardrails on prompts and responses";
         let mut found = vec![("guardrails", guards, "litellm_settings.callbacks".to_owned(), unchecked)];
-        let sections = GUARDED_BY.map(|name| (file.any(name), name.to_owned()));
+        let sections = GUARDRAIL_SECTIONS.map(|name| (file.any(name), name.to_owned()));
         let guardrails = sections.into_iter().chain([(module.any("guardrails"), "litellm_settings.guardrails".into())]);
         for (section, field) in guardrails {
             match section.map_or(Runs::Never, |section| Runs::of(&field, &section.value)) {
                 Runs::Never => {}
-                Runs::IfAsked => self.refuses_guardrails |= !without.iter().any(|name| name == "guardrails"),
+                Runs::OnRequest => self.rejects_guardrails |= !without.iter().any(|name| name == "guardrails"),
                 Runs::Always => found.push(("guardrails", section, field, unchecked)),
             }
         }
         found.extend(
-            CALLERS
+            ACCESS_CONTROLS
                 .map(|(name, effect)| ("custom_auth", general.any(name), format!("general_settings.{name}"), effect)),
         );
         for (what, value, field, effect) in found {
@@ -125,7 +125,7 @@ enum Runs {
     /// The guardrail is off or applies only to logs, and quotum does not log prompts.
     Never,
     /// Only for requests that ask for it.
-    IfAsked,
+    OnRequest,
     Always,
 }
 
@@ -135,7 +135,7 @@ impl Runs {
         match written {
             written if !protects(written) => Self::Never,
             // A policy runs only if a request names it. `policy_attachments` is checked separately.
-            _ if section == "policies" => Self::IfAsked,
+            _ if section == "policies" => Self::OnRequest,
             Tree::List(guardrails) if section != "policy_attachments" => {
                 guardrails.iter().map(Self::of_one).max().unwrap_or(Self::Never)
             }
@@ -158,8 +158,8 @@ impl Runs {
         }
         // Without a mode, LiteLLM runs it for every request. The legacy format has `callbacks` instead of a mode.
         let has_mode = ["mode", "callbacks"].into_iter().any(|name| terms.get(name).is_some());
-        match terms.any("default_on").map(|is_so| &is_so.value) {
-            None | Some(Tree::Nothing | Tree::Flag(false)) if has_mode => Self::IfAsked,
+        match terms.any("default_on").map(|flag| &flag.value) {
+            None | Some(Tree::Nothing | Tree::Flag(false)) if has_mode => Self::OnRequest,
             _ => Self::Always,
         }
     }
@@ -177,5 +177,5 @@ fn protects(value: &Tree) -> bool {
 
 /// Returns whether this names a callback that checks prompts or responses.
 fn is_guard(name: &Spanned<Tree>) -> bool {
-    text_of(&name.value).is_some_and(|name| GUARDS.contains(&&*name))
+    text_of(&name.value).is_some_and(|name| GUARDRAIL_CALLBACKS.contains(&&*name))
 }

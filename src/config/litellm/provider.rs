@@ -18,7 +18,7 @@ pub(super) struct Provider {
     /// The prefix added to a short model name.
     pub(super) model: &'static str,
     /// Whether `litellm_settings.api_base` applies to this provider.
-    pub(super) for_all: bool,
+    pub(super) uses_global_base: bool,
     /// The `litellm_settings` that may contain its API key. They take precedence over the variables.
     pub(super) settings: Vec<String>,
 }
@@ -36,7 +36,7 @@ pub(super) fn all() -> impl Iterator<Item = Provider> {
                 "base" => provider.bases = value.split(',').collect(),
                 "end" => provider.end = value,
                 "model" => provider.model = value,
-                "all" => provider.for_all = true,
+                "all" => provider.uses_global_base = true,
                 "settings" => provider.settings = value.split(',').map(str::to_owned).collect(),
                 _ => {}
             }
@@ -50,7 +50,7 @@ pub(super) fn named(name: &str) -> Option<Provider> {
 }
 
 /// Returns the provider whose default URL equals `base` or is a parent path of it.
-pub(super) fn at(base: &str) -> Option<Provider> {
+pub(super) fn by_url(base: &str) -> Option<Provider> {
     all().find(|provider| {
         let rest = provider.base.and_then(|own| base.strip_prefix(own));
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -175,7 +175,7 @@ pub(in crate::config) fn provider_of(
         (Some(provider), _) => (provider, named),
         (None, Some((first, model))) if is_known(first) => (first, model),
         (None, _) => {
-            let found = base.and_then(at).map(|provider| provider.name);
+            let found = base.and_then(by_url).map(|provider| provider.name);
             match found.or_else(|| of_model(named)) {
                 Some(provider) => (provider, named),
                 None if parts.is_some() => {

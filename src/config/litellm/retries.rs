@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::section::{Map, json_of};
 use super::{Entry, Reader};
 use crate::config::tree::Tree;
-use crate::config::{Failing, Fallbacks, Timeouts};
+use crate::config::{FailoverSettings, Fallbacks, Timeouts};
 
 /// The settings that are read in an entry's parameters, in `router_settings` and in `litellm_settings`.
 pub(super) const SETTINGS: [&str; 3] = ["num_retries", "allowed_fails", "cooldown_time"];
@@ -27,7 +27,7 @@ const KINDS: [(&str, &[u16]); 5] = [
 ];
 
 /// Upper bound for retry and failure counts.
-const MANY: f64 = 1_000.0;
+const MAX_COUNT: f64 = 1_000.0;
 
 impl<'a> Reader<'a> {
     /// Returns an entry's timeouts. LiteLLM has a single timeout, which its HTTP client applies to each wait on the
@@ -41,43 +41,43 @@ impl<'a> Reader<'a> {
             (router.get("timeout"), "router_settings.timeout".into()),
             (module.get("request_timeout"), "litellm_settings.request_timeout".into()),
         ];
-        let usual = Timeouts { keep_alive: self.keep_alive(), ..Timeouts::default() };
-        let Some((written, field)) = places.into_iter().find(|(written, _)| written.is_some()) else { return usual };
+        let default = Timeouts { keep_alive: self.keep_alive(), ..Timeouts::default() };
+        let Some((written, field)) = places.into_iter().find(|(written, _)| written.is_some()) else { return default };
         let seconds = self.number(written, &field, (0.001, 86_400.0));
         let timeout = seconds.map(Duration::from_secs_f64);
-        Timeouts { first_byte: timeout.unwrap_or(usual.first_byte), idle: timeout.unwrap_or(usual.idle), ..usual }
+        Timeouts { first_byte: timeout.unwrap_or(default.first_byte), idle: timeout.unwrap_or(default.idle), ..default }
     }
 
     /// Returns how long an idle connection is reused, which LiteLLM reads from its environment.
     fn keep_alive(&mut self) -> Duration {
         const VARIABLE: &str = "AIOHTTP_KEEPALIVE_TIMEOUT";
-        let usual = Timeouts::default().keep_alive;
-        let Some(text) = (self.env)(VARIABLE).filter(|text| !text.is_empty()) else { return usual };
+        let default = Timeouts::default().keep_alive;
+        let Some(text) = (self.env)(VARIABLE).filter(|text| !text.is_empty()) else { return default };
         let Ok(seconds) = text.trim().parse::<u32>() else {
             self.ignored.insert(format!("{VARIABLE} (not a whole number of seconds)"));
-            return usual;
+            return default;
         };
         Duration::from_secs(seconds.into())
     }
 
     /// Returns an entry's retry, cooldown and fallback settings.
-    pub(super) fn failing(&mut self, entry: &Entry<'_>, model: &str) -> Failing {
+    pub(super) fn failing(&mut self, entry: &Entry<'_>, model: &str) -> FailoverSettings {
         let file = *self.file;
         let router = file.map("router_settings");
         let module = file.map("litellm_settings");
         let [retries, allowed, cooldown] = SETTINGS.map(|name| {
             let places = [
-                (entry.about.get(name), entry.field(&format!(".model_info.{name}"))),
+                (entry.model_info.get(name), entry.field(&format!(".model_info.{name}"))),
                 (entry.param(name), entry.field(&format!(".litellm_params.{name}"))),
                 (router.get(name), format!("router_settings.{name}")),
                 (module.get(name), format!("litellm_settings.{name}")),
             ];
             let (written, field) = places.into_iter().find_map(|(written, field)| Some((written?, field)))?;
-            self.number(Some(written), &field, (0.0, if name == "cooldown_time" { 86_400.0 } else { MANY }))
+            self.number(Some(written), &field, (0.0, if name == "cooldown_time" { 86_400.0 } else { MAX_COUNT }))
         });
-        let (usual, retries_after) = self.retry_policy(model);
-        Failing {
-            retries: usual.unwrap_or(retries.unwrap_or_default() as u32),
+        let (default, retries_after) = self.retry_policy(model);
+        FailoverSettings {
+            retries: default.unwrap_or(retries.unwrap_or_default() as u32),
             retries_after,
             allowed: allowed.map(|allowed| allowed as u32),
             cooldown: cooldown.map(Duration::from_secs_f64),
@@ -95,7 +95,7 @@ impl<'a> Reader<'a> {
         let Some((section, policy)) = own.or_else(|| Some(("retry_policy", router.get("retry_policy")?))) else {
             return (None, BTreeMap::new());
         };
-        let mut usual = None;
+        let mut default = None;
         let mut after = BTreeMap::new();
         for (name, value) in Map::of(policy).entries() {
             let field = format!("router_settings.{section}.{name}");
@@ -109,15 +109,15 @@ impl<'a> Reader<'a> {
             if matches!(value.value, Tree::Nothing) {
                 continue;
             }
-            let Some(retries) = self.number(Some(value), &field, (0.0, MANY)).map(|retries| retries as u32) else {
+            let Some(retries) = self.number(Some(value), &field, (0.0, MAX_COUNT)).map(|retries| retries as u32) else {
                 continue;
             };
             match known.map_or(&[][..], |(_, statuses)| statuses) {
-                [] => usual = Some(retries),
+                [] => default = Some(retries),
                 statuses => after.extend(statuses.iter().map(|status| (*status, retries))),
             }
         }
-        (usual, after)
+        (default, after)
     }
 }
 

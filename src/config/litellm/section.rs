@@ -29,7 +29,7 @@ impl<'a> Map<'a> {
 
     /// Returns a field's value, unless it is `null` or a boolean.
     pub(super) fn get(self, name: &str) -> Option<&'a Spanned<Tree>> {
-        self.any(name).filter(|value| !value.value.is_other())
+        self.any(name).filter(|value| !value.value.is_bool_or_null())
     }
 
     pub(super) fn map(self, name: &str) -> Map<'a> {

@@ -16,7 +16,7 @@ use crate::pod::terms::{Problem, Terms, class_weights};
 impl<'a> Reader<'a> {
     /// Applies an entry's `model_info.quotum` settings to its deployment.
     pub(super) fn with_terms(&mut self, entry: &Entry<'a>, known: Deployment, base_model: Option<&str>) -> Deployment {
-        let Some(written) = entry.about.any("quotum") else { return known };
+        let Some(written) = entry.model_info.any("quotum") else { return known };
         let field = entry.field(".model_info.quotum");
         let value = self.resolved(written, &field);
         let terms = match Terms::read(&value) {
@@ -114,8 +114,8 @@ impl<'a> Reader<'a> {
                     self.ignored.insert(format!("{field} (the environment variable {unset} is not set)"));
                     return Value::Null;
                 }
-                let unseen = self.read.unseen.len();
-                self.text(Some(written), field).filter(|_| self.read.unseen.len() == unseen).into()
+                let unseen = self.read.unchecked.len();
+                self.text(Some(written), field).filter(|_| self.read.unchecked.len() == unseen).into()
             }
             other => json_of(other),
         }

@@ -170,8 +170,8 @@ impl Scan {
     fn add(&mut self, path: PathBuf, at: &Path, depth: usize) {
         self.entries += 1;
         match self.resolve(at).and_then(|real| Ok((fs::metadata(&real)?, real))) {
-            Ok((about, real)) if about.is_dir() => self.directories.push_back(Node { path, real, depth }),
-            Ok((about, real)) if about.is_file() => self.files.push(Node { path, real, depth }),
+            Ok((metadata, real)) if metadata.is_dir() => self.directories.push_back(Node { path, real, depth }),
+            Ok((metadata, real)) if metadata.is_file() => self.files.push(Node { path, real, depth }),
             Ok(_) => self.fail(path, "it is not a regular file".into()),
             // It was deleted after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !at.is_symlink() => {}
@@ -186,15 +186,15 @@ impl Scan {
             let hidden = file.path.iter().rev().take(file.depth).any(is_hidden);
             (is_optional(file), hidden, !is_yaml(file), file.depth, file.path.clone())
         });
-        let (mut files, mut seen, mut room) = (Vec::new(), BTreeSet::new(), MAX_BYTES);
+        let (mut files, mut seen, mut remaining) = (Vec::new(), BTreeSet::new(), MAX_BYTES);
         for file in self.files.iter().filter(|file| seen.insert(&file.real)) {
             let is_optional = is_optional(file);
-            let most = if is_yaml(file) { MAX_BYTES } else { MAX_OTHER_BYTES };
-            let bytes = match contents(&file.real, if is_optional { most.min(room) } else { most }) {
+            let max_bytes = if is_yaml(file) { MAX_BYTES } else { MAX_OTHER_BYTES };
+            let bytes = match contents(&file.real, if is_optional { max_bytes.min(remaining) } else { max_bytes }) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 bytes => bytes.map_err(|error| error.to_string()),
             };
-            room -= bytes.as_ref().ok().filter(|_| is_optional).map_or(0, |bytes| bytes.len() as u64);
+            remaining -= bytes.as_ref().ok().filter(|_| is_optional).map_or(0, |bytes| bytes.len() as u64);
             files.push(RuleFile { path: file.path.clone(), is_optional, bytes });
         }
         files.append(&mut self.failures);
@@ -210,9 +210,9 @@ fn list(directory: &Path) -> io::Result<BTreeMap<OsString, PathBuf>> {
     fs::read_dir(directory)?.map(|entry| entry.map(|entry| (entry.file_name(), entry.path()))).collect()
 }
 
-fn contents(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+fn contents(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let (file, mut bytes) = (fs::File::open(path)?, Vec::new());
-    if file.metadata()?.len() > most || file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
+    if file.metadata()?.len() > max_bytes || file.take(max_bytes + 1).read_to_end(&mut bytes)? as u64 > max_bytes {
         return Err(io::Error::other("it is too large for a rule file"));
     }
     Ok(bytes)

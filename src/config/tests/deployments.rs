@@ -9,8 +9,8 @@ use crate::layer::parts::Counted;
 #[test]
 fn upstream_with_invalid_port_or_fragment_is_rejected() {
     for wrong in ["http://127.0.0.1:99999/v1", "http://h:/v1", "http://[::1]:70000/v1", "http://h/v1#x"] {
-        let told = problems(&one_deployment("").replace("http://127.0.0.1:1/v1", wrong));
-        assert!(told.contains("deployments[0].upstream: "), "{wrong}: {told}");
+        let message = problems(&one_deployment("").replace("http://127.0.0.1:1/v1", wrong));
+        assert!(message.contains("deployments[0].upstream: "), "{wrong}: {message}");
     }
     for right in ["http://127.0.0.1/v1", "http://[::1]/v1", "https://h4/v1", "http://h:65535"] {
         assert!(read(&one_deployment("").replace("http://127.0.0.1:1/v1", right)).is_ok(), "{right}");
@@ -33,36 +33,36 @@ fn default_id_ignores_the_url_query() {
 #[test]
 fn duplicate_ids_are_rejected() {
     let one = "  - { id: a, model: m, upstream: 'http://h/v1', limits: [{ unit: tokens, amount: 1, window: 1s }] }\n";
-    let told = problems(&format!("deployments:\n{one}{one}"));
+    let message = problems(&format!("deployments:\n{one}{one}"));
     assert!(
-        told.contains("deployments[1].id") && told.contains("is already used by the deployment at q.yaml:2:"),
-        "{told}"
+        message.contains("deployments[1].id") && message.contains("is already used by the deployment at q.yaml:2:"),
+        "{message}"
     );
 }
 
 #[test]
 fn out_of_range_weight_or_order_is_rejected() {
     for (wrong, least) in [("weight: -1", "0"), ("order: -1000001", "-1000000"), ("weight: 1000001", "0")] {
-        let told = problems(&one_deployment(&format!("    {wrong}\n")));
+        let message = problems(&one_deployment(&format!("    {wrong}\n")));
         let range = format!("must lie between {least} and 1000000");
-        assert!(told.contains("q.yaml:7:") && told.contains(&range), "{told}");
+        assert!(message.contains("q.yaml:7:") && message.contains(&range), "{message}");
     }
 }
 
 #[test]
 fn limits_of_zero_or_less_are_rejected() {
     for amount in ["0", "-5"] {
-        let told = problems(&one_deployment("").replace("amount: 100", &format!("amount: {amount}")));
-        assert!(told.contains("deployments[0].limits[0].amount") && told.contains("at least 1"), "{told}");
+        let message = problems(&one_deployment("").replace("amount: 100", &format!("amount: {amount}")));
+        assert!(message.contains("deployments[0].limits[0].amount") && message.contains("at least 1"), "{message}");
     }
-    let told = problems(&one_deployment("").replace("window: 60s", "window: 0s"));
-    assert!(told.contains("limits[0].window"), "{told}");
+    let message = problems(&one_deployment("").replace("window: 60s", "window: 0s"));
+    assert!(message.contains("limits[0].window"), "{message}");
 }
 
 #[test]
 fn duplicate_limits_are_rejected() {
-    let told = problems(&one_deployment("      - { unit: tokens, amount: 5, window: 60s }\n"));
-    assert!(told.contains("limits[1]") && told.contains("duplicates an earlier limit"), "{told}");
+    let message = problems(&one_deployment("      - { unit: tokens, amount: 5, window: 60s }\n"));
+    assert!(message.contains("limits[1]") && message.contains("duplicates an earlier limit"), "{message}");
 }
 
 #[test]
@@ -73,8 +73,8 @@ fn shared_limits_must_be_identical() {
         )
     };
     assert!(read(&format!("deployments:\n{}{}", one("a", 5), one("b", 5))).is_ok());
-    let told = problems(&format!("deployments:\n{}{}", one("a", 5), one("b", 6)));
-    assert!(told.contains("deployments[1].limits") && told.contains("shares the limit `shared`"), "{told}");
+    let message = problems(&format!("deployments:\n{}{}", one("a", 5), one("b", 6)));
+    assert!(message.contains("deployments[1].limits") && message.contains("shares the limit `shared`"), "{message}");
 }
 
 #[test]
@@ -86,9 +86,9 @@ fn shared_limits_must_have_the_same_mode() {
     };
     let elastic = "{ elastic: { beta: 0.1 } }";
     assert!(read(&format!("deployments:\n{}{}", one("a", elastic), one("b", elastic))).is_ok());
-    let told = problems(&format!("deployments:\n{}{}", one("a", elastic), one("b", "strict")));
-    assert!(told.contains("deployments[1].mode: shares the limit `s` with deployment `a`"), "{told}");
-    assert!(told.contains("elastic with beta 0.1"), "{told}");
+    let message = problems(&format!("deployments:\n{}{}", one("a", elastic), one("b", "strict")));
+    assert!(message.contains("deployments[1].mode: shares the limit `s` with deployment `a`"), "{message}");
+    assert!(message.contains("elastic with beta 0.1"), "{message}");
 }
 
 #[test]
@@ -114,8 +114,8 @@ fn explicit_wait_also_applies_to_bursts_in_both_formats() {
 
 #[test]
 fn edge_over_a_quarter_of_the_window_is_rejected() {
-    let told = problems(&one_deployment("    edge: 500ms\n").replace("window: 60s", "window: 1s"));
-    assert!(told.contains("deployments[0].edge") && told.contains("250ms"), "{told}");
+    let message = problems(&one_deployment("    edge: 500ms\n").replace("window: 60s", "window: 1s"));
+    assert!(message.contains("deployments[0].edge") && message.contains("250ms"), "{message}");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn every_mode_is_parsed() {
 
 #[test]
 fn invalid_mode_is_rejected_with_an_example() {
-    for (text, place, told) in [
+    for (text, place, message) in [
         ("lax", "q.yaml:7:11: deployments[0].mode: `lax` is not one of: strict", "beta: 0.05"),
         ("elastic", "q.yaml:7:11: deployments[0].mode: `elastic` needs its beta", "{ elastic: { beta: 0.05 } }"),
         ("sum", "q.yaml:7:11: deployments[0].mode: `sum` needs its margin", "{ sum: { margin: auto } }"),
@@ -172,7 +172,7 @@ fn invalid_mode_is_rejected_with_an_example() {
         ("5", "deployments[0].mode: `5` is not a mode", "strict"),
     ] {
         let problems = problems(&one_deployment(&format!("    mode: {text}\n")));
-        assert!(problems.contains(place) && problems.contains(told), "{text}: {problems}");
+        assert!(problems.contains(place) && problems.contains(message), "{text}: {problems}");
         assert_eq!(problems.lines().filter(|line| !line.contains("is not a setting")).count(), 1, "{problems}");
     }
 }
@@ -181,8 +181,8 @@ fn invalid_mode_is_rejected_with_an_example() {
 fn sum_mode_rejects_buckets() {
     let text = one_deployment("    mode: { sum: { margin: auto } }\n")
         .replace("window: 60s", "window: 60s, kind: { bucket: { burst: 100 } }");
-    let told = problems(&text);
-    assert!(told.contains("deployments[0].mode: `sum` cannot be used with `bucket` limits"), "{told}");
+    let message = problems(&text);
+    assert!(message.contains("deployments[0].mode: `sum` cannot be used with `bucket` limits"), "{message}");
 }
 
 #[test]
@@ -222,9 +222,9 @@ fn invalid_window_kind_gives_field_and_reason() {
         ("kind: { day: { time_zone: Middle/Earth } }", "limits[0].kind", "Middle/Earth"),
         ("kind: fixed", "limits[0].window", "is missing"),
     ] {
-        let told = problems(&one_deployment("").replace("window: 60s", written));
-        assert!(told.contains(field) && told.contains(why), "{written}: {told}");
-        assert_eq!(told.lines().count(), 1, "{written}: {told}");
+        let message = problems(&one_deployment("").replace("window: 60s", written));
+        assert!(message.contains(field) && message.contains(why), "{written}: {message}");
+        assert_eq!(message.lines().count(), 1, "{written}: {message}");
     }
 }
 
@@ -262,11 +262,11 @@ fn check_config_suggests_a_provider() {
         let config = read(&text).unwrap();
         profile::missing(config.deployments.iter().map(|deployment| &**deployment)).concat()
     };
-    let told = missing("https://api.openai.com", "");
+    let message = missing("https://api.openai.com", "");
     assert!(
-        told.contains("`provider: openai`")
-            && told.contains("on a to count usage as the provider does: limits without a `kind` refill"),
-        "{told}"
+        message.contains("`provider: openai`")
+            && message.contains("on a to count usage as the provider does: limits without a `kind` refill"),
+        "{message}"
     );
     assert!(missing("https://acme.openai.azure.com/openai", "").contains("provider: azure`"));
     assert!(missing("https://bedrock-runtime.eu-west-1.amazonaws.com", "").contains("output tokens count 5x"));
@@ -306,8 +306,8 @@ fn invalid_classes_are_rejected() {
             "deployments[0].classes: has too many classes: at most 8 are allowed besides `default`",
         ),
     ] {
-        let told = problems(&classes(wrong));
-        assert!(told.contains(why), "{told}");
+        let message = problems(&classes(wrong));
+        assert!(message.contains(why), "{message}");
     }
     let one = |id: &str, classes: &str| {
         let limit = "limits: [{ unit: tokens, amount: 1, window: 1s }]";
@@ -315,11 +315,11 @@ fn invalid_classes_are_rejected() {
             "  - {{ id: {id}, model: m, upstream: 'http://h/v1', limit_id: l, {limit}, classes: {{ {classes} }} }}\n"
         )
     };
-    let told = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: { guaranteed: 5% }")));
-    assert!(told.contains("but has different `classes`"), "{told}");
-    let told = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: 2")));
+    let message = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: { guaranteed: 5% }")));
+    assert!(message.contains("but has different `classes`"), "{message}");
+    let message = problems(&format!("deployments:\n{}{}", one("a", "p: 1"), one("b", "p: 2")));
     assert!(
-        told.contains("deployments[1].limits: shares the limit `l` with deployment `a` but has different `classes`"),
-        "{told}"
+        message.contains("deployments[1].limits: shares the limit `l` with deployment `a` but has different `classes`"),
+        "{message}"
     );
 }

@@ -15,8 +15,8 @@ fn unusable_variable_prevents_startup() {
     ] {
         let set = [plane[0], plane[1], (name, value)];
         let variable = |name: &str| set.iter().find(|(set, _)| *set == name).map(|(_, value)| (*value).to_owned());
-        let told = parse("rls: {}", "q.yaml", &variable, &Flags::default()).expect_err(name).to_string();
-        assert!(told.contains(name) && told.contains(why), "{told}");
-        assert_eq!(told.lines().count(), 1, "{told}");
+        let message = parse("rls: {}", "q.yaml", &variable, &Flags::default()).expect_err(name).to_string();
+        assert!(message.contains(name) && message.contains(why), "{message}");
+        assert_eq!(message.lines().count(), 1, "{message}");
     }
 }

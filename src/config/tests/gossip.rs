@@ -6,17 +6,17 @@ use super::*;
 fn static_list_must_include_this_pod() {
     let gossip = |rest: &str| format!("gossip: {{ insecure: true, {rest} }}\n{}", one_deployment(""));
     for not_one in ["seeds: ['192.0.2.7:7946']", "seeds: ['127.0.0.1:7946', '127.0.0.2:7946']"] {
-        let told = problems(&gossip(not_one));
-        assert!(told.contains("gossip.seeds") && told.contains("gossip.advertise"), "{told}");
+        let message = problems(&gossip(not_one));
+        assert!(message.contains("gossip.seeds") && message.contains("gossip.advertise"), "{message}");
     }
-    let told = problems(&gossip("seeds: ['127.0.0.1:7946'], advertise: '127.0.0.1:7947'"));
-    assert!(told.contains("is not in it"), "{told}");
-    let told = problems(&gossip("seeds: ['127.0.0.1:7946'], advertise: '127.0.0.1:7946', listen: '127.0.0.1:0'"));
-    assert!(told.contains("not 0"), "{told}");
-    let told = problems(&gossip("seeds: ['127.0.0.1:7946', 'headless:7946']"));
-    assert!(told.contains("gossip.seeds") && told.contains("headless"), "{told}");
-    let told = problems(&gossip("seeds: ['nonsense']"));
-    assert!(told.contains("gossip.seeds[0]") && told.contains("not host:port"), "{told}");
+    let message = problems(&gossip("seeds: ['127.0.0.1:7946'], advertise: '127.0.0.1:7947'"));
+    assert!(message.contains("is not in it"), "{message}");
+    let message = problems(&gossip("seeds: ['127.0.0.1:7946'], advertise: '127.0.0.1:7946', listen: '127.0.0.1:0'"));
+    assert!(message.contains("not 0"), "{message}");
+    let message = problems(&gossip("seeds: ['127.0.0.1:7946', 'headless:7946']"));
+    assert!(message.contains("gossip.seeds") && message.contains("headless"), "{message}");
+    let message = problems(&gossip("seeds: ['nonsense']"));
+    assert!(message.contains("gossip.seeds[0]") && message.contains("not host:port"), "{message}");
 }
 
 #[test]
@@ -43,15 +43,15 @@ fn advertised_ip_gets_the_listening_port() {
     }
     for wrong in ["10.0.0", "0.0.0.0", "::", "pod-a"] {
         let env = |name: &str| (name == "QUOTUM_GOSSIP_ADVERTISE").then(|| wrong.to_owned());
-        let told = parse(&one_deployment(""), "q.yaml", &env, &Flags::default()).unwrap_err().to_string();
-        assert!(told.contains("QUOTUM_GOSSIP_ADVERTISE") && told.contains("IP and"), "{told}");
+        let message = parse(&one_deployment(""), "q.yaml", &env, &Flags::default()).unwrap_err().to_string();
+        assert!(message.contains("QUOTUM_GOSSIP_ADVERTISE") && message.contains("IP and"), "{message}");
     }
 }
 
 #[test]
 fn gossip_without_a_key_stays_on_loopback() {
-    let told = problems(&format!("gossip: {{ seeds: ['headless:7946'] }}\n{}", one_deployment("")));
-    assert!(told.contains("gossip.key_file") && told.contains("insecure"), "{told}");
+    let message = problems(&format!("gossip: {{ seeds: ['headless:7946'] }}\n{}", one_deployment("")));
+    assert!(message.contains("gossip.key_file") && message.contains("insecure"), "{message}");
     let loopback = format!("gossip: {{ seeds: ['headless:7946'], listen: '127.0.0.1:0' }}\n{}", one_deployment(""));
     assert!(read(&loopback).is_ok());
 }
@@ -72,13 +72,13 @@ fn api_server_discovery_requires_kubernetes() {
     let alone = name.replace("seeds: ['quotum-headless:7946'], ", "");
     assert!(read(&alone).unwrap().gossip.pods.is_some());
     assert!(read(&alone.replace("insecure: true, ", "")).unwrap_err().to_string().contains("gossip.key_file"));
-    for (from, to, told) in [
+    for (from, to, message) in [
         ("quotum-headless:7946", "10.0.0.1:7946", "cannot be combined with a static list"),
         ("app=quotum", "quotum", "found no label selector in `quotum`"),
         ("app=quotum", "app=quotum, b=c", "found no label selector"),
     ] {
         let problems = read(&name.replace(from, to)).unwrap_err().to_string();
-        assert!(problems.contains("gossip.pods") && problems.contains(told), "{problems}");
+        assert!(problems.contains("gossip.pods") && problems.contains(message), "{problems}");
     }
     let outside = problems(&format!("{name}{}", one_deployment("")));
     assert!(outside.contains("KUBERNETES_SERVICE_HOST"), "{outside}");

@@ -4,27 +4,27 @@ use super::*;
 
 #[test]
 fn every_problem_names_file_line_and_field() {
-    let told = problems(&one_deployment("    wait: soon\n    mode: lax\n"));
-    assert!(told.contains("q.yaml:7:11: deployments[0].wait: `soon` is not a duration"), "{told}");
-    assert!(told.contains("q.yaml:8:11: deployments[0].mode: `lax` is not one of"), "{told}");
+    let message = problems(&one_deployment("    wait: soon\n    mode: lax\n"));
+    assert!(message.contains("q.yaml:7:11: deployments[0].wait: `soon` is not a duration"), "{message}");
+    assert!(message.contains("q.yaml:8:11: deployments[0].mode: `lax` is not one of"), "{message}");
 }
 
 #[test]
 fn unknown_field_is_an_error_with_its_line() {
-    let told = problems(&one_deployment("    limit: 5\n"));
-    assert!(told.starts_with("q.yaml:7:") && told.contains("limit"), "{told}");
+    let message = problems(&one_deployment("    limit: 5\n"));
+    assert!(message.starts_with("q.yaml:7:") && message.contains("limit"), "{message}");
 }
 
 #[test]
 fn wrong_type_gives_line_and_field() {
-    let told = problems(&one_deployment("    default_max_tokens: many\n"));
-    assert!(told.starts_with("q.yaml:7:") && told.contains("default_max_tokens"), "{told}");
+    let message = problems(&one_deployment("    default_max_tokens: many\n"));
+    assert!(message.starts_with("q.yaml:7:") && message.contains("default_max_tokens"), "{message}");
 }
 
 #[test]
 fn error_names_the_right_field_within_a_line() {
-    let told = problems(&one_deployment("").replace("100", "1e3"));
-    assert!(told.starts_with("q.yaml:6:33: deployments[0].limits[0].amount: "), "{told}");
+    let message = problems(&one_deployment("").replace("100", "1e3"));
+    assert!(message.starts_with("q.yaml:6:33: deployments[0].limits[0].amount: "), "{message}");
 }
 
 #[test]
@@ -43,16 +43,16 @@ fn missing_field_is_named() {
     ] {
         let text = one_deployment("    wait: 20ms\n");
         assert!(text.contains(line), "{line}");
-        let told = problems(&text.replace(line, ""));
-        assert!(told.starts_with(field) && told.contains(why), "{told}");
-        assert_eq!(told.lines().count(), 1, "{told}");
+        let message = problems(&text.replace(line, ""));
+        assert!(message.starts_with(field) && message.contains(why), "{message}");
+        assert_eq!(message.lines().count(), 1, "{message}");
     }
 }
 
 #[test]
 fn all_missing_fields_are_reported() {
-    let told = problems("deployments:\n  - id: a\n    limits: [{}]\n");
-    let fields: Vec<&str> = told.lines().map(|line| line.split(": ").nth(1).unwrap()).collect();
+    let message = problems("deployments:\n  - id: a\n    limits: [{}]\n");
+    let fields: Vec<&str> = message.lines().map(|line| line.split(": ").nth(1).unwrap()).collect();
     let (model, upstream) = ("deployments[0].model", "deployments[0].upstream");
     let limit = ["unit", "amount", "window"].map(|field| format!("deployments[0].limits[0].{field}"));
     assert_eq!(fields, [model, upstream, &limit[0], &limit[1], &limit[2]]);
@@ -74,32 +74,35 @@ fn error_gives_the_full_field_path() {
         (format!("{two} unit: tokens, amount: 5, windows: 1s }}] }}\n"), "deployments[1].limits[0].windows: unknown"),
         (format!("{two} unit: tokens, amount: many, window: 1s }}] }}\n"), "deployments[1].limits[0].amount: "),
     ] {
-        let told = problems(&text);
-        assert!(told.contains(place), "{told}");
-        assert_eq!(told.lines().count(), 1, "{told}");
+        let message = problems(&text);
+        assert!(message.contains(place), "{message}");
+        assert_eq!(message.lines().count(), 1, "{message}");
     }
     // A key that is not a plain identifier may be a misplaced secret.
-    let told = read("node: { 'sk-secret 1': { a: 1 } }\n").unwrap_err().places();
-    assert_eq!(told, "q.yaml:1:9: node");
+    let message = read("node: { 'sk-secret 1': { a: 1 } }\n").unwrap_err().places();
+    assert_eq!(message, "q.yaml:1:9: node");
     assert!(problems("node: {\n").starts_with("q.yaml:"));
 }
 
 #[test]
 fn all_typos_are_reported_with_suggestions() {
     let text = "deployment: []\ngossip:\n  cluste: a\nadmin:\n  listen: [1]\ndeployments:\n  - model: m\n    tpm: 5\n";
-    let told = problems(text);
+    let message = problems(text);
     for (field, advice) in [("deployment", "did you mean deployments?"), ("gossip.cluste", "did you mean cluster?")] {
-        assert!(told.lines().any(|line| line.contains(&format!(" {field}: ")) && line.contains(advice)), "{told}");
+        assert!(
+            message.lines().any(|line| line.contains(&format!(" {field}: ")) && line.contains(advice)),
+            "{message}"
+        );
     }
-    let told = problems(&one_deployment("    tpm: 5\n"));
-    assert!(told.contains("Write limits: [{ unit: tokens"), "{told}");
-    let told = problems(&one_deployment("").replace("/v1", "/v1/chat/completions"));
-    assert!(told.contains("Remove `/chat/completions` from the end"), "{told}");
+    let message = problems(&one_deployment("    tpm: 5\n"));
+    assert!(message.contains("Write limits: [{ unit: tokens"), "{message}");
+    let message = problems(&one_deployment("").replace("/v1", "/v1/chat/completions"));
+    assert!(message.contains("Remove `/chat/completions` from the end"), "{message}");
 }
 
 #[test]
 fn common_syntax_errors_get_one_plain_message() {
-    for (text, told) in [
+    for (text, message) in [
         (
             one_deployment("").replace("amount: 100", "amount: 100,000"),
             "q.yaml:6:37: deployments[0].limits[0].000: looks like part of a number with a comma. Write only digits, such as 100000",
@@ -109,7 +112,7 @@ fn common_syntax_errors_get_one_plain_message() {
         ("- a\n".into(), "is not a YAML mapping. Start the file with `deployments:`"),
     ] {
         let problems = problems(&text);
-        assert!(problems.contains(told) && problems.lines().count() == 1, "{problems}");
+        assert!(problems.contains(message) && problems.lines().count() == 1, "{problems}");
     }
 }
 
@@ -124,16 +127,16 @@ fn config_can_be_read_from_a_pipe() {
 
 #[test]
 fn missing_variable_is_named() {
-    let told = problems(&one_deployment("    api_key: os.environ/NO_SUCH_KEY\n"));
-    assert!(told.contains("deployments[0].api_key") && told.contains("NO_SUCH_KEY"), "{told}");
+    let message = problems(&one_deployment("    api_key: os.environ/NO_SUCH_KEY\n"));
+    assert!(message.contains("deployments[0].api_key") && message.contains("NO_SUCH_KEY"), "{message}");
 }
 
 #[test]
 fn errors_never_show_secrets() {
-    let told = problems(
+    let message = problems(
         &one_deployment("    api_key: sk-secret\n    wait: soon\n").replace("http://", "http://user:sk-pass@"),
     );
-    assert!(!told.contains("sk-secret") && !told.contains("sk-pass"), "{told}");
+    assert!(!message.contains("sk-secret") && !message.contains("sk-pass"), "{message}");
 }
 
 #[test]
@@ -152,20 +155,20 @@ fn binary_key_file_exits_with_64() {
     let error = read(&text).unwrap_err();
     std::fs::remove_file(&path).unwrap();
     assert_eq!(error.exit_code(), 64, "{error}");
-    let told = format!("gossip.key_file: {} is in UTF-16", path.display());
-    assert!(error.to_string().contains(&told), "{error}");
+    let message = format!("gossip.key_file: {} is in UTF-16", path.display());
+    assert!(error.to_string().contains(&message), "{error}");
 }
 
 #[test]
 fn wrong_encoding_is_explained() {
     let path = std::env::temp_dir().join(format!("quotum-encoding-{}.yaml", std::process::id()));
-    let told = |bytes: &[u8]| {
+    let message = |bytes: &[u8]| {
         std::fs::write(&path, bytes).unwrap();
         load(Some(&path), &|_| None, &Flags::default()).map(|config| config.deployments.len())
     };
     let text = one_deployment("");
     let wide: Vec<u8> = "\u{feff}a: 1".encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let results = [told(format!("\u{feff}{text}").as_bytes()), told(&wide), told(b"a: 1\n# caf\xe9\n")];
+    let results = [message(format!("\u{feff}{text}").as_bytes()), message(&wide), message(b"a: 1\n# caf\xe9\n")];
     std::fs::remove_file(&path).unwrap();
     let [marked, wide, old] = results;
     assert_eq!(marked, Ok(1));
@@ -176,12 +179,15 @@ fn wrong_encoding_is_explained() {
 #[test]
 fn invalid_clock_ahead_names_its_source() {
     for (wrong, why) in [("soon", "is not a duration"), ("3s", "2s")] {
-        let told = problems(&format!("node: {{ clock_ahead: {wrong} }}\n{}", one_deployment("")));
-        assert!(told.starts_with("q.yaml:1:") && told.contains("node.clock_ahead") && told.contains(why), "{told}");
+        let message = problems(&format!("node: {{ clock_ahead: {wrong} }}\n{}", one_deployment("")));
+        assert!(
+            message.starts_with("q.yaml:1:") && message.contains("node.clock_ahead") && message.contains(why),
+            "{message}"
+        );
         let env = |name: &str| (name == "QUOTUM_CLOCK_AHEAD").then(|| wrong.to_owned());
-        let told = parse(&one_deployment(""), "q.yaml", &env, &Flags::default())
+        let message = parse(&one_deployment(""), "q.yaml", &env, &Flags::default())
             .expect_err("the value should be rejected")
             .to_string();
-        assert!(told.contains("QUOTUM_CLOCK_AHEAD") && told.contains(why), "{told}");
+        assert!(message.contains("QUOTUM_CLOCK_AHEAD") && message.contains(why), "{message}");
     }
 }

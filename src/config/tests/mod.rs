@@ -91,8 +91,8 @@ fn without_a_file_the_stub_is_served_on_loopback() {
 #[test]
 fn file_without_deployments_does_not_serve_the_stub() {
     for text in ["", "proxy: { listen: '127.0.0.1:0' }\n", "deployments: []\n"] {
-        let told = problems(text);
-        assert!(told.contains("deployments"), "{told}");
+        let message = problems(text);
+        assert!(message.contains("deployments"), "{message}");
     }
 }
 
@@ -118,16 +118,16 @@ fn empty_section_uses_defaults() {
     let emptied = "node:\ngossip:\n  # seeds: [a]\nproxy:\n  tls:\n  timeouts:\n  open:\n  max_body:\nadmin: null\n";
     let text = format!("{emptied}{}", one_deployment("    timeouts:\n    weights: ~\n    mode:\n    order:\n"));
     assert_eq!(format!("{:?}", read(&text).unwrap()), usual);
-    let told = problems("deployments:\n");
-    assert!(told.contains("deployments: no deployment is listed"), "{told}");
-    let told = problems("---\n");
-    assert!(told.contains("deployments: no deployment is listed"), "{told}");
+    let message = problems("deployments:\n");
+    assert!(message.contains("deployments: no deployment is listed"), "{message}");
+    let message = problems("---\n");
+    assert!(message.contains("deployments: no deployment is listed"), "{message}");
 }
 
 #[test]
 fn unauthenticated_public_port_requires_open() {
-    let told = problems(&format!("proxy: {{ listen: '0.0.0.0:4000' }}\n{}", one_deployment("")));
-    assert!(told.contains("proxy.listen") && told.contains("proxy.open: true"), "{told}");
+    let message = problems(&format!("proxy: {{ listen: '0.0.0.0:4000' }}\n{}", one_deployment("")));
+    assert!(message.contains("proxy.listen") && message.contains("proxy.open: true"), "{message}");
     assert!(read(&format!("proxy: {{ listen: '0.0.0.0:4000', open: true }}\n{}", one_deployment(""))).is_ok());
 }
 
@@ -139,9 +139,9 @@ fn linger_and_drain_come_from_file_and_environment() {
     let env = |name: &str| (name == "QUOTUM_DRAIN").then(|| "2m".to_owned());
     let config = parse(&text, "q.yaml", &env, &Flags::default()).unwrap();
     assert_eq!((config.proxy.linger, config.proxy.drain), (Duration::from_secs(5), Some(Duration::from_secs(120))));
-    let told = problems(&format!("proxy: {{ linger: 2h, drain: 1ms }}\n{}", one_deployment("")));
-    assert!(told.contains("proxy.linger: `2h` is out of range"), "{told}");
-    assert!(told.contains("proxy.drain: `1ms` is out of range"), "{told}");
+    let message = problems(&format!("proxy: {{ linger: 2h, drain: 1ms }}\n{}", one_deployment("")));
+    assert!(message.contains("proxy.linger: `2h` is out of range"), "{message}");
+    assert!(message.contains("proxy.drain: `1ms` is out of range"), "{message}");
 }
 
 #[test]
@@ -187,15 +187,15 @@ fn precedence_holds_for_every_flag() {
         let written = if name.starts_with("seeds") { "seeds: [\"/none/\\x01\"]" } else { "\"/none/\\x01\"" };
         let written = if name.starts_with("seeds") { written.to_owned() } else { format!("{name}: {written}") };
         let text = format!("{section}: {{ {written} }}\n{}", one_deployment(""));
-        let told = |has_flag: bool, in_env: &'static str| {
+        let message = |has_flag: bool, in_env: &'static str| {
             let mut flags = Flags::default();
             set(&mut flags, has_flag.then(|| WRONG.to_owned()));
             let env = |name: &str| (name == variable && !in_env.is_empty()).then(|| in_env.to_owned());
             parse(&text, "q.yaml", &env, &flags).unwrap_err().to_string()
         };
-        assert!(told(true, WRONG).starts_with(&format!("flag: {flag}: ")), "{}", told(true, WRONG));
-        assert!(told(false, WRONG).starts_with(&format!("environment: {variable}: ")), "{}", told(false, WRONG));
-        let by_file = told(false, "");
+        assert!(message(true, WRONG).starts_with(&format!("flag: {flag}: ")), "{}", message(true, WRONG));
+        assert!(message(false, WRONG).starts_with(&format!("environment: {variable}: ")), "{}", message(false, WRONG));
+        let by_file = message(false, "");
         assert!(by_file.starts_with("q.yaml:1:") && by_file.contains(field), "{by_file}");
     }
 }

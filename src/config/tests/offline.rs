@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns the warnings or errors of `quotum check-config --offline` for a text.
-fn by_itself(text: &str) -> Result<Vec<String>, String> {
+fn check_text_offline(text: &str) -> Result<Vec<String>, String> {
     let path = std::env::temp_dir().join(format!("quotum-offline-{}-{:x}", std::process::id(), text.as_ptr() as usize));
     std::fs::write(&path, text).unwrap();
     let checked = check_offline(&path);
@@ -23,7 +23,7 @@ fn offline_check_skips_variables_and_files() {
         one_deployment("    api_key: os.environ/NO_SUCH_KEY\n")
     );
     assert_eq!(read(&text).unwrap_err().exit_code(), 64);
-    let remarks = by_itself(&text).unwrap();
+    let remarks = check_text_offline(&text).unwrap();
     assert_eq!(remarks.len(), 1);
     for unseen in [
         "q.yaml: not checked offline: ",
@@ -39,14 +39,18 @@ fn offline_check_skips_variables_and_files() {
     }
     // Settings that the pod's environment may supply are not required: its own address, the key file and the seeds.
     for gossip in ["seeds: ['10.0.0.1:7946', '10.0.0.2:7946']", "seeds: ['a:7946']", "pods: 'app=quotum'"] {
-        assert_eq!(by_itself(&format!("gossip: {{ {gossip} }}\n{}", one_deployment(""))), Ok(Vec::new()), "{gossip}");
+        assert_eq!(
+            check_text_offline(&format!("gossip: {{ {gossip} }}\n{}", one_deployment(""))),
+            Ok(Vec::new()),
+            "{gossip}"
+        );
     }
-    assert_eq!(by_itself("proxy: { listen: '[::]:4000' }\nlitellm_config: /none/l.yaml\n").unwrap().len(), 1);
+    assert_eq!(check_text_offline("proxy: { listen: '[::]:4000' }\nlitellm_config: /none/l.yaml\n").unwrap().len(), 1);
 }
 
 #[test]
 fn offline_check_reports_errors_in_the_text() {
-    for (text, told) in [
+    for (text, expected) in [
         (
             "gossip: { pods: 'app=quotum', seeds: ['10.0.0.1:7946'] }\n".to_owned(),
             "gossip.pods: cannot be combined with a static list",
@@ -56,14 +60,16 @@ fn offline_check_reports_errors_in_the_text() {
         ("proxy: { tls: { key: /none/key } }\n".into(), "proxy.tls: needs both files"),
         ("gossip: { interval: soon, key_file: /none/key }\n".into(), "gossip.interval: `soon` is not a duration"),
     ] {
-        let problems = by_itself(&format!("{text}{}", one_deployment(""))).unwrap_err();
-        assert!(problems.contains(told), "{problems}");
+        let problems = check_text_offline(&format!("{text}{}", one_deployment(""))).unwrap_err();
+        assert!(problems.contains(expected), "{problems}");
         assert_eq!(problems.lines().count(), 1, "{problems}");
     }
     let litellm = "model_list:\n  - model_name: m\n    litellm_params: { model: os.environ/M, api_base: os.environ/BASE, \
                    api_key: os.environ/KEY, rpm: os.environ/RPM }\n    model_info: { id: os.environ/ID }\n\
                    general_settings: { master_key: os.environ/MASTER }\n";
-    let remarks = by_itself(litellm).unwrap();
+    let remarks = check_text_offline(litellm).unwrap();
     assert!(remarks[0].contains("model_list[0].litellm_params.rpm (os.environ/RPM)"), "{remarks:?}");
-    assert!(by_itself(&litellm.replace("os.environ/RPM", "many")).unwrap_err().contains("`many` is not a number"));
+    assert!(
+        check_text_offline(&litellm.replace("os.environ/RPM", "many")).unwrap_err().contains("`many` is not a number")
+    );
 }

@@ -21,7 +21,7 @@ const TOKENS_PER_MESSAGE: u64 = 8;
 const TOKENS_OF_TOOLS: u64 = 1_024;
 
 /// Fields that are included in the prompt as JSON, with their punctuation and keys.
-const WRITTEN: [&str; 4] = ["tools", "tool_choice", "output_format", "output_config"];
+const JSON_FIELDS: [&str; 4] = ["tools", "tool_choice", "output_format", "output_config"];
 
 /// `POST /v1/messages`.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ impl Estimate for AnthropicMessages {
 impl ReadUsage for AnthropicMessages {
     fn event(&self, event: &[u8]) -> Event {
         #[derive(Deserialize)]
-        struct Sent<'a> {
+        struct StreamEvent<'a> {
             #[serde(rename = "type")]
             kind: String,
             #[serde(default, borrow)]
@@ -68,12 +68,12 @@ impl ReadUsage for AnthropicMessages {
             #[serde(default)]
             content_block: Option<Generated>,
         }
-        let Ok(sent) = serde_json::from_slice::<Sent<'_>>(event) else { return Event::unread(event) };
+        let Ok(sent) = serde_json::from_slice::<StreamEvent<'_>>(event) else { return Event::unread(event) };
         let report = match &*sent.kind {
             // Ignore the output count here, because it covers only the first token.
             "message_start" => sent
                 .message
-                .map_or(Report::None, |message| Report::in_answer(message.get().as_bytes()))
+                .map_or(Report::None, |message| Report::in_response(message.get().as_bytes()))
                 .map(Tally::without_output),
             "message_delta" => Report::of(sent.usage),
             _ => Report::None,
@@ -82,12 +82,12 @@ impl ReadUsage for AnthropicMessages {
         Event { report, text_bytes, only_usage: false, last: sent.kind == "message_stop", failed: sent.kind == "error" }
     }
 
-    fn text_bytes(&self, answer: &[u8]) -> u64 {
+    fn text_bytes(&self, body: &[u8]) -> u64 {
         #[derive(Deserialize)]
-        struct Answer {
+        struct ResponseBody {
             content: TextBytes,
         }
-        serde_json::from_slice::<Answer>(answer).map_or(answer.len() as u64, |answer| answer.content.0)
+        serde_json::from_slice::<ResponseBody>(body).map_or(body.len() as u64, |body| body.content.0)
     }
 }
 
@@ -158,7 +158,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     let beside = Prompt {
         spare: tools.custom * TOKENS_OF_TOOLS,
         searches: tools.searches || fields.get("mcp_servers").is_some(),
-        ..Prompt::text(request::written(fields, &WRITTEN).saturating_add(added * TOKENS_OF_TOOLS))
+        ..Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(added * TOKENS_OF_TOOLS))
     };
     Ok(summed_up.skipped().plus(read).plus(system).plus(beside))
 }
@@ -201,16 +201,16 @@ mod tests {
 
     #[test]
     fn usage_is_reported_at_start_and_end_of_stream() {
-        let told = |text: &str| match AnthropicMessages.event(text.as_bytes()).report {
+        let tally_of = |text: &str| match AnthropicMessages.event(text.as_bytes()).report {
             Report::Told(tally) => tally,
             other => panic!("{other:?}"),
         };
-        let start = told(
+        let start = tally_of(
             r#"{"type":"message_start","message":{"content":[],"usage":{"input_tokens":3,"cache_creation_input_tokens":10,"cache_read_input_tokens":100,"output_tokens":1}}}"#,
         );
         assert_eq!((start.prompt(), start.usage()), (Some(113), None));
-        let end =
-            start.then(told(r#"{"type":"message_delta","delta":{"stop_reason":"x"},"usage":{"output_tokens":40}}"#));
+        let end = start
+            .then(tally_of(r#"{"type":"message_delta","delta":{"stop_reason":"x"},"usage":{"output_tokens":40}}"#));
         let usage = end.usage().unwrap();
         assert_eq!((usage.prompt, usage.completion, usage.total), (113, 40, 153));
         assert!(AnthropicMessages.event(br#"{"type":"message_stop"}"#).last);

@@ -67,7 +67,7 @@ impl Bulk {
 
     /// Returns the length of an outline with its markers expanded.
     pub fn length(&self, outline: &Bytes) -> usize {
-        self.0.as_ref().map_or(outline.len(), |_| self.pieces(outline.clone()).iter().map(Bytes::len).sum())
+        self.0.as_ref().map_or(outline.len(), |_| self.chunks(outline.clone()).iter().map(Bytes::len).sum())
     }
 
     /// Returns whether no values were extracted, so that the outline is the whole body.
@@ -76,7 +76,7 @@ impl Bulk {
     }
 
     /// Expands an outline into the chunks of the full body. An unedited outline yields the original, byte for byte.
-    pub fn pieces(&self, mut outline: Bytes) -> Vec<Bytes> {
+    pub fn chunks(&self, mut outline: Bytes) -> Vec<Bytes> {
         let Some(bulk) = &self.0 else { return vec![outline] };
         if outline == bulk.outline {
             return vec![bulk.body.clone()];

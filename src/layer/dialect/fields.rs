@@ -124,7 +124,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
                     let name = Text::of(name.get()).filter(|name| name.length <= Some(MAX_NAME));
                     let name = name.ok_or_else(|| A::Error::custom(BAD_NAME))?.prefix(MAX_NAME);
                     if fields.iter().any(|field| field.name == name) {
-                        return Err(A::Error::custom(TWICE));
+                        return Err(A::Error::custom(DUPLICATE));
                     }
                     if fields.len() == MAX_FIELDS {
                         return Err(A::Error::custom(TOO_MANY));
@@ -153,19 +153,19 @@ const MAX_NAME: usize = 1 << 10;
 /// Initial capacity for fields, enough for most requests and responses.
 const USUAL_FIELDS: usize = 8;
 
-const TWICE: &str = "duplicate field";
+const DUPLICATE: &str = "duplicate field";
 const BAD_NAME: &str = "invalid field name";
 const TOO_MANY: &str = "too many fields";
 
 /// Describes why valid JSON could not be parsed as [`Fields`], without quoting any of the input.
 pub(super) fn not_fields(error: &serde_json::Error) -> String {
-    let said = error.to_string();
+    let message = error.to_string();
     // Match the prefix, because an error about a value may quote the same words later in its text.
-    if said.starts_with(TWICE) {
+    if message.starts_with(DUPLICATE) {
         "has a duplicate field".to_owned()
-    } else if said.starts_with(TOO_MANY) {
+    } else if message.starts_with(TOO_MANY) {
         format!("is an object of more than {MAX_FIELDS} fields")
-    } else if said.starts_with(BAD_NAME) {
+    } else if message.starts_with(BAD_NAME) {
         format!("has a field name that is longer than {MAX_NAME} bytes or not valid Unicode")
     } else {
         "is not an object".to_owned()

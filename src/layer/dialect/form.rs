@@ -12,7 +12,7 @@ const MAX_FIELD: usize = 256;
 
 /// Maximum number of parts that are inspected, and maximum size of a part's headers in bytes.
 const MAX_PARTS: usize = 1_024;
-const MAX_HEAD: usize = 4 << 10;
+const MAX_HEADERS: usize = 4 << 10;
 
 /// Maximum length of a boundary (RFC 2046, 5.1.1).
 const MAX_BOUNDARY: usize = 70;
@@ -28,20 +28,23 @@ pub fn boundary(content_type: &str) -> Option<String> {
 
 /// Returns the text of a field.
 pub(super) fn field(body: &[u8], boundary: &str, name: &str) -> Option<String> {
-    std::str::from_utf8(&body[place(body, boundary, name)?]).ok().filter(|text| !text.is_empty()).map(str::to_owned)
+    std::str::from_utf8(&body[value_range(body, boundary, name)?])
+        .ok()
+        .filter(|text| !text.is_empty())
+        .map(str::to_owned)
 }
 
 /// Returns whether a body is a form with this field. The boundary is read from its first line.
 pub(super) fn has(body: &[u8], name: &str) -> bool {
-    boundary_of(body).is_some_and(|boundary| place(body, boundary, name).is_some())
+    boundary_of(body).is_some_and(|boundary| value_range(body, boundary, name).is_some())
 }
 
 /// Returns the form with a field set to `text`. A missing field is inserted first. The boundary is read from the form's
 /// first line.
 pub(super) fn with(body: &[u8], name: &str, text: &str) -> Option<Bytes> {
     let boundary = boundary_of(body)?;
-    if let Some(place) = place(body, boundary, name) {
-        return Some([&body[..place.start], text.as_bytes(), &body[place.end..]].concat().into());
+    if let Some(value_range) = value_range(body, boundary, name) {
+        return Some([&body[..value_range.start], text.as_bytes(), &body[value_range.end..]].concat().into());
     }
     let part = format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{text}\r\n");
     Some([part.as_bytes(), body.trim_ascii_start()].concat().into())
@@ -55,7 +58,7 @@ fn boundary_of(body: &[u8]) -> Option<&str> {
 }
 
 /// Returns the byte range of a field's value.
-fn place(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
+fn value_range(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
     let delimiter = format!("--{boundary}");
     let mut rest = body;
     for _ in 0..MAX_PARTS {
@@ -63,8 +66,8 @@ fn place(body: &[u8], boundary: &str, name: &str) -> Option<Range<usize>> {
         // Whitespace may follow a boundary. The final boundary is not followed by a part.
         let blanks = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count();
         let Some(part) = rest[blanks..].strip_prefix(b"\r\n") else { continue };
-        let head_end = find(&part[..part.len().min(MAX_HEAD)], b"\r\n\r\n")?;
-        if names(&part[..head_end], name) {
+        let head_end = find(&part[..part.len().min(MAX_HEADERS)], b"\r\n\r\n")?;
+        if is_field(&part[..head_end], name) {
             let text = &part[head_end + 4..];
             let length = find(&text[..text.len().min(MAX_FIELD + 2)], b"\r\n")?;
             let start = body.len() - text.len();
@@ -90,14 +93,14 @@ pub(super) fn contents<'a>(body: &'a [u8], boundary: &str) -> impl Iterator<Item
         let next = next.map_or(body.len(), |at| from + at);
         let content = kept..kept.max(next);
         from = body.len().min(next + delimiter.len());
-        let head = find(&body[from..body.len().min(from + 2 * MAX_HEAD)], b"\r\n\r\n").map_or(0, |end| end + 4);
+        let head = find(&body[from..body.len().min(from + 2 * MAX_HEADERS)], b"\r\n\r\n").map_or(0, |end| end + 4);
         kept = kept.max(body.len().min(from + head + MAX_FIELD + 2));
         Some(content)
     })
 }
 
 /// Returns whether a part's headers declare it as the field `name`.
-fn names(head: &[u8], name: &str) -> bool {
+fn is_field(head: &[u8], name: &str) -> bool {
     let head = std::str::from_utf8(head).unwrap_or_default();
     head.lines().filter_map(|line| line.split_once(':')).any(|(header, value)| {
         let parameters = value.split_once(';').map_or("", |(_, parameters)| parameters);

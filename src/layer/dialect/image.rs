@@ -37,7 +37,7 @@ pub(in crate::layer) struct Images([u32; 4]);
 
 /// A model's image token rule: an index into `FAMILIES`, or `None` for an unknown model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::layer) struct Sight(Option<u8>);
+pub(in crate::layer) struct ImageTokens(Option<u8>);
 
 /// A model family, and the maximum tokens of one image at each detail level.
 struct Family {
@@ -88,23 +88,23 @@ impl Images {
     }
 
     /// Returns an upper bound on the images' tokens under a model's rule.
-    pub(in crate::layer) fn tokens(self, sight: Sight) -> u64 {
-        self.0.iter().zip(sight.tokens()).map(|(images, tokens)| u64::from(*images) * tokens).sum()
+    pub(in crate::layer) fn tokens(self, rule: ImageTokens) -> u64 {
+        self.0.iter().zip(rule.tokens()).map(|(images, tokens)| u64::from(*images) * tokens).sum()
     }
 
     /// Returns the expected tokens for images of typical size. `auto` counts as `high`, because few images are large
     /// enough to cost more.
-    pub(in crate::layer) fn usual_tokens(self, sight: Sight) -> u64 {
+    pub(in crate::layer) fn usual_tokens(self, rule: ImageTokens) -> u64 {
         let [low, high, original, auto] = self.0;
-        Self([low, high.saturating_add(auto), original, 0]).tokens(sight).min(self.tokens(sight))
+        Self([low, high.saturating_add(auto), original, 0]).tokens(rule).min(self.tokens(rule))
     }
 }
 
-impl Sight {
+impl ImageTokens {
     pub(in crate::layer) fn of(model: &str) -> Self {
         let name = model.rsplit('/').next().unwrap_or(model);
-        let place = FAMILIES.iter().position(|family| family.names.iter().any(|known| name.starts_with(known)));
-        Self(place.map(|place| place as u8))
+        let index = FAMILIES.iter().position(|family| family.names.iter().any(|known| name.starts_with(known)));
+        Self(index.map(|index| index as u8))
     }
 
     /// Returns this rule, or `other` if the model's family is unknown.
@@ -113,6 +113,6 @@ impl Sight {
     }
 
     fn tokens(self) -> [u64; 4] {
-        self.0.and_then(|place| FAMILIES.get(usize::from(place))).map_or(UNKNOWN, |family| family.tokens)
+        self.0.and_then(|index| FAMILIES.get(usize::from(index))).map_or(UNKNOWN, |family| family.tokens)
     }
 }

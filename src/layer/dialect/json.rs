@@ -44,18 +44,18 @@ impl<'a> Text<'a> {
     }
 
     /// Decodes as many characters as fit into `max` bytes.
-    pub(super) fn prefix(self, most: usize) -> Cow<'a, str> {
+    pub(super) fn prefix(self, max: usize) -> Cow<'a, str> {
         if self.length == Some(self.raw.len()) {
-            return truncated(self.raw, most).into();
+            return truncated(self.raw, max).into();
         }
         let (mut decoded, mut rest) = (String::new(), self.raw);
         loop {
-            let plain = truncated(rest, most - decoded.len());
+            let plain = truncated(rest, max - decoded.len());
             let plain = plain.split('\\').next().unwrap_or_default();
             decoded.push_str(plain);
             rest = &rest[plain.len()..];
             match escape(rest.as_bytes()) {
-                Some((char, taken)) if decoded.len() + char.len_utf8() <= most => {
+                Some((char, taken)) if decoded.len() + char.len_utf8() <= max => {
                     decoded.push(char);
                     rest = &rest[taken..];
                 }
@@ -65,8 +65,8 @@ impl<'a> Text<'a> {
     }
 }
 
-fn truncated(text: &str, most: usize) -> &str {
-    (0..=most.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+fn truncated(text: &str, max: usize) -> &str {
+    (0..=max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 /// Returns the character of the escape that `bytes` begin with, and the escape's length.
@@ -191,7 +191,7 @@ pub(super) fn pick<'a, const N: usize>(json: &'a str, names: [&str; N]) -> Optio
 }
 
 /// Returns whether arrays and objects are nested more than `max` levels deep.
-pub(super) fn is_deeper(json: &str, most: usize) -> bool {
+pub(super) fn is_deeper(json: &str, max: usize) -> bool {
     let mut depth = 0_usize;
     Tokens::new(json).any(|token| {
         match token {
@@ -199,7 +199,7 @@ pub(super) fn is_deeper(json: &str, most: usize) -> bool {
             Token::End => depth = depth.saturating_sub(1),
             Token::Text(_) | Token::Word(_) => {}
         }
-        depth > most
+        depth > max
     })
 }
 
@@ -226,13 +226,13 @@ mod tests {
                 prop::sample::select(vec!["a", "é", "😀", r"\n", r"\\", r#"\""#, r"\/", r"\u4e2d", r"\ud83d", r"\uDE00"]),
                 0..12,
             ),
-            most in 0..40_usize,
+            max in 0..40_usize,
         ) {
             let json = format!("\"{}\"", parts.concat());
             let (text, expected) = (Text::of(&json), serde_json::from_str::<String>(&json).ok());
             prop_assert_eq!(text.and_then(|text| text.length), expected.as_ref().map(String::len));
-            let prefix = text.map(|text| text.prefix(most));
-            prop_assert_eq!(prefix.as_deref(), expected.as_deref().map(|text| truncated(text, most)));
+            let prefix = text.map(|text| text.prefix(max));
+            prop_assert_eq!(prefix.as_deref(), expected.as_deref().map(|text| truncated(text, max)));
         }
     }
 }

@@ -27,7 +27,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-pub use self::repair::mend;
+pub use self::repair::repair_json_in_place;
 pub use anthropic_messages::AnthropicMessages;
 pub use bulk::{Bulk, MAX_INLINE};
 pub use form::boundary;
@@ -40,7 +40,7 @@ pub use prompt::Prompt;
 pub use split::outline;
 pub use usage::{Report, Tally, Usage};
 
-pub(super) use self::image::{Images, Sight};
+pub(super) use self::image::{ImageTokens, Images};
 use super::refusal;
 pub use super::refusal::Family;
 use super::tokenizer::Tokenizer;
@@ -120,12 +120,12 @@ impl Call {
 /// # Errors
 /// If the request is invalid. The error describes what the caller has to correct.
 pub fn read(dialect: &dyn Estimate, body: Bytes) -> Result<(Call, Prompt), BadRequest> {
-    dialect.read(body.clone()).or_else(|bad| repair::mended(&body).map_or(Err(bad), |body| dialect.read(body)))
+    dialect.read(body.clone()).or_else(|bad| repair::repair_json(&body).map_or(Err(bad), |body| dialect.read(body)))
 }
 
 /// Returns a request body with its model replaced, or `None` if the body is neither JSON nor a form.
 pub fn with_model(body: &Bytes, model: &str) -> Option<Bytes> {
-    match request::fields(&body.slice_ref(repair::unmarked(body))) {
+    match request::fields(&body.slice_ref(repair::strip_bom(body))) {
         Ok(fields) => Some(fields.with("model", &serde_json::Value::from(model).to_string())),
         Err(_) => form::with(body, "model", model),
     }
@@ -207,7 +207,7 @@ pub trait Estimate: fmt::Debug + Send + Sync + 'static {
     /// copies the long values back in.
     #[doc(hidden)]
     fn read_outline(&self, body: Bytes, bulk: &Bulk) -> Result<(Call, Prompt), BadRequest> {
-        let call = self.call(if bulk.is_empty() { body } else { bulk.pieces(body).concat().into() })?;
+        let call = self.call(if bulk.is_empty() { body } else { bulk.chunks(body).concat().into() })?;
         let prompt = Prompt::text(call.prompt);
         Ok((call, prompt))
     }
@@ -230,8 +230,8 @@ pub trait Estimate: fmt::Debug + Send + Sync + 'static {
 /// Parses the token usage of a response.
 pub trait ReadUsage: Send + Sync + 'static {
     /// Returns the usage reported in a non-streaming response.
-    fn report(&self, answer: &[u8]) -> Report {
-        Report::in_answer(answer)
+    fn report(&self, response: &[u8]) -> Report {
+        Report::in_response(response)
     }
 
     /// Parses the data of one server-sent event.
@@ -239,7 +239,7 @@ pub trait ReadUsage: Send + Sync + 'static {
 
     /// Returns an upper bound on the tokens generated in a non-streaming response, or `u64::MAX` if the upstream is
     /// still generating in the background.
-    fn text_bytes(&self, answer: &[u8]) -> u64;
+    fn text_bytes(&self, response: &[u8]) -> u64;
 }
 
 /// One API: its metering, its path and its error format.

@@ -24,7 +24,7 @@ const TOKENS_PER_MESSAGE: u64 = 8;
 const TOKENS_PER_PROMPT: u64 = 3;
 
 /// Fields that are included in the prompt as JSON, with their punctuation and keys.
-const WRITTEN: [&str; 6] = ["tools", "functions", "tool_choice", "function_call", "response_format", "prediction"];
+const JSON_FIELDS: [&str; 6] = ["tools", "functions", "tool_choice", "function_call", "response_format", "prediction"];
 
 /// `POST /v1/chat/completions`.
 #[derive(Clone, Copy, Debug)]
@@ -67,8 +67,8 @@ impl ReadUsage for OpenAiChat {
         chunk(event)
     }
 
-    fn text_bytes(&self, answer: &[u8]) -> u64 {
-        choices_bytes(answer)
+    fn text_bytes(&self, body: &[u8]) -> u64 {
+        choices_bytes(body)
     }
 }
 
@@ -86,7 +86,7 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
     if count == 0 {
         return Err(BadRequest::new("messages", "'messages' must contain at least one message"));
     }
-    let beside = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_PROMPT));
+    let beside = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_PROMPT));
     let searches = fields.get("web_search_options").or(fields.get("data_sources")).is_some();
     Ok(Prompt { searches, ..messages.plus(beside) })
 }
@@ -120,12 +120,12 @@ pub(super) fn chunk(event: &[u8]) -> Event {
 }
 
 /// Returns an upper bound on the tokens generated in all choices of a response.
-pub(super) fn choices_bytes(answer: &[u8]) -> u64 {
+pub(super) fn choices_bytes(body: &[u8]) -> u64 {
     #[derive(Deserialize)]
-    struct Answer {
+    struct ResponseBody {
         choices: Choices,
     }
-    serde_json::from_slice::<Answer>(answer).map_or(answer.len() as u64, |answer| answer.choices.bytes)
+    serde_json::from_slice::<ResponseBody>(body).map_or(body.len() as u64, |body| body.choices.bytes)
 }
 
 /// How many choices there are, and an upper bound of the tokens generated in all of them.
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn only_a_chunk_without_choices_is_usage_only() {
         let event = OpenAiChat.event(br#"{"choices":[],"usage":{"total_tokens":7}}"#);
-        assert!(event.only_usage && event.last && event.report.is_told());
+        assert!(event.only_usage && event.last && event.report.has_usage());
         let event = OpenAiChat.event(br#"{"choices":[{"delta":{"content":"abc"}}],"usage":null}"#);
         assert_eq!((event.only_usage, event.report, event.text_bytes), (false, Report::None, 3));
         assert_eq!(OpenAiChat.event(b"[DONE]"), Event { last: true, ..Event::default() });

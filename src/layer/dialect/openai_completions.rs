@@ -30,7 +30,7 @@ impl Estimate for OpenAiCompletions {
         let output = request::output(&fields, 0)?;
         // The prompt is optional. Without one, the model starts a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
-        let prompt = texts.prompt.plus(Prompt::text(request::written(&fields, &["suffix"])));
+        let prompt = texts.prompt.plus(Prompt::text(request::json_bytes(&fields, &["suffix"])));
         let prompt = prompt.noting_litellm_fields(&fields, self.path());
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
         let hide_usage = rewritten.is_some();

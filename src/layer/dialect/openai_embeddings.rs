@@ -49,7 +49,7 @@ impl Estimate for OpenAiEmbeddings {
 
 impl ReadUsage for OpenAiEmbeddings {
     fn report(&self, answer: &[u8]) -> Report {
-        Report::in_answer(answer).map(Tally::without_generation)
+        Report::in_response(answer).map(Tally::without_generation)
     }
 
     fn event(&self, _: &[u8]) -> Event {

@@ -18,10 +18,10 @@ use crate::layer::tokenizer::Tokenizer;
 const TOKENS_PER_ITEM: u64 = 8;
 
 /// Fields that are included in the prompt as JSON, with their punctuation and keys.
-const WRITTEN: [&str; 4] = ["instructions", "tools", "tool_choice", "text"];
+const JSON_FIELDS: [&str; 4] = ["instructions", "tools", "tool_choice", "text"];
 
 /// Fields that refer to prompt content stored at the upstream.
-const REMEMBERED: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
+const STORED_CONTENT_FIELDS: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
 
 /// `POST /v1/responses`.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +68,7 @@ impl Estimate for OpenAiResponses {
 impl ReadUsage for OpenAiResponses {
     fn event(&self, event: &[u8]) -> Event {
         #[derive(Deserialize)]
-        struct Sent<'a> {
+        struct StreamEvent<'a> {
             #[serde(rename = "type")]
             kind: String,
             #[serde(default)]
@@ -79,28 +79,28 @@ impl ReadUsage for OpenAiResponses {
         if event == b"[DONE]" {
             return Event { last: true, ..Event::default() };
         }
-        let Ok(sent) = serde_json::from_slice::<Sent<'_>>(event) else { return Event::unread(event) };
+        let Ok(sent) = serde_json::from_slice::<StreamEvent<'_>>(event) else { return Event::unread(event) };
         let last = matches!(&*sent.kind, "response.completed" | "response.incomplete" | "response.failed");
         let report = sent
             .response
             .filter(|_| last)
-            .map_or(Report::None, |response| Report::in_answer(response.get().as_bytes()));
+            .map_or(Report::None, |response| Report::in_response(response.get().as_bytes()));
         let failed = sent.kind == "error" || (sent.kind == "response.failed" && report == Report::None);
-        let begins_unheard =
+        let starts_in_background =
             sent.kind == "response.created" && sent.response.is_some_and(|it| is_in_background(it.get().as_bytes()));
-        let text_bytes = if begins_unheard { u64::MAX } else { sent.delta.map_or(0, |text| text.0) };
+        let text_bytes = if starts_in_background { u64::MAX } else { sent.delta.map_or(0, |text| text.0) };
         Event { report, text_bytes, only_usage: false, last, failed }
     }
 
-    fn text_bytes(&self, answer: &[u8]) -> u64 {
+    fn text_bytes(&self, body: &[u8]) -> u64 {
         #[derive(Deserialize)]
-        struct Answer {
+        struct ResponseBody {
             output: TextBytes,
         }
-        if is_in_background(answer) {
+        if is_in_background(body) {
             return u64::MAX;
         }
-        serde_json::from_slice::<Answer>(answer).map_or(answer.len() as u64, |answer| answer.output.0)
+        serde_json::from_slice::<ResponseBody>(body).map_or(body.len() as u64, |body| body.output.0)
     }
 }
 
@@ -126,14 +126,14 @@ fn is_in_background(response: &[u8]) -> bool {
 }
 
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
-    let unseen = REMEMBERED.iter().filter(|name| fields.get(name).is_some()).count() as u32;
+    let unseen = STORED_CONTENT_FIELDS.iter().filter(|name| fields.get(name).is_some()).count() as u32;
     let input = match fields.get("input") {
         None if unseen == 0 => return Err(BadRequest::new("input", "'input' is required")),
         None => Prompt::default(),
         Some(written) => input(written.get())?,
     };
     let searches = request::tools(fields).is_some_and(|tools| tools.searches);
-    let written = Prompt::text(request::written(fields, &WRITTEN).saturating_add(TOKENS_PER_ITEM));
+    let written = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_ITEM));
     Ok(input.plus(Prompt { unseen, searches, ..written }))
 }
 
@@ -191,7 +191,7 @@ mod tests {
             let end = event(&format!(
                 r#"{{"type":"response.{kind}","response":{{"output":[{{"text":"abc"}}],"usage":{{"input_tokens":3,"output_tokens":4}}}}}}"#
             ));
-            assert!(end.last && !end.failed && end.report.is_told() && end.text_bytes == 0, "{kind}: {end:?}");
+            assert!(end.last && !end.failed && end.report.has_usage() && end.text_bytes == 0, "{kind}: {end:?}");
         }
     }
 }

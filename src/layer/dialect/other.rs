@@ -14,7 +14,7 @@ use crate::layer::json_elide::without_bulk;
 use crate::layer::refusal::Family;
 
 /// OpenAI's default model for each endpoint whose SDK methods may omit the model.
-const USUAL_MODELS: [(&str, &str); 5] = [
+const DEFAULT_MODELS: [(&str, &str); 5] = [
     ("/moderations", "omni-moderation-latest"),
     ("/images/generations", "dall-e-2"),
     ("/images/edits", "dall-e-2"),
@@ -41,7 +41,7 @@ impl Other {
 
     /// Returns the default model for requests to this path that specify none.
     pub fn usual_model(path: &str) -> Option<&'static str> {
-        USUAL_MODELS.iter().find(|(endpoint, _)| *endpoint == path).map(|(_, model)| *model)
+        DEFAULT_MODELS.iter().find(|(endpoint, _)| *endpoint == path).map(|(_, model)| *model)
     }
 }
 
@@ -91,16 +91,16 @@ impl Other {
 }
 
 impl ReadUsage for Other {
-    fn report(&self, answer: &[u8]) -> Report {
+    fn report(&self, response: &[u8]) -> Report {
         #[derive(Deserialize)]
-        struct Answer<'a> {
+        struct ResponseBody<'a> {
             #[serde(default, borrow)]
             usage: Option<&'a RawValue>,
             #[serde(default, borrow, rename = "usageMetadata")]
             usage_metadata: Option<&'a RawValue>,
         }
-        serde_json::from_slice::<Answer<'_>>(answer)
-            .map_or(Report::None, |answer| Report::of(answer.usage.or(answer.usage_metadata)))
+        serde_json::from_slice::<ResponseBody<'_>>(response)
+            .map_or(Report::None, |response| Report::of(response.usage.or(response.usage_metadata)))
     }
 
     fn event(&self, event: &[u8]) -> Event {
@@ -111,8 +111,8 @@ impl ReadUsage for Other {
         Event { report: self.report(event), text_bytes: without_bulk(event), ..Event::default() }
     }
 
-    fn text_bytes(&self, answer: &[u8]) -> u64 {
-        answer.len() as u64
+    fn text_bytes(&self, response: &[u8]) -> u64 {
+        response.len() as u64
     }
 }
 
@@ -188,8 +188,8 @@ mod tests {
     #[test]
     fn usage_of_any_shape_is_read() {
         let other = Other::new("/images/generations", JSON);
-        assert!(other.report(br#"{"usage":{"input_tokens":5,"output_tokens":4}}"#).is_told());
-        assert!(other.report(br#"{"usageMetadata":{"totalTokenCount":4}}"#).is_told());
+        assert!(other.report(br#"{"usage":{"input_tokens":5,"output_tokens":4}}"#).has_usage());
+        assert!(other.report(br#"{"usageMetadata":{"totalTokenCount":4}}"#).has_usage());
         assert_eq!(other.report(br#"{"data":[]}"#), Report::None);
         assert_eq!(other.report(br#"{"usage":{"total_tokens":-4}}"#), Report::Lie);
     }

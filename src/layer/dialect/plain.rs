@@ -9,7 +9,7 @@
 
 use super::fields::Json;
 use super::json::{Text, elements, pick};
-use crate::layer::tokenizer::{MAX_COUNTED, PIECE, Tokenizer};
+use crate::layer::tokenizer::{CHUNK_BYTES, MAX_COUNTED, Tokenizer};
 
 /// Tracks by how many tokens the byte-based bound can be lowered, and the remaining tokenizing budget.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(super) struct Saving {
 }
 
 /// Roles whose content reaches the model verbatim, unlike tool results.
-const SPEAKERS: [&str; 4] = ["system", "developer", "user", "assistant"];
+const VERBATIM_ROLES: [&str; 4] = ["system", "developer", "user", "assistant"];
 
 /// Content part types that are plain text.
 const TEXTS: [&str; 3] = ["text", "input_text", "output_text"];
@@ -37,7 +37,7 @@ impl Saving {
 
     fn text(&mut self, text: Text<'_>) {
         // Decode only as much as the budget allows. The rest keeps its byte count.
-        let text = text.prefix(self.left + PIECE);
+        let text = text.prefix(self.left + CHUNK_BYTES);
         self.saved += (text.len() as u64).saturating_sub(self.tokenizer.bound(&text, &mut self.left));
     }
 
@@ -52,7 +52,7 @@ impl Saving {
     pub(super) fn messages(&mut self, value: Option<Json<'_>>) {
         for message in value.and_then(|value| elements(value.get())).into_iter().flatten() {
             let Some([Some(role), name, Some(content)]) = pick(message, ["role", "name", "content"]) else { continue };
-            let Some(role) = Text::of(role).filter(|role| SPEAKERS.contains(&&*role.word())) else { continue };
+            let Some(role) = Text::of(role).filter(|role| VERBATIM_ROLES.contains(&&*role.word())) else { continue };
             let plain = [Some(role), name.and_then(Text::of), Text::of(content)];
             let parts = elements(content).into_iter().flatten().filter_map(|part| {
                 let [kind, text] = pick(part, ["type", "text"])?;

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::fields::Fields;
-use super::image::{Detail, Images, Sight};
+use super::image::{Detail, ImageTokens, Images};
 use super::json::{Text, Token, Tokens};
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
 use crate::layer::dialect::prompt_size::Sizes;
@@ -50,14 +50,14 @@ impl Prompt {
 
     /// Returns an upper bound on the prompt's tokens for a model.
     pub(super) fn bound(self, model: &str) -> u64 {
-        let images = self.images.tokens(self.sight(model));
+        let images = self.images.tokens(self.image_rule(model));
         let all = [self.text, self.tokens, self.files, images, u64::from(self.unseen) * UNSEEN_TOKENS, self.spare];
         all.into_iter().fold(0, u64::saturating_add)
     }
 
     /// Returns the model's image token rule, skipping the lookup if the prompt has no images.
-    pub(in crate::layer) fn sight(&self, model: &str) -> Sight {
-        if self.images == Images::NONE { Sight::default() } else { Sight::of(model) }
+    pub(in crate::layer) fn image_rule(&self, model: &str) -> ImageTokens {
+        if self.images == Images::NONE { ImageTokens::default() } else { ImageTokens::of(model) }
     }
 
     /// Returns the size of each content kind except images, which depend on the model.
@@ -112,8 +112,8 @@ struct Part<'a> {
 }
 
 impl<'a> Part<'a> {
-    fn add(&mut self, name: &str, value: Seen<'a>) {
-        let Seen { prompt, word, detail } = value;
+    fn add(&mut self, name: &str, value: Parsed<'a>) {
+        let Parsed { prompt, word, detail } = value;
         match name {
             // In tool arguments, `type` may be any JSON value.
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
@@ -169,14 +169,14 @@ const MAX_DEPTH: usize = 127;
 impl Prompt {
     /// Reads any JSON value. Returns `None` if it is nested too deeply or is not valid Unicode.
     pub(super) fn parse(json: &str) -> Option<Self> {
-        Seen::parse(json).map(|seen| seen.prompt)
+        Parsed::parse(json).map(|seen| seen.prompt)
     }
 
     /// Parses a request's top-level fields as a single part.
     pub(super) fn of_fields(fields: &Fields<'_>) -> Option<Self> {
         let mut part = Part::default();
         for (name, value) in fields.values() {
-            part.add(name, Seen::parse(value.get())?);
+            part.add(name, Parsed::parse(value.get())?);
         }
         Some(part.prompt())
     }
@@ -189,7 +189,7 @@ impl Prompt {
         loop {
             match tokens.next()? {
                 Token::End => return Some(count),
-                first => add(Seen::read(first, &mut tokens, 1)?.prompt),
+                first => add(Parsed::read(first, &mut tokens, 1)?.prompt),
             }
             count += 1;
         }
@@ -206,7 +206,7 @@ impl Prompt {
 
 /// The result of parsing a JSON value.
 #[derive(Default)]
-struct Seen<'a> {
+struct Parsed<'a> {
     prompt: Prompt,
     /// The value, if it is a string. It may be the value of a `type` field.
     word: Option<Text<'a>>,
@@ -214,7 +214,7 @@ struct Seen<'a> {
     detail: Option<Detail>,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> Parsed<'a> {
     fn text(bytes: u64) -> Self {
         Self { prompt: Prompt::text(bytes), ..Self::default() }
     }

@@ -1,6 +1,6 @@
 //! Estimate of a prompt's tokens from the size of each kind of content in it.
 //!
-//! Invariant: what is learned about one kind does not affect prompts without that kind (docs/decisions/0047).
+//! Invariant: what is learned about one kind does not affect prompts without that kind (docs/decisions/0028).
 
 use serde::{Deserialize, Serialize};
 

@@ -8,22 +8,22 @@ use bytes::Bytes;
 use super::json::code_unit;
 
 /// Returns a body without its byte order mark.
-pub(super) fn unmarked(body: &[u8]) -> &[u8] {
+pub(super) fn strip_bom(body: &[u8]) -> &[u8] {
     body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
 }
 
 /// Returns a JSON object with its byte order mark removed and each unpaired surrogate replaced by U+FFFD. Returns
 /// `None` if it needs no repair.
-pub(super) fn mended(body: &[u8]) -> Option<Bytes> {
+pub(super) fn repair_json(body: &[u8]) -> Option<Bytes> {
     let mut json = body.to_vec();
-    let start = mend(&mut json)?;
+    let start = repair_json_in_place(&mut json)?;
     Some(Bytes::from(json).slice(start..))
 }
 
 /// Repairs a JSON object in place, and returns its offset after the byte order mark. Returns `None` if it needs no
 /// repair.
-pub fn mend(body: &mut [u8]) -> Option<usize> {
-    let start = body.len() - unmarked(body).len();
+pub fn repair_json_in_place(body: &mut [u8]) -> Option<usize> {
+    let start = body.len() - strip_bom(body).len();
     if !body[start..].trim_ascii_start().starts_with(b"{") {
         return None;
     }
@@ -49,14 +49,14 @@ mod tests {
 
     #[test]
     fn only_bom_and_unpaired_surrogates_are_changed() {
-        let mended = |text: &str| mended(text.as_bytes()).map(|json| String::from_utf8(json.into()).unwrap());
-        assert_eq!(mended("\u{feff}{}").as_deref(), Some("{}"));
+        let repair_json = |text: &str| repair_json(text.as_bytes()).map(|json| String::from_utf8(json.into()).unwrap());
+        assert_eq!(repair_json("\u{feff}{}").as_deref(), Some("{}"));
         assert_eq!(
-            mended(r#"{"a":"\uD83D\ud83d\ude00\ude00"}"#).as_deref(),
+            repair_json(r#"{"a":"\uD83D\ud83d\ude00\ude00"}"#).as_deref(),
             Some(r#"{"a":"\ufffd\ud83d\ude00\ufffd"}"#)
         );
         for whole in [r#"{"a":"\\ud83d \u00e9 \ud83d\ude00"}"#, r"{\ud8", "{\\", r"--form \ud83d", ""] {
-            assert_eq!(mended(whole), None, "{whole}");
+            assert_eq!(repair_json(whole), None, "{whole}");
         }
     }
 }

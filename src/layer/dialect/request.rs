@@ -17,7 +17,7 @@ const MAX_CAP: u64 = i32::MAX as u64;
 const MAX_CHOICES: u64 = 128;
 
 /// The names of `max_tokens` in the various APIs.
-const CAPS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
+const MAX_TOKENS_FIELDS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
 
 /// How much output a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,11 +81,11 @@ pub(super) fn flag(value: Option<Json<'_>>, param: &'static str) -> Result<bool,
 
 /// Parses the requested output size. `min` is the smallest allowed `max_tokens`, because some APIs accept zero to score
 /// or cache a prompt.
-pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadRequest> {
+pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest> {
     let mut cap = None;
     let mut choices = None;
-    for name in CAPS {
-        cap = cap.max(count(fields.get(name), name, (least, MAX_CAP))?);
+    for name in MAX_TOKENS_FIELDS {
+        cap = cap.max(count(fields.get(name), name, (min, MAX_CAP))?);
     }
     for name in ["n", "best_of"] {
         choices = choices.max(count(fields.get(name), name, (1, MAX_CHOICES))?);
@@ -94,7 +94,7 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
         let config = Fields::parse(config.get())
             .map_err(|_| BadRequest::new("generationConfig", "'generationConfig' must be an object"))?;
         let named = "generationConfig.maxOutputTokens";
-        cap = cap.max(count(config.get("maxOutputTokens"), named, (least, MAX_CAP))?);
+        cap = cap.max(count(config.get("maxOutputTokens"), named, (min, MAX_CAP))?);
         let named = "generationConfig.candidateCount";
         choices = choices.max(count(config.get("candidateCount"), named, (1, MAX_CHOICES))?);
     }
@@ -102,20 +102,20 @@ pub(super) fn output(fields: &Fields<'_>, least: u64) -> Result<Output, BadReque
 }
 
 /// Parses an integer within inclusive bounds.
-fn count(value: Option<Json<'_>>, param: &'static str, (least, most): (u64, u64)) -> Result<Option<u64>, BadRequest> {
+fn count(value: Option<Json<'_>>, param: &'static str, (min, max): (u64, u64)) -> Result<Option<u64>, BadRequest> {
     let Some(value) = value else { return Ok(None) };
     // Languages with a single number type write 100 as 100.0.
     let number: Option<u64> = value.get().strip_suffix(".0").unwrap_or(value.get()).parse().ok();
     match number {
-        Some(number) if (least..=most).contains(&number) => Ok(Some(number)),
-        _ => Err(BadRequest::new(param, format!("'{param}' must be an integer between {least} and {most}"))),
+        Some(number) if (min..=max).contains(&number) => Ok(Some(number)),
+        _ => Err(BadRequest::new(param, format!("'{param}' must be an integer between {min} and {max}"))),
     }
 }
 
 /// Returns the total size of the named fields' raw JSON, in bytes.
-pub(super) fn written(fields: &Fields<'_>, names: &[&str]) -> u64 {
-    let written = names.iter().filter_map(|name| fields.get(name)).map(|value| value.get().len() as u64);
-    written.fold(0, u64::saturating_add)
+pub(super) fn json_bytes(fields: &Fields<'_>, names: &[&str]) -> u64 {
+    let json_bytes = names.iter().filter_map(|name| fields.get(name)).map(|value| value.get().len() as u64);
+    json_bytes.fold(0, u64::saturating_add)
 }
 
 /// A summary of a request's tools.
@@ -166,17 +166,17 @@ pub(super) fn ask_for_usage(fields: &Fields<'_>) -> Result<Option<Bytes>, BadReq
 mod tests {
     use super::*;
 
-    fn asked(text: &str) -> Result<Output, BadRequest> {
+    fn parse_output(text: &str) -> Result<Output, BadRequest> {
         output(&fields(&Bytes::copy_from_slice(text.as_bytes())).unwrap(), 1)
     }
 
     #[test]
     fn largest_output_limit_applies() {
         let text = r#"{"max_tokens":5,"max_completion_tokens":7,"max_output_tokens":6,"generationConfig":{"maxOutputTokens":9}}"#;
-        assert_eq!(asked(text), Ok(Output { cap: Some(9), choices: 1 }));
-        assert_eq!(asked(r#"{"max_tokens":5,"max_completion_tokens":null}"#).unwrap().cap, Some(5));
-        assert_eq!(asked("{}"), Ok(Output { cap: None, choices: 1 }));
-        assert_eq!(asked(r#"{"max_tokens":100.0,"n":2.0}"#), Ok(Output { cap: Some(100), choices: 2 }));
+        assert_eq!(parse_output(text), Ok(Output { cap: Some(9), choices: 1 }));
+        assert_eq!(parse_output(r#"{"max_tokens":5,"max_completion_tokens":null}"#).unwrap().cap, Some(5));
+        assert_eq!(parse_output("{}"), Ok(Output { cap: None, choices: 1 }));
+        assert_eq!(parse_output(r#"{"max_tokens":100.0,"n":2.0}"#), Ok(Output { cap: Some(100), choices: 2 }));
     }
 
     #[test]
@@ -185,11 +185,11 @@ mod tests {
             let fields: Vec<String> = (0..count).map(|i| format!(r#""f{i}":{i}"#)).collect();
             format!("{{{}}}", fields.join(","))
         };
-        let told = |text: &str| match fields(&Bytes::copy_from_slice(text.as_bytes())) {
+        let error_message = |text: &str| match fields(&Bytes::copy_from_slice(text.as_bytes())) {
             Ok(_) => String::new(),
             Err(bad) => bad.message,
         };
-        assert_eq!(told(&many(256)), "");
+        assert_eq!(error_message(&many(256)), "");
         for (text, what) in [
             (many(257), "it is an object of more than 256 fields (line 1, column "),
             (r#"{"a":1,"a":2}"#.into(), "it has a duplicate field (line 1, column "),
@@ -198,26 +198,26 @@ mod tests {
             ("{} {}".into(), "it is not valid JSON (line 1, column 4)"),
             (r#"{"a":"#.into(), "it is incomplete (line 1, column 5)"),
         ] {
-            assert!(told(&text).contains(what), "{what}: {}", told(&text));
+            assert!(error_message(&text).contains(what), "{what}: {}", error_message(&text));
         }
     }
 
     #[test]
     fn largest_choice_count_applies() {
-        assert_eq!(asked(r#"{"n":2,"best_of":5}"#).unwrap().choices, 5);
-        assert_eq!(asked(r#"{"n":6,"generationConfig":{"candidateCount":3}}"#).unwrap().choices, 6);
+        assert_eq!(parse_output(r#"{"n":2,"best_of":5}"#).unwrap().choices, 5);
+        assert_eq!(parse_output(r#"{"n":6,"generationConfig":{"candidateCount":3}}"#).unwrap().choices, 6);
     }
 
     #[test]
     fn invalid_count_is_rejected_with_its_field_name() {
         for name in ["max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of"] {
             for wrong in ["-1", "0", "1.5", "100.01", "99999999999", "\"5\"", "[]", "1e30", "true"] {
-                let refusal = asked(&format!(r#"{{"{name}":{wrong}}}"#)).unwrap_err();
+                let refusal = parse_output(&format!(r#"{{"{name}":{wrong}}}"#)).unwrap_err();
                 assert_eq!(refusal.param, Some(name), "{wrong}");
             }
         }
         for wrong in ["[]", "5", r#"{"maxOutputTokens":-1}"#, r#"{"maxOutputTokens":1,"maxOutputTokens":2}"#] {
-            assert!(asked(&format!(r#"{{"generationConfig":{wrong}}}"#)).is_err(), "{wrong}");
+            assert!(parse_output(&format!(r#"{{"generationConfig":{wrong}}}"#)).is_err(), "{wrong}");
         }
     }
 }

@@ -44,8 +44,8 @@ pub fn outline(body: &Bytes, boundary: Option<&str>) -> Result<(Bytes, Bulk), Ba
     let marked: Vec<_> = fields
         .iter()
         .map(|(name, json)| {
-            let most = if READ.contains(&name) { MAX_INLINE } else { MAX_VALUE };
-            (name, json, (json.len() > most).then(|| values.take(json.as_bytes())))
+            let max = if READ.contains(&name) { MAX_INLINE } else { MAX_VALUE };
+            (name, json, (json.len() > max).then(|| values.take(json.as_bytes())))
         })
         .collect();
     let outline = Fields::object(marked.iter().map(|(name, json, marker)| (*name, marker.as_deref().unwrap_or(json))));

@@ -125,15 +125,15 @@ impl Report {
     }
 
     /// Reads the usage object in the `usage` field of an object.
-    pub(super) fn in_answer(answer: &[u8]) -> Self {
+    pub(super) fn in_response(response: &[u8]) -> Self {
         #[derive(Deserialize)]
-        struct Answer<U> {
+        struct ResponseBody<U> {
             usage: Option<U>,
         }
-        match from_bytes::<Answer<Fields<'_>>>(answer) {
-            Ok(answer) => answer.usage.as_ref().map_or(Self::None, Self::of_fields),
+        match from_bytes::<ResponseBody<Fields<'_>>>(response) {
+            Ok(response) => response.usage.as_ref().map_or(Self::None, Self::of_fields),
             // The response is valid JSON, but its usage is malformed.
-            Err(_) if from_bytes::<Answer<IgnoredAny>>(answer).is_ok() => Self::Lie,
+            Err(_) if from_bytes::<ResponseBody<IgnoredAny>>(response).is_ok() => Self::Lie,
             Err(_) => Self::None,
         }
     }
@@ -148,7 +148,7 @@ impl Report {
 
     /// Returns whether this is a valid report.
     #[cfg(test)]
-    pub(super) fn is_told(self) -> bool {
+    pub(super) fn has_usage(self) -> bool {
         matches!(self, Self::Told(_))
     }
 }
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     fn usage(text: &str) -> Option<Usage> {
-        match Report::in_answer(format!(r#"{{"usage":{text}}}"#).as_bytes()) {
+        match Report::in_response(format!(r#"{{"usage":{text}}}"#).as_bytes()) {
             Report::Told(tally) => tally.usage(),
             Report::None | Report::Lie => None,
         }
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn implausible_usage_differs_from_missing_usage() {
-        let report = |text: &str| Report::in_answer(format!(r#"{{"usage":{text}}}"#).as_bytes());
+        let report = |text: &str| Report::in_response(format!(r#"{{"usage":{text}}}"#).as_bytes());
         for lie in [
             "[]",
             "5",
@@ -337,12 +337,12 @@ mod tests {
         for silence in ["null", "{}", r#"{"type":"duration","seconds":3.5}"#] {
             assert_eq!(report(silence), Report::None, "{silence}");
         }
-        assert_eq!(Report::in_answer(b"<html>"), Report::None);
+        assert_eq!(Report::in_response(b"<html>"), Report::None);
     }
 
     #[test]
     fn latest_value_of_each_count_wins() {
-        let tally = |text: &str| match Report::in_answer(format!(r#"{{"usage":{text}}}"#).as_bytes()) {
+        let tally = |text: &str| match Report::in_response(format!(r#"{{"usage":{text}}}"#).as_bytes()) {
             Report::Told(tally) => tally,
             other => panic!("{other:?}"),
         };

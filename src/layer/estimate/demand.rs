@@ -5,9 +5,9 @@
 use super::meter::{Meter, Metering, Reserve};
 use super::prompt_bound::Prompts;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
-use crate::layer::dialect::{Call, Sight};
+use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::tokenizer::Tokenizer;
-use crate::layer::tuning::{AT_FIRST, DOUBT, FIRST_OUTPUT, SMALL};
+use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR};
 use crate::{Claim, Quota, Unit};
 
 /// The units that count tokens.
@@ -20,7 +20,7 @@ pub struct Demand {
     pub(in crate::layer) prompt: u64,
     expected_prompt: u64,
     /// A likely lower bound on the prompt's tokens.
-    least_prompt: u64,
+    min_prompt: u64,
     /// Maximum tokens per choice: `max_tokens`, or else the deployments' `default_max_tokens`.
     cap: u64,
     /// Whether the request sets `max_tokens`. Otherwise its output has no true bound.
@@ -34,16 +34,15 @@ pub struct Demand {
 
 /// The largest claim that a caller's limits can admit, for each unit.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::layer) struct Room(Claim);
+pub(in crate::layer) struct Capacity(Claim);
 
-impl Room {
+impl Capacity {
     pub(in crate::layer) fn of(quotas: impl Iterator<Item = Quota>) -> Self {
         let unlimited = Claim::prompt_and_output(u64::MAX, u64::MAX);
         let slices = quotas.filter_map(Quota::for_callers).filter(|slice| slice.unit() != Unit::Requests);
-        Self(
-            slices
-                .fold(unlimited, |room, slice| room.with(slice.unit(), slice.amount().min(room.amount(slice.unit())))),
-        )
+        Self(slices.fold(unlimited, |capacity, slice| {
+            capacity.with(slice.unit(), slice.amount().min(capacity.amount(slice.unit())))
+        }))
     }
 
     pub(in crate::layer) fn limits_tokens(self) -> bool {
@@ -56,7 +55,7 @@ impl Room {
 
     /// Returns whether a claim is at most 5% of every token limit.
     pub(in crate::layer) fn is_small(self, claim: Claim) -> bool {
-        TOKENS.iter().all(|unit| claim.amount(*unit) <= self.0.amount(*unit) / SMALL)
+        TOKENS.iter().all(|unit| claim.amount(*unit) <= self.0.amount(*unit) / SMALL_REQUEST_DIVISOR)
     }
 
     /// Returns the capacity for a prompt or an output, which is limited by both `unit` and the total.
@@ -75,12 +74,12 @@ impl Demand {
             is_strict |= meter.terms().reserve == Reserve::Bound;
         }
         let prompt = prompt.unwrap_or_else(|| prompts.by(Tokenizer::Bytes));
-        let sizes = prompts.sizes(Sight::default());
+        let sizes = prompts.sizes(ImageTokens::default());
         let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
         Self {
             prompt,
             expected_prompt: sizes.expected(&FIRST_DENSITIES).min(prompt),
-            least_prompt: sizes.tokens.saturating_add(text - text / DOUBT),
+            min_prompt: sizes.tokens.saturating_add(text - text / PROMPT_TOLERANCE_DIVISOR),
             cap: call.cap.or(default_cap).unwrap_or(Metering::default().default_max_tokens),
             is_capped: call.cap.is_some(),
             choices: call.choices,
@@ -98,18 +97,23 @@ impl Demand {
     ///
     /// Without `max_tokens` there is no true bound. By default a choice then counts as at most 5% of the limit, so that
     /// concurrent requests fit under small limits.
-    pub(in crate::layer) fn bound(&self, room: Room) -> Claim {
+    pub(in crate::layer) fn bound(&self, capacity: Capacity) -> Claim {
         let cap = match self.is_capped || self.is_strict {
             true => self.cap,
-            false => self.cap.min(room.for_part(Unit::OutputTokens) / SMALL).max(1),
+            false => self.cap.min(capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR).max(1),
         };
         Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
     }
 
     /// Returns the expected usage. It is clamped to the capacity, unless the prompt is very unlikely to fit.
-    pub(in crate::layer) fn estimate(&self, room: Room) -> Claim {
-        let output = (room.for_part(Unit::OutputTokens) / AT_FIRST).clamp(1, FIRST_OUTPUT).min(self.cap);
+    pub(in crate::layer) fn estimate(&self, capacity: Capacity) -> Claim {
+        let output =
+            (capacity.for_part(Unit::OutputTokens) / FIRST_OUTPUT_DIVISOR).clamp(1, FIRST_OUTPUT).min(self.cap);
         let estimate = Claim::prompt_and_output(self.expected_prompt, output.saturating_mul(self.choices));
-        if self.least_prompt <= room.for_part(Unit::InputTokens) { estimate.each(room.0, u64::min) } else { estimate }
+        if self.min_prompt <= capacity.for_part(Unit::InputTokens) {
+            estimate.zip_with(capacity.0, u64::min)
+        } else {
+            estimate
+        }
     }
 }

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::layer::dialect::prompt_size::{Densities, FIRST_DENSITIES, KINDS, Kind, Sample, Sizes};
 use crate::layer::tuning::{
-    FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, GUESSED, GUESSED_PROMPT, HISTORY, MIN_HISTORY, RELEARN_EVERY,
+    FIRST_MEAN_DENSITY, FIRST_MEAN_OUTPUT, HISTORY, MIN_HISTORY, PRIOR_PROMPT_SIZE, PRIOR_WEIGHT, RELEARN_EVERY,
 };
 
 /// One response's usage, as recorded in the history.
@@ -37,8 +37,8 @@ pub(in crate::layer) struct Mean {
 
 /// A deployment's recent usage, with cached estimates that can be read without a lock.
 #[derive(Debug)]
-pub(in crate::layer) struct Experience {
-    answers: Mutex<Answers>,
+pub(in crate::layer) struct UsageHistory {
+    samples: Mutex<Samples>,
     /// The initial output estimate.
     guess: u64,
     /// The 90th percentile of the outputs, or zero until there are enough samples.
@@ -49,16 +49,16 @@ pub(in crate::layer) struct Experience {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Answers {
+struct Samples {
     ring: Vec<(Used, Option<Sample>)>,
     seen: u64,
-    outputs: Cubed,
-    prompts: [Cubed; KINDS.len()],
+    outputs: CubeWeighted,
+    prompts: [CubeWeighted; KINDS.len()],
     /// Unweighted sums of outputs, prompts and prompt bounds.
     sums: [i128; 3],
 }
 
-impl Answers {
+impl Samples {
     fn push(&mut self, used: (Used, Option<Sample>)) {
         match self.ring.get_mut((self.seen % HISTORY as u64) as usize) {
             Some(place) => {
@@ -72,8 +72,8 @@ impl Answers {
     }
 
     /// Returns the weight of the initial estimate, in responses.
-    fn guessed(&self) -> f64 {
-        if self.ring.len() == HISTORY { 0.0 } else { GUESSED }
+    fn prior_weight(&self) -> f64 {
+        if self.ring.len() == HISTORY { 0.0 } else { PRIOR_WEIGHT }
     }
 
     fn long_output(&self) -> Option<u64> {
@@ -97,12 +97,12 @@ impl Answers {
 /// Sums of token counts and of their sizes, each sample weighted by the cube of its token count. The sums are exact
 /// integers, so that a sample can be removed again.
 #[derive(Clone, Debug, Default)]
-struct Cubed {
+struct CubeWeighted {
     used: i128,
     measured: i128,
 }
 
-impl Cubed {
+impl CubeWeighted {
     /// Samples are clamped to this, so that the sum of 1,000 fourth powers cannot overflow. No real response is this
     /// large.
     const LARGEST: u64 = 1 << 29;
@@ -122,11 +122,11 @@ impl Cubed {
     }
 }
 
-impl Experience {
+impl UsageHistory {
     /// Creates an empty history with an initial output estimate.
     pub(in crate::layer) fn new(guess: u64) -> Self {
         Self {
-            answers: Mutex::default(),
+            samples: Mutex::default(),
             guess,
             long_output: AtomicU64::new(0),
             output: guess.into(),
@@ -135,16 +135,16 @@ impl Experience {
     }
 
     /// Copies the samples of an earlier history.
-    pub(in crate::layer) fn take_over(&self, before: &Self) {
-        let answers = before.lock().clone();
-        if !answers.ring.is_empty() {
-            self.look_at(&answers);
-            *self.lock() = answers;
+    pub(in crate::layer) fn copy_from(&self, before: &Self) {
+        let samples = before.lock().clone();
+        if !samples.ring.is_empty() {
+            self.update_estimates(&samples);
+            *self.lock() = samples;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Answers> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Samples> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the 90th percentile of the outputs, once there are enough samples.
@@ -165,10 +165,10 @@ impl Experience {
 
     /// Returns the mean usage. It predicts refunds and is never used to size a reservation.
     pub(in crate::layer) fn mean(&self) -> Mean {
-        let answers = self.lock();
-        let ([outputs, prompts, bounds], count) = (answers.sums.map(|sum| sum as f64), answers.ring.len() as f64);
-        let output = (outputs + GUESSED * FIRST_MEAN_OUTPUT as f64) / (count + GUESSED);
-        let density = (prompts + GUESSED_PROMPT * FIRST_MEAN_DENSITY) / (bounds + GUESSED_PROMPT);
+        let samples = self.lock();
+        let ([outputs, prompts, bounds], count) = (samples.sums.map(|sum| sum as f64), samples.ring.len() as f64);
+        let output = (outputs + PRIOR_WEIGHT * FIRST_MEAN_OUTPUT as f64) / (count + PRIOR_WEIGHT);
+        let density = (prompts + PRIOR_PROMPT_SIZE * FIRST_MEAN_DENSITY) / (bounds + PRIOR_PROMPT_SIZE);
         Mean { output: output as u64, density }
     }
 
@@ -179,44 +179,44 @@ impl Experience {
     /// finished. With fewer than [`MIN_HISTORY`] samples the factor is at least `sqrt(MIN_HISTORY / samples)`, which is
     /// 2 for 5 samples. The increase fades to zero as the output approaches half of `max`, because such a response is
     /// not a short one.
-    pub(in crate::layer) fn long_output_behind(&self, in_flight: u64, most: u64) -> Option<u64> {
-        let answers = self.lock();
-        let longest = || answers.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
+    pub(in crate::layer) fn long_output_behind(&self, in_flight: u64, max: u64) -> Option<u64> {
+        let samples = self.lock();
+        let longest = || samples.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
         let output = self.long_output().or_else(longest)?.max(1) as f64;
-        let ended = answers.seen as f64;
+        let ended = samples.seen as f64;
         let factor = (1.0 + in_flight as f64 / ended).max((MIN_HISTORY as f64 / ended).sqrt());
-        let shortness = (1.0 - 2.0 * output / most as f64).max(0.0);
-        Some(((output + output * (factor - 1.0) * shortness).round() as u64).min(most))
+        let shortness = (1.0 - 2.0 * output / max as f64).max(0.0);
+        Some(((output + output * (factor - 1.0) * shortness).round() as u64).min(max))
     }
 
     /// Records the usage of a response to a prompt with these sizes.
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
         let sample = sizes.sample(used.prompt, &self.densities());
-        let mut answers = self.lock();
-        answers.push((used, sample));
-        if answers.seen <= MIN_HISTORY as u64 || answers.seen.is_multiple_of(RELEARN_EVERY) {
-            self.look_at(&answers);
+        let mut samples = self.lock();
+        samples.push((used, sample));
+        if samples.seen <= MIN_HISTORY as u64 || samples.seen.is_multiple_of(RELEARN_EVERY) {
+            self.update_estimates(&samples);
         } else if sample.is_some_and(|sample| sample.kind != Kind::Text) {
             // Update immediately, because samples of other kinds than text may be too rare to batch.
-            self.look_at_prompts(&answers);
+            self.update_densities(&samples);
         }
     }
 
-    fn look_at(&self, answers: &Answers) {
-        if let Some(long_output) = answers.long_output() {
+    fn update_estimates(&self, samples: &Samples) {
+        if let Some(long_output) = samples.long_output() {
             self.long_output.store(long_output, Ordering::Relaxed);
         }
-        let output = answers.outputs.with(answers.guessed(), self.guess as f64, 1.0).unwrap_or(0.0);
+        let output = samples.outputs.with(samples.prior_weight(), self.guess as f64, 1.0).unwrap_or(0.0);
         // Subtract an epsilon, so that rounding errors do not raise the estimate when all outputs are equal.
         self.output.store(((output - 1e-6).ceil() as u64).max(1), Ordering::Relaxed);
-        self.look_at_prompts(answers);
+        self.update_densities(samples);
     }
 
-    fn look_at_prompts(&self, answers: &Answers) {
-        let guessed = answers.guessed();
-        for ((known, first), density) in answers.prompts.iter().zip(FIRST_DENSITIES).zip(&self.densities) {
+    fn update_densities(&self, samples: &Samples) {
+        let prior_weight = samples.prior_weight();
+        for ((known, first), density) in samples.prompts.iter().zip(FIRST_DENSITIES).zip(&self.densities) {
             density.store(
-                known.with(guessed, first * GUESSED_PROMPT, GUESSED_PROMPT).unwrap_or(first).to_bits(),
+                known.with(prior_weight, first * PRIOR_PROMPT_SIZE, PRIOR_PROMPT_SIZE).unwrap_or(first).to_bits(),
                 Ordering::Relaxed,
             );
         }
@@ -227,43 +227,43 @@ impl Experience {
 mod tests {
     use super::*;
 
-    fn experience() -> Experience {
-        Experience::new(100)
+    fn history() -> UsageHistory {
+        UsageHistory::new(100)
     }
 
-    fn text(experience: &Experience, used: Used) {
-        experience.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] });
+    fn text(history: &UsageHistory, used: Used) {
+        history.learn(used, &Sizes { tokens: 0, of: [used.bound, 0, 0, 0] });
     }
 
     /// Returns the expected output and the tokens per byte of text.
-    fn expected(experience: &Experience) -> (u64, f64) {
-        (experience.output(), experience.densities()[Kind::Text as usize])
+    fn expected(history: &UsageHistory) -> (u64, f64) {
+        (history.output(), history.densities()[Kind::Text as usize])
     }
 
-    fn learn(experience: &Experience, count: usize, output: u64) {
-        (0..count).for_each(|_| text(experience, Used { bound: 4_000, prompt: 1_000, output: Some(output) }));
+    fn learn(history: &UsageHistory, count: usize, output: u64) {
+        (0..count).for_each(|_| text(history, Used { bound: 4_000, prompt: 1_000, output: Some(output) }));
     }
 
     #[test]
     fn initial_estimate_fades_as_history_fills() {
-        let experience = experience();
-        assert_eq!(expected(&experience), (100, 0.3));
-        learn(&experience, 1, 400);
-        assert!((300..400).contains(&experience.output()), "{:?}", expected(&experience));
-        learn(&experience, 18, 10);
-        assert!(experience.output() > 300 && experience.long_output().is_none());
-        learn(&experience, 1, 10);
-        assert_eq!(experience.long_output(), Some(10));
-        learn(&experience, 1_000, 10);
-        assert_eq!(expected(&experience), (10, 0.25));
+        let history = history();
+        assert_eq!(expected(&history), (100, 0.3));
+        learn(&history, 1, 400);
+        assert!((300..400).contains(&history.output()), "{:?}", expected(&history));
+        learn(&history, 18, 10);
+        assert!(history.output() > 300 && history.long_output().is_none());
+        learn(&history, 1, 10);
+        assert_eq!(history.long_output(), Some(10));
+        learn(&history, 1_000, 10);
+        assert_eq!(expected(&history), (10, 0.25));
     }
 
     #[test]
     fn in_flight_estimate_is_scaled_up_only_after_short_responses() {
         let behind = |ended, output, in_flight| {
-            let experience = experience();
-            learn(&experience, ended, output);
-            experience.long_output_behind(in_flight, 4_000)
+            let history = history();
+            learn(&history, ended, output);
+            history.long_output_behind(in_flight, 4_000)
         };
         assert_eq!([behind(0, 0, 9), behind(5, 20, 0), behind(20, 20, 0)], [None, Some(40), Some(20)]);
         let outputs = [20, 1_000, 2_000, 3_000, 5_000].map(|output| behind(20, output, 40));
@@ -273,41 +273,41 @@ mod tests {
 
     #[test]
     fn few_long_responses_dominate_the_estimate() {
-        let experience = experience();
-        learn(&experience, 92, 100);
-        learn(&experience, 20, 8_000);
+        let history = history();
+        learn(&history, 92, 100);
+        learn(&history, 20, 8_000);
         // With eight long responses, the 90th percentile would be 100 and the plain mean 732.
-        assert!((7_900..=8_000).contains(&experience.output()), "{:?}", expected(&experience));
+        assert!((7_900..=8_000).contains(&history.output()), "{:?}", expected(&history));
     }
 
     #[test]
     fn only_the_last_thousand_responses_count() {
-        let experience = experience();
-        learn(&experience, 1_000, 900);
-        learn(&experience, 896, 5);
-        assert_eq!(experience.long_output(), Some(900));
-        learn(&experience, 112, 5);
-        assert_eq!((experience.long_output(), experience.output()), (Some(5), 5));
+        let history = history();
+        learn(&history, 1_000, 900);
+        learn(&history, 896, 5);
+        assert_eq!(history.long_output(), Some(900));
+        learn(&history, 112, 5);
+        assert_eq!((history.long_output(), history.output()), (Some(5), 5));
     }
 
     #[test]
     fn extreme_values_are_fully_evicted() {
-        let experience = experience();
-        (0..1_008).for_each(|_| text(&experience, Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
-        assert_eq!(expected(&experience), (Cubed::LARGEST, 1.0));
-        learn(&experience, 1_008, 7);
-        assert_eq!(expected(&experience), (7, 0.25));
+        let history = history();
+        (0..1_008).for_each(|_| text(&history, Used { bound: u64::MAX, prompt: u64::MAX, output: Some(u64::MAX) }));
+        assert_eq!(expected(&history), (CubeWeighted::LARGEST, 1.0));
+        learn(&history, 1_008, 7);
+        assert_eq!(expected(&history), (7, 0.25));
     }
 
     #[test]
     fn large_prompts_dominate_the_density() {
-        let experience = experience();
+        let history = history();
         for _ in 0..50 {
-            text(&experience, Used { bound: 16, prompt: 8, output: None });
-            text(&experience, Used { bound: 80_000, prompt: 20_000, output: None });
+            text(&history, Used { bound: 16, prompt: 8, output: None });
+            text(&history, Used { bound: 80_000, prompt: 20_000, output: None });
         }
-        assert!((expected(&experience).1 - 0.25).abs() < 0.001);
+        assert!((expected(&history).1 - 0.25).abs() < 0.001);
         // No output was recorded, so the initial estimate still applies.
-        assert_eq!((experience.output(), experience.long_output()), (100, None));
+        assert_eq!((history.output(), history.long_output()), (100, None));
     }
 }

@@ -18,15 +18,15 @@ pub(in crate::layer) struct Load {
 
 /// The total [`Load`] of a deployment's requests in flight on this pod.
 #[derive(Debug)]
-pub(in crate::layer) struct Flight(Mutex<Load>);
+pub(in crate::layer) struct InFlightLoad(Mutex<Load>);
 
-impl Default for Flight {
+impl Default for InFlightLoad {
     fn default() -> Self {
         Self(Mutex::new(Load { reserved: Claim::NOTHING, bound: 0, choices: 0 }))
     }
 }
 
-impl Flight {
+impl InFlightLoad {
     pub(in crate::layer) fn begin(&self, load: Load) {
         self.change(load, u64::wrapping_add);
     }
@@ -41,7 +41,7 @@ impl Flight {
 
     fn change(&self, load: Load, by: impl Fn(u64, u64) -> u64) {
         let mut sum = self.lock();
-        let reserved = sum.reserved.each(load.reserved, &by);
+        let reserved = sum.reserved.zip_with(load.reserved, &by);
         *sum = Load { reserved, bound: by(sum.bound, load.bound), choices: by(sum.choices, load.choices) };
     }
 

@@ -6,15 +6,17 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::history::{Experience, Used};
-use super::in_flight::{Flight, Load};
+use super::history::{UsageHistory, Used};
+use super::in_flight::{InFlightLoad, Load};
 use super::prompt_bound::Prompts;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
-use crate::layer::dialect::{Call, Sight};
+use crate::layer::dialect::{Call, ImageTokens};
 use crate::layer::provider::accounting::Counting;
 use crate::layer::tokenizer::Tokenizer;
-use crate::layer::tuning::{AT_FIRST, DOUBT, FIRST_OUTPUT, SMALL, UNSEEN};
-use crate::{Claim, Handle, Mode, Outlook, Portion, Quota, Unit};
+use crate::layer::tuning::{
+    FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, PROMPT_TOLERANCE_DIVISOR, SMALL_REQUEST_DIVISOR, UNSEEN_INPUT_DIVISOR,
+};
+use crate::{Claim, Handle, Mode, Portion, Quota, Unit, UsageEstimate};
 
 /// The claim of a request that only counts tokens.
 pub(in crate::layer) const NOTHING: Claim = Claim::tokens(0).with(Unit::Requests, 0);
@@ -80,26 +82,27 @@ impl Default for Metering {
 pub struct Meter {
     metering: Metering,
     counting: Counting,
-    sight: Sight,
+    image_rule: ImageTokens,
     mode: Mode,
     quotas: Vec<Quota>,
-    experience: Experience,
-    pub(in crate::layer) flight: Arc<Flight>,
+    history: UsageHistory,
+    pub(in crate::layer) flight: Arc<InFlightLoad>,
 }
 
 impl Meter {
     /// Returns the meter of a deployment in this mode, with these quotas.
     pub fn new(metering: Metering, mode: Mode, quotas: Vec<Quota>) -> Self {
         let outputs = quotas.iter().filter(|quota| matches!(quota.unit(), Unit::Tokens | Unit::OutputTokens));
-        let first = outputs.map(|quota| mode.largest(quota.largest_claim()) / AT_FIRST).min().unwrap_or(u64::MAX);
+        let first =
+            outputs.map(|quota| mode.largest(quota.largest_claim()) / FIRST_OUTPUT_DIVISOR).min().unwrap_or(u64::MAX);
         let first = first.min(FIRST_OUTPUT).min(metering.default_max_tokens).max(1);
         Self {
             metering,
             counting: Counting::default(),
-            sight: Sight::default(),
+            image_rule: ImageTokens::default(),
             mode,
             quotas,
-            experience: Experience::new(first),
+            history: UsageHistory::new(first),
             flight: Arc::default(),
         }
     }
@@ -116,13 +119,13 @@ impl Meter {
 
     /// Sets the upstream's name for the model. If the name is recognized, its image token rule applies too.
     pub fn of_model(self, model: &str) -> Self {
-        Self { sight: Sight::of(model), ..self }
+        Self { image_rule: ImageTokens::of(model), ..self }
     }
 
     /// Carries over the usage history and in-flight totals from the same deployment's previous meter.
     pub fn after(mut self, before: Option<&Self>) -> Self {
         if let Some(before) = before {
-            self.experience.take_over(&before.experience);
+            self.history.copy_from(&before.history);
             self.flight = Arc::clone(&before.flight);
         }
         self
@@ -140,11 +143,11 @@ impl Meter {
 
     /// Records a response's usage in the history.
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes) {
-        self.experience.learn(used, sizes);
+        self.history.learn(used, sizes);
     }
 
     pub(in crate::layer) fn sizes(&self, prompts: &Prompts) -> Sizes {
-        prompts.sizes(self.sight)
+        prompts.sizes(self.image_rule)
     }
 
     /// Returns the tokenizer for prompts. It is [`Tokenizer::Bytes`] if no limit counts prompt tokens, to avoid
@@ -163,12 +166,12 @@ impl Meter {
 
     /// Returns the upper bound of a prompt at this deployment.
     pub(in crate::layer) fn prompt_bound(&self, prompts: &Prompts) -> u64 {
-        prompts.bound(self.metering.tokenizer, self.sight)
+        prompts.bound(self.metering.tokenizer, self.image_rule)
     }
 
     /// Returns the claim that is reserved for a request.
     pub fn claim(&self, call: &Call, prompts: &Prompts) -> Claim {
-        self.claim_by(call, prompts, self.experience.long_output())
+        self.claim_by(call, prompts, self.history.long_output())
     }
 
     /// Like [`Meter::claim`], assuming `long_output` tokens, if given, for a request without `max_tokens`.
@@ -177,12 +180,14 @@ impl Meter {
             return NOTHING;
         }
         let prompt = self.prompt(prompts);
-        let most = call.cap.map(|cap| cap.saturating_mul(call.choices));
-        let claim = self.used(call, prompt, most, long_output);
+        let max_output = call.cap.map(|cap| cap.saturating_mul(call.choices));
+        let claim = self.used(call, prompt, max_output, long_output);
         // Providers that count on arrival also estimate the prompt from its text, so use our estimate.
-        let asked = |prompt| self.counting.asked(prompt, most.unwrap_or(0));
+        let asked = |prompt| self.counting.on_arrival(prompt, max_output.unwrap_or(0));
         match asked(prompt.estimated).zip(asked(prompt.least)) {
-            Some((asked, least)) => claim.with(Unit::Tokens, tried(asked, least, self.room(&[Unit::Tokens]))),
+            Some((asked, least)) => {
+                claim.with(Unit::Tokens, clamp_if_may_fit(asked, least, self.capacity(&[Unit::Tokens])))
+            }
             None => claim,
         }
     }
@@ -190,43 +195,43 @@ impl Meter {
     /// Returns how much the requests in flight at this pod would refund if they used nothing.
     pub fn refundable(&self) -> Claim {
         let reserved = self.flight.sum().reserved;
-        reserved.each(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
+        reserved.zip_with(self.counting.settled(reserved, Claim::NOTHING), u64::saturating_sub).with(Unit::Requests, 0)
     }
 
     /// Returns the usage estimate for a request that does not fit now, for
-    /// [`Acquire::in_bursts`](crate::Acquire::in_bursts).
-    pub fn outlook(&self, call: &Call, prompts: &Prompts) -> Outlook {
-        let (mean, in_flight) = (self.experience.mean(), self.flight.sum());
-        let most = self.metering.default_max_tokens.max(self.experience.long_output().unwrap_or(0));
-        let long_output = self.experience.long_output_behind(in_flight.choices, most);
+    /// [`Acquire::wait_in_burst`](crate::Acquire::wait_in_burst).
+    pub fn outlook(&self, call: &Call, prompts: &Prompts) -> UsageEstimate {
+        let (mean, in_flight) = (self.history.mean(), self.flight.sum());
+        let max_output = self.metering.default_max_tokens.max(self.history.long_output().unwrap_or(0));
+        let long_output = self.history.long_output_behind(in_flight.choices, max_output);
         let claim = self.claim_by(call, prompts, long_output);
         let likely = |Load { reserved, bound, choices }| {
             let used =
                 Claim::prompt_and_output((bound as f64 * mean.density) as u64, mean.output.saturating_mul(choices));
-            self.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).each(reserved, u64::min)
+            self.counting.settled(reserved, used).with(Unit::Requests, u64::MAX).zip_with(reserved, u64::min)
         };
-        Outlook {
+        UsageEstimate {
             claim,
             likely: likely(Load { reserved: claim, bound: call.prompt, choices: call.choices }),
-            back: in_flight.reserved.each(likely(in_flight), u64::saturating_sub),
+            back: in_flight.reserved.zip_with(likely(in_flight), u64::saturating_sub),
         }
     }
 
     /// Returns the claim for a request's possible usage, according to the `reserve` setting.
-    fn used(&self, call: &Call, prompt: Tokens, most: Option<u64>, long_output: Option<u64>) -> Claim {
-        let output = match (self.metering.reserve, most) {
+    fn used(&self, call: &Call, prompt: PromptTokens, max_output: Option<u64>, long_output: Option<u64>) -> Claim {
+        let output = match (self.metering.reserve, max_output) {
             (Reserve::Bound, None) => self.metering.default_max_tokens.saturating_mul(call.choices),
-            (Reserve::Bound | Reserve::Auto, Some(most)) => most,
+            (Reserve::Bound | Reserve::Auto, Some(max_output)) => max_output,
             (Reserve::Learned, _) | (Reserve::Auto, None) => {
                 let estimate = long_output.unwrap_or(self.metering.default_max_tokens).saturating_mul(call.choices);
-                self.fitting(prompt.bound, most.map_or(estimate, |most| most.min(estimate)))
+                self.fitting(prompt.bound, max_output.map_or(estimate, |max_output| max_output.min(estimate)))
             }
         };
         let claim = self.counting.claim(prompt.bound, output);
         if self.metering.reserve != Reserve::Auto {
             return claim;
         }
-        let expected = self.expected(call, prompt, most);
+        let expected = self.expected(call, prompt, max_output);
         // Output limits count generated tokens rather than `max_tokens`, so reserve the expected output.
         let output = expected.amount(Unit::OutputTokens);
         if self.is_small(&claim) { claim.with(Unit::OutputTokens, output) } else { expected }
@@ -235,51 +240,56 @@ impl Meter {
     /// Returns whether a reservation is at most 5% of every total and input token limit.
     fn is_small(&self, claim: &Claim) -> bool {
         self.quotas.iter().all(|quota| match quota.unit() {
-            unit @ (Unit::Tokens | Unit::InputTokens) => claim.amount(unit) <= quota.amount() / SMALL,
+            unit @ (Unit::Tokens | Unit::InputTokens) => claim.amount(unit) <= quota.amount() / SMALL_REQUEST_DIVISOR,
             Unit::Requests | Unit::OutputTokens => true,
         })
     }
 
     /// Returns the claim for a request's expected usage, based on this deployment's history.
-    fn expected(&self, call: &Call, prompt: Tokens, most: Option<u64>) -> Claim {
-        let prompt = tried(prompt.expected, prompt.least, self.room(&[Unit::Tokens, Unit::InputTokens]));
-        let output = self.experience.output().saturating_mul(call.choices).min(most.unwrap_or(u64::MAX));
+    fn expected(&self, call: &Call, prompt: PromptTokens, max_output: Option<u64>) -> Claim {
+        let prompt = clamp_if_may_fit(prompt.expected, prompt.least, self.capacity(&[Unit::Tokens, Unit::InputTokens]));
+        let output = self.history.output().saturating_mul(call.choices).min(max_output.unwrap_or(u64::MAX));
         let claim = self.counting.claim(prompt, self.fitting(prompt, output));
-        let held = self.counting.held(prompt, most.unwrap_or(0)).min(self.room(&[Unit::Tokens]));
+        let held = self.counting.held(prompt, max_output.unwrap_or(0)).min(self.capacity(&[Unit::Tokens]));
         claim.with(Unit::Tokens, claim.amount(Unit::Tokens).max(held))
     }
 
-    fn prompt(&self, prompts: &Prompts) -> Tokens {
+    fn prompt(&self, prompts: &Prompts) -> PromptTokens {
         let (bound, sizes) = (self.prompt_bound(prompts), self.sizes(prompts));
-        let (learned, room) = (self.experience.densities(), self.room(&[Unit::Tokens, Unit::InputTokens]));
+        let (learned, capacity) = (self.history.densities(), self.capacity(&[Unit::Tokens, Unit::InputTokens]));
         let [text, images, files, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
         // The history may come from very different requests. Where an estimate can reject a request or is never
         // refunded, use the lower of the learned and the initial value.
         let lower = |kind, learned: u64| learned.min(sizes.expected_of(kind, &FIRST_DENSITIES));
         let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
-        let guessed = lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(room / SMALL);
+        let guessed =
+            lower(Kind::Files, files).saturating_add(lower(Kind::Unseen, unseen)).min(capacity / SMALL_REQUEST_DIVISOR);
         let least = lower(Kind::Text, text).min(bound);
         // Content stored at the upstream has no true bound, so its learned size applies to small requests too.
-        let unseen = unseen.min((room / UNSEEN).max(lower(Kind::Unseen, unseen)));
+        let unseen = unseen.min((capacity / UNSEEN_INPUT_DIVISOR).max(lower(Kind::Unseen, unseen)));
         let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower(Kind::Unseen, unseen) } else { 0 };
-        Tokens {
+        PromptTokens {
             bound: bound.saturating_add(beyond),
             expected: sum(&[text, images, files, unseen]).min(bound.saturating_add(beyond)),
             estimated: sum(&[text, images, guessed]).min(bound),
             // Cached text may be free.
-            least: sum(&[if self.metering.cached_input.is_some() { 0 } else { least - least / DOUBT }]),
+            least: sum(&[if self.metering.cached_input.is_some() {
+                0
+            } else {
+                least - least / PROMPT_TOLERANCE_DIVISOR
+            }]),
         }
     }
 
     /// Clamps an output estimate so that the request fits the limits. An estimate must not cause a request that may fit
     /// to be rejected.
     fn fitting(&self, prompt: u64, estimate: u64) -> u64 {
-        let room = self.room(&[Unit::Tokens]).saturating_sub(prompt) / self.counting.output;
-        estimate.min(room).min(self.room(&[Unit::OutputTokens]))
+        let capacity = self.capacity(&[Unit::Tokens]).saturating_sub(prompt) / self.counting.output;
+        estimate.min(capacity).min(self.capacity(&[Unit::OutputTokens]))
     }
 
     /// Returns the largest claim that all limits of these units can ever admit.
-    fn room(&self, units: &[Unit]) -> u64 {
+    fn capacity(&self, units: &[Unit]) -> u64 {
         let of_units = self.quotas.iter().filter(|quota| units.contains(&quota.unit()));
         of_units.map(|quota| self.mode.largest(quota.largest_claim())).min().unwrap_or(u64::MAX)
     }
@@ -287,7 +297,7 @@ impl Meter {
 
 /// Bounds and estimates of a prompt's tokens at one deployment.
 #[derive(Clone, Copy, Debug)]
-struct Tokens {
+struct PromptTokens {
     bound: u64,
     expected: u64,
     /// The count expected from a provider that estimates tokens from the request alone.
@@ -297,8 +307,8 @@ struct Tokens {
 }
 
 /// Clamps an estimate to the capacity if the request may fit, that is, if its lower bound does.
-fn tried(expected: u64, least: u64, room: u64) -> u64 {
-    if least <= room { expected.min(room) } else { expected }
+fn clamp_if_may_fit(expected: u64, least: u64, capacity: u64) -> u64 {
+    if least <= capacity { expected.min(capacity) } else { expected }
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::layer::dialect::prompt_size::{Kind, Sizes};
-use crate::layer::dialect::{Bulk, Call, Dialect, Images, Prompt, Sight};
-use crate::layer::offload::{Turns, offload};
+use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Prompt};
+use crate::layer::offload::{OffloadSlots, offload};
 use crate::layer::tokenizer::Tokenizer;
 
 /// Maximum bytes tokenized on the runtime thread, which saves two thread switches. This takes at most 1 ms for English
@@ -24,7 +24,7 @@ pub struct Prompts {
     sizes: Sizes,
     images: Images,
     /// The image token rule of the model that the caller named. All three bounds include images by this rule.
-    sight: Sight,
+    sight: ImageTokens,
     bytes: u64,
     o200k: Option<u64>,
     cl100k: Option<u64>,
@@ -63,7 +63,7 @@ impl Prompts {
         (call, prompt): (&Call, Prompt),
         bulk: &Bulk,
         wanted: impl IntoIterator<Item = Tokenizer>,
-        turns: impl Fn() -> Option<Turns>,
+        turns: impl Fn() -> Option<OffloadSlots>,
     ) -> Self {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
@@ -74,8 +74,12 @@ impl Prompts {
             o200k |= tokenizer == Tokenizer::O200k;
             cl100k |= tokenizer == Tokenizer::Cl100k;
         }
-        let mut prompts =
-            Self { sizes: prompt.sizes(), images: prompt.images, sight: prompt.sight(&call.model), ..Self::new(call) };
+        let mut prompts = Self {
+            sizes: prompt.sizes(),
+            images: prompt.images,
+            sight: prompt.image_rule(&call.model),
+            ..Self::new(call)
+        };
         if o200k {
             prompts.o200k = count(dialect, (call, bulk), Tokenizer::O200k, &turns).await;
         }
@@ -97,13 +101,13 @@ impl Prompts {
 
     /// Returns the bound for a deployment with this tokenizer and image token rule. The caller's model name may imply a
     /// different rule, so the larger result applies.
-    pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, sight: Sight) -> u64 {
+    pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, sight: ImageTokens) -> u64 {
         let [named, real] = [self.sight, sight.or(self.sight)].map(|sight| self.images.tokens(sight));
         self.by(tokenizer).saturating_add(real.saturating_sub(named))
     }
 
     /// Returns the size of each content kind, for a deployment with this image token rule.
-    pub(in crate::layer) fn sizes(&self, sight: Sight) -> Sizes {
+    pub(in crate::layer) fn sizes(&self, sight: ImageTokens) -> Sizes {
         let mut sizes = self.sizes;
         sizes.of[Kind::Images as usize] = self.images.usual_tokens(sight.or(self.sight));
         sizes
@@ -114,12 +118,12 @@ async fn count(
     dialect: &Arc<dyn Dialect>,
     (call, bulk): (&Call, &Bulk),
     tokenizer: Tokenizer,
-    turns: &impl Fn() -> Option<Turns>,
+    turns: &impl Fn() -> Option<OffloadSlots>,
 ) -> Option<u64> {
     let length = bulk.length(&call.body);
     let cost = || match bulk.is_empty() {
         true => cost(&call.body),
-        false => bulk.pieces(call.body.clone()).iter().map(|piece| cost(piece)).sum(),
+        false => bulk.chunks(call.body.clone()).iter().map(|piece| cost(piece)).sum(),
     };
     if length <= INLINE_BYTES && cost() <= INLINE_BYTES && tokenizer.is_loaded() {
         return Some(dialect.outline_prompt(call, bulk, tokenizer));

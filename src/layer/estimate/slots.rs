@@ -52,7 +52,7 @@ pub(in crate::layer) struct Ticket {
 
 /// Returns how long usage counts against a sliding window or a token bucket.
 pub(in crate::layer) fn span(quota: Quota) -> Duration {
-    quota.window().duration().max(quota.looks_back())
+    quota.window().duration().max(quota.lookback())
 }
 
 impl Slots {
@@ -97,7 +97,7 @@ impl Ticket {
     pub(in crate::layer) fn hold(&mut self, claim: Claim, until: Timestamp) {
         self.reserved = claim;
         self.with(|state| {
-            state.reserved = state.reserved.each(claim, u64::saturating_add);
+            state.reserved = state.reserved.zip_with(claim, u64::saturating_add);
             if let Some(slot) = state.slot.as_mut().filter(|(holder, _)| *holder == self.number) {
                 slot.1 = until;
             }
@@ -120,10 +120,10 @@ impl Ticket {
     }
 
     /// Reduces the oldest debt for a quota by at most `max`, and returns the amount repaid.
-    pub(in crate::layer) fn repay(&self, quota: Quota, most: u64) -> u64 {
+    pub(in crate::layer) fn repay(&self, quota: Quota, max: u64) -> u64 {
         self.with(|state| {
             let Some(debt) = state.debts.iter_mut().find(|debt| debt.quota == quota) else { return 0 };
-            let paid = debt.amount.min(most);
+            let paid = debt.amount.min(max);
             debt.amount -= paid;
             state.debts.retain(|debt| debt.amount > 0);
             paid
@@ -136,7 +136,7 @@ impl Drop for Ticket {
         let mut table = self.slots.lock();
         let Some(state) = table.callers.get_mut(&self.caller) else { return };
         state.requests -= 1;
-        state.reserved = state.reserved.each(self.reserved, u64::saturating_sub);
+        state.reserved = state.reserved.zip_with(self.reserved, u64::saturating_sub);
         state.slot.take_if(|(holder, _)| *holder == self.number);
         if state.requests == 0 && state.debts.is_empty() {
             table.callers.remove(&self.caller);

@@ -41,7 +41,7 @@ impl Counting {
     }
 
     /// Returns the tokens counted on arrival, or `None` if the provider counts actual usage.
-    pub(in crate::layer) fn asked(self, prompt: u64, cap: u64) -> Option<u64> {
+    pub(in crate::layer) fn on_arrival(self, prompt: u64, cap: u64) -> Option<u64> {
         match self.counted {
             Counted::Used | Counted::Held => None,
             Counted::Asked => Some(prompt.saturating_add(cap.saturating_mul(self.output))),
@@ -55,7 +55,7 @@ impl Counting {
     }
 
     /// Returns the reservation with the output weight removed.
-    pub(in crate::layer) const fn plain(self, reserved: Claim) -> Claim {
+    pub(in crate::layer) const fn unweighted(self, reserved: Claim) -> Claim {
         let more = reserved.amount(Unit::OutputTokens).saturating_mul(self.output - 1);
         reserved.with(Unit::Tokens, reserved.amount(Unit::Tokens).saturating_sub(more))
     }

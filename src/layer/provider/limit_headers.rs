@@ -7,12 +7,12 @@ use std::time::Duration;
 use http::HeaderMap;
 
 use crate::layer::date::parse_go_duration;
-use crate::ledger::Told;
+use crate::ledger::ProviderLimit;
 use crate::{Timestamp, Unit};
 
 /// The format in which a provider reports its rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Says {
+pub enum LimitFormat {
     /// No rate-limit headers. Only 429s reveal the limit.
     Nothing,
     /// `x-ratelimit-*` headers with the limit and the remaining amount.
@@ -45,35 +45,37 @@ const LONGEST_RESET: Duration = Duration::from_secs(120);
 /// Offsets within a minute that are too far from the minute boundary to be due to rounding, latency or clock skew.
 const OFF_THE_MINUTE_MS: std::ops::Range<u64> = 3_000..57_000;
 
-impl Says {
+impl LimitFormat {
     /// Parses the limits in a response's headers. `provisioned` is the capacity in tokens per minute, for providers
     /// that report only a percentage.
-    pub fn in_headers(self, headers: &HeaderMap, refills: bool, bought: u64) -> Vec<Told> {
-        let told = |(unit, limit, left): &(Unit, &str, &str)| {
+    pub fn in_headers(self, headers: &HeaderMap, refills: bool, provisioned: u64) -> Vec<ProviderLimit> {
+        let parse = |(unit, limit, left): &(Unit, &str, &str)| {
             let limit = number_in(headers, limit).filter(|limit| *limit > 0 && is_per_minute(headers, *unit))?;
-            Some(Told { unit: *unit, limit, left: number_in(headers, left)?, refills })
+            Some(ProviderLimit { unit: *unit, limit, left: number_in(headers, left)?, refills })
         };
         match self {
             Self::Nothing => Vec::new(),
             Self::RateLimits { requests } => {
                 let of_a_minute = if requests { &RATE_LIMITS[..] } else { &RATE_LIMITS[..1] };
-                of_a_minute.iter().filter_map(told).collect()
+                of_a_minute.iter().filter_map(parse).collect()
             }
-            Self::Anthropic => ANTHROPIC.iter().filter_map(told).collect(),
+            Self::Anthropic => ANTHROPIC.iter().filter_map(parse).collect(),
             Self::Utilization => {
                 let spilled = headers.get("x-ms-is-spilled-over").is_some_and(|value| value.as_bytes() == b"true");
                 let used = headers.get("azure-openai-deployment-utilization").and_then(|value| value.to_str().ok());
                 let used = used.and_then(|used| used.trim().trim_end_matches('%').trim_end().parse::<f64>().ok());
                 let used = if spilled { Some(100.0) } else { used.filter(|used| used.is_finite()) };
-                let left = used.map(|used| (bought as f64 * (100.0 - used).clamp(0.0, 100.0) / 100.0) as u64);
-                left.map(|left| Told { unit: Unit::Tokens, limit: bought, left, refills }).into_iter().collect()
+                let left = used.map(|used| (provisioned as f64 * (100.0 - used).clamp(0.0, 100.0) / 100.0) as u64);
+                left.map(|left| ProviderLimit { unit: Unit::Tokens, limit: provisioned, left, refills })
+                    .into_iter()
+                    .collect()
             }
         }
     }
 
     /// Parses the limit in the text of a 429, such as "on tokens per min (TPM): Limit 30000, Used 29000, Requested
     /// 1500".
-    pub fn in_refusal(self, text: &str, refills: bool) -> Option<Told> {
+    pub fn in_rejection(self, text: &str, refills: bool) -> Option<ProviderLimit> {
         let Self::RateLimits { .. } = self else { return None };
         let unit = if text.contains("(TPM)") {
             Unit::Tokens
@@ -83,7 +85,7 @@ impl Says {
             return None;
         };
         let limit = after("Limit", text).filter(|limit| *limit > 0)?;
-        Some(Told { unit, limit, left: limit.saturating_sub(after("Used", text)?), refills })
+        Some(ProviderLimit { unit, limit, left: limit.saturating_sub(after("Used", text)?), refills })
     }
 }
 
@@ -148,8 +150,8 @@ mod tests {
         lines.iter().map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap())).collect()
     }
 
-    fn told(unit: Unit, limit: u64, left: u64) -> Told {
-        Told { unit, limit, left, refills: true }
+    fn told(unit: Unit, limit: u64, left: u64) -> ProviderLimit {
+        ProviderLimit { unit, limit, left, refills: true }
     }
 
     #[test]
@@ -161,23 +163,23 @@ mod tests {
             ("x-ratelimit-remaining-requests", "59"),
         ]);
         let all = [told(Unit::Tokens, 150_000, 149_984), told(Unit::Requests, 60, 59)];
-        assert_eq!(Says::RateLimits { requests: true }.in_headers(&openai, true, 9), all);
+        assert_eq!(LimitFormat::RateLimits { requests: true }.in_headers(&openai, true, 9), all);
         assert_eq!(
-            Says::RateLimits { requests: false }.in_headers(&openai, true, 9),
+            LimitFormat::RateLimits { requests: false }.in_headers(&openai, true, 9),
             all[..1],
             "daily request limits are ignored"
         );
-        assert_eq!(Says::Nothing.in_headers(&openai, true, 9), []);
+        assert_eq!(LimitFormat::Nothing.in_headers(&openai, true, 9), []);
         let anthropic = headers(&[
             ("anthropic-ratelimit-input-tokens-limit", "50000"),
             ("anthropic-ratelimit-input-tokens-remaining", "49000"),
             ("anthropic-ratelimit-output-tokens-limit", "10000"),
         ]);
-        assert_eq!(Says::Anthropic.in_headers(&anthropic, true, 9), [told(Unit::InputTokens, 50_000, 49_000)]);
-        let bought = headers(&[("azure-openai-deployment-utilization", "88.5%")]);
-        assert_eq!(Says::Utilization.in_headers(&bought, true, 1_000), [told(Unit::Tokens, 1_000, 115)]);
+        assert_eq!(LimitFormat::Anthropic.in_headers(&anthropic, true, 9), [told(Unit::InputTokens, 50_000, 49_000)]);
+        let provisioned = headers(&[("azure-openai-deployment-utilization", "88.5%")]);
+        assert_eq!(LimitFormat::Utilization.in_headers(&provisioned, true, 1_000), [told(Unit::Tokens, 1_000, 115)]);
         let spilled = headers(&[("azure-openai-deployment-utilization", "12%"), ("x-ms-is-spilled-over", "true")]);
-        assert_eq!(Says::Utilization.in_headers(&spilled, true, 1_000), [told(Unit::Tokens, 1_000, 0)]);
+        assert_eq!(LimitFormat::Utilization.in_headers(&spilled, true, 1_000), [told(Unit::Tokens, 1_000, 0)]);
     }
 
     #[test]
@@ -208,8 +210,12 @@ mod tests {
             ]);
             let all = [told(Unit::Tokens, 900, 800), told(Unit::Requests, 100, 7)];
             let expected = &all[..1 + usize::from(is_read)];
-            assert_eq!(Says::RateLimits { requests: true }.in_headers(&lines, true, 9), expected, "{name}: {value}");
-            assert_eq!(Says::Anthropic.in_headers(&lines, true, 9), expected[1..], "{name}: {value}");
+            assert_eq!(
+                LimitFormat::RateLimits { requests: true }.in_headers(&lines, true, 9),
+                expected,
+                "{name}: {value}"
+            );
+            assert_eq!(LimitFormat::Anthropic.in_headers(&lines, true, 9), expected[1..], "{name}: {value}");
         }
     }
 
@@ -217,19 +223,23 @@ mod tests {
     fn invalid_values_are_ignored() {
         for (limit, left) in [("0", "0"), ("-1", "5"), ("100", "-1"), ("many", "5"), ("100", "NaN"), ("1e40", "5")] {
             let lines = [("x-ratelimit-limit-tokens", limit), ("x-ratelimit-remaining-tokens", left)];
-            assert_eq!(Says::RateLimits { requests: true }.in_headers(&headers(&lines), true, 9), [], "{limit} {left}");
+            assert_eq!(
+                LimitFormat::RateLimits { requests: true }.in_headers(&headers(&lines), true, 9),
+                [],
+                "{limit} {left}"
+            );
         }
         let lines = headers(&[("azure-openai-deployment-utilization", "NaN%")]);
-        assert_eq!(Says::Utilization.in_headers(&lines, true, 9), []);
+        assert_eq!(LimitFormat::Utilization.in_headers(&lines, true, 9), []);
     }
 
     #[test]
     fn limit_is_parsed_from_429_text() {
-        let says = Says::RateLimits { requests: true };
+        let says = LimitFormat::RateLimits { requests: true };
         let text = "Rate limit reached for gpt-4o on tokens per min (TPM): Limit 30000, Used 29000, Requested 1500. Please try again in 1s.";
-        assert_eq!(says.in_refusal(text, true), Some(told(Unit::Tokens, 30_000, 1_000)));
+        assert_eq!(says.in_rejection(text, true), Some(told(Unit::Tokens, 30_000, 1_000)));
         let text = "on requests per min (RPM): Limit 3, Used 3, Requested 1.";
-        assert_eq!(says.in_refusal(text, true), Some(told(Unit::Requests, 3, 0)));
+        assert_eq!(says.in_rejection(text, true), Some(told(Unit::Requests, 3, 0)));
         for text in [
             "",
             "Limit 3, Used 3",
@@ -238,7 +248,7 @@ mod tests {
             "(TPM) Limit",
             "per day (RPD): Limit 3, Used 3",
         ] {
-            assert_eq!(says.in_refusal(text, true), None, "{text}");
+            assert_eq!(says.in_rejection(text, true), None, "{text}");
         }
     }
 }

@@ -9,18 +9,18 @@ use http::HeaderMap;
 
 use super::accounting::{Counted, Counting};
 use super::burndown;
-use super::limit_headers::{Says, resets_off_the_minute};
-use crate::ledger::Mark;
+use super::limit_headers::{LimitFormat, resets_off_the_minute};
+use crate::ledger::UsageSnapshot;
 use crate::limiter::rejections::Spread;
 use crate::quota::WindowKind;
 use crate::{Claim, Handle, Portion, Quota, Timestamp, Unit};
 
 /// Backoff when a provider has no quota left or returns a 429 without details. It never extends beyond the current
 /// minute.
-const UNTOLD_PAUSE: Duration = Duration::from_secs(10);
+const DEFAULT_PAUSE: Duration = Duration::from_secs(10);
 
 /// Backoff for a limit that refills continuously. In this time, 1/60 of the limit is refilled.
-const REFILLING: Duration = Duration::from_secs(1);
+const REFILL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Usage of a per-minute limit, in percent, at or above which a single 429 means that the limit is exhausted.
 const NEARLY_USED: u64 = 75;
@@ -39,7 +39,7 @@ pub struct Profile {
     /// The weight of a prompt token that was read from the cache.
     pub cached_input: Option<Portion>,
     /// The format in which responses report rate limits.
-    pub says: Says,
+    pub limit_format: LimitFormat,
     /// The API's hosts. Each entry matches a full host name, a domain suffix, or the first label.
     pub hosts: &'static [&'static str],
 }
@@ -52,7 +52,7 @@ pub struct Shortage {
     pub until: Timestamp,
     /// Set if the only evidence is one caller's 429s without limit details, in which case only that caller should
     /// pause. If a second caller confirms it, pass this to [`Handle::learn`].
-    pub unconfirmed: Option<Mark>,
+    pub unconfirmed: Option<UsageSnapshot>,
 }
 
 const fn counting(counted: Counted, output: u64) -> Counting {
@@ -62,20 +62,20 @@ const fn counting(counted: Counted, output: u64) -> Counting {
 #[rustfmt::skip]
 static ALL: [Profile; 8] = {
     use Counted::{Asked, Held, Larger, Used};
-    use Says::{Anthropic, Nothing, Utilization};
-    const MINUTES: Says = Says::RateLimits { requests: true };
+    use LimitFormat::{Anthropic, Nothing, Utilization};
+    const MINUTES: LimitFormat = LimitFormat::RateLimits { requests: true };
     // Groq's request headers describe a daily limit.
-    const TOKENS: Says = Says::RateLimits { requests: false };
+    const TOKENS: LimitFormat = LimitFormat::RateLimits { requests: false };
     const FREE: Option<Portion> = Some(Portion::ZERO);
     [
-        Profile { name: "none",      refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
-        Profile { name: "openai",    refills: true,  counting: counting(Larger, 1), cached_input: None, says: MINUTES,     hosts: &["api.openai.com"] },
-        Profile { name: "azure",     refills: false, counting: counting(Asked, 1),  cached_input: None, says: MINUTES,     hosts: &["openai.azure.com", "services.ai.azure.com", "cognitiveservices.azure.com"] },
-        Profile { name: "azure-ptu", refills: true,  counting: counting(Used, 4),   cached_input: FREE, says: Utilization, hosts: &[] },
-        Profile { name: "anthropic", refills: true,  counting: counting(Used, 1),   cached_input: FREE, says: Anthropic,   hosts: &["api.anthropic.com"] },
-        Profile { name: "bedrock",   refills: false, counting: counting(Held, 5),   cached_input: FREE, says: Nothing,     hosts: &["bedrock-runtime"] },
-        Profile { name: "vertex",    refills: false, counting: counting(Used, 1),   cached_input: None, says: Nothing,     hosts: &[] },
-        Profile { name: "groq",      refills: true,  counting: counting(Held, 1),   cached_input: FREE, says: TOKENS,      hosts: &["api.groq.com"] },
+        Profile { name: "none",      refills: false, counting: counting(Used, 1),   cached_input: None, limit_format: Nothing,     hosts: &[] },
+        Profile { name: "openai",    refills: true,  counting: counting(Larger, 1), cached_input: None, limit_format: MINUTES,     hosts: &["api.openai.com"] },
+        Profile { name: "azure",     refills: false, counting: counting(Asked, 1),  cached_input: None, limit_format: MINUTES,     hosts: &["openai.azure.com", "services.ai.azure.com", "cognitiveservices.azure.com"] },
+        Profile { name: "azure-ptu", refills: true,  counting: counting(Used, 4),   cached_input: FREE, limit_format: Utilization, hosts: &[] },
+        Profile { name: "anthropic", refills: true,  counting: counting(Used, 1),   cached_input: FREE, limit_format: Anthropic,   hosts: &["api.anthropic.com"] },
+        Profile { name: "bedrock",   refills: false, counting: counting(Held, 5),   cached_input: FREE, limit_format: Nothing,     hosts: &["bedrock-runtime"] },
+        Profile { name: "vertex",    refills: false, counting: counting(Used, 1),   cached_input: None, limit_format: Nothing,     hosts: &[] },
+        Profile { name: "groq",      refills: true,  counting: counting(Held, 1),   cached_input: FREE, limit_format: TOKENS,      hosts: &["api.groq.com"] },
     ]
 };
 
@@ -97,7 +97,7 @@ impl Profile {
 
     /// Applies the provider's default window kind to a quota that specifies none. That is a token bucket if the
     /// provider refills continuously and the quota can be one.
-    pub fn usual(&self, quota: Quota) -> Quota {
+    pub fn with_default_kind(&self, quota: Quota) -> Quota {
         let burst = NonZeroU64::new(quota.amount()).filter(|_| self.refills);
         burst.and_then(|burst| quota.of_kind(WindowKind::Bucket { burst }).ok()).unwrap_or(quota)
     }
@@ -123,7 +123,7 @@ impl Profile {
 
     /// Counts a request that is about to be sent. Twice a second it also returns the fleet's usage, for
     /// [`Profile::learn`].
-    pub fn mark(&self, handle: &Handle) -> Option<Mark> {
+    pub fn mark(&self, handle: &Handle) -> Option<UsageSnapshot> {
         if *self == *Self::none() {
             return None;
         }
@@ -140,7 +140,7 @@ impl Profile {
     pub fn learn(
         &self,
         handle: &Handle,
-        mark: Option<Mark>,
+        mark: Option<UsageSnapshot>,
         headers: &HeaderMap,
         refusal: Option<&str>,
         asked: Claim,
@@ -154,20 +154,20 @@ impl Profile {
         &self,
         caller: Option<u64>,
         handle: &Handle,
-        mark: Option<Mark>,
+        mark: Option<UsageSnapshot>,
         (headers, refusal): (&HeaderMap, Option<&str>),
         asked: Claim,
     ) -> Option<Shortage> {
         if *self == *Self::none() {
             return None;
         }
-        let bought = if self.says == Says::Utilization { by_the_minute(handle) } else { 0 };
-        let mut told = self.says.in_headers(headers, self.refills, bought);
-        if told.is_empty() {
-            told.extend(refusal.and_then(|text| self.says.in_refusal(text, self.refills)));
+        let bought = if self.limit_format == LimitFormat::Utilization { tokens_per_minute(handle) } else { 0 };
+        let mut reported = self.limit_format.in_headers(headers, self.refills, bought);
+        if reported.is_empty() {
+            reported.extend(refusal.and_then(|text| self.limit_format.in_rejection(text, self.refills)));
         }
         let mark = mark.or_else(|| refusal.map(|_| handle.mark_now()));
-        if let Some(mark) = mark.filter(|_| refusal.is_some() && told.is_empty()) {
+        if let Some(mark) = mark.filter(|_| refusal.is_some() && reported.is_empty()) {
             let is_used_up = is_nearly_used(handle, mark);
             let is_frequent = handle.rejections().count_rejection();
             let until = pause_end(handle.now(), self.refills, is_used_up);
@@ -185,14 +185,18 @@ impl Profile {
         if self.pairs_buckets() {
             // The reset time reveals whether the provider uses fixed minutes or a token bucket.
             let sent = mark.map_or_else(|| handle.now(), |mark| mark.sent_at());
-            told.iter_mut().for_each(|told| told.refills = resets_off_the_minute(headers, told.unit, sent));
+            reported
+                .iter_mut()
+                .for_each(|reported| reported.refills = resets_off_the_minute(headers, reported.unit, sent));
         }
-        if let Some(mark) = mark.filter(|_| !told.is_empty()) {
-            handle.learn(mark, &told);
+        if let Some(mark) = mark.filter(|_| !reported.is_empty()) {
+            handle.learn(mark, &reported);
         }
         // Pause only below 10% of the limit. Otherwise one very large request would pause others that still fit.
-        let low = told.iter().filter(|told| told.left < (2 * asked.amount(told.unit)).min(told.limit / 10));
-        let until = low.map(|told| pause_end(handle.now(), told.refills, false)).max()?;
+        let low = reported
+            .iter()
+            .filter(|reported| reported.left < (2 * asked.amount(reported.unit)).min(reported.limit / 10));
+        let until = low.map(|reported| pause_end(handle.now(), reported.refills, false)).max()?;
         Some(Shortage { until, unconfirmed: None })
     }
 }
@@ -201,9 +205,9 @@ impl Profile {
 fn pause_end(now: Timestamp, refills: bool, is_used_up: bool) -> Timestamp {
     let rest = Duration::from_millis(60_000 - now.unix_ms() % 60_000);
     now.plus(match refills {
-        true => REFILLING,
+        true => REFILL_PAUSE,
         false if is_used_up => rest,
-        false => UNTOLD_PAUSE.min(rest),
+        false => DEFAULT_PAUSE.min(rest),
     })
 }
 
@@ -220,15 +224,15 @@ pub fn is_paired_bucket(quota: Quota, all: impl IntoIterator<Item = Quota>) -> b
 }
 
 /// Returns whether the fleet had nearly used up one of its per-minute limits when a request was sent.
-fn is_nearly_used(handle: &Handle, mark: Mark) -> bool {
+fn is_nearly_used(handle: &Handle, mark: UsageSnapshot) -> bool {
     handle.quotas().filter(|quota| quota.window().duration() == MINUTE).any(|quota| {
         mark.used_of(quota.unit()).is_some_and(|used| used.saturating_mul(100) >= quota.amount() * NEARLY_USED)
     })
 }
 
 /// Returns a deployment's token limit per minute.
-fn by_the_minute(handle: &Handle) -> u64 {
-    handle.quotas().find(|quota| quota.unit() == Unit::Tokens).map_or(0, Quota::by_the_minute)
+fn tokens_per_minute(handle: &Handle) -> u64 {
+    handle.quotas().find(|quota| quota.unit() == Unit::Tokens).map_or(0, Quota::rate_per_minute)
 }
 
 #[cfg(test)]
@@ -237,9 +241,9 @@ mod tests {
     use crate::{Clock, Limiter};
 
     /// A clock stopped 20 seconds into a minute.
-    struct Still;
+    struct FixedClock;
 
-    impl Clock for Still {
+    impl Clock for FixedClock {
         fn now(&self) -> Timestamp {
             Timestamp::from_unix_ms(1_000 * 60_000 + 20_000)
         }
@@ -251,7 +255,7 @@ mod tests {
             [(740, 1, 4, None), (740, 1, 5, Some(10)), (750, 1, 1, Some(40)), (10, 75, 1, Some(40))]
         {
             let quotas = [Quota::tokens(1_000).per_minute(), Quota::requests(100).per_minute()];
-            let limiter = Limiter::builder().clock(Still).deployment("d", quotas).build().expect("valid");
+            let limiter = Limiter::builder().clock(FixedClock).deployment("d", quotas).build().expect("valid");
             let handle = limiter.handle("d").expect("configured");
             handle.try_acquire(Claim::tokens(tokens).with(Unit::Requests, requests)).expect("the claim fits").start();
             let vertex = Profile::named("vertex").expect("the profile exists");
@@ -261,7 +265,7 @@ mod tests {
                 pause = vertex.learn(&handle, mark, &HeaderMap::new(), Some("Resource exhausted"), Claim::tokens(10));
             }
             let case = format!("{tokens} tokens, {requests} requests, {rejections} rejections");
-            assert_eq!(pause, pause_s.map(|seconds| Still.now().plus(Duration::from_secs(seconds))), "{case}");
+            assert_eq!(pause, pause_s.map(|seconds| FixedClock.now().plus(Duration::from_secs(seconds))), "{case}");
             assert_eq!(limiter.learned().is_empty(), pause_s.is_none(), "{case}");
         }
     }

@@ -16,18 +16,18 @@ use super::memory_limit::Allowance;
 use super::settle::Settle;
 use super::sse::Events;
 use crate::layer::dialect::Dialect;
-use crate::layer::json_elide::{Abridged, without_bulk};
+use crate::layer::json_elide::{JsonElider, without_bulk};
 
 /// The error of a response body that failed.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Maximum size of a response that is buffered in full, to read its usage at the end. A response that is longer, or
 /// does not fit the [`Allowance`], is shortened by [`JsonElider`].
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_BUFFERED: usize = 1 << 20;
 
 /// Delay between the last bytes of a failed response and the body error. When a body fails, hyper discards everything
 /// it has not written yet, even the headers. This delay is enough to flush them if the client is reading.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const FLUSH_DELAY: Duration = Duration::from_millis(100);
 
 /// How a response body is parsed for usage.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub enum Form {
     /// As a single JSON document that contains the usage.
     Whole {
         /// The body received so far.
-        answer: Came,
+        buffer: BodyBuffer,
         /// Whether the response has an error status.
         failed: bool,
     },
@@ -52,18 +52,18 @@ pub enum Form {
 
 /// The part of a non-streaming response received so far. Long responses are shortened.
 #[derive(Debug, Default)]
-pub struct Came {
+pub struct BodyBuffer {
     text: Vec<u8>,
-    long: Option<Abridged>,
+    long: Option<JsonElider>,
     bytes: u64,
     allowance: Allowance,
 }
 
-impl Came {
+impl BodyBuffer {
     fn push(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         let length = self.text.len() + bytes.len();
-        if self.long.is_none() && length <= MAX_ANSWER && self.allowance.resize(length) {
+        if self.long.is_none() && length <= MAX_BUFFERED && self.allowance.resize(length) {
             return self.text.extend_from_slice(bytes);
         }
         let before = std::mem::take(&mut self.text);
@@ -74,7 +74,7 @@ impl Came {
     }
 
     fn text(&self) -> &[u8] {
-        self.long.as_ref().map_or(&self.text, Abridged::text)
+        self.long.as_ref().map_or(&self.text, JsonElider::text)
     }
 
     /// Returns an upper bound on the generated tokens.
@@ -87,7 +87,7 @@ impl Came {
 impl Form {
     /// Returns the parser for a non-streaming response.
     pub fn whole(failed: bool) -> Self {
-        Self::Whole { answer: Came::default(), failed }
+        Self::Whole { buffer: BodyBuffer::default(), failed }
     }
 
     /// Returns the parser for a streaming response.
@@ -98,14 +98,14 @@ impl Form {
     /// Parses a chunk of the response, and returns the part to forward to the caller.
     pub(in crate::layer) fn read(&mut self, charge: &mut impl Settle, dialect: &dyn Dialect, bytes: Bytes) -> Bytes {
         match self {
-            Self::Whole { answer, .. } => {
+            Self::Whole { buffer, .. } => {
                 if !charge.is_settled() {
-                    answer.push(&bytes);
+                    buffer.push(&bytes);
                 }
                 bytes
             }
             Self::Stream { events, hide_usage } => {
-                events.push(bytes, |event| note(charge, dialect, *hide_usage, event))
+                events.push(bytes, |event| record_event(charge, dialect, *hide_usage, event))
             }
             Self::Unreadable => bytes,
         }
@@ -116,17 +116,17 @@ impl Form {
         let mut rest = Bytes::new();
         match self {
             Self::Stream { events, hide_usage } => {
-                rest = events.rest(|event| note(charge, dialect, *hide_usage, event));
+                rest = events.rest(|event| record_event(charge, dialect, *hide_usage, event));
                 charge.settle();
             }
             _ if charge.is_settled() => {}
-            Self::Whole { answer, failed } => {
-                charge.told(dialect.report(answer.text()));
+            Self::Whole { buffer, failed } => {
+                charge.record_usage(dialect.report(buffer.text()));
                 if *failed {
                     charge.settle_failed();
                 } else {
-                    if !charge.is_told() {
-                        charge.streamed(answer.text_bytes(dialect));
+                    if !charge.has_usage() {
+                        charge.streamed(buffer.text_bytes(dialect));
                     }
                     charge.settle();
                 }
@@ -145,7 +145,7 @@ pub struct Metered<B> {
     charge: Charge,
     dialect: Arc<dyn Dialect>,
     form: Form,
-    silence: Silence,
+    idle_timeout: IdleTimeout,
     /// Whether the body has ended, or will fail once its last bytes are flushed.
     end: End,
 }
@@ -154,25 +154,25 @@ pub struct Metered<B> {
 ///
 /// The timer is armed on the first wait and re-armed only when it fires, so most chunks cost just one clock read.
 #[derive(Debug)]
-struct Silence {
-    most: Duration,
+struct IdleTimeout {
+    timeout: Duration,
     since: Instant,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Silence {
-    fn new(most: Duration) -> Self {
-        Self { most, since: Instant::now(), timer: None }
+impl IdleTimeout {
+    fn new(timeout: Duration) -> Self {
+        Self { timeout, since: Instant::now(), timer: None }
     }
 
     /// Restarts the timeout because a chunk arrived.
-    fn broken(&mut self) {
+    fn reset(&mut self) {
         self.since = Instant::now();
     }
 
     /// Resolves when the timeout has elapsed since the last chunk.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(ends) = self.since.checked_add(self.most) else { return Poll::Pending };
+        let Some(ends) = self.since.checked_add(self.timeout) else { return Poll::Pending };
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(ends)));
         loop {
             ready!(timer.as_mut().poll(cx));
@@ -199,7 +199,7 @@ impl<B: Body<Data = Bytes>> Metered<B> {
         if is_stream {
             charge.stream();
         }
-        let mut this = Self { inner, charge, dialect, form, silence: Silence::new(idle), end: End::NotYet };
+        let mut this = Self { inner, charge, dialect, form, idle_timeout: IdleTimeout::new(idle), end: End::NotYet };
         if !is_stream && this.inner.is_end_stream() {
             // An empty body is never read, so it is settled here.
             this.ended();
@@ -219,16 +219,16 @@ impl<B> Metered<B> {
 
     /// Settles a response that was cut off. For a stream, returns an error event for the caller. The body fails after a
     /// short delay, so that hyper writes the headers first.
-    fn broke(&mut self, why: &'static str) -> Option<Bytes> {
-        let words = match &self.form {
+    fn abort(&mut self, why: &'static str) -> Option<Bytes> {
+        let error_event = match &self.form {
             Form::Stream { .. } => {
                 self.charge.settle_failed();
                 Some(self.dialect.cut(why).into())
             }
-            Form::Whole { answer, .. } => {
+            Form::Whole { buffer, .. } => {
                 // On an unknown path the body may not be text, and a partial image must not be charged as text.
-                let came = if self.dialect.is_known() { answer.bytes } else { without_bulk(answer.text()) };
-                self.charge.streamed(came);
+                let received = if self.dialect.is_known() { buffer.bytes } else { without_bulk(buffer.text()) };
+                self.charge.streamed(received);
                 self.charge.settle_failed();
                 None
             }
@@ -238,16 +238,16 @@ impl<B> Metered<B> {
             }
         };
         self.end = End::Failing(why);
-        self.silence = Silence::new(LAST_WORDS);
-        words
+        self.idle_timeout = IdleTimeout::new(FLUSH_DELAY);
+        error_event
     }
 }
 
 /// Records the usage in an event, and returns whether to forward the event to the caller.
-fn note(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, event: &[u8]) -> bool {
+fn record_event(charge: &mut impl Settle, dialect: &dyn Dialect, hide_usage: bool, event: &[u8]) -> bool {
     let event = dialect.event(event);
     charge.streamed(event.text_bytes);
-    charge.told(event.report);
+    charge.record_usage(event.report);
     if event.failed {
         charge.settle_failed();
     } else if event.last {
@@ -270,7 +270,7 @@ where
             match this.end {
                 End::NotYet => {}
                 End::Failing(why) => {
-                    ready!(this.silence.poll(cx));
+                    ready!(this.idle_timeout.poll(cx));
                     this.end = End::Done;
                     return Poll::Ready(Some(Err(why.into())));
                 }
@@ -278,7 +278,7 @@ where
             }
             let why = match Pin::new(&mut this.inner).poll_frame(cx) {
                 Poll::Ready(Some(Ok(frame))) => {
-                    this.silence.broken();
+                    this.idle_timeout.reset();
                     let Ok(bytes) = frame.into_data() else { continue };
                     let passed = this.read(bytes);
                     if !matches!(this.form, Form::Stream { .. }) && this.inner.is_end_stream() {
@@ -298,12 +298,12 @@ where
                 }
                 Poll::Ready(Some(Err(_))) => "the connection to the upstream failed before the response was complete",
                 Poll::Pending => {
-                    ready!(this.silence.poll(cx));
+                    ready!(this.idle_timeout.poll(cx));
                     "the upstream stopped sending data in the middle of its response"
                 }
             };
-            if let Some(words) = this.broke(why) {
-                return Poll::Ready(Some(Ok(Frame::data(words))));
+            if let Some(error_event) = this.abort(why) {
+                return Poll::Ready(Some(Ok(Frame::data(error_event))));
             }
         }
     }
@@ -338,10 +338,12 @@ mod tests {
             [(Allowance::default(), 7 << 20, 2 << 20), (Allowance::exhausted(), 900_000, 80_000)]
         {
             let text = format!(r#"{{"choices":[{{"text":"{}"}}],"usage":{{"total_tokens":7}}}}"#, "x".repeat(bytes));
-            let mut came = Came { allowance, ..Came::default() };
-            assert!(measure(|| text.as_bytes().chunks(8 << 10).for_each(|piece| came.push(piece))).bytes_max < most);
-            assert!(matches!(OpenAiChat.report(came.text()), Report::Told(_)));
-            assert!(came.text_bytes(&OpenAiChat) >= bytes as u64);
+            let mut received = BodyBuffer { allowance, ..BodyBuffer::default() };
+            assert!(
+                measure(|| text.as_bytes().chunks(8 << 10).for_each(|piece| received.push(piece))).bytes_max < most
+            );
+            assert!(matches!(OpenAiChat.report(received.text()), Report::Told(_)));
+            assert!(received.text_bytes(&OpenAiChat) >= bytes as u64);
         }
     }
 }

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::layer::estimate::demand::{Demand, Room};
+use crate::layer::estimate::demand::{Capacity, Demand};
 use crate::layer::estimate::slots::{Slots, Ticket, span};
 use crate::layer::observer::Observer;
 use crate::layer::rejected::Rejected;
-use crate::layer::tuning::LAST_PART;
+use crate::layer::tuning::REMAINDER_DIVISOR;
 use crate::limiter::InFlight;
 use crate::{Caller, CallerDenied, CallerPermit, Claim, Denied, Standing, Timestamp, Unit};
 
@@ -25,12 +25,12 @@ pub struct Payer {
     /// The slots of this pod's callers.
     pub slots: Arc<Slots>,
     /// The caller's kind and display name, for metrics and status.
-    pub shown: Shown,
+    pub shown: CallerLabels,
 }
 
 /// Labels that identify a caller to operators.
 #[derive(Clone, Debug)]
-pub struct Shown {
+pub struct CallerLabels {
     /// The kind of caller, such as `key` or `team x model`.
     pub each: Arc<str>,
     /// The caller's display name. For an API key, it contains no part of the secret.
@@ -39,7 +39,7 @@ pub struct Shown {
 
 /// A request's reservation in one payer's limits.
 #[derive(Debug)]
-pub struct Paid {
+pub struct CallerReservation {
     /// Declared before `ticket`, so that on drop it is refunded before the slot is freed.
     permit: CallerPermit,
     /// Declared after `permit`, so that the report it makes on drop includes the refund.
@@ -47,7 +47,7 @@ pub struct Paid {
     /// `None` if the payer has no token limits.
     ticket: Option<Ticket>,
     demand: Demand,
-    shown: Shown,
+    shown: CallerLabels,
 }
 
 const BEHIND_OWN: &str = "Requests of this caller that are still in flight hold part of the limit. A concurrent request \
@@ -63,7 +63,7 @@ pub async fn reserve(
     payers: &[Payer],
     demand: &Demand,
     observer: &dyn Observer,
-) -> Result<Vec<Paid>, (Rejected, Claim)> {
+) -> Result<Vec<CallerReservation>, (Rejected, Claim)> {
     let mut paid = Vec::with_capacity(payers.len());
     if demand.is_free {
         return Ok(paid);
@@ -72,18 +72,24 @@ pub async fn reserve(
         let shown = &payer.shown;
         let (permit, ticket) =
             payer.reserve(demand).await.inspect_err(|_| observer.refused_to(&shown.each, &shown.who))?;
-        paid.push(Paid { _in_flight: permit.in_flight(), permit, ticket, demand: *demand, shown: shown.clone() });
+        paid.push(CallerReservation {
+            _in_flight: permit.in_flight(),
+            permit,
+            ticket,
+            demand: *demand,
+            shown: shown.clone(),
+        });
     }
     Ok(paid)
 }
 
 impl Payer {
     async fn reserve(&self, demand: &Demand) -> Result<(CallerPermit, Option<Ticket>), (Rejected, Claim)> {
-        let (caller, room) = (&self.caller, Room::of(self.caller.quotas()));
-        let bound = demand.bound(room);
+        let (caller, capacity) = (&self.caller, Capacity::of(self.caller.quotas()));
+        let bound = demand.bound(capacity);
         // The reservation if the caller has no other request in flight.
-        let alone = if demand.is_strict || room.is_small(bound) { bound } else { demand.estimate(room) };
-        if !room.limits_tokens() || !room.fits(alone) {
+        let alone = if demand.is_strict || capacity.is_small(bound) { bound } else { demand.estimate(capacity) };
+        if !capacity.limits_tokens() || !capacity.fits(alone) {
             let explain = |denied: CallerDenied| {
                 let is_too_large = matches!(denied.denied, Denied::TooLarge { .. });
                 (Rejected { denied, explanation: (demand.is_strict && is_too_large).then_some(STRICT) }, alone)
@@ -96,7 +102,7 @@ impl Payer {
             // Boxed, so that this rare path does not enlarge every request's future.
             Box::pin(repay(caller, &ticket)).await.map_err(|denied| (denied.into(), alone))?;
         }
-        let may_estimate = !demand.is_strict && !room.is_small(bound);
+        let may_estimate = !demand.is_strict && !capacity.is_small(bound);
         let has_slot = may_estimate && ticket.take_slot(now);
         let claim = if has_slot { alone } else { bound };
         let mut tried = claim;
@@ -113,10 +119,10 @@ impl Payer {
             if unit == Unit::Requests || matches!(denied.denied, Denied::Unreachable { .. }) {
                 return Err((denied.into(), claim));
             }
-            let least = if may_estimate { alone.amount(unit).min(last_part(standing)) } else { alone.amount(unit) };
-            if !has_slot || tried.amount(unit) <= least {
+            let min = if may_estimate { alone.amount(unit).min(last_part(standing)) } else { alone.amount(unit) };
+            if !has_slot || tried.amount(unit) <= min {
                 let in_flight = ticket.in_flight().amount(unit);
-                let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= least;
+                let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= min;
                 let is_behind_own = may_fit && (in_flight > 0 || (may_estimate && !has_slot));
                 // Report the upper bound as Requested only if the request would fit once the caller's other requests
                 // end.
@@ -124,14 +130,14 @@ impl Payer {
             }
             // The estimate does not fit, so try to reserve the remaining quota instead. That amount may be stale.
             let left = Some(standing.remaining()).filter(|left| *left < tried.amount(unit));
-            tried = tried.with(unit, left.unwrap_or(0).max(least));
+            tried = tried.with(unit, left.unwrap_or(0).max(min));
         }
     }
 }
 
 /// Returns the remaining quota at or above which the slot's holder is admitted, however large its estimate.
 fn last_part(standing: &Standing) -> u64 {
-    (standing.limit / LAST_PART).max(1)
+    (standing.limit / REMAINDER_DIVISOR).max(1)
 }
 
 /// Builds the rejection of a request that would fit the limit on its own. It is reported as `Exhausted`, never as
@@ -167,14 +173,14 @@ async fn repay(caller: &Caller, ticket: &Ticket) -> Result<(), CallerDenied> {
 /// Returns the time at which a reservation made now stops counting against any token limit.
 fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
-    let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.looks_back().is_zero()) {
+    let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.lookback().is_zero()) {
         Some(window) => window.grid().window_at(start).end(),
         None => now.plus(span(quota)),
     });
     ends.max().unwrap_or(now)
 }
 
-impl Paid {
+impl CallerReservation {
     /// Returns the reserved amounts.
     pub fn claim(&self) -> Claim {
         self.permit.claim()
@@ -197,7 +203,7 @@ impl Paid {
 
     /// Returns the maximum that the upstream may have used. `prompt` is the upstream's prompt token count, if reported.
     /// `seen` is the output observed so far, which matters only without `max_tokens`.
-    pub(in crate::layer) fn most(&self, prompt: Option<u64>, seen: u64) -> Claim {
+    pub(in crate::layer) fn max_usage(&self, prompt: Option<u64>, seen: u64) -> Claim {
         let output = if self.demand.is_capped { self.demand.output() } else { self.demand.output().max(seen) };
         Claim::prompt_and_output(prompt.unwrap_or(self.demand.prompt), output)
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::caller_charge::Paid;
+use super::caller_charge::CallerReservation;
 use crate::layer::dialect::prompt_size::Sizes;
 use crate::layer::dialect::{Call, Report, Tally, Usage};
 use crate::layer::estimate::history::Used;
@@ -28,7 +28,7 @@ pub struct Charge {
     /// The reservation in the deployment's limits.
     permit: Option<Permit<'static>>,
     /// The reservations in per-caller limits.
-    callers: Vec<Paid>,
+    callers: Vec<CallerReservation>,
     is_settled: bool,
     meter: Arc<Meter>,
     observer: Arc<dyn Observer>,
@@ -37,7 +37,7 @@ pub struct Charge {
     bound: u64,
     sizes: Sizes,
     /// Maximum output tokens across all choices, if the request sets `max_tokens`.
-    most: Option<u64>,
+    max_output: Option<u64>,
     choices: u64,
     /// Set once any part of the request may have been sent to the upstream.
     written: Arc<AtomicBool>,
@@ -47,7 +47,7 @@ pub struct Charge {
     /// The usage that the response has reported so far.
     tally: Tally,
     /// Whether the response has reported implausible usage.
-    lied: bool,
+    is_implausible: bool,
     /// Whether the latest event had text. Usage in such an event is a running count.
     had_text: bool,
     /// Whether the usage was reported after the last text.
@@ -74,7 +74,7 @@ impl Charge {
         observer: Arc<dyn Observer>,
         call: (&Call, &Prompts),
     ) -> Self {
-        let mut charge = Self::of_nothing(permit.claim(), meter, observer, call);
+        let mut charge = Self::without_permits(permit.claim(), meter, observer, call);
         // Without a reservation there is nothing to settle or to report.
         charge.is_settled = permit.claim() == NOTHING;
         charge.permit = Some(permit);
@@ -85,15 +85,15 @@ impl Charge {
     }
 
     /// Creates the charge for a request that is subject only to per-caller limits.
-    pub fn of_callers(callers: Vec<Paid>, observer: Arc<dyn Observer>, call: (&Call, &Prompts)) -> Self {
+    pub fn of_callers(callers: Vec<CallerReservation>, observer: Arc<dyn Observer>, call: (&Call, &Prompts)) -> Self {
         let meter = Arc::new(Meter::new(Metering::default(), Mode::Strict, Vec::new()));
-        let reserved = callers.first().map_or(NOTHING, Paid::claim);
-        let mut charge = Self::of_nothing(reserved, meter, observer, call);
+        let reserved = callers.first().map_or(NOTHING, CallerReservation::claim);
+        let mut charge = Self::without_permits(reserved, meter, observer, call);
         charge.callers = callers;
         charge
     }
 
-    fn of_nothing(
+    fn without_permits(
         reserved: Claim,
         meter: Arc<Meter>,
         observer: Arc<dyn Observer>,
@@ -108,13 +108,13 @@ impl Charge {
             meter,
             observer,
             bound: call.prompt,
-            most: call.cap.map(|cap| cap.saturating_mul(call.choices)),
+            max_output: call.cap.map(|cap| cap.saturating_mul(call.choices)),
             choices: call.choices,
             written: Arc::default(),
             streamed: 0,
             streaming: false,
             tally: Tally::default(),
-            lied: false,
+            is_implausible: false,
             had_text: false,
             is_usage_final: false,
             failure: None,
@@ -123,12 +123,12 @@ impl Charge {
 
     /// Attaches the request's per-caller reservations. They are settled together with this charge, unless it is already
     /// settled.
-    pub fn pay_for_callers(&mut self, permits: Vec<Paid>) {
+    pub fn attach_callers(&mut self, permits: Vec<CallerReservation>) {
         self.callers = permits;
     }
 
     /// Detaches the per-caller reservations, so that the next attempt can reuse them.
-    pub fn take_callers(&mut self) -> Vec<Paid> {
+    pub fn take_callers(&mut self) -> Vec<CallerReservation> {
         std::mem::take(&mut self.callers)
     }
 
@@ -139,7 +139,7 @@ impl Charge {
     }
 
     /// Marks the charge as settled. Returns false if it already was.
-    fn ends(&mut self) -> bool {
+    fn mark_settled(&mut self) -> bool {
         let ends = !std::mem::replace(&mut self.is_settled, true);
         if ends && self.permit.is_some() {
             self.meter.flight.end(self.load());
@@ -163,11 +163,11 @@ impl Charge {
         // and a caller can provoke any number of failures.
         let is_unreported = self.failure == Some(Failure::Internal) && self.tally.prompt().is_none();
         for caller in self.callers.drain(..) {
-            let bound = caller.most(None, 0);
+            let bound = caller.max_usage(None, 0);
             let prompt = if is_unreported { bound.amount(Unit::InputTokens) } else { 0 };
-            let actual = actual.each(Claim::prompt_and_output(prompt, 0), u64::max);
-            let least = on_arrival.min(bound.amount(Unit::Tokens));
-            caller.settle(actual.with(Unit::Tokens, actual.amount(Unit::Tokens).max(least)), &*self.observer);
+            let actual = actual.zip_with(Claim::prompt_and_output(prompt, 0), u64::max);
+            let min = on_arrival.min(bound.amount(Unit::Tokens));
+            caller.settle(actual.with(Unit::Tokens, actual.amount(Unit::Tokens).max(min)), &*self.observer);
         }
     }
 
@@ -178,7 +178,7 @@ impl Charge {
             return;
         }
         for caller in self.callers.drain(..) {
-            let most = caller.most(self.tally.prompt(), seen);
+            let most = caller.max_usage(self.tally.prompt(), seen);
             caller.settle(most, &*self.observer);
         }
     }
@@ -227,12 +227,12 @@ impl Charge {
             Report::None => {}
             Report::Told(tally) => (self.tally, self.is_usage_final) = (self.tally.then(tally), !self.had_text),
             // One implausible report invalidates the earlier ones too.
-            Report::Lie => (self.tally, self.lied) = (Tally::default(), true),
+            Report::Lie => (self.tally, self.is_implausible) = (Tally::default(), true),
         }
     }
 
     /// Returns whether the response has reported its usage, so that its text need not be counted.
-    pub fn is_told(&self) -> bool {
+    pub fn has_usage(&self) -> bool {
         self.tally.usage().is_some()
     }
 
@@ -247,11 +247,11 @@ impl Charge {
         if let Some(usage) = self.tally.usage() {
             return self.settle_usage(usage);
         }
-        self.unreported(if self.lied { "lie" } else { "silent" });
+        self.unreported(if self.is_implausible { "lie" } else { "silent" });
         match self.meter.terms().unreported {
             Unreported::Counted => self.settle_counted(),
             // The reservation may have been an estimate, and thus smaller than the text received.
-            Unreported::Reserved => self.keep_what_came(),
+            Unreported::Reserved => self.keep_at_least_received(),
         }
     }
 
@@ -262,7 +262,7 @@ impl Charge {
     }
 
     fn settle_usage(&mut self, usage: Usage) {
-        if !self.ends() {
+        if !self.mark_settled() {
             return;
         }
         // Report only the deployment's estimate. Per-caller reservations would count the same request twice.
@@ -271,7 +271,7 @@ impl Charge {
         }
         let free = self.meter.terms().cached_input.map_or(0, |weight| usage.cached - weight.of(usage.cached));
         if usage.total > 0 {
-            let output = (self.most != Some(0)).then(|| usage.completion.div_ceil(self.choices.max(1)));
+            let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.choices.max(1)));
             let used = Used { bound: self.bound, prompt: usage.prompt - free, output };
             self.meter.learn(used, &self.sizes);
         }
@@ -300,7 +300,7 @@ impl Charge {
 
     /// Charges the prompt plus the text received.
     fn settle_counted(&mut self) {
-        if self.ends() {
+        if self.mark_settled() {
             let prompt = self.tally.prompt().unwrap_or(self.reserved.amount(Unit::InputTokens));
             self.settle_to(Claim::prompt_and_output(prompt, self.counted()));
         }
@@ -308,12 +308,12 @@ impl Charge {
 
     /// Returns an upper bound on the output tokens: the bytes received, limited to `max_tokens`.
     fn counted(&self) -> u64 {
-        self.streamed.min(if self.is_unheard() { self.most() } else { self.most.unwrap_or(u64::MAX) })
+        self.streamed.min(if self.is_in_background() { self.max_output() } else { self.max_output.unwrap_or(u64::MAX) })
     }
 
     /// Charges one request and no tokens, because the upstream rejected the request.
     pub fn settle_rejected(&mut self) {
-        if self.ends() {
+        if self.mark_settled() {
             self.settle_to(Claim::tokens(0));
         }
     }
@@ -326,7 +326,7 @@ impl Charge {
 
     /// Refunds everything, because no upstream processed the request.
     pub fn refund(&mut self) {
-        if self.ends() {
+        if self.mark_settled() {
             self.callers.clear();
             if let Some(permit) = self.permit.take() {
                 permit.refund();
@@ -335,7 +335,7 @@ impl Charge {
     }
 
     /// Settles a request that got no response. Charges the prompt if the request was sent, and nothing otherwise.
-    pub fn settle_unanswered(&mut self) {
+    pub fn settle_without_response(&mut self) {
         if self.was_written() {
             self.settle_failed();
         } else {
@@ -344,30 +344,30 @@ impl Charge {
     }
 
     /// Returns whether the upstream keeps generating in the background, so that its usage will never be reported here.
-    fn is_unheard(&self) -> bool {
+    fn is_in_background(&self) -> bool {
         self.streamed == u64::MAX
     }
 
     /// Returns the maximum output tokens, using the deployment's default if the request sets no `max_tokens`.
-    fn most(&self) -> u64 {
-        self.most.unwrap_or(self.meter.terms().default_max_tokens.saturating_mul(self.choices))
+    fn max_output(&self) -> u64 {
+        self.max_output.unwrap_or(self.meter.terms().default_max_tokens.saturating_mul(self.choices))
     }
 
     /// Charges the whole reservation, or more if the text received exceeds it.
-    fn keep_what_came(&mut self) {
+    fn keep_at_least_received(&mut self) {
         let tokens = |bytes: u64| (bytes as f64 * TOKENS_PER_BYTE) as u64;
         self.charge_callers_their_bound(tokens(self.counted()));
-        self.keep_at_least(tokens(self.streamed).min(self.most()));
+        self.keep_at_least(tokens(self.streamed).min(self.max_output()));
     }
 
     /// Charges the whole reservation, and at least the prompt plus `output`.
     fn keep_at_least(&mut self, output: u64) {
-        let least = Claim::prompt_and_output(self.reserved.amount(Unit::InputTokens), output);
-        let mut charged = self.meter.counts().plain(self.reserved);
+        let min = Claim::prompt_and_output(self.reserved.amount(Unit::InputTokens), output);
+        let mut charged = self.meter.counts().unweighted(self.reserved);
         for unit in [Unit::Tokens, Unit::OutputTokens] {
-            charged = charged.with(unit, charged.amount(unit).max(least.amount(unit)));
+            charged = charged.with(unit, charged.amount(unit).max(min.amount(unit)));
         }
-        if self.ends() {
+        if self.mark_settled() {
             self.settle_to(charged);
         }
     }
@@ -375,7 +375,7 @@ impl Charge {
     /// Charges the whole reservation.
     fn keep(&mut self) {
         self.charge_callers_their_bound(0);
-        if self.ends() {
+        if self.mark_settled() {
             self.permit.take().iter_mut().for_each(Permit::start);
             // Any callers not yet settled got an error response. Charge them the same as the deployment.
             let [prompt, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| self.reserved.amount(unit));
@@ -395,7 +395,7 @@ impl Drop for Charge {
         } else {
             // The caller disconnected. The upstream does not stop, and may generate the maximum output.
             self.charge_callers_their_bound(0);
-            self.keep_at_least(self.most().min(LONGEST_OUTPUT.saturating_mul(self.choices)));
+            self.keep_at_least(self.max_output().min(LONGEST_OUTPUT.saturating_mul(self.choices)));
         }
     }
 }
@@ -419,12 +419,12 @@ mod tests {
         let limiter = crate::Limiter::builder().deployment("d", quotas).build().unwrap();
         let handle = limiter.handle("d").unwrap();
         let meter = Arc::new(Meter::of(&handle, Metering::default()));
-        let charged = |call: &Call, came: u64| {
+        let charged = |call: &Call, received: u64| {
             let permit = handle.probe(meter.claim(call, &Prompts::new(call))).unwrap().into_owned();
             let before = handle.standings()[0].used - permit.claim().amount(Unit::Tokens);
             let mut charge = Charge::new(permit, meter.clone(), Arc::new(()), (call, &Prompts::new(call)));
             charge.start();
-            charge.streamed(came);
+            charge.streamed(received);
             charge.settle();
             handle.standings()[0].used - before
         };

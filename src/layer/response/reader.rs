@@ -107,7 +107,7 @@ impl Settle for Receipt {
         }
     }
 
-    fn told(&mut self, report: Report) {
+    fn record_usage(&mut self, report: Report) {
         match report {
             _ if self.is_settled() => {}
             Report::None => {}
@@ -116,7 +116,7 @@ impl Settle for Receipt {
         }
     }
 
-    fn is_told(&self) -> bool {
+    fn has_usage(&self) -> bool {
         self.tally.usage().is_some()
     }
 

@@ -8,8 +8,8 @@ use crate::layer::dialect::Report;
 #[expect(missing_docs, reason = "they are documented on Charge")]
 pub trait Settle {
     fn streamed(&mut self, text_bytes: u64);
-    fn told(&mut self, report: Report);
-    fn is_told(&self) -> bool;
+    fn record_usage(&mut self, report: Report);
+    fn has_usage(&self) -> bool;
     fn is_settled(&self) -> bool;
     fn settle(&mut self);
     fn settle_failed(&mut self);
@@ -22,12 +22,12 @@ impl Settle for Charge {
         Self::streamed(self, text_bytes);
     }
 
-    fn told(&mut self, report: Report) {
+    fn record_usage(&mut self, report: Report) {
         Self::told(self, report);
     }
 
-    fn is_told(&self) -> bool {
-        Self::is_told(self)
+    fn has_usage(&self) -> bool {
+        Self::has_usage(self)
     }
 
     fn is_settled(&self) -> bool {

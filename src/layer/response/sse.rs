@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::memory_limit::Allowance;
-use crate::layer::json_elide::Abridged;
+use crate::layer::json_elide::JsonElider;
 
 /// Maximum size of an event that is buffered until it is complete. An event that is longer, or does not fit the
 /// [`Allowance`], is forwarded as it arrives and parsed in shortened form.
@@ -20,9 +20,9 @@ pub struct Events {
     pending: Vec<u8>,
     /// Set if the previous chunk ended with the CR that completed an event. Holds whether that event was forwarded,
     /// because an LF at the start of the next chunk belongs to it and is treated the same way.
-    half: Option<bool>,
+    pending_lf: Option<bool>,
     /// The current event, if it is too long to buffer.
-    long: Option<Long>,
+    long: Option<LongEvent>,
     /// Accounts for `pending`. Also covers a completed event until the next chunk is read, because the client may be
     /// slow to consume it.
     allowance: Allowance,
@@ -30,8 +30,8 @@ pub struct Events {
 
 /// Parser state for an event that is too long to buffer.
 #[derive(Debug, Default)]
-struct Long {
-    data: Abridged,
+struct LongEvent {
+    data: JsonElider,
     line: Line,
     /// Whether the last byte was a CR, in which case a following LF is part of the same line ending.
     after_cr: bool,
@@ -53,9 +53,9 @@ impl Default for Line {
 }
 
 /// The prefix of a data line.
-const LEADER: &[u8] = b"data:";
+const DATA_PREFIX: &[u8] = b"data:";
 
-impl Long {
+impl LongEvent {
     /// Parses the next bytes, and returns the offset at which the event ends, if it ends in them.
     fn push(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
@@ -75,8 +75,8 @@ impl Long {
             let rest = &bytes[at..];
             let length = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')).unwrap_or(rest.len());
             at += match self.line {
-                Line::Start(led) if LEADER.get(led) == Some(&byte) => {
-                    self.line = if led + 1 == LEADER.len() { Line::Data } else { Line::Start(led + 1) };
+                Line::Start(led) if DATA_PREFIX.get(led) == Some(&byte) => {
+                    self.line = if led + 1 == DATA_PREFIX.len() { Line::Data } else { Line::Start(led + 1) };
                     1
                 }
                 Line::Start(_) | Line::Other => {
@@ -104,7 +104,7 @@ impl Events {
         keep(long.data.text());
         self.long = None;
         let passed = bytes.split_to(end);
-        self.half = passed.ends_with(b"\r").then_some(true);
+        self.pending_lf = passed.ends_with(b"\r").then_some(true);
         if bytes.is_empty() { passed } else { [passed, self.push_short(bytes, keep)].concat().into() }
     }
 
@@ -125,8 +125,8 @@ impl Events {
         let mut rest = None::<Vec<u8>>;
         let mut start = 0;
         if seen == 0 {
-            if let (Some(passed), Some(first)) = (self.half, bytes.first()) {
-                self.half = None;
+            if let (Some(passed), Some(first)) = (self.pending_lf, bytes.first()) {
+                self.pending_lf = None;
                 if *first == b'\n' {
                     start = 1;
                     rest = (!passed).then(Vec::new);
@@ -143,14 +143,14 @@ impl Events {
                 None if !passes => rest = Some(bytes[..start].to_vec()),
                 _ => {}
             }
-            self.half = (end == bytes.len() && bytes[end - 1] == b'\r').then_some(passes);
+            self.pending_lf = (end == bytes.len() && bytes[end - 1] == b'\r').then_some(passes);
             start = end;
             next = event_end(&bytes, start, start);
         }
         let unfinished = bytes.len() - start;
         if unfinished > MAX_EVENT || !self.allowance.grow_to(unfinished) {
             // Forward it even if `keep` would drop it, because the rest of the event will be forwarded.
-            let mut long = Long::default();
+            let mut long = LongEvent::default();
             long.push(&bytes[start..]);
             self.long = Some(long);
             if let Some(rest) = &mut rest {
@@ -216,12 +216,12 @@ mod tests {
     /// Pushes the chunks without ending the stream. Returns the forwarded text and the data of each event.
     fn pushed<'a>(
         events: &mut Events,
-        pieces: impl IntoIterator<Item = &'a [u8]>,
+        chunks: impl IntoIterator<Item = &'a [u8]>,
         hide: &str,
     ) -> (String, Vec<String>) {
         let (mut passed, mut seen) = (Vec::new(), Vec::new());
-        for piece in pieces {
-            let bytes = events.push(Bytes::copy_from_slice(piece), |data| {
+        for chunk in chunks {
+            let bytes = events.push(Bytes::copy_from_slice(chunk), |data| {
                 seen.push(String::from_utf8_lossy(data).into_owned());
                 data != hide.as_bytes()
             });
@@ -231,9 +231,9 @@ mod tests {
     }
 
     /// Pushes the chunks and ends the stream. Returns the forwarded text and the data of each event.
-    fn run<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, hide: &str) -> (String, Vec<String>) {
+    fn run<'a>(chunks: impl IntoIterator<Item = &'a [u8]>, hide: &str) -> (String, Vec<String>) {
         let mut events = Events::default();
-        let (mut passed, mut seen) = pushed(&mut events, pieces, hide);
+        let (mut passed, mut seen) = pushed(&mut events, chunks, hide);
         let rest = events.rest(|data| {
             seen.push(String::from_utf8_lossy(data).into_owned());
             true
@@ -298,12 +298,12 @@ mod tests {
             let text = parts.concat();
             let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut.min(text.len())).chain([0, text.len()]).collect();
             cuts.sort_unstable();
-            let pieces = || cuts.windows(2).map(|cut| &text.as_bytes()[cut[0]..cut[1]]);
-            let (passed, seen) = run(pieces(), "nothing");
+            let chunks = || cuts.windows(2).map(|cut| &text.as_bytes()[cut[0]..cut[1]]);
+            let (passed, seen) = run(chunks(), "nothing");
             prop_assert_eq!(&passed, &text);
             prop_assert_eq!(seen, read(&text));
             let whole = run([text.as_bytes()], "hide");
-            prop_assert_eq!(run(pieces(), "hide"), whole.clone());
+            prop_assert_eq!(run(chunks(), "hide"), whole.clone());
             prop_assert_eq!(run(text.as_bytes().chunks(1), "hide"), whole);
         }
     }
@@ -354,15 +354,15 @@ mod tests {
     /// Returns the number and total size of the allocations needed to read a stream in chunks of `size` bytes.
     fn allocated(text: &str, size: usize) -> (u64, u64) {
         let source = Bytes::copy_from_slice(text.as_bytes());
-        let pieces: Vec<_> =
+        let chunks: Vec<_> =
             (0..text.len()).step_by(size).map(|at| source.slice(at..text.len().min(at + size))).collect();
-        let (mut events, came) = (Events::default(), Cell::new(0));
+        let (mut events, received) = (Events::default(), Cell::new(0));
         let allocations = measure(|| {
-            for piece in pieces {
-                came.set(came.get() + events.push(piece, |_| true).len());
+            for chunk in chunks {
+                received.set(received.get() + events.push(chunk, |_| true).len());
             }
         });
-        assert_eq!(came.get(), text.len());
+        assert_eq!(received.get(), text.len());
         (allocations.count_total, allocations.bytes_total)
     }
 

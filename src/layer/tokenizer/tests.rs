@@ -72,16 +72,16 @@ fn text_beyond_the_budget_is_counted_in_bytes() {
     let mut left = text.len() / 2;
     let half = Tokenizer::O200k.bound(&text, &mut left);
     assert!(half > text.len() as u64 / 2 && half <= text.len() as u64, "{half}");
-    assert!(left < PIECE, "{left}");
+    assert!(left < CHUNK_BYTES, "{left}");
     assert_eq!(Tokenizer::O200k.bound(&text, &mut 0), text.len() as u64);
 }
 
 #[test]
 fn non_ascii_text_uses_more_of_the_budget() {
-    for (word, times) in [("word", 1), ("слов", OTHER_TEXT)] {
-        let (text, mut left) = (word.repeat(PIECE / word.len()), MAX_COUNTED);
+    for (word, times) in [("word", 1), ("слов", NON_ASCII_WEIGHT)] {
+        let (text, mut left) = (word.repeat(CHUNK_BYTES / word.len()), MAX_COUNTED);
         Tokenizer::O200k.bound(&text, &mut left);
-        assert_eq!(MAX_COUNTED - left, PIECE * times, "{word}");
+        assert_eq!(MAX_COUNTED - left, CHUNK_BYTES * times, "{word}");
     }
 }
 
@@ -115,8 +115,8 @@ proptest! {
     fn chunking_loses_nothing(text in texts()) {
         let (mut rest, mut pieces) = (&*text, Vec::new());
         while !rest.is_empty() {
-            let (piece, after) = rest.split_at(end_of_piece(rest));
-            prop_assert!(!piece.is_empty() && piece.len() <= PIECE);
+            let (piece, after) = rest.split_at(end_of_chunk(rest));
+            prop_assert!(!piece.is_empty() && piece.len() <= CHUNK_BYTES);
             pieces.push(piece);
             rest = after;
         }

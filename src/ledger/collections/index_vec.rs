@@ -8,7 +8,7 @@ use std::ops::{Index, IndexMut};
 use crate::quota::{KeyNo, LimitNo};
 
 /// A typed index into a [`Table`].
-pub(crate) trait Number: Copy {
+pub(crate) trait TypedIndex: Copy {
     /// Wraps a raw index.
     fn of(place: usize) -> Self;
 
@@ -16,7 +16,7 @@ pub(crate) trait Number: Copy {
     fn place(self) -> usize;
 }
 
-impl Number for LimitNo {
+impl TypedIndex for LimitNo {
     fn of(place: usize) -> Self {
         Self(place)
     }
@@ -26,7 +26,7 @@ impl Number for LimitNo {
     }
 }
 
-impl Number for KeyNo {
+impl TypedIndex for KeyNo {
     fn of(place: usize) -> Self {
         Self(place)
     }
@@ -38,14 +38,14 @@ impl Number for KeyNo {
 
 /// A vector of `T`, indexed by `N`. Freed slots are reused.
 #[derive(Debug)]
-pub(crate) struct Table<N, T> {
+pub(crate) struct IndexVec<N, T> {
     entries: Vec<T>,
     /// Indices of freed slots. The most recently freed one is reused first.
     free: Vec<usize>,
     numbers: PhantomData<N>,
 }
 
-impl<N: Number, T> Table<N, T> {
+impl<N: TypedIndex, T> IndexVec<N, T> {
     pub(crate) const fn new() -> Self {
         Self { entries: Vec::new(), free: Vec::new(), numbers: PhantomData }
     }
@@ -86,7 +86,7 @@ impl<N: Number, T> Table<N, T> {
     }
 }
 
-impl<N: Number, T> Index<N> for Table<N, T> {
+impl<N: TypedIndex, T> Index<N> for IndexVec<N, T> {
     type Output = T;
 
     fn index(&self, number: N) -> &T {
@@ -94,7 +94,7 @@ impl<N: Number, T> Index<N> for Table<N, T> {
     }
 }
 
-impl<N: Number, T> IndexMut<N> for Table<N, T> {
+impl<N: TypedIndex, T> IndexMut<N> for IndexVec<N, T> {
     fn index_mut(&mut self, number: N) -> &mut T {
         &mut self.entries[number.place()]
     }

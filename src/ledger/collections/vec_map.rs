@@ -16,21 +16,21 @@ pub(crate) trait Keyed {
 
 /// A map stored as a vector of entries, sorted by key.
 #[derive(Clone, Debug)]
-pub(crate) struct Few<T>(Vec<T>);
+pub(crate) struct VecMap<T>(Vec<T>);
 
-impl<T> Default for Few<T> {
+impl<T> Default for VecMap<T> {
     fn default() -> Self {
         Self(Vec::new())
     }
 }
 
-impl<T: Keyed> Few<T> {
+impl<T: Keyed> VecMap<T> {
     pub(crate) fn get(&self, key: &T::Key) -> Option<&T> {
-        self.find(key).ok().map(|place| &self.0[place])
+        self.find(key).ok().map(|index| &self.0[index])
     }
 
     pub(crate) fn get_mut(&mut self, key: &T::Key) -> Option<&mut T> {
-        self.find(key).ok().map(|place| &mut self.0[place])
+        self.find(key).ok().map(|index| &mut self.0[index])
     }
 
     pub(crate) fn contains_key(&self, key: &T::Key) -> bool {
@@ -40,14 +40,14 @@ impl<T: Keyed> Few<T> {
     /// Returns the entry for `key`, inserting the result of `make` if there is none. `make` must return an entry with
     /// that key.
     pub(crate) fn get_or_insert_with(&mut self, key: &T::Key, make: impl FnOnce() -> T) -> &mut T {
-        let place = self.find(key).unwrap_or_else(|place| {
+        let index = self.find(key).unwrap_or_else(|index| {
             if self.0.len() == self.0.capacity() {
                 self.0.reserve_exact((self.0.len() / 8).max(1));
             }
-            self.0.insert(place, make());
-            place
+            self.0.insert(index, make());
+            index
         });
-        &mut self.0[place]
+        &mut self.0[index]
     }
 
     /// Returns the entry with the smallest key.
@@ -94,7 +94,7 @@ impl<T: Keyed> Few<T> {
     }
 }
 
-impl<T: Keyed> Index<&T::Key> for Few<T> {
+impl<T: Keyed> Index<&T::Key> for VecMap<T> {
     type Output = T;
 
     /// # Panics
@@ -128,23 +128,23 @@ mod tests {
         fn behaves_like_btree_map_with_little_spare_capacity(
             steps in prop::collection::vec((0u16..40, prop::option::weighted(0.9, 1u64..9)), 0..200),
         ) {
-            let (mut few, mut model) = (Few::default(), BTreeMap::new());
+            let (mut map, mut model) = (VecMap::default(), BTreeMap::new());
             for (key, add) in steps {
                 match add {
                     Some(add) => {
-                        few.get_or_insert_with(&key, || Entry(key, 0)).1 += add;
+                        map.get_or_insert_with(&key, || Entry(key, 0)).1 += add;
                         *model.entry(key).or_insert(0) += add;
                     }
                     None => {
-                        prop_assert_eq!(few.pop_first().map(|entry| (entry.0, entry.1)), model.pop_first());
+                        prop_assert_eq!(map.pop_first().map(|entry| (entry.0, entry.1)), model.pop_first());
                     }
                 }
-                prop_assert!(few.0.capacity() <= few.0.len() + few.0.len() / 8 + 1);
+                prop_assert!(map.0.capacity() <= map.0.len() + map.0.len() / 8 + 1);
                 let pairs = |entries: &[Entry]| entries.iter().map(|entry| (entry.0, entry.1)).collect::<Vec<_>>();
-                prop_assert_eq!(pairs(&few.0), model.clone().into_iter().collect::<Vec<_>>());
-                prop_assert_eq!(pairs(few.range(7..=21)), model.range(7..=21).map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
-                prop_assert_eq!(pairs(few.range_mut(..key)), model.range(..key).map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
-                prop_assert_eq!(few.get(&key).map(|entry| entry.1), model.get(&key).copied());
+                prop_assert_eq!(pairs(&map.0), model.clone().into_iter().collect::<Vec<_>>());
+                prop_assert_eq!(pairs(map.range(7..=21)), model.range(7..=21).map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
+                prop_assert_eq!(pairs(map.range_mut(..key)), model.range(..key).map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
+                prop_assert_eq!(map.get(&key).map(|entry| entry.1), model.get(&key).copied());
             }
         }
     }

@@ -6,30 +6,30 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ledger::windows::class_shares::{Stakes, Term};
+use crate::ledger::windows::class_shares::{ClassDemand, ClassShares};
 use crate::quota::{Class, ClassId, ClassNo, DEFAULT_CLASS, Guarantee, Window};
-use crate::wallet::Crowd;
+use crate::wallet::HeavyHitters;
 
 /// Maximum number of classes that one limit tracks, including those removed from the configuration.
-const MOST: usize = 32;
+const MAX_TRACKED_CLASSES: usize = 32;
 
 /// Minimum time for which a class's peak demand is remembered, in milliseconds.
 const BLOCK_MS: u64 = 300_000;
 
 /// The classes of a limit, by number. A limit without classes has an empty list.
 #[derive(Debug, Default)]
-pub(crate) struct Classes(Vec<Known>);
+pub(crate) struct Classes(Vec<ClassEntry>);
 
 #[derive(Debug)]
-struct Known {
+struct ClassEntry {
     name: Arc<str>,
     id: ClassId,
     /// `None` if the class was removed from the configuration.
     weight: Option<u32>,
     /// Its guaranteed fraction of the limit, in millionths.
     guaranteed: u32,
-    refused: u64,
-    crowd: Arc<Crowd>,
+    rejected: u64,
+    heavy_hitters: Arc<HeavyHitters>,
 }
 
 impl Classes {
@@ -37,24 +37,24 @@ impl Classes {
     pub(crate) fn configure(&mut self, classes: &[Class], is_used: impl Fn(ClassNo) -> bool) {
         self.0.iter_mut().for_each(|known| known.weight = None);
         if self.0.is_empty() && !classes.is_empty() {
-            self.0.push(Known::new(&Class { name: DEFAULT_CLASS.into(), weight: 1 }));
+            self.0.push(ClassEntry::new(&Class { name: DEFAULT_CLASS.into(), weight: 1 }));
         }
         if let Some(default) = self.0.first_mut().filter(|_| !classes.is_empty()) {
             default.weight = Some(1); // Overwritten below if the default class is configured explicitly.
         }
         for class in classes {
-            let place = self.0.iter().position(|known| known.name == class.name);
-            let place = place.or_else(|| {
-                (1..self.0.len()).find(|place| {
-                    let class = ClassNo::at(*place);
-                    self.0[*place].weight.is_none() && !is_used(class) && !is_used(class.heavy())
+            let index = self.0.iter().position(|known| known.name == class.name);
+            let index = index.or_else(|| {
+                (1..self.0.len()).find(|index| {
+                    let class = ClassNo::from_index(*index);
+                    self.0[*index].weight.is_none() && !is_used(class) && !is_used(class.heavy())
                 })
             });
-            let place = place.or_else(|| (self.0.len() >= MOST).then_some(MOST - 1));
-            match place {
-                Some(place) if self.0[place].name == class.name => self.0[place].weight = Some(class.weight),
-                Some(place) => self.0[place] = Known::new(class),
-                None => self.0.push(Known::new(class)),
+            let index = index.or_else(|| (self.0.len() >= MAX_TRACKED_CLASSES).then_some(MAX_TRACKED_CLASSES - 1));
+            match index {
+                Some(index) if self.0[index].name == class.name => self.0[index].weight = Some(class.weight),
+                Some(index) => self.0[index] = ClassEntry::new(class),
+                None => self.0.push(ClassEntry::new(class)),
             }
         }
     }
@@ -66,14 +66,14 @@ impl Classes {
     }
 
     /// Returns the heavy-hitter detector of a class.
-    pub(crate) fn crowd(&self, class: ClassNo) -> Option<&Arc<Crowd>> {
-        self.0.get(class.place()).map(|known| &known.crowd)
+    pub(crate) fn heavy_hitters(&self, class: ClassNo) -> Option<&Arc<HeavyHitters>> {
+        self.0.get(class.index()).map(|known| &known.heavy_hitters)
     }
 
     /// Returns the configured classes, with their numbers.
     pub(crate) fn configured(&self) -> impl Iterator<Item = (ClassNo, &Arc<str>, u32)> {
         let all = self.0.iter().enumerate();
-        all.filter_map(|(place, known)| Some((ClassNo::at(place), &known.name, known.weight?)))
+        all.filter_map(|(index, known)| Some((ClassNo::from_index(index), &known.name, known.weight?)))
     }
 
     /// Returns the local number of the class with this wire id.
@@ -82,12 +82,12 @@ impl Classes {
     }
 
     fn named(&self, id: ClassId) -> Option<ClassNo> {
-        self.0.iter().position(|known| known.id == id).map(ClassNo::at)
+        self.0.iter().position(|known| known.id == id).map(ClassNo::from_index)
     }
 
     /// Returns the id that identifies a class in messages to peers.
     pub(crate) fn id_of(&self, class: ClassNo) -> Option<ClassId> {
-        let id = self.0.get(class.place())?.id;
+        let id = self.0.get(class.index())?.id;
         Some(if class.is_heavy() { id.heavy() } else { id })
     }
 
@@ -119,58 +119,58 @@ impl Classes {
     }
 
     /// Counts a rejected request.
-    pub(crate) fn count_refusal(&mut self, class: ClassNo) {
-        if let Some(known) = self.0.get_mut(class.place()) {
-            known.refused += 1;
+    pub(crate) fn count_rejection(&mut self, class: ClassNo) {
+        if let Some(known) = self.0.get_mut(class.index()) {
+            known.rejected += 1;
         }
     }
 
     /// Returns how many requests of a class were rejected.
-    pub(crate) fn refused(&self, class: ClassNo) -> u64 {
-        self.0.get(class.place()).map_or(0, |known| known.refused)
+    pub(crate) fn rejected(&self, class: ClassNo) -> u64 {
+        self.0.get(class.index()).map_or(0, |known| known.rejected)
     }
 }
 
-impl Known {
+impl ClassEntry {
     fn new(class: &Class) -> Self {
-        let crowd = Arc::new(Crowd::new());
+        let heavy_hitters = Arc::new(HeavyHitters::new());
         Self {
             name: Arc::clone(&class.name),
             id: ClassId::of(&class.name),
             weight: Some(class.weight),
             guaranteed: 0,
-            refused: 0,
-            crowd,
+            rejected: 0,
+            heavy_hitters,
         }
     }
 }
 
 /// The class shares in each open window of one quota, and the classes' recent demand.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
-    pub(crate) asked: Asked,
-    open: BTreeMap<u64, SharedWindow>,
+pub(crate) struct ClassWindows {
+    pub(crate) demand: PeakDemand,
+    open: BTreeMap<u64, ClassWindow>,
 }
 
 #[derive(Debug, Default)]
-struct SharedWindow {
+struct ClassWindow {
     /// This replica's share of the latest release. A long window releases its quota in several steps.
     share: Option<u64>,
-    stakes: Option<Stakes>,
+    shares: Option<ClassShares>,
     /// The class shares of an earlier release, kept until the next ones take over their unused guarantees.
-    previous: Option<Stakes>,
+    previous: Option<ClassShares>,
     /// The sum of the shares that have not yet been included in any class guarantee.
     uncovered: Option<u64>,
 }
 
-impl Shared {
+impl ClassWindows {
     /// Records a newly allocated share of the window with this number. The class shares are fractions of it, so they
     /// start over.
-    pub(crate) fn deal(&mut self, number: u64, share: u64) {
+    pub(crate) fn allocate(&mut self, number: u64, share: u64) {
         self.restore(number, share);
         let window = self.open.entry(number).or_default();
         window.share = Some(share);
-        window.previous = window.stakes.take().or(window.previous.take());
+        window.previous = window.shares.take().or(window.previous.take());
     }
 
     /// Adds `share` to the amount from which the window's next class guarantees are computed.
@@ -183,24 +183,24 @@ impl Shared {
         self.open.get(&number)?.share
     }
 
-    pub(crate) fn stakes(&self, number: u64) -> Option<&Stakes> {
-        self.open.get(&number)?.stakes.as_ref()
+    pub(crate) fn shares(&self, number: u64) -> Option<&ClassShares> {
+        self.open.get(&number)?.shares.as_ref()
     }
 
-    pub(crate) fn stakes_mut(&mut self, number: u64) -> Option<&mut Stakes> {
-        self.open.get_mut(&number)?.stakes.as_mut()
+    pub(crate) fn shares_mut(&mut self, number: u64) -> Option<&mut ClassShares> {
+        self.open.get_mut(&number)?.shares.as_mut()
     }
 
-    pub(crate) fn all_stakes(&mut self) -> impl Iterator<Item = &mut Stakes> {
-        self.open.values_mut().flat_map(|window| window.stakes.iter_mut().chain(&mut window.previous))
+    pub(crate) fn all_shares(&mut self) -> impl Iterator<Item = &mut ClassShares> {
+        self.open.values_mut().flat_map(|window| window.shares.iter_mut().chain(&mut window.previous))
     }
 
     /// Sets the class shares for a window's latest release. `used` is each class's local usage so far.
-    pub(crate) fn set_stakes(&mut self, number: u64, mut stakes: Stakes, used: &[i64]) {
+    pub(crate) fn set_shares(&mut self, number: u64, mut shares: ClassShares, used: &[i64]) {
         let window = self.open.entry(number).or_default();
-        let previous = window.stakes.take().or(window.previous.take());
-        stakes.continue_floors(previous.as_ref(), window.uncovered.take(), used);
-        window.stakes = Some(stakes);
+        let previous = window.shares.take().or(window.previous.take());
+        shares.continue_floors(previous.as_ref(), window.uncovered.take(), used);
+        window.shares = Some(shares);
     }
 
     /// Forgets a window that has closed.
@@ -211,30 +211,30 @@ impl Shared {
 
 /// Each class's peak demand per window, in the current and the previous period of at least `BLOCK_MS`.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct PeakDemand {
     block: u64,
-    most: Vec<[u64; 2]>,
+    peaks: Vec<[u64; 2]>,
 }
 
-impl Asked {
+impl PeakDemand {
     /// Records each class's demand so far in a window, or in one release step of it.
-    pub(crate) fn note(&mut self, asked: &[u64], window: Window) {
+    pub(crate) fn record(&mut self, asked: &[u64], window: Window) {
         let length_ms = window.length().as_millis() as u64;
         let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);
         if block > self.block {
             let is_next = block == self.block + 1;
-            self.most.iter_mut().for_each(|most| *most = [0, if is_next { most[0] } else { 0 }]);
+            self.peaks.iter_mut().for_each(|most| *most = [0, if is_next { most[0] } else { 0 }]);
             self.block = block;
         }
-        if self.most.len() < asked.len() {
-            self.most.resize(asked.len(), [0, 0]);
+        if self.peaks.len() < asked.len() {
+            self.peaks.resize(asked.len(), [0, 0]);
         }
-        self.most.iter_mut().zip(asked).for_each(|(most, asked)| most[0] = most[0].max(*asked));
+        self.peaks.iter_mut().zip(asked).for_each(|(most, asked)| most[0] = most[0].max(*asked));
     }
 
     /// Returns each class's weight and recent peak demand, from which its share of the next window is computed.
-    pub(crate) fn terms(&self, weights: impl Iterator<Item = u32>) -> Vec<Term> {
-        let asked = self.most.iter().map(|most| most[0].max(most[1])).chain(std::iter::repeat(0));
-        weights.zip(asked).map(|(weight, asked)| Term { weight, asked }).collect()
+    pub(crate) fn terms(&self, weights: impl Iterator<Item = u32>) -> Vec<ClassDemand> {
+        let asked = self.peaks.iter().map(|most| most[0].max(most[1])).chain(std::iter::repeat(0));
+        weights.zip(asked).map(|(weight, asked)| ClassDemand { weight, asked }).collect()
     }
 }

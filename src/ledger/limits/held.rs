@@ -8,7 +8,7 @@ use crate::quota::{EPSILON, Key, KeyNo, MAX_LEAD, Shape, Timestamp, Window, Wind
 
 /// Maximum number of quotas tracked only for peers. If more are being rolled out at once, the shares of pods that do
 /// not have them yet go unused.
-const MAX_HELD: usize = 1_024;
+const MAX_PEER_ONLY_QUOTAS: usize = 1_024;
 
 impl Limits {
     /// Returns the quota and the window that a peer's message refers to, and starts tracking the quota if it is
@@ -27,7 +27,7 @@ impl Limits {
         let shape = Shape::of(key);
         for slot in slots.iter().map(|slot| &self.keys[*slot]) {
             if slot.key.quota.unit() == key.quota.unit()
-                && (slot.own || slot.open.values().any(|account| account.window.overlaps(window)))
+                && (slot.enforced || slot.open.values().any(|account| account.window.overlaps(window)))
             {
                 return None; // Our share of that period belongs to a quota with different windows.
             }
@@ -43,7 +43,7 @@ impl Limits {
             state.set_latest(*key);
             return Some((held, window));
         }
-        if self.running_out.len() >= MAX_HELD {
+        if self.phasing_out.len() >= MAX_PEER_ONLY_QUOTAS {
             self.not_held += 1;
             return None;
         }
@@ -53,12 +53,12 @@ impl Limits {
             limit
         });
         let held = self.push_key(*key, limit, false, Timestamp::ZERO);
-        self.running_out.insert(held);
+        self.phasing_out.insert(held);
         Some((held, window))
     }
 
     /// Returns the number of quotas that are tracked only because peers have them configured.
     pub(crate) fn held(&self) -> usize {
-        self.running_out.iter().filter(|key| !self.keys[**key].own).count()
+        self.phasing_out.iter().filter(|key| !self.keys[**key].enforced).count()
     }
 }

@@ -16,14 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::classes::Classes;
-use self::provider::Upstream;
+use self::provider::ProviderEstimates;
 pub use self::state::Counters;
 pub(crate) use self::state::{HeldBack, KeyState};
 pub use self::versions::Switch;
-use super::collections::index_vec::Table;
+use super::collections::index_vec::IndexVec;
 use super::message::ReplicaId;
-use super::queue::estimate::Crowded;
-use super::windows::allocated::Dealt;
+use super::queue::estimate::Saturation;
+use super::windows::allocated::AllocatedPeriods;
 use crate::quota::{ClassNo, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Timestamp, Unit, Window, WindowId};
 use crate::wallet::Counter;
 
@@ -51,19 +51,19 @@ pub(crate) struct Limit {
     /// configured.
     pub(crate) slots: Vec<KeyNo>,
     /// The periods for which this replica has taken a share, under any window length, so that none is allocated twice.
-    pub(crate) dealt: Dealt,
+    pub(crate) allocated: AllocatedPeriods,
     /// The number of rejected requests, by reason.
-    pub(crate) refused: BTreeMap<&'static str, u64>,
+    pub(crate) rejected: BTreeMap<&'static str, u64>,
     /// For each class, since when it has been saturated: it rejects requests that no other limit can take.
-    pub(crate) crowded: BTreeMap<ClassNo, Crowded>,
+    pub(crate) saturated: BTreeMap<ClassNo, Saturation>,
     /// When a peer last fetched, reserved or refunded any of this limit.
     pub(crate) peers_busy: Timestamp,
     /// The number of over-limit requests that [`Mode::Observe`] admitted.
     pub(crate) observed: u64,
     /// The provider's actual limits, as estimated from its responses.
-    pub(crate) upstream: Upstream,
+    pub(crate) upstream: ProviderEstimates,
     /// For each peer and unit, the quota that the peer enforces if it differs from ours.
-    pub(crate) mismatches: BTreeMap<(ReplicaId, Unit), Other>,
+    pub(crate) mismatches: BTreeMap<(ReplicaId, Unit), PeerQuota>,
 }
 
 impl Limit {
@@ -76,7 +76,7 @@ impl Limit {
 
 /// The quota that a peer enforced according to its latest message about a unit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Other {
+pub(crate) struct PeerQuota {
     /// The start of the window in that message. Late messages about earlier windows are ignored.
     pub(crate) since: Timestamp,
     /// `None` if it enforced the same as this replica.
@@ -86,10 +86,10 @@ pub(crate) struct Other {
 /// All limits of one replica.
 #[derive(Debug)]
 pub(crate) struct Limits {
-    all: Table<LimitNo, Limit>,
+    all: IndexVec<LimitNo, Limit>,
     by_id: BTreeMap<LimitId, LimitNo>,
     /// The quotas of all limits.
-    pub(crate) keys: Table<KeyNo, KeyState>,
+    pub(crate) keys: IndexVec<KeyNo, KeyState>,
     /// Quotas with an open window. A tick processes only these.
     pub(crate) active: BTreeSet<KeyNo>,
     /// Open windows in which this replica is known to have spent more than its rights.
@@ -102,7 +102,7 @@ pub(crate) struct Limits {
     switching: BTreeSet<LimitNo>,
     /// Quotas that local requests are not checked against: those being phased out, and those that only peers have
     /// configured.
-    running_out: BTreeSet<KeyNo>,
+    phasing_out: BTreeSet<KeyNo>,
     /// Whether any limit's counters have changed since the last call of [`Limits::take_switched`].
     switched: bool,
     /// The number of messages about a quota that was not tracked because too many peer-only quotas already are.
@@ -113,15 +113,15 @@ impl Limits {
     /// Creates an empty set of limits.
     pub(crate) const fn none() -> Self {
         Self {
-            all: Table::new(),
+            all: IndexVec::new(),
             by_id: BTreeMap::new(),
-            keys: Table::new(),
+            keys: IndexVec::new(),
             active: BTreeSet::new(),
             indebted: BTreeSet::new(),
             longest: Duration::ZERO,
             unconfigured: BTreeSet::new(),
             switching: BTreeSet::new(),
-            running_out: BTreeSet::new(),
+            phasing_out: BTreeSet::new(),
             switched: false,
             not_held: 0,
         }
@@ -135,14 +135,17 @@ impl Limits {
     /// Returns the configured quotas of the limits in this id range, sorted by key, including those not yet in force.
     pub(crate) fn configured_keys(&self, limits: impl RangeBounds<LimitId>) -> impl Iterator<Item = Key> {
         let configured = self.by_id.range(limits).filter(|(_, limit)| self.all[**limit].configured);
-        configured.flat_map(|(id, limit)| self.lasting(*limit).into_iter().map(move |quota| Key { limit: *id, quota }))
+        configured
+            .flat_map(|(id, limit)| self.target_quotas(*limit).into_iter().map(move |quota| Key { limit: *id, quota }))
     }
 
     /// Returns the peer's quotas that differ from the local configuration of the same limit, each with the limit's
     /// number.
     pub(crate) fn differing(&self, theirs: &[Key]) -> Vec<(LimitNo, Quota)> {
         let known = theirs.iter().filter_map(|key| Some((self.number_of(key.limit)?, key.quota)));
-        known.filter(|(limit, quota)| self.all[*limit].configured && !self.lasting(*limit).contains(quota)).collect()
+        known
+            .filter(|(limit, quota)| self.all[*limit].configured && !self.target_quotas(*limit).contains(quota))
+            .collect()
     }
 
     /// Returns the numbers of all limits.
@@ -203,7 +206,7 @@ impl Limits {
             return Some((earlier, window));
         }
         let version = state.version_in(window);
-        let known = if state.own { version.is_some() } else { version == Some(*key) };
+        let known = if state.enforced { version.is_some() } else { version == Some(*key) };
         known.then_some((number, window))
     }
 
@@ -217,14 +220,14 @@ impl Limits {
     }
 
     /// Returns a quota's state together with its limit's record of allocated periods.
-    pub(crate) fn with_dealt(&mut self, key: KeyNo) -> (&mut KeyState, &mut Dealt) {
+    pub(crate) fn with_allocated(&mut self, key: KeyNo) -> (&mut KeyState, &mut AllocatedPeriods) {
         let state = &mut self.keys[key];
-        let dealt = &mut self.all[state.limit].dealt;
-        (state, dealt)
+        let allocated = &mut self.all[state.limit].allocated;
+        (state, allocated)
     }
 
     /// Records the open windows of a quota in which this replica has spent more than its rights.
-    pub(crate) fn notice_debts_of(&mut self, key: KeyNo) {
+    pub(crate) fn record_debts_of(&mut self, key: KeyNo) {
         let state = &self.keys[key];
         let indebted = state.open.values().filter(|account| account.owned(&state.ring) < 0);
         self.indebted.extend(indebted.map(|account| (key, account.window.number())));
@@ -232,9 +235,9 @@ impl Limits {
 
     /// Records debts of a quota in `elastic` mode. Requests there can spend the allowance on the fast path, with no
     /// settlement that would reveal the debt.
-    pub(crate) fn notice_allowances(&mut self, key: KeyNo) {
+    pub(crate) fn record_allowance_debts(&mut self, key: KeyNo) {
         if self.keys[key].open.values().any(|account| matches!(account.mode, Mode::Elastic { .. })) {
-            self.notice_debts_of(key);
+            self.record_debts_of(key);
         }
     }
 
@@ -244,7 +247,7 @@ impl Limits {
     }
 
     /// Returns the number of tracked quotas: configured, being phased out, or configured only on peers.
-    pub(crate) fn keys_held(&self) -> usize {
+    pub(crate) fn tracked_quotas(&self) -> usize {
         self.all.iter().map(|(_, limit)| limit.slots.len()).sum()
     }
 
@@ -259,22 +262,22 @@ impl Limits {
             counters_of_classes: Vec::new(),
             classes: Classes::default(),
             slots: Vec::new(),
-            dealt: Dealt::default(),
-            refused: BTreeMap::new(),
-            crowded: BTreeMap::new(),
+            allocated: AllocatedPeriods::default(),
+            rejected: BTreeMap::new(),
+            saturated: BTreeMap::new(),
             peers_busy: Timestamp::ZERO,
             observed: 0,
-            upstream: Upstream::default(),
+            upstream: ProviderEstimates::default(),
             mismatches: BTreeMap::new(),
         })
     }
 
     /// Adds a quota to a limit. If `enforced` is set, local requests are checked against it from `from` on.
-    fn push_key(&mut self, key: Key, limit: LimitNo, own: bool, from: Timestamp) -> KeyNo {
+    fn push_key(&mut self, key: Key, limit: LimitNo, enforced: bool, from: Timestamp) -> KeyNo {
         if let Some(before) = self.key_of(&Shape::of(&key)) {
             self.keys[before].is_found = false;
         }
-        let number = self.keys.insert(KeyState::new(key, limit, self.all[limit].mode, own, from));
+        let number = self.keys.insert(KeyState::new(key, limit, self.all[limit].mode, enforced, from));
         self.all[limit].slots.push(number);
         self.longest = self.longest.max(key.quota.window().duration());
         number

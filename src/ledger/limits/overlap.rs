@@ -19,7 +19,7 @@ struct Overlap {
 impl Limits {
     /// Returns whether rights in a window may be transferred to peers. Once the first window of a new quota is open,
     /// neither it nor the overlapping old window allows transfers until the old quota ends.
-    pub(crate) fn may_give(&self, key: KeyNo, window: Window, now: Timestamp) -> bool {
+    pub(crate) fn may_transfer(&self, key: KeyNo, window: Window, now: Timestamp) -> bool {
         let together = self.overlap(key, window).filter(|both| now < both.until);
         let is_held_back = together.is_some_and(|both| !self.keys[both.new].open.is_empty());
         !is_held_back && !self.keys[key].is_cut_off(window, now)
@@ -27,10 +27,10 @@ impl Limits {
 
     /// Returns the amount transferred out of the old quota's windows that overlap this new quota. It is deducted from
     /// the new quota's first window.
-    pub(crate) fn given_before(&self, key: KeyNo) -> u64 {
+    pub(crate) fn transferred_from_old(&self, key: KeyNo) -> u64 {
         let state = &self.keys[key];
         let first = state.window_at(state.ring.from());
-        if state.open.get(&first.number()).is_none_or(|account| account.dealt > 0) {
+        if state.open.get(&first.number()).is_none_or(|account| account.released_steps > 0) {
             return 0; // The first window is not open, or is already allocated.
         }
         let Some(both) = self.overlap(key, first).filter(|both| both.new == key) else { return 0 };
@@ -42,7 +42,7 @@ impl Limits {
         let limit = &self.all[self.keys[key].limit];
         let (unit, from) = (self.keys[key].key.quota.unit(), self.keys[key].ring.from());
         // An old quota that has ended stays in `slots` until its windows have closed.
-        let others = limit.slots.iter().copied().filter(|other| *other != key && self.keys[*other].own);
+        let others = limit.slots.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
         let mut overlaps = of_unit.map(|other| match self.keys[other].ring.from() < from {
             true => Overlap { old: other, new: key, until: self.keys[other].ring.until() },

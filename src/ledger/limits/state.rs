@@ -1,11 +1,11 @@
 //! The ledger's state for one quota of a limit.
 
-use crate::ledger::collections::vec_map::Few;
-use crate::ledger::limits::classes::Shared;
+use crate::ledger::collections::vec_map::VecMap;
+use crate::ledger::limits::classes::ClassWindows;
 use crate::ledger::windows::account::Account;
 use crate::ledger::windows::carry::Carry;
 use crate::quota::{Claim, ClassNo, Key, KeyNo, LimitNo, Mode, Slices, Timestamp, Window};
-use crate::wallet::{self, Edge, Wallets};
+use crate::wallet::{self, BoundaryGuard, Wallets};
 
 /// Cumulative totals for one quota since this replica started, in the quota's unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,19 +52,19 @@ pub(crate) struct KeyState {
     /// The mode of windows that open from now on.
     pub(crate) mode: Mode,
     /// Whether local requests are checked against this quota. Otherwise it is tracked only for peers.
-    pub(crate) own: bool,
+    pub(crate) enforced: bool,
     /// When local requests stop being checked against this quota because quotas in other units replace it. Its windows
     /// continue, because they keep their charges and peers may still enforce it.
     pub(crate) lifted: Timestamp,
     pub(crate) ring: Wallets,
-    pub(crate) open: Few<Account>,
+    pub(crate) open: VecMap<Account>,
     /// Unused rights that a token bucket carries from slice to slice. `None` for other window kinds, whose rights
     /// expire with the window.
     pub(crate) carry: Option<Box<Carry>>,
     /// Units requested per second, admitted or not, smoothed over one second.
     pub(crate) demand: u64,
     /// The remainder from rounding `demand` down, in thousandths of a unit per second.
-    pub(crate) demand_rest: u16,
+    pub(crate) demand_remainder: u16,
     /// The mean request size in units, smoothed over 16 requests that took the slow path.
     pub(crate) typical: u64,
     /// When the first request arrived at any replica, in the latest window that had requests.
@@ -72,13 +72,13 @@ pub(crate) struct KeyState {
     /// The part of a window's share that is withheld because the provider's limit is lower.
     pub(crate) held_back: Option<Box<HeldBack>>,
     /// How the quota is divided among classes of callers, if there are any.
-    pub(crate) shared: Option<Box<Shared>>,
+    pub(crate) class_windows: Option<Box<ClassWindows>>,
     /// Totals over all windows that have closed.
     pub(crate) closed: Counters,
 }
 
 impl KeyState {
-    pub(crate) fn new(key: Key, limit: LimitNo, mode: Mode, own: bool, from: Timestamp) -> Self {
+    pub(crate) fn new(key: Key, limit: LimitNo, mode: Mode, enforced: bool, from: Timestamp) -> Self {
         let slices = key.quota.slices();
         let first = slices.grid.window_at(from);
         let first = first.number() + u64::from(first.start() < from);
@@ -90,17 +90,17 @@ impl KeyState {
             limit,
             follows: None,
             mode,
-            own,
+            enforced,
             lifted: Timestamp::NEVER,
             ring: Wallets::new(from),
-            open: Few::default(),
+            open: VecMap::default(),
             carry: (!slices.guarded).then(|| Box::new(Carry::new(slices.lifetime, first))),
             demand: 0,
-            demand_rest: 0,
+            demand_remainder: 0,
             typical: 0,
             used_from: Timestamp::ZERO,
             held_back: None,
-            shared: None,
+            class_windows: None,
             closed: Counters::default(),
         }
     }
@@ -117,8 +117,8 @@ impl KeyState {
     }
 
     /// Returns the version at this index of `versions`.
-    pub(crate) fn version(&self, place: usize) -> Key {
-        Key { quota: self.key.quota.with_amount(self.versions[place].1), ..self.key }
+    pub(crate) fn version(&self, index: usize) -> Key {
+        Key { quota: self.key.quota.with_amount(self.versions[index].1), ..self.key }
     }
 
     /// Returns when requests here stop being checked against this quota.
@@ -139,12 +139,12 @@ impl KeyState {
     /// Returns what this replica can spend in the window with this number, including the allowance of `elastic` mode. A
     /// negative value is debt.
     pub(crate) fn balance(&self, number: u64) -> i64 {
-        self.ring.balance(number) + self.open.get(&number).map_or(0, |account| account.kept as i64)
+        self.ring.balance(number) + self.open.get(&number).map_or(0, |account| account.persisted as i64)
     }
 
     /// Returns whether the fast path must be disabled for a window. That is the case if the window is over, or if a
     /// limit change ends it early, which the fast path cannot see.
-    pub(crate) fn is_shut_to_hits(&self, window: Window, now: Timestamp) -> bool {
+    pub(crate) fn is_fast_path_disabled(&self, window: Window, now: Timestamp) -> bool {
         window.end() <= now || window.end() > self.ring.until()
     }
 
@@ -156,7 +156,7 @@ impl KeyState {
     }
 
     /// Returns the windows that a reservation at `at` is charged to.
-    pub(crate) fn windows(&self, at: Timestamp, edge: Edge) -> impl Iterator<Item = Window> + Clone + use<> {
+    pub(crate) fn windows(&self, at: Timestamp, edge: BoundaryGuard) -> impl Iterator<Item = Window> + Clone + use<> {
         wallet::windows(self.ring.of(ClassNo::DEFAULT), &self.slices, at, edge)
     }
 
@@ -184,7 +184,7 @@ impl KeyState {
 
     /// Returns how much a claim adds to the demand: its amount, capped at the largest claim that can ever fit.
     pub(crate) fn claimed(&self, claim: &Claim) -> u64 {
-        claim.amount(self.key.quota.unit()).min(self.slices.most())
+        claim.amount(self.key.quota.unit()).min(self.slices.max_spendable())
     }
 
     /// Returns the usage of a window over all replicas. For a token bucket this includes the earlier slices whose
@@ -193,13 +193,13 @@ impl KeyState {
         let first = (window.number() + 1).saturating_sub(self.slices.lifetime);
         let used = self.open.range(first..=window.number()).iter().map(|account| account.used(&self.ring));
         let used = used.fold(0, u64::saturating_add);
-        if self.carry.is_some() { used.min(self.slices.most()) } else { used }
+        if self.carry.is_some() { used.min(self.slices.max_spendable()) } else { used }
     }
 
     /// Updates the demand estimate with the amount requested since the last tick, smoothed over a second. Also records
     /// when a window was first used.
     pub(crate) fn measure(&mut self, elapsed_ms: u64, now: Timestamp) {
-        let mut offered = self.ring.take_refused();
+        let mut offered = self.ring.take_rejected();
         for account in self.open.values_mut() {
             let reserved = account.usage(&self.ring).reserved;
             offered = offered.saturating_add(reserved.saturating_sub(account.reserved_at_tick));
@@ -211,9 +211,9 @@ impl KeyState {
         }
         // Compute in thousandths of a unit and carry the remainder to the next tick. Rounding down ten times a second
         // would turn ten units a second into one.
-        let kept = u128::from(self.demand) * u128::from(1_000 - elapsed_ms) + u128::from(self.demand_rest);
+        let kept = u128::from(self.demand) * u128::from(1_000 - elapsed_ms) + u128::from(self.demand_remainder);
         let thousandths = kept + u128::from(offered) * 1_000;
         self.demand = (thousandths / 1_000).min(u128::from(u64::MAX / 4)) as u64;
-        self.demand_rest = (thousandths % 1_000) as u16;
+        self.demand_remainder = (thousandths % 1_000) as u16;
     }
 }

@@ -56,8 +56,8 @@ impl Limits {
         let mut wanted = quotas.to_vec();
         wanted.sort_unstable();
         wanted.dedup();
-        if self.lasting(limit) != wanted {
-            self.take_back(limit, now);
+        if self.target_quotas(limit) != wanted {
+            self.cancel_pending(limit, now);
             self.rearrange(limit, id, &wanted, now);
             self.list_counters(limit, now);
         }
@@ -66,12 +66,12 @@ impl Limits {
 
     /// Returns how many quotas would be tracked after configuring these `(name, quotas)` limits. Old quotas count until
     /// their windows end. Quotas that only peers have configured do not count, because they have their own bound.
-    pub(crate) fn places_with<'a>(&self, limits: impl IntoIterator<Item = (&'a str, &'a [Quota])>) -> usize {
-        let mut needed = self.keys_held() - self.held();
+    pub(crate) fn quota_count_with<'a>(&self, limits: impl IntoIterator<Item = (&'a str, &'a [Quota])>) -> usize {
+        let mut needed = self.tracked_quotas() - self.held();
         for (name, quotas) in limits {
             let limit = LimitId::of(name);
             let mut shapes: Vec<Shape> = quotas.iter().map(|quota| Shape::of(&Key { limit, quota: *quota })).collect();
-            shapes.retain(|shape| !self.key_of(shape).is_some_and(|key| self.keys[key].own));
+            shapes.retain(|shape| !self.key_of(shape).is_some_and(|key| self.keys[key].enforced));
             needed += shapes.len();
         }
         needed
@@ -116,7 +116,7 @@ impl Limits {
             let open: Vec<u64> = state.open.keys().collect();
             state.ring.make_classes(classes, &open);
             if classes > 0 {
-                state.shared.get_or_insert_default();
+                state.class_windows.get_or_insert_default();
             }
         }
     }
@@ -124,7 +124,7 @@ impl Limits {
     /// Returns a limit's fast-path counters for callers of a class.
     pub(crate) fn counters_of(&self, limit: LimitNo, class: ClassNo) -> Arc<[Counter]> {
         let limit = &self.all[limit];
-        let own = usize::from(class.0).checked_sub(1).and_then(|place| limit.counters_of_classes.get(place));
+        let own = usize::from(class.0).checked_sub(1).and_then(|index| limit.counters_of_classes.get(index));
         Arc::clone(own.unwrap_or(&limit.counters))
     }
 
@@ -173,9 +173,9 @@ impl Limits {
             let state = &mut self.keys[key];
             let until = state.ring.until();
             if state.lifted <= now {
-                self.hold_for_others(key);
+                self.keep_for_peers(key);
             } else if until <= now {
-                self.running_out.insert(key);
+                self.phasing_out.insert(key);
                 for account in state.open.values_mut().filter(|account| account.window.end() > until) {
                     account.forfeit(&state.ring);
                 }
@@ -199,10 +199,10 @@ impl Limits {
     }
 
     /// Returns the quotas that a limit will have after all scheduled changes, sorted.
-    pub(super) fn lasting(&self, limit: LimitNo) -> Vec<Quota> {
+    pub(super) fn target_quotas(&self, limit: LimitNo) -> Vec<Quota> {
         let states = self.all[limit].keys.iter().map(|key| &self.keys[*key]);
-        let lasting = states.filter(|state| state.ring.until().min(state.lifted) == Timestamp::NEVER);
-        let mut quotas: Vec<Quota> = lasting.map(|state| state.key.quota).collect();
+        let target_quotas = states.filter(|state| state.ring.until().min(state.lifted) == Timestamp::NEVER);
+        let mut quotas: Vec<Quota> = target_quotas.map(|state| state.key.quota).collect();
         quotas.sort_unstable();
         quotas
     }
@@ -227,7 +227,7 @@ impl Limits {
     }
 
     /// Cancels every scheduled change under which no window has been opened yet.
-    fn take_back(&mut self, limit: LimitNo, now: Timestamp) {
+    fn cancel_pending(&mut self, limit: LimitNo, now: Timestamp) {
         for key in self.all[limit].keys.clone() {
             let horizon = self.horizon(key, now);
             let state = &mut self.keys[key];
@@ -252,7 +252,7 @@ impl Limits {
             }
             // None of its windows is open, and none will open.
             self.keys[key].ring.end_at(Timestamp::ZERO);
-            self.run_out(key);
+            self.phase_out(key);
         }
     }
 
@@ -269,17 +269,17 @@ impl Limits {
     /// Each falls on a window boundary of its own quota, so no window is cut short. Requests in between are checked
     /// against both quotas. The overlap lasts as long as either quota looks back (a sliding window or token bucket), so
     /// every interval that a quota limits lies wholly within the lifetime of one of them.
-    fn border(&self, old: KeyNo, new: Quota, now: Timestamp) -> (Timestamp, Timestamp) {
+    fn switchover(&self, old: KeyNo, new: Quota, now: Timestamp) -> (Timestamp, Timestamp) {
         let state = &self.keys[old];
         // A quota that is tracked only for peers opens no windows in advance, so it needs no lead time.
-        let horizon = if state.own { self.horizon(old, now) } else { self.last_open(old).max(now) };
+        let horizon = if state.enforced { self.horizon(old, now) } else { self.last_open(old).max(now) };
         let end_after = |at| {
             let window = state.slices.grid.window_at(at);
             if window.start() == at { at } else { window.end() }
         };
         let until = end_after(first_after(new, horizon));
         let from = new.grid().window_at(until).start();
-        (from, until.max(end_after(from.plus(state.key.quota.looks_back().max(new.looks_back())))))
+        (from, until.max(end_after(from.plus(state.key.quota.lookback().max(new.lookback())))))
     }
 
     /// Schedules the changes that replace a limit's quotas with `wanted`.
@@ -290,30 +290,30 @@ impl Limits {
             // This quota was tracked only for peers. It can continue only if it has open windows and the limit is new
             // here. Otherwise it is phased out and starts afresh at a window boundary, and the existing quotas apply
             // until then.
-            if !self.keys[key].own && (self.keys[key].open.is_empty() || !is_new) {
-                self.run_out(key);
+            if !self.keys[key].enforced && (self.keys[key].open.is_empty() || !is_new) {
+                self.phase_out(key);
             }
         }
-        let mut lasting: Vec<KeyNo> = self.all[limit].slots.clone();
-        lasting.retain(|key| {
+        let mut target_quotas: Vec<KeyNo> = self.all[limit].slots.clone();
+        target_quotas.retain(|key| {
             let state = &self.keys[*key];
             state.is_found && state.ring.until() == Timestamp::NEVER
         });
         // Handle quotas that keep their window layout. The amount may change.
-        lasting.retain(|key| {
+        target_quotas.retain(|key| {
             let shape = Shape::of(&self.keys[*key].key);
-            let Some(place) = wanted.iter().position(|quota| Shape::of(&Key { limit: id, quota: *quota }) == shape)
+            let Some(index) = wanted.iter().position(|quota| Shape::of(&Key { limit: id, quota: *quota }) == shape)
             else {
                 return true;
             };
-            let quota = wanted.remove(place);
-            let horizon = match self.keys[*key].own {
+            let quota = wanted.remove(index);
+            let horizon = match self.keys[*key].enforced {
                 true => self.horizon(*key, now),
                 // It was tracked only for peers, so no local reservation was checked against it.
                 false => self.last_open(*key),
             };
-            self.set_own(*key, true);
-            self.running_out.remove(key);
+            self.set_enforced(*key, true);
+            self.phasing_out.remove(key);
             if self.keys[*key].key.quota != quota {
                 let at = first_after(quota, horizon);
                 let state = &mut self.keys[*key];
@@ -324,28 +324,28 @@ impl Limits {
             false
         });
         // Handle quotas whose unit gets a different window layout. The shortest new one replaces the shortest old one.
-        lasting.sort_unstable_by_key(|key| self.keys[*key].key.quota.by_length());
-        wanted.sort_unstable_by_key(|quota| quota.by_length());
+        target_quotas.sort_unstable_by_key(|key| self.keys[*key].key.quota.sort_key());
+        wanted.sort_unstable_by_key(|quota| quota.sort_key());
         let mut left = Vec::new();
-        for old in lasting {
+        for old in target_quotas {
             let state = &self.keys[old];
             let unit = state.key.quota.unit();
-            if let Some(place) = wanted.iter().position(|quota| quota.unit() == unit) {
-                if !state.own && state.open.values().all(|account| account.window.end() <= now) {
+            if let Some(index) = wanted.iter().position(|quota| quota.unit() == unit) {
+                if !state.enforced && state.open.values().all(|account| account.window.end() <= now) {
                     // Its windows are open only for late settlements. Continuing it would enforce a limit that perhaps
                     // no replica has configured any more.
-                    self.run_out(old);
+                    self.phase_out(old);
                     continue;
                 }
-                let quota = wanted.remove(place);
-                let (from, until) = self.border(old, quota, now);
-                self.set_own(old, true);
-                self.running_out.remove(&old);
+                let quota = wanted.remove(index);
+                let (from, until) = self.switchover(old, quota, now);
+                self.set_enforced(old, true);
+                self.phasing_out.remove(&old);
                 self.end(old, until);
                 let next = self.push_key(Key { limit: id, quota }, limit, true, from);
                 self.keys[next].follows = Some(old);
                 self.switching.insert(limit);
-            } else if self.keys[old].own {
+            } else if self.keys[old].enforced {
                 left.push(old);
             }
         }
@@ -364,7 +364,7 @@ impl Limits {
     /// unlimited, or immediately if no quota is pending.
     fn lift(&mut self, limit: LimitNo, left: &[KeyNo], now: Timestamp) {
         let stay = self.all[limit].slots.iter().filter(|key| !left.contains(key)).map(|key| &self.keys[*key]);
-        let stay = stay.filter(|state| state.own && state.ring.until() == Timestamp::NEVER);
+        let stay = stay.filter(|state| state.enforced && state.ring.until() == Timestamp::NEVER);
         let last = stay.map(|state| state.ring.from()).max().filter(|last| *last > now);
         for old in left.iter().copied() {
             let from = self.keys[old].ring.from();
@@ -375,16 +375,16 @@ impl Limits {
                     self.keys[old].lifted = last;
                     self.switching.insert(limit);
                 }
-                None => self.hold_for_others(old),
+                None => self.keep_for_peers(old),
             }
         }
     }
 
     /// Sets whether requests here are checked against a quota.
-    fn set_own(&mut self, key: KeyNo, own: bool) {
+    fn set_enforced(&mut self, key: KeyNo, enforced: bool) {
         let state = &mut self.keys[key];
-        state.own = own;
-        self.all[state.limit].dealt.set_own(Shape::of(&state.key), own);
+        state.enforced = enforced;
+        self.all[state.limit].allocated.set_enforced(Shape::of(&state.key), enforced);
     }
 
     /// Schedules the end of a quota. Only a token bucket's slice can extend past that time, and its fast path is
@@ -393,13 +393,13 @@ impl Limits {
         let state = &self.keys[key];
         state.ring.end_at(at);
         for account in state.open.values().filter(|account| account.window.end() > at) {
-            state.ring.set_parked(account.window.number(), true);
+            state.ring.set_queued(account.window.number(), true);
         }
     }
 
     /// Rebuilds a limit's list of current and pending quotas, and their fast-path counters.
     fn list_counters(&mut self, limit: LimitNo, now: Timestamp) {
-        let own = self.all[limit].slots.iter().copied().filter(|key| self.keys[*key].own);
+        let own = self.all[limit].slots.iter().copied().filter(|key| self.keys[*key].enforced);
         let mut keys: Vec<KeyNo> = own.filter(|key| self.keys[*key].ring.until() > now).collect();
         keys.sort_unstable_by_key(|key| self.keys[*key].key);
         let mut known = self.all[limit].keys.clone();
@@ -417,23 +417,23 @@ impl Limits {
     }
 
     /// Phases out a quota. It opens no more windows, and is removed when its open windows have closed.
-    fn run_out(&mut self, key: KeyNo) {
+    fn phase_out(&mut self, key: KeyNo) {
         self.keys[key].is_found = false;
-        self.running_out.insert(key);
+        self.phasing_out.insert(key);
     }
 
     /// Stops enforcing a quota locally, but keeps it for peers until its windows have closed. Versions in which no
     /// window was opened are dropped, because perhaps no replica ever enforced them.
-    fn hold_for_others(&mut self, key: KeyNo) {
+    fn keep_for_peers(&mut self, key: KeyNo) {
         let last = self.last_open(key);
-        self.set_own(key, false);
+        self.set_enforced(key, false);
         let state = &mut self.keys[key];
         state.lifted = Timestamp::NEVER;
         while state.versions.len() > 1 && state.versions.last().is_some_and(|(from, _)| *from > last) {
             state.versions.pop();
         }
         state.set_latest(state.version(state.versions.len() - 1));
-        self.running_out.insert(key);
+        self.phasing_out.insert(key);
     }
 
     /// Frees the versions, quotas and limits that no window or handle needs any more. `is_idle` returns whether a limit
@@ -455,7 +455,7 @@ impl Limits {
             } else if !self.switched && state.is_without_handles() && is_idle(limit) {
                 // The last handle was dropped. `switched` rules out a false positive right after a change, when handles
                 // have not yet picked up the new counters.
-                self.take_back(limit, now);
+                self.cancel_pending(limit, now);
                 if !self.switches(limit, now).is_empty() {
                     // If it were configured again before the pending change, it would be unlimited until then.
                     continue;
@@ -463,7 +463,7 @@ impl Limits {
                 self.all[limit].counters = Arc::new([]);
                 self.all[limit].counters_of_classes.clear();
                 for key in std::mem::take(&mut self.all[limit].keys) {
-                    self.hold_for_others(key);
+                    self.keep_for_peers(key);
                 }
                 self.switching.remove(&limit);
                 if self.all[limit].slots.is_empty() {
@@ -471,7 +471,7 @@ impl Limits {
                 }
             }
         }
-        for key in self.running_out.clone() {
+        for key in self.phasing_out.clone() {
             let state = &self.keys[key];
             let unused = state.open.is_empty() && !state.ring.is_shared();
             if unused && !self.all[state.limit].keys.contains(&key) {
@@ -482,8 +482,8 @@ impl Limits {
 
     fn free_key(&mut self, key: KeyNo) {
         let limit = self.keys[key].limit;
-        self.run_out(key);
-        self.running_out.remove(&key);
+        self.phase_out(key);
+        self.phasing_out.remove(&key);
         self.all[limit].slots.retain(|slot| *slot != key);
         self.keys.free(key);
         if self.all[limit].slots.is_empty() && !self.all[limit].configured {

@@ -8,7 +8,7 @@ use crate::quota::{CallerId, Key, WindowId};
 /// The amounts are cumulative, so the next message makes up for a lost one, and a duplicate or late message changes
 /// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Totals {
+pub struct CallerUpdate {
     /// The per-caller limit and its quota. The quota's amount is this caller's limit.
     pub key: Key,
     /// The window that the amounts belong to.
@@ -22,12 +22,12 @@ pub struct Totals {
     /// The sender's debt: usage beyond all rights that is still uncovered. A reply includes other replicas' debt too.
     pub owed: u64,
     /// The request or reply.
-    pub say: Say,
+    pub say: CallerOp,
 }
 
 /// The request or reply in a [`CallerUpdate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Say {
+pub enum CallerOp {
     /// A request for rights, on behalf of queued requests.
     Ask {
         /// The smallest amount that would help.

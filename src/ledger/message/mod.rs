@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use self::caller_update::Totals;
+use self::caller_update::CallerUpdate;
 use crate::quota::{ClassId, Key, LimitId, Timestamp, WindowId};
 
 /// The id of one run of a process: 48 bits of start time (ms) and 80 random bits.
@@ -269,7 +269,7 @@ pub enum Message {
     /// with the same hash does not need the full list. Only replicas with a large roster send it.
     Digest(u64),
     /// An update on one caller's limit (wire version 3 and later).
-    Totals(Totals),
+    Totals(CallerUpdate),
     /// A share assignment that a leaving replica sends to its handoff target (wire version 3 and later).
     Seat(Arc<Seat>),
     /// The departed replicas that the sender took over (wire version 3 and later). If the list includes the sender's

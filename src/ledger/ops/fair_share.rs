@@ -1,19 +1,19 @@
 //! Weighted fair sharing of this replica's rights between caller classes (docs/algorithm.md section 15).
 //!
-//! Each class spends from its own wallets, and [`Stakes`] decides what moves between them. A limit without classes has
+//! Each class spends from its own wallets, and [`ClassShares`] decides what moves between them. A limit without classes has
 //! one wallet per window, and this module does nothing for it.
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
 use crate::ledger::message::{ClassShare, Message, ReplicaId, Shares, Target};
-use crate::ledger::peers::index::Actor;
-use crate::ledger::queue::Ask;
-use crate::ledger::windows::class_shares::{Said, Stakes, Turn, Use};
+use crate::ledger::peers::index::ReplicaIndex;
+use crate::ledger::queue::AdmissionRequest;
+use crate::ledger::windows::class_shares::{ClassShares, ClassUsage, PeerReport, SortKey};
 use crate::quota::{ClassId, ClassNo, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window};
 
 /// A request larger than this many typical requests does not mark its class as short of quota. It may never fit, and
 /// would keep all free rights from the other classes.
-const TYPICAL: u64 = 4;
+const OVERSIZE_FACTOR: u64 = 4;
 
 /// The status of one class of a limit, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,18 +46,18 @@ impl KeyState {
     /// Returns what a class can spend in window `number` without requesting more rights. A negative value is debt.
     pub(in crate::ledger) fn balance_of(&self, class: ClassNo, number: u64, now: Timestamp) -> i64 {
         if self.has_guarantees(number) {
-            return self.balance(number).min(self.open_to(class, number, now) as i64);
+            return self.balance(number).min(self.available_to(class, number, now) as i64);
         }
         if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
     }
 
     /// Returns the class shares of window `number`, if the limit has classes.
-    pub(in crate::ledger) fn stakes(&self, number: u64) -> Option<&Stakes> {
-        self.shared.as_ref()?.stakes(number)
+    pub(in crate::ledger) fn class_shares(&self, number: u64) -> Option<&ClassShares> {
+        self.class_windows.as_ref()?.shares(number)
     }
 
-    pub(in crate::ledger) fn stakes_mut(&mut self, number: u64) -> Option<&mut Stakes> {
-        self.shared.as_mut()?.stakes_mut(number)
+    pub(in crate::ledger) fn class_shares_mut(&mut self, number: u64) -> Option<&mut ClassShares> {
+        self.class_windows.as_mut()?.shares_mut(number)
     }
 
     /// Returns each class's usage of window `number` on this replica.
@@ -71,40 +71,41 @@ impl KeyState {
     /// Records each class's demand in window `number`.
     fn record_demand(&mut self, number: u64) {
         let used = self.used_by_class(number);
-        let Some(shared) = &mut self.shared else { return };
-        let Some(stakes) = shared.stakes(number) else { return };
-        let asked: Vec<u64> = self.ring.classes().map(|class| stakes.asked(class, &used)).collect();
-        let instalment = stakes.instalment();
-        shared.asked.note(&asked, instalment);
+        let Some(shared) = &mut self.class_windows else { return };
+        let Some(class_shares) = shared.shares(number) else { return };
+        let asked: Vec<u64> = self.ring.classes().map(|class| class_shares.asked(class, &used)).collect();
+        let instalment = class_shares.instalment();
+        shared.demand.record(&asked, instalment);
     }
 
     /// Returns how much of this replica's remaining rights in window `number` a class may spend, including its own
     /// share.
-    pub(in crate::ledger) fn open_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
+    pub(in crate::ledger) fn available_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
         let left = self.balance(number).max(0) as u64;
-        let Some(stakes) = self.stakes(number) else { return left };
+        let Some(class_shares) = self.class_shares(number) else { return left };
         let used = self.used_by_class(number);
-        let open = stakes.open_to(class, left, &used, now);
-        if !stakes.has_guarantees() {
+        let open = class_shares.open_to(class, left, &used, now);
+        if !class_shares.has_guarantees() {
             return open;
         }
         let has_rights = self.open.get(&number).is_some_and(|account| account.mode.has_rights());
         let rights = if has_rights { self.owned(number).max(0) as u64 } else { left };
-        stakes.within_floors(class, open, (left, rights), &used)
+        class_shares.within_floors(class, open, (left, rights), &used)
     }
 
     /// Returns how much of a freed `amount` a class can expect when it competes with the classes that are short of
     /// quota.
     pub(in crate::ledger) fn part_of_free(&self, class: ClassNo, amount: u64, now: Timestamp) -> u64 {
-        let stakes = self.stakes(self.window_at(now).number());
-        stakes.map_or(amount, |stakes| stakes.part_of_free(class, amount, now))
+        let class_shares = self.class_shares(self.window_at(now).number());
+        class_shares.map_or(amount, |class_shares| class_shares.part_of_free(class, amount, now))
     }
 
     /// Returns the key by which classes are served: their fleet-wide usage of the current window, relative to weight.
-    fn turn(&self, class: ClassNo, now: Timestamp) -> Turn {
+    fn turn(&self, class: ClassNo, now: Timestamp) -> SortKey {
         let number = self.window_at(now).number();
-        let stakes = self.stakes(number);
-        stakes.map_or_else(Turn::default, |stakes| stakes.turn(class, &self.used_by_class(number)))
+        let class_shares = self.class_shares(number);
+        class_shares
+            .map_or_else(SortKey::default, |class_shares| class_shares.sort_key(class, &self.used_by_class(number)))
     }
 }
 
@@ -114,20 +115,20 @@ impl Ledger {
         if !self.limits.keys[key].ring.has_classes() {
             return;
         }
-        self.begin_stakes(key, number);
+        self.init_class_shares(key, number);
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
         if state.has_guarantees(number) {
             // Guarantees are checked later, when the request reserves from the wallet.
-            self.spread(key, number, wanted);
+            self.sync_wallet(key, number, wanted);
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
         }
         let others = state.ring.classes().filter(|other| *other != class);
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
-        self.spread(key, number, wanted.saturating_add(theirs as u64));
+        self.sync_wallet(key, number, wanted.saturating_add(theirs as u64));
         let state = &self.limits.keys[key];
-        let open = state.open_to(class, number, now);
+        let open = state.available_to(class, number, now);
         if open >= wanted {
             // Add a surplus so that the next requests use the fast path, but leave the other classes enough to do the
             // same.
@@ -138,33 +139,35 @@ impl Ledger {
 
     /// Rebalances the classes' wallets at each tick. Lends out shares that have gone unused, fills each wallet to the
     /// amount held for its class, and gives the rest to the neediest class that is short of quota.
-    pub(in crate::ledger) fn share_out(&mut self, key: KeyNo, now: Timestamp) {
+    pub(in crate::ledger) fn rebalance_classes(&mut self, key: KeyNo, now: Timestamp) {
         if !self.limits.keys[key].ring.has_classes() {
             return;
         }
         let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
         let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
         for number in numbers {
-            self.begin_stakes(key, number);
+            self.init_class_shares(key, number);
             let state = &mut self.limits.keys[key];
             state.ring.pay_debts(number);
             let used = state.used_by_class(number);
-            let Some(stakes) = state.shared.as_mut().and_then(|shared| shared.stakes_mut(number)) else { continue };
-            stakes.age(&used, now);
-            let neediest = stakes.neediest(&used, now);
+            let Some(class_shares) = state.class_windows.as_mut().and_then(|shared| shared.shares_mut(number)) else {
+                continue;
+            };
+            class_shares.age(&used, now);
+            let neediest = class_shares.neediest(&used, now);
             let kept: Vec<(ClassNo, u64)> =
-                state.ring.classes().map(|class| (class, stakes.kept(class, &used))).collect();
+                state.ring.classes().map(|class| (class, class_shares.reserved(class, &used))).collect();
             state.record_demand(number);
             for (class, kept) in kept {
                 self.gather(key, number, class, if neediest == Some(class) { u64::MAX } else { kept });
             }
             let window = self.limits.keys[key].open[&number].window;
-            self.mark_wallets(key, window);
+            self.update_window_bits(key, window);
         }
     }
 
     /// Rebalances the classes in a standalone limiter, which gets no ticks. Call it before windows open or close.
-    pub(in crate::ledger) fn share_out_alone(&mut self, key: KeyNo, now: Timestamp) {
+    pub(in crate::ledger) fn rebalance_standalone(&mut self, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
         if self.attached || !state.ring.has_classes() {
             return;
@@ -172,99 +175,106 @@ impl Ledger {
         // If a window has ended since the last call, its demand determines the class shares of the next one.
         let numbers: Vec<u64> = state.open.values().map(|account| account.window.number()).collect();
         numbers.into_iter().for_each(|number| state.record_demand(number));
-        self.share_out(key, now);
+        self.rebalance_classes(key, now);
     }
 
     /// Records that a class's request was queued or rejected on this replica.
-    pub(in crate::ledger) fn note_asked(&mut self, limit: LimitNo, ask: &Ask, is_refused: bool, now: Timestamp) {
+    pub(in crate::ledger) fn record_unmet_request(
+        &mut self,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        is_rejected: bool,
+        now: Timestamp,
+    ) {
         if self.limits[limit].classes.len() == 0 {
             return;
         }
         for key in self.limits[limit].keys.clone() {
             let state = &mut self.limits.keys[key];
-            let amount = state.claimed(&ask.claim);
-            let is_short = amount <= state.typical.saturating_mul(TYPICAL);
+            let amount = state.claimed(&request.claim);
+            let is_short = amount <= state.typical.saturating_mul(OVERSIZE_FACTOR);
             let number = state.window_at(now).number();
-            let stakes = state.stakes_mut(number);
-            if let Some(stakes) = stakes {
-                stakes.note_asked(ask.class, if is_refused { amount } else { 0 }, is_short, now);
+            let class_shares = state.class_shares_mut(number);
+            if let Some(class_shares) = class_shares {
+                class_shares.record_demand(request.class, if is_rejected { amount } else { 0 }, is_short, now);
             }
         }
     }
 
     /// Returns the key by which a limit's waiting classes are served. It comes from the quota that the class has used
     /// most, relative to its weight.
-    pub(in crate::ledger) fn turn_of(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Turn {
+    pub(in crate::ledger) fn turn_of(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> SortKey {
         self.limits.in_force(limit, now).map(|key| self.limits.keys[key].turn(class, now)).max().unwrap_or_default()
     }
 
     /// Handles a peer's report on how the classes use a window.
-    pub(in crate::ledger) fn hear_shares(&mut self, from: ReplicaId, shares: &Shares, now: Timestamp) {
+    pub(in crate::ledger) fn receive_class_report(&mut self, from: ReplicaId, shares: &Shares, now: Timestamp) {
         let Some((key, window)) = self.limits.find(&shares.key, shares.window) else { return };
         let Some(actor) = self.actor(from) else { return };
-        self.begin_stakes(key, window.number());
+        self.init_class_shares(key, window.number());
         let classes = &self.limits[self.limits.keys[key].limit].classes;
         let known = shares.classes.iter().filter_map(|share| Some((classes.number_of(share.class)?, *share)));
         let known: Vec<(ClassNo, ClassShare)> = known.collect();
-        let Some(stakes) = self.limits.keys[key].stakes_mut(window.number()) else { return };
-        let mut said = Said { version: shares.version, at: now, ..Said::default() };
+        let Some(class_shares) = self.limits.keys[key].class_shares_mut(window.number()) else { return };
+        let mut report = PeerReport { version: shares.version, at: now, ..PeerReport::default() };
         for (class, share) in known {
             // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.
-            let [used, asked, can] = [share.used, share.asked, share.can].map(|said| said.min(Quota::MAX_AMOUNT));
-            said.uses.insert(class, Use { used, asked, can, is_short: share.is_short });
+            let [used, asked, can] = [share.used, share.asked, share.can].map(|report| report.min(Quota::MAX_AMOUNT));
+            report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short });
             if shares.share.is_some() {
-                let most = Quota::MAX_AMOUNT as i64;
-                said.handed.taken.insert(class, share.taken.clamp(-most, most));
+                let max = Quota::MAX_AMOUNT as i64;
+                report.handed.taken.insert(class, share.taken.clamp(-max, max));
             }
         }
-        said.handed.share = shares.share.unwrap_or(0).min(Quota::MAX_AMOUNT);
-        stakes.hear(actor, said);
+        report.handed.share = shares.share.unwrap_or(0).min(Quota::MAX_AMOUNT);
+        class_shares.receive(actor, report);
     }
 
     /// Sends the class report for a window to peer `to`. Without `to`, broadcasts it if it has changed. Returns whether
     /// it was sent.
-    pub(in crate::ledger) fn tell_shares(
+    pub(in crate::ledger) fn send_class_report(
         &mut self,
         key: KeyNo,
         window: Window,
-        to: Option<(Actor, ReplicaId)>,
+        to: Option<(ReplicaIndex, ReplicaId)>,
     ) -> bool {
         let now = self.time.now;
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return false };
-        let Some(stakes) = state.stakes(window.number()) else { return false };
+        let Some(class_shares) = state.class_shares(window.number()) else { return false };
         let used = state.used_by_class(window.number());
         let uses = state.ring.classes().map(|class| {
-            let can = state.open_to(class, window.number(), now);
-            stakes.own_use(class, can, &used, now)
+            let can = state.available_to(class, window.number(), now);
+            class_shares.own_use(class, can, &used, now)
         });
-        let uses: Vec<Use> = uses.collect();
-        let handed = to.map(|(actor, _)| stakes.handed_to(actor));
+        let uses: Vec<ClassUsage> = uses.collect();
+        let handed = to.map(|(actor, _)| class_shares.handed_to(actor));
         let classes = &self.limits[state.limit].classes;
         // A guarantee's carried-over amount is stored in the class's heavy-hitter entry, so send that entry even if
         // there are no heavy hitters.
-        let is_handed = |place: usize| {
-            let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(place as u8)));
-            stakes.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
+        let is_handed = |index: usize| {
+            let taken = handed.as_ref().and_then(|handed| handed.taken.get(&ClassNo(index as u8)));
+            class_shares.has_guarantees() && taken.is_some_and(|taken| *taken != 0)
         };
-        let said = uses.iter().enumerate().filter(|(place, own)| place % 2 == 0 || own.asked > 0 || is_handed(*place));
-        let shares = said.filter_map(|(place, own)| {
-            let class = ClassNo(place as u8);
+        let reported =
+            uses.iter().enumerate().filter(|(index, own)| index % 2 == 0 || own.asked > 0 || is_handed(*index));
+        let shares = reported.filter_map(|(index, own)| {
+            let class = ClassNo(index as u8);
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&class)).copied().unwrap_or(0);
-            let Use { used, asked, can, is_short } = *own;
+            let ClassUsage { used, asked, can, is_short } = *own;
             Some(ClassShare { class: classes.id_of(class)?, used, asked, can, is_short, taken })
         });
         let shares = Shares {
             key: account.key,
             window: window.id(),
-            version: self.sending.next_seq(),
+            version: self.outbox.next_seq(),
             classes: shares.collect(),
             share: handed.map(|handed| handed.share),
         };
-        let stakes = self.limits.keys[key].stakes_mut(window.number());
-        let is_due = to.is_some() || stakes.is_some_and(|stakes| stakes.is_due(uses));
+        let class_shares = self.limits.keys[key].class_shares_mut(window.number());
+        let is_due = to.is_some() || class_shares.is_some_and(|class_shares| class_shares.is_due(uses));
         if is_due {
-            self.sending.send(to.map_or(Target::Everyone, |(_, id)| Target::Replica(id)), Message::Shares(shares));
+            self.outbox.send(to.map_or(Target::Everyone, |(_, id)| Target::Replica(id)), Message::Shares(shares));
         }
         is_due
     }
@@ -283,8 +293,8 @@ impl Ledger {
         let status = classes.configured().map(|(class, name, weight)| ClassStatus {
             name: name.to_string(),
             weight,
-            waiting: [class, class.heavy()].map(|class| self.waiting.count_of(number, class)).iter().sum(),
-            refused: classes.refused(class),
+            waiting: [class, class.heavy()].map(|class| self.queues.count_of(number, class)).iter().sum(),
+            refused: classes.rejected(class),
             quotas: self
                 .limits
                 .in_force(number, now)
@@ -297,45 +307,45 @@ impl Ledger {
     fn part_of(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> ClassPart {
         let state = &self.limits.keys[key];
         let number = state.window_at(now).number();
-        let stakes = state.stakes(number);
-        stakes.map_or_else(ClassPart::default, |stakes| {
-            let (stake, lent_percent) = stakes.stake(class);
+        let class_shares = state.class_shares(number);
+        class_shares.map_or_else(ClassPart::default, |class_shares| {
+            let (stake, lent_percent) = class_shares.stake(class);
             let here = state.used_by_class(number);
-            let used = [class, class.heavy()].map(|class| stakes.used(class, &here)).iter().sum();
+            let used = [class, class.heavy()].map(|class| class_shares.used(class, &here)).iter().sum();
             ClassPart { stake, lent_percent, used }
         })
     }
 
     /// Initializes the class shares for the most recently allocated part of a window, if the limit has classes.
-    pub(in crate::ledger) fn begin_stakes(&mut self, key: KeyNo, number: u64) {
+    pub(in crate::ledger) fn init_class_shares(&mut self, key: KeyNo, number: u64) {
         let state = &self.limits.keys[key];
         let classes = &self.limits[state.limit].classes;
         let Some(account) = state.open.get(&number).filter(|_| classes.len() > 0) else { return };
         let slices = account.key.quota.slices();
-        let latest = account.dealt.saturating_sub(1);
-        let instalment = slices.instalment_of(account.window, latest);
-        let Some(shared) = state.shared.as_ref() else { return };
-        if shared.stakes(number).is_some_and(|stakes| stakes.instalment() == instalment) {
+        let latest = account.released_steps.saturating_sub(1);
+        let instalment = slices.step_period(account.window, latest);
+        let Some(shared) = state.class_windows.as_ref() else { return };
+        if shared.shares(number).is_some_and(|class_shares| class_shares.instalment() == instalment) {
             return;
         }
         if self.limits[state.limit].keys.first() == Some(&key) {
             // Detect heavy hitters on the first quota only, which is enough.
-            if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.stakes(before)?))) {
+            if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.shares(before)?))) {
                 let used = state.used_by_class(before.0);
                 for (class, ..) in classes.configured() {
                     let both = [class, class.heavy()];
                     let served = both.map(|class| before.1.used(class, &used)).into_iter().fold(0, u64::saturating_add);
                     let asked = both.map(|class| before.1.asked(class, &used)).into_iter().fold(0, u64::saturating_add);
-                    classes.crowd(class).inspect(|crowd| crowd.judge(served, asked));
+                    classes.heavy_hitters(class).inspect(|crowd| crowd.end_window(served, asked));
                 }
             }
         }
-        let terms = shared.asked.terms(classes.weights());
-        let amount = slices.instalment(latest);
+        let terms = shared.demand.terms(classes.weights());
+        let amount = slices.step_amount(latest);
         let now = self.time.now;
-        let amount = self.let_through(key, account.key.quota, amount, instalment.start(), now);
+        let amount = self.scale_to_provider(key, account.key.quota, amount, instalment.start(), now);
         let common = self.ceiling(key, account.window, self.time.now);
-        let share = match (account.dealt, common) {
+        let share = match (account.released_steps, common) {
             (_, Some(ceiling)) => ceiling,
             // This replica joined during the window, so it has only the rights that peers transfer to it.
             (0, None) => 0,
@@ -343,12 +353,12 @@ impl Ledger {
             _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
         };
         let used = state.used_by_class(number);
-        let stakes = Stakes::begin(instalment, amount, share, &terms, &used);
-        let mut stakes = if common.is_some() { stakes.in_common() } else { stakes };
-        stakes.set_guarantees(&classes.guarantees());
+        let class_shares = ClassShares::begin(instalment, amount, share, &terms, &used);
+        let mut class_shares = if common.is_some() { class_shares.in_common() } else { class_shares };
+        class_shares.set_guarantees(&classes.guarantees());
         let state = &mut self.limits.keys[key];
-        if let Some(shared) = &mut state.shared {
-            shared.set_stakes(number, stakes, &used);
+        if let Some(shared) = &mut state.class_windows {
+            shared.set_shares(number, class_shares, &used);
         }
         state.refill_floors(state.window_at(now).number());
     }
@@ -368,10 +378,10 @@ impl Ledger {
 
     fn gather_from(&self, key: KeyNo, number: u64, to: ClassNo, wanted: u64, on_behalf_of: ClassNo) {
         let state = &self.limits.keys[key];
-        let stakes = state.stakes(number);
+        let class_shares = state.class_shares(number);
         let used = state.used_by_class(number);
         state.ring.gather(number, to, wanted, |other| {
-            stakes.filter(|_| other != on_behalf_of).map_or(0, |stakes| stakes.kept(other, &used))
+            class_shares.filter(|_| other != on_behalf_of).map_or(0, |class_shares| class_shares.reserved(other, &used))
         });
     }
 }

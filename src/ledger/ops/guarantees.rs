@@ -5,34 +5,34 @@
 
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
-use crate::ledger::windows::class_shares::Stakes;
+use crate::ledger::windows::class_shares::ClassShares;
 use crate::quota::{Guarantee, KeyNo, LimitId, LimitNo, Timestamp, Window};
 
 impl KeyState {
     /// Returns whether any class has a guaranteed share of window `number`.
     pub(in crate::ledger) fn has_guarantees(&self, number: u64) -> bool {
-        self.stakes(number).is_some_and(Stakes::has_guarantees)
+        self.class_shares(number).is_some_and(ClassShares::has_guarantees)
     }
 
     /// Carries unused guarantees from a token bucket's earlier slices into the `current` one. Refunds can still change
     /// every open slice, so all of them are recomputed.
-    pub(in crate::ledger) fn refill_floors(&mut self, running: u64) {
-        if self.carry.is_none() || !self.has_guarantees(running) {
+    pub(in crate::ledger) fn refill_floors(&mut self, current: u64) {
+        if self.carry.is_none() || !self.has_guarantees(current) {
             return;
         }
         let mut earlier: Option<(u64, Vec<u64>)> = None;
-        for number in self.open.keys().filter(|number| *number <= running).collect::<Vec<_>>() {
+        for number in self.open.keys().filter(|number| *number <= current).collect::<Vec<_>>() {
             let shares = |from: u64| self.carry.as_ref().map_or(0, |carry| carry.shares_alive(from, number));
             let (alive, between) = (shares(0), shares(earlier.as_ref().map_or(0, |(number, _)| number + 1)));
             let used = self.used_by_class(number);
-            let Some(stakes) = self.stakes_mut(number) else { continue };
+            let Some(class_shares) = self.class_shares_mut(number) else { continue };
             match &earlier {
-                Some((_, floors)) => stakes.refill_floors(floors, between, alive),
+                Some((_, floors)) => class_shares.refill_floors(floors, between, alive),
                 // The previous slice has closed, so the amount carried from it is final.
-                None if stakes.is_refilled() => {}
-                None => stakes.refill_floors(&[], between, alive),
+                None if class_shares.is_refilled() => {}
+                None => class_shares.refill_floors(&[], between, alive),
             }
-            earlier = Some((number, stakes.floors(&used)));
+            earlier = Some((number, class_shares.floors(&used)));
         }
     }
 }
@@ -46,10 +46,12 @@ impl Ledger {
         self.limits[limit].classes.guarantee(guarantees);
         let guarantees = self.limits[limit].classes.guarantees();
         for key in self.limits[limit].slots.clone() {
-            let shared = self.limits.keys[key].shared.iter_mut();
-            shared.flat_map(|shared| shared.all_stakes()).for_each(|stakes| stakes.set_guarantees(&guarantees));
+            let shared = self.limits.keys[key].class_windows.iter_mut();
+            shared
+                .flat_map(|shared| shared.all_shares())
+                .for_each(|class_shares| class_shares.set_guarantees(&guarantees));
         }
-        self.mark_parked(limit);
+        self.update_queued_bits(limit);
     }
 
     /// Returns the amount of each active quota that is guaranteed to a class, in key order.
@@ -59,7 +61,7 @@ impl Ledger {
         let millionths = u128::from(self.limits[limit].classes.guarantee_of(class));
         let amounts = self.limits.in_force(limit, now).map(|key| {
             let state = &self.limits.keys[key];
-            state.version_at(state.window_at(now).start()).quota.slices().most()
+            state.version_at(state.window_at(now).start()).quota.slices().max_spendable()
         });
         amounts.map(|amount| (u128::from(amount) * millionths / u128::from(Guarantee::WHOLE)) as u64).collect()
     }
@@ -68,10 +70,11 @@ impl Ledger {
     /// guarantees count as unused, as far as the remaining rights cover them.
     pub(in crate::ledger) fn restore_floors(&mut self, key: KeyNo, number: u64) {
         let total: u64 = self.limits[self.limits.keys[key].limit].classes.guarantees().iter().step_by(2).sum();
-        let KeyState { open, shared, .. } = &mut self.limits.keys[key];
+        let KeyState { open, class_windows: shared, .. } = &mut self.limits.keys[key];
         let (Some(account), Some(shared), 1..) = (open.get(&number), shared, total) else { return };
-        let replicas = self.kept.as_ref().and_then(|kept| kept.replicas_at(account.window.start())).unwrap_or(1);
-        let share = account.key.quota.slices().vested(account.dealt).div_ceil(replicas.max(1));
+        let replicas =
+            self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.replicas_at(account.window.start())).unwrap_or(1);
+        let share = account.key.quota.slices().released(account.released_steps).div_ceil(replicas.max(1));
         let left = account.rights().max(0) as u64;
         let covered = u128::from(left) * u128::from(Guarantee::WHOLE) / u128::from(total);
         shared.restore(number, u128::from(share.max(left)).min(covered) as u64);
@@ -79,9 +82,9 @@ impl Ledger {
 
     /// Resends the class report to peers that recently received a transfer, so that they learn which class it was for.
     pub(in crate::ledger) fn repeat_transfers(&mut self, key: KeyNo, window: Window) {
-        let peers = self.limits.keys[key].stakes_mut(window.number()).map(Stakes::take_repeats);
+        let peers = self.limits.keys[key].class_shares_mut(window.number()).map(ClassShares::take_repeats);
         for peer in peers.unwrap_or_default() {
-            self.tell_shares(key, window, Some((peer, self.actors.id_of(peer))));
+            self.send_class_report(key, window, Some((peer, self.actors.id_of(peer))));
         }
     }
 }

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::status::{Mismatch, SILENT};
+use super::status::{Mismatch, UNREACHABLE_AFTER};
 use crate::ledger::Ledger;
-use crate::ledger::limits::Other;
+use crate::ledger::limits::PeerQuota;
 use crate::ledger::message::{ReplicaId, Row};
 use crate::ledger::note::Note;
 use crate::ledger::peers::config::{Configuration, MAX_TOLD, ids_of};
@@ -30,29 +30,29 @@ impl Ledger {
         if from == self.roster.me() || before == Some(&theirs) {
             return;
         }
-        let news = theirs.quotas.iter().filter(|key| before.is_none_or(|before| !before.quotas.contains(key)));
-        let news: Vec<Key> = news.copied().collect();
-        for (limit, theirs) in self.limits.differing(&news) {
+        let added = theirs.quotas.iter().filter(|key| before.is_none_or(|before| !before.quotas.contains(key)));
+        let added: Vec<Key> = added.copied().collect();
+        for (limit, theirs) in self.limits.differing(&added) {
             let limit = Arc::clone(&self.limits[limit].name);
             self.notes.add(Note::Mismatch { limit, peer: from, theirs });
         }
         // Keep the summaries of peers that are not on the roster yet, since they may still join, unless too many are
         // stored already.
-        let is_crowded = self.configured.is_crowded();
+        let is_full = self.configured.is_full();
         self.configured
-            .note(from, theirs, |peer| !self.roster.is_gone(peer) && (!is_crowded || self.roster.knows(peer)));
+            .update(from, theirs, |peer| !self.roster.is_gone(peer) && (!is_full || self.roster.knows(peer)));
     }
 
     /// Returns whether a peer has sent something recently and is not known to be gone.
     fn is_alive(&self, peer: ReplicaId, now: Timestamp) -> bool {
-        let is_heard = self.peers.get(peer).is_some_and(|peer| now.since(peer.heard) < SILENT);
-        is_heard && !self.roster.is_gone(peer)
+        let is_recent = self.peers.get(peer).is_some_and(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER);
+        is_recent && !self.roster.is_gone(peer)
     }
 
     /// Returns, for each limit, the live peers whose quotas differ from this replica's.
     pub(in crate::ledger) fn mismatches(&self, now: Timestamp) -> BTreeMap<LimitNo, Vec<Mismatch>> {
         let mut found = BTreeMap::<LimitNo, Vec<Mismatch>>::new();
-        for (theirs, peers) in self.configured.answers() {
+        for (theirs, peers) in self.configured.configs() {
             for (limit, theirs) in self.limits.differing(&theirs.quotas) {
                 let peers = peers.iter().copied().filter(|peer| self.is_alive(*peer, now));
                 found.entry(limit).or_default().extend(peers.map(|peer| Mismatch { peer, theirs }));
@@ -71,7 +71,7 @@ impl Ledger {
     }
 
     /// Records that a peer's row shows a different quota than this replica's, unless the row's window has ended.
-    pub(in crate::ledger) fn note_mismatch(&mut self, row: &Row, now: Timestamp) {
+    pub(in crate::ledger) fn record_mismatch(&mut self, row: &Row, now: Timestamp) {
         let quota = row.key.quota;
         let since = row.window.start();
         let is_over = quota.grid().window_at(since).end() <= now;
@@ -90,24 +90,24 @@ impl Ledger {
         if limit.mismatches.len() >= MAX_MEMBERS {
             return;
         }
-        let other = Other { since, quota: Some(quota) };
+        let other = PeerQuota { since, quota: Some(quota) };
         let known = limit.mismatches.insert((row.replica, quota.unit()), other);
         // Log only if the peer's configuration summary has arrived and omits this limit. Otherwise the mismatch is
         // logged when the summary is handled.
-        let is_news = known.and_then(|known| known.quota) != Some(quota);
-        if is_news && self.configured.by(row.replica).is_some() && !self.configured.covers(row.replica, row.key.limit) {
+        let is_new = known.and_then(|known| known.quota) != Some(quota);
+        if is_new && self.configured.by(row.replica).is_some() && !self.configured.covers(row.replica, row.key.limit) {
             let limit = Arc::clone(&limit.name);
             self.notes.add(Note::Mismatch { limit, peer: row.replica, theirs: quota });
         }
     }
 
     /// Records that a peer's row shows the same quota as this replica's.
-    pub(in crate::ledger) fn note_match(&mut self, limit: LimitNo, row: &Row) {
+    pub(in crate::ledger) fn record_match(&mut self, limit: LimitNo, row: &Row) {
         let unit = row.key.quota.unit();
         let since = row.window.start();
         let known = self.limits[limit].mismatches.get_mut(&(row.replica, unit));
         if let Some(known) = known.filter(|known| known.since <= since) {
-            *known = Other { since, quota: None };
+            *known = PeerQuota { since, quota: None };
         }
     }
 }

@@ -5,14 +5,14 @@
 //! raise them above the configured quota.
 
 use crate::ledger::Ledger;
-use crate::ledger::limits::provider::{BELIEVED, Learned, MINUTE, Mark, Told};
+use crate::ledger::limits::provider::{ESTIMATE_TTL, Learned, MINUTE, ProviderLimit, UsageSnapshot};
 use crate::ledger::message::{Message, Target};
 use crate::quota::{EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, WindowKind};
 
 impl Ledger {
     /// Takes a snapshot of the fleet's usage when a request is sent. A response reports the quota that remained when
     /// its request arrived, which may be long before the response does.
-    pub(crate) fn mark(&self, limit: LimitNo, now: Timestamp) -> Mark {
+    pub(crate) fn usage_snapshot(&self, limit: LimitNo, now: Timestamp) -> UsageSnapshot {
         let now = self.time.now.max(now);
         let mut used = [None; 4];
         for key in self.limits.in_force(limit, now) {
@@ -22,40 +22,40 @@ impl Ledger {
                 used[quota.unit() as usize] = Some(state.used_in(state.window_at(now)));
             }
         }
-        Mark { at: now, used }
+        UsageSnapshot { at: now, used }
     }
 
     /// Records the limits that an upstream reported for a request sent at `snapshot`. An empty `reported` means that it
     /// rejected the request without giving figures.
-    pub(crate) fn learn(&mut self, limit: LimitNo, mark: Mark, told: &[Told]) {
-        told.iter().for_each(|told| self.limits[limit].upstream.learn(mark, *told));
-        let first = self.limits.in_force(limit, mark.at).next().filter(|_| told.is_empty());
+    pub(crate) fn learn(&mut self, limit: LimitNo, snapshot: UsageSnapshot, reported: &[ProviderLimit]) {
+        reported.iter().for_each(|reported| self.limits[limit].upstream.learn(snapshot, *reported));
+        let first = self.limits.in_force(limit, snapshot.at).next().filter(|_| reported.is_empty());
         if let Some(key) = first {
             let quota = self.limits.keys[key].key.quota;
-            self.limits[limit].upstream.refused(quota, mark);
+            self.limits[limit].upstream.record_rejection(quota, snapshot);
         }
     }
 
     /// Broadcasts the time until which a limit's upstream wants no requests.
-    pub(crate) fn tell_pause(&mut self, limit: LimitId, until: Timestamp) {
+    pub(crate) fn broadcast_pause(&mut self, limit: LimitId, until: Timestamp) {
         if self.attached {
-            self.sending.send(Target::Everyone, Message::Pause(limit, until));
+            self.outbox.send(Target::Everyone, Message::Pause(limit, until));
         }
     }
 
     /// Records a provider limit that a peer has learned. Ignores expired reports and limits that are not configured
     /// here.
-    pub(crate) fn hear_learned(&mut self, limit: LimitId, unit: Unit, learned: Learned, now: Timestamp) {
+    pub(crate) fn receive_learned(&mut self, limit: LimitId, unit: Unit, learned: Learned, now: Timestamp) {
         let now = self.time.now.max(now);
         let Some(number) = self.limits.number_of(limit) else { return };
-        if learned.at > now.plus(EPSILON * 2) || now.since(learned.at) >= BELIEVED {
+        if learned.at > now.plus(EPSILON * 2) || now.since(learned.at) >= ESTIMATE_TTL {
             return;
         }
-        let most = Quota::MAX_AMOUNT;
+        let max = Quota::MAX_AMOUNT;
         let Learned { limit, others, seen, at } = learned;
-        let seen = seen.map(|(used, left)| (used.min(most), left.min(most)));
-        let learned = Learned { limit: limit.min(most), others: others.min(most), seen, at };
-        self.limits[number].upstream.note(unit, learned, false);
+        let seen = seen.map(|(used, left)| (used.min(max), left.min(max)));
+        let learned = Learned { limit: limit.min(max), others: others.min(max), seen, at };
+        self.limits[number].upstream.store(unit, learned, false);
     }
 
     /// Returns the known provider limits, each with a flag that is set if this replica learned it directly from the
@@ -72,19 +72,19 @@ impl Ledger {
 
     /// Allocates the withheld part of the current window's share, as far as the upstream's responses show that it has
     /// capacity.
-    pub(in crate::ledger) fn deal_rest(&mut self, key: KeyNo, now: Timestamp) {
-        let Some(known) = self.upstream_of(key) else { return };
+    pub(in crate::ledger) fn allocate_withheld(&mut self, key: KeyNo, now: Timestamp) {
+        let Some(known) = self.provider_limit(key) else { return };
         let state = &mut self.limits.keys[key];
-        let running = state.window_at(now).number();
-        let held = state.held_back.as_mut().filter(|held| held.window == running && held.amount > 0);
-        let (Some(held), Some(account)) = (held, state.open.get_mut(&running)) else { return };
+        let current = state.window_at(now).number();
+        let held = state.held_back.as_mut().filter(|held| held.window == current && held.amount > 0);
+        let (Some(held), Some(account)) = (held, state.open.get_mut(&current)) else { return };
         let more = known.left_of(account.key.quota, held.share, now, now).saturating_sub(held.share - held.amount);
         held.amount -= more;
         account.cover(more, &state.ring);
     }
 
     /// Scales `amount` down to what the provider's reported limit leaves this fleet in a window that begins at `start`.
-    pub(in crate::ledger) fn let_through(
+    pub(in crate::ledger) fn scale_to_provider(
         &self,
         key: KeyNo,
         quota: Quota,
@@ -92,12 +92,12 @@ impl Ledger {
         start: Timestamp,
         now: Timestamp,
     ) -> u64 {
-        self.upstream_of(key).map_or(amount, |known| known.left_of(quota, amount, start.max(now), now))
+        self.provider_limit(key).map_or(amount, |known| known.left_of(quota, amount, start.max(now), now))
     }
 
     /// Returns the learned provider limit that corresponds to a quota.
-    pub(in crate::ledger) fn upstream_of(&self, key: KeyNo) -> Option<Learned> {
+    pub(in crate::ledger) fn provider_limit(&self, key: KeyNo) -> Option<Learned> {
         let state = &self.limits.keys[key];
-        self.limits[state.limit].upstream.behind(state.key.quota)
+        self.limits[state.limit].upstream.for_quota(state.key.quota)
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::ledger::Ledger;
 use crate::ledger::message::{ReplicaId, RosterMessage, Row};
-use crate::ledger::peers::change_log::RowAt;
+use crate::ledger::peers::change_log::RowId;
 use crate::ledger::windows::account::Merged;
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
 
@@ -16,7 +16,7 @@ impl Ledger {
         }
         let Some((key, window)) = self.limits.find_or_hold(&row.key, row.window, now) else {
             self.notes.ignored.unknown_key += 1;
-            self.note_mismatch(row, now);
+            self.record_mismatch(row, now);
             return;
         };
         if window.start() > now.plus(MAX_LEAD + EPSILON * 2) {
@@ -40,17 +40,18 @@ impl Ledger {
         }
         let state = &mut self.limits.keys[key];
         let account = state.open.get_mut(&window.number()).expect("opened above");
-        let Merged { credit, refused, news, is_busy } = account.merge(actor, row, &given, &state.ring);
+        let Merged { credit, rejected: refused, changed: news, is_busy } =
+            account.merge(actor, row, &given, &state.ring);
         if from == row.replica
-            && let Some(question) = account.questions.get_mut(&actor)
+            && let Some(exchange) = account.requests.get_mut(&actor)
         {
-            question.close(); // Any row from the peer counts as its reply to our rights request.
+            exchange.close(); // Any row from the peer counts as its reply to our rights request.
         }
         self.notes.ignored.impossible_gift += u64::from(refused > 0);
         let peer = account.peers.get_mut(&actor).expect("merged above");
         if news {
-            peer.changed = self.sending.changes.note(RowAt { key, window: window.number(), actor });
-            self.roster.handle_news_of(row.replica, now);
+            peer.changed = self.outbox.changes.record(RowId { key, window: window.number(), actor });
+            self.roster.record_activity(row.replica, now);
         }
         let limit = state.limit;
         let is_same = account.key == row.key;
@@ -58,9 +59,9 @@ impl Ledger {
             self.limits[limit].peers_busy = now;
         }
         if is_same {
-            self.note_match(limit, row);
+            self.record_match(limit, row);
         } else {
-            self.note_mismatch(row, now); // Only the amount differs, so the peer's rights are valid here too.
+            self.record_mismatch(row, now); // Only the amount differs, so the peer's rights are valid here too.
         }
         if credit > 0 {
             self.serve(limit, now);
@@ -68,31 +69,31 @@ impl Ledger {
         // Persist new rights, because a crash loses whatever is only in the wallet. They may come from a transfer, or
         // from the share of a window that this row opened.
         if window.end() > now {
-            self.spread(key, window.number(), 0);
+            self.sync_wallet(key, window.number(), 0);
         }
         // A peer that transferred nothing may be holding its rights for other classes or its own queue. In that case,
         // wait for the retry timer before asking again.
-        let asks_on = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
-        if from == row.replica && asks_on && self.waiting.contains(limit) {
-            self.ask_for_parked(limit, now);
+        let requests_again = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);
+        if from == row.replica && requests_again && self.queues.contains(limit) {
+            self.request_for_queue(limit, now);
         }
     }
 
     /// Merges a roster message, sent either by its author or by a relaying peer.
     pub(in crate::ledger) fn handle_roster(&mut self, message: &RosterMessage, now: Timestamp) {
         let known = self.roster.knows(message.from);
-        let read = self.roster.read_of(message.from);
+        let read = self.roster.received_revision_of(message.from);
         let owed = self.roster.handle_message(message, now);
-        self.roster.handle_news_of(message.from, now);
+        self.roster.record_activity(message.from, now);
         if !known && let Some(contact) = self.peers.get(message.from).and_then(|peer| peer.contact) {
             // Process the frame header again, because its sender was not on the roster when it arrived.
             self.roster.handle_contact(&contact, now);
         }
-        self.roster_moved(now);
-        let has_read = self.roster.read_of(message.from) > read;
+        self.on_roster_change(now);
+        let has_read = self.roster.received_revision_of(message.from) > read;
         let me = self.roster.me();
         let is_asked = has_read || !message.members.iter().any(|member| member.id == me);
-        if owed && (is_asked || self.has_news_for(message.from, now)) {
+        if owed && (is_asked || self.has_roster_update_for(message.from, now)) {
             self.send_roster(message.from, now);
         }
     }

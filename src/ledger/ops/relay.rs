@@ -7,34 +7,35 @@ use std::iter;
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
 use crate::ledger::message::{Message, ReplicaId, Target};
-use crate::ledger::peers::change_log::RowAt;
-use crate::ledger::peers::index::Actor;
+use crate::ledger::peers::change_log::RowId;
+use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::Timestamp;
 
 /// Maximum number of changed rows relayed per tick: about four datagrams.
-const ROWS: usize = 64;
+const MAX_RELAYED_ROWS: usize = 64;
 
 /// Number of rows resent round-robin in each relay, whether or not they have changed.
-const RESENT: usize = 4;
+const RESENT_ROWS: usize = 4;
 
 impl KeyState {
     /// Returns the change-log number of a row's latest change.
-    fn changed(&self, row: RowAt) -> Option<u64> {
+    fn changed(&self, row: RowId) -> Option<u64> {
         let account = self.open.get(&row.window)?;
         match row.actor {
-            Actor::ME => (account.version > 0).then_some(account.changed),
+            ReplicaIndex::ME => (account.version > 0).then_some(account.changed),
             actor => account.peers.get(&actor).map(|row| row.changed),
         }
     }
 
     /// Returns the first row at or after this position, ordered by window and then by replica.
-    fn row_from(&self, row: RowAt) -> Option<RowAt> {
+    fn row_from(&self, row: RowId) -> Option<RowId> {
         self.open.values().filter(|account| account.window.number() >= row.window).find_map(|account| {
             let window = account.window.number();
-            let least = if window == row.window { row.actor } else { Actor::ME };
-            let own = (least == Actor::ME && account.version > 0).then_some(Actor::ME);
-            let actor = own.or_else(|| Some(account.peers.range(least..=Actor(u16::MAX)).first()?.peer))?;
-            Some(RowAt { window, actor, ..row })
+            let first_actor = if window == row.window { row.actor } else { ReplicaIndex::ME };
+            let own = (first_actor == ReplicaIndex::ME && account.version > 0).then_some(ReplicaIndex::ME);
+            let actor =
+                own.or_else(|| Some(account.peers.range(first_actor..=ReplicaIndex(u16::MAX)).first()?.peer))?;
+            Some(RowId { window, actor, ..row })
         })
     }
 }
@@ -51,37 +52,38 @@ impl Ledger {
         let theirs = self.actors.known(to);
         let since = self.peers.get(to).map_or(0, |peer| peer.relayed);
         // Skip superseded changes. Such a row is sent when its latest change comes up.
-        let news = self.sending.changes.after(since).filter(|(change, row)| {
+        let changes = self.outbox.changes.after(since).filter(|(change, row)| {
             Some(row.actor) != theirs && self.limits.keys[row.key].changed(*row) == Some(*change)
         });
-        let news: Vec<(u64, RowAt)> = news.take(ROWS).collect();
-        let Some((last, _)) = news.last() else { return };
+        let changes: Vec<(u64, RowId)> = changes.take(MAX_RELAYED_ROWS).collect();
+        let Some((last, _)) = changes.last() else { return };
         if let Some(peer) = self.peers.get_mut(to) {
             peer.relayed = *last;
         }
-        let mut chosen: Vec<RowAt> = news.into_iter().map(|(_, row)| row).collect();
+        let mut chosen: Vec<RowId> = changes.into_iter().map(|(_, row)| row).collect();
         // Along with the changes, resend a few rows round-robin in case they were lost.
-        for _ in 0..RESENT {
+        for _ in 0..RESENT_ROWS {
             let Some(next) = self.next_resent() else { break };
             if Some(next.actor) != theirs && !chosen.contains(&next) {
                 chosen.push(next);
             }
         }
-        for RowAt { key, window, actor } in chosen {
+        for RowId { key, window, actor } in chosen {
             let window = self.limits.keys[key].open[&window].window;
             for row in self.rows_of(key, window, actor) {
-                self.sending.send(Target::Replica(to), Message::Row(row));
+                self.outbox.send(Target::Replica(to), Message::Row(row));
             }
         }
     }
 
     /// Returns the next row to resend, wrapping around after the last one.
-    fn next_resent(&mut self) -> Option<RowAt> {
-        let turn = self.sending.next_resent;
+    fn next_resent(&mut self) -> Option<RowId> {
+        let turn = self.outbox.next_resent;
         let others = self.limits.active.range(turn.key.next()..).chain(self.limits.active.range(..=turn.key));
-        let mut places = iter::once(turn).chain(others.map(|key| RowAt { key: *key, window: 0, actor: Actor::ME }));
-        let next = places.find_map(|row| self.limits.keys.get(row.key)?.row_from(row))?;
-        self.sending.next_resent = RowAt { actor: Actor(next.actor.0 + 1), ..next };
+        let mut positions =
+            iter::once(turn).chain(others.map(|key| RowId { key: *key, window: 0, actor: ReplicaIndex::ME }));
+        let next = positions.find_map(|row| self.limits.keys.get(row.key)?.row_from(row))?;
+        self.outbox.next_resent = RowId { actor: ReplicaIndex(next.actor.0 + 1), ..next };
         Some(next)
     }
 }

@@ -15,7 +15,7 @@ use crate::wallet::RING;
 
 /// Number of batches in which the quotas' next windows are opened, spread over the first half of the lead time. Opening
 /// a window ranks all replicas, so opening 1,000 in one tick would take 20 ms in a fleet of 300.
-const STEPS: u32 = 8;
+const OPEN_BATCHES: u32 = 8;
 
 impl Ledger {
     /// Opens a quota's next window if its batch is due, allocates the shares that are due, and closes old windows.
@@ -24,30 +24,30 @@ impl Ledger {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let next = state.window_after(now);
-        let in_use = state.own && state.open.get(&window.number()).is_some_and(|account| account.touched);
-        let step = next.start().since(next.opens()) / (2 * STEPS);
-        let turn = next.opens().plus(step * (key.0 % STEPS as usize) as u32);
+        let in_use = state.enforced && state.open.get(&window.number()).is_some_and(|account| account.touched);
+        let step = next.start().since(next.opens()) / (2 * OPEN_BATCHES);
+        let turn = next.opens().plus(step * (key.0 % OPEN_BATCHES as usize) as u32);
         let opens = in_use && now >= turn && !state.open.contains_key(&next.number());
         if opens {
             self.open(key, next, now);
         }
-        let dealt = self.freeze_open(key, now);
-        self.deal_rest(key, now);
+        let scans = self.allocate_due_shares(key, now);
+        self.allocate_withheld(key, now);
         self.carry_over(key, now);
         self.close_old(key, now);
         let state = &self.limits.keys[key];
-        for account in state.open.values().filter(|account| state.is_shut_to_hits(account.window, now)) {
+        for account in state.open.values().filter(|account| state.is_fast_path_disabled(account.window, now)) {
             // The window still accepts settlements. The queued bit blocks the fast path in case the clock steps back.
-            state.ring.set_parked(account.window.number(), true);
+            state.ring.set_queued(account.window.number(), true);
         }
-        usize::from(opens) + dealt
+        usize::from(opens) + scans
     }
 
     /// Chooses the first window in which this replica takes no share, and opens the windows before it.
     ///
     /// It first allocates the shares that its next tick would. A peer that ticked earlier has already counted this
     /// replica as a member of those windows, so no other replica could use that part of them.
-    pub(in crate::ledger) fn fix_end(&mut self, now: Timestamp) {
+    pub(in crate::ledger) fn schedule_departure(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             self.roll(key, now);
         }
@@ -71,9 +71,9 @@ impl Ledger {
 
     /// Returns whether this replica has another share to allocate before its announced departure.
     pub(in crate::ledger) fn awaits_last_share(&self, now: Timestamp) -> bool {
-        let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.own);
+        let mut states = self.limits.active.iter().map(|key| &self.limits.keys[*key]).filter(|state| state.enforced);
         states.any(|state| {
-            let next = state.slices.latest_instalment(state.window_at(now), now).end();
+            let next = state.slices.latest_step_period(state.window_at(now), now).end();
             self.roster.end().is_some_and(|end| next < end) && !self.roster.has_frozen(next)
         })
     }
@@ -81,10 +81,10 @@ impl Ledger {
     /// Returns the account of a window, opening it on first use. `None` if the window has closed, or is open under an
     /// earlier quota with the same windows.
     pub(in crate::ledger) fn open(&mut self, key: KeyNo, window: Window, now: Timestamp) -> Option<&mut Account> {
-        let running = self.limits.keys[key].window_at(now);
+        let current = self.limits.keys[key].window_at(now);
         // Wallets exist only for the last few windows, the current one and the next one.
-        let reach = self.limits.keys[key].slices.reach;
-        if window.number() + reach < running.number() || window.number() > running.number() + 1 {
+        let reach = self.limits.keys[key].slices.settle_slices;
+        if window.number() + reach < current.number() || window.number() > current.number() + 1 {
             return None;
         }
         if !self.limits.keys[key].open.contains_key(&window.number()) {
@@ -103,11 +103,11 @@ impl Ledger {
             let account =
                 open.get_or_insert_with(&window.number(), || Account::open(version, mode, window, &state.ring));
             account.is_late = window.end() <= now;
-            self.go_on_with(key, window.number(), now);
-            self.follow_sum(key, window, now);
+            self.restore_window(key, window.number(), now);
+            self.update_margin(key, window, now);
             self.limits.active.insert(key);
-            self.freeze_open(key, now);
-            self.mark_wallets(key, window);
+            self.allocate_due_shares(key, now);
+            self.update_window_bits(key, window);
         }
         self.limits.keys[key].open.get_mut(&window.number())
     }
@@ -116,29 +116,32 @@ impl Ledger {
     /// released gradually. Returns the number of full roster scans.
     ///
     /// Invariant: shares are allocated only here, and never twice for the same period.
-    pub(in crate::ledger) fn freeze_open(&mut self, key: KeyNo, now: Timestamp) -> usize {
-        let given_before = self.limits.given_before(key);
-        let upstream = self.upstream_of(key);
-        let (KeyState { ring, open, carry, own, shared, held_back, slices: latest, .. }, dealt) =
-            self.limits.with_dealt(key);
+    pub(in crate::ledger) fn allocate_due_shares(&mut self, key: KeyNo, now: Timestamp) -> usize {
+        let given_before = self.limits.transferred_from_old(key);
+        let upstream = self.provider_limit(key);
+        let (
+            KeyState { ring, open, carry, enforced: own, class_windows: shared, held_back, slices: latest, .. },
+            allocated,
+        ) = self.limits.with_allocated(key);
         let roster = &mut self.roster;
-        let kept = &mut self.kept;
-        let mut looks = 0;
+        let checkpoint = &mut self.checkpoint;
+        let mut scans = 0;
         let mut is_lost = false;
         // Returns `None` if the share is not known yet, and `Some(None)` if this replica will never have one.
         let mut share = |account: &mut Account, instalment: Window, amount: u64| {
             let shape = Shape::of(&account.key);
-            if !dealt.is_free(shape, *own, instalment) {
+            if !allocated.is_free(shape, *own, instalment) {
                 return Some(None);
             }
-            looks += 1;
+            scans += 1;
             let mut place = roster.freeze(&account.key, instalment, now);
-            if let Some(kept) = kept.as_ref().filter(|_| place.is_none() && !roster.is_leaving()) {
-                place = kept.place_before(&account.key, instalment);
+            if let Some(checkpoint) = checkpoint.as_ref().filter(|_| place.is_none() && !roster.is_leaving()) {
+                place = checkpoint.predecessor_place(&account.key, instalment);
             }
             let Some(place) = place else { return roster.is_too_early(instalment).then_some(None) };
-            dealt.note(shape, *own, instalment, now);
-            is_lost |= !kept.as_mut().is_none_or(|kept| kept.take(account, instalment, place));
+            allocated.record(shape, *own, instalment, now);
+            is_lost |=
+                !checkpoint.as_mut().is_none_or(|checkpoint| checkpoint.record_allocation(account, instalment, place));
             let quota = account.key.quota;
             let all = place.share(amount);
             let start = instalment.start().max(now);
@@ -152,54 +155,54 @@ impl Ledger {
         let can_be_charged = |account: &&mut Account| now < latest.charged_until(account.window).min(ring.until());
         for account in open.values_mut().filter(can_be_charged) {
             let slices = account.key.quota.slices();
-            while account.dealt < slices.instalments {
-                let instalment = slices.instalment_of(account.window, account.dealt);
-                let due = if account.dealt == 0 { account.window.opens() } else { instalment.start() };
+            while account.released_steps < slices.release_steps {
+                let instalment = slices.step_period(account.window, account.released_steps);
+                let due = if account.released_steps == 0 { account.window.opens() } else { instalment.start() };
                 if now < due {
                     break;
                 }
                 if let Some(carry) = carry {
-                    for number in carry.undealt(account.window.number()) {
+                    for number in carry.unallocated(account.window.number()) {
                         let slice = slices.earlier(account.window, number);
-                        let Some(share) = share(account, slice, slices.amount) else { return looks };
-                        carry.deal_late(number, share);
+                        let Some(share) = share(account, slice, slices.amount) else { return scans };
+                        carry.allocate_late(number, share);
                     }
                     if carry.next > account.window.number() || account.window.end() > ring.until() {
                         // Either the slice was allocated before its first use, or the bucket ends during it and the
                         // replacing quota allocates the remaining time.
-                        account.deal(0, ring);
+                        account.allocate(0, ring);
                         break;
                     }
                 }
-                let amount = slices.instalment(account.dealt);
+                let amount = slices.step_amount(account.released_steps);
                 let Some(share) = share(account, instalment, amount) else { break };
                 if let Some(carry) = carry {
-                    carry.deal(account.window.number(), share);
+                    carry.allocate(account.window.number(), share);
                 }
-                let is_first = account.dealt == 0 && account.window.start() == ring.from();
+                let is_first = account.released_steps == 0 && account.window.start() == ring.from();
                 let missing = if is_first { given_before } else { 0 };
                 let share = share.unwrap_or(0).saturating_sub(missing);
-                account.deal(share, ring);
+                account.allocate(share, ring);
                 if let Some(shared) = shared {
-                    shared.deal(account.window.number(), share);
+                    shared.allocate(account.window.number(), share);
                 }
             }
         }
         if is_lost {
-            self.lose_state();
+            self.stop_persisting();
         }
-        looks
+        scans
     }
 
     /// Moves the unused rights of a token bucket's ended slices into the current slice.
     pub(in crate::ledger) fn carry_over(&mut self, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
-        let running = state.window_at(now).number();
+        let current = state.window_at(now).number();
         if let Some(carry) = state.carry.as_mut().filter(|_| state.ring.is_in_force(now)) {
-            carry.move_on(running, &mut state.open, &state.ring);
-            state.refill_floors(running);
-            if state.owned(running) < 0 {
-                self.limits.indebted.insert((key, running));
+            carry.advance(current, &mut state.open, &state.ring);
+            state.refill_floors(current);
+            if state.owned(current) < 0 {
+                self.limits.indebted.insert((key, current));
             }
         }
     }
@@ -208,7 +211,7 @@ impl Ledger {
     pub fn close_all_old(&mut self, now: Timestamp) {
         let now = self.time.advance(now);
         for key in self.limits.active.clone() {
-            self.share_out_alone(key, now);
+            self.rebalance_standalone(key, now);
             self.close_old(key, now);
         }
     }
@@ -216,7 +219,7 @@ impl Ledger {
     /// Closes the windows of a quota that can receive no more settlements.
     pub(in crate::ledger) fn close_old(&mut self, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
-        let open = state.open.values().filter(|account| closes(account.window, state.slices.reach) > now);
+        let open = state.open.values().filter(|account| closes(account.window, state.slices.settle_slices) > now);
         let keep = open.map(|account| account.window.number()).min().unwrap_or(u64::MAX);
         self.close_before(key, keep, now);
     }
@@ -239,10 +242,10 @@ impl Ledger {
             if let Some(carry) = &mut state.carry {
                 carry.close(window.number(), &account, &state.ring);
             }
-            if let Some(kept) = &mut self.kept {
-                kept.close(&account);
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.close(&account);
             }
-            if let Some(shared) = &mut state.shared {
+            if let Some(shared) = &mut state.class_windows {
                 shared.close(window.number());
             }
             let usage = account.close(&state.ring);
@@ -251,17 +254,17 @@ impl Ledger {
             state.closed.overshoot += allowed;
             self.limits.indebted.remove(&(key, window.number()));
             if uncovered > 0 {
-                self.note_uncovered(key, window, uncovered);
+                self.record_uncovered(key, window, uncovered);
             }
         }
         if self.limits.keys[key].open.is_empty() {
-            (self.limits.keys[key].demand, self.limits.keys[key].demand_rest) = (0, 0);
+            (self.limits.keys[key].demand, self.limits.keys[key].demand_remainder) = (0, 0);
             self.limits.active.remove(&key);
         }
     }
 
     /// Counts and logs usage that exceeded all rights left in a window.
-    pub(in crate::ledger) fn note_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
+    pub(in crate::ledger) fn record_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
         let state = &mut self.limits.keys[key];
         state.closed.uncovered = state.closed.uncovered.saturating_add(amount);
         let limit = state.limit;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use crate::ledger::Ledger;
 use crate::ledger::limits::KeyState;
 use crate::ledger::message::{Message, ReplicaId, RosterMessage, Row, Target};
-use crate::ledger::peers::change_log::RowAt;
-use crate::ledger::peers::index::Actor;
+use crate::ledger::peers::change_log::RowId;
+use crate::ledger::peers::index::ReplicaIndex;
 use crate::ledger::windows::account::Account;
 use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
 
@@ -24,14 +24,14 @@ const SENDS: u8 = 3;
 const COPIES_PER_S: u64 = 12_000;
 
 /// Number of transfer entries that take as many bytes as one row.
-const GIFTS_PER_COPY: usize = 3;
+const TRANSFERS_PER_COPY: usize = 3;
 
 /// Approximate number of replicas that send a large roster to a newcomer in the same tick.
-const TELLERS: u64 = 8;
+const ROSTER_SENDERS: u64 = 8;
 
 /// Maximum number of members in the roster that is gossiped through chitchat.
 #[cfg(feature = "cluster")]
-const MOST_FOR_ALL: usize = 200;
+const MAX_GOSSIPED_MEMBERS: usize = 200;
 
 /// After this many unacknowledged roster messages, a peer is sent one only every tenth tick.
 const EAGER_TRIES: u32 = 20;
@@ -43,38 +43,40 @@ impl Ledger {
         let peers = self.roster.peers().count().max(1) as u64;
         let copies = COPIES_PER_S * self.time.interval.as_millis() as u64 / 1_000;
         // A leaving replica ignores the budget, because it may get no more ticks.
-        let mut room = if self.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
-        let turn = std::mem::replace(&mut self.sending.next_published, KeyNo::FIRST);
+        let mut budget = if self.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
+        let turn = std::mem::replace(&mut self.outbox.next_published, KeyNo::FIRST);
         let keys: Vec<KeyNo> =
             self.limits.active.range(turn..).chain(self.limits.active.range(..turn)).copied().collect();
-        self.sending.rounds = 1;
-        for (place, key) in keys.iter().copied().enumerate() {
-            if room == 0 {
-                self.sending.next_published = key;
-                self.sending.rounds = keys.len().div_ceil(place) as u32;
+        self.outbox.rounds = 1;
+        for (index, key) in keys.iter().copied().enumerate() {
+            if budget == 0 {
+                self.outbox.next_published = key;
+                self.outbox.rounds = keys.len().div_ceil(index) as u32;
                 return;
             }
             let numbers: Vec<u64> = self.limits.keys[key].open.keys().collect();
             for number in numbers {
-                let gives = self.limits.may_give(key, self.limits.keys[key].open[&number].window, self.time.now);
+                let may_transfer =
+                    self.limits.may_transfer(key, self.limits.keys[key].open[&number].window, self.time.now);
                 let state = &mut self.limits.keys[key];
                 let account = state.open.get_mut(&number).expect("listed above");
-                if account.publish(&state.ring, gives) {
+                if account.publish(&state.ring, may_transfer) {
                     account.repeat = SENDS;
-                    account.changed = self.sending.changes.note(RowAt { key, window: number, actor: Actor::ME });
+                    account.changed =
+                        self.outbox.changes.record(RowId { key, window: number, actor: ReplicaIndex::ME });
                 }
                 let window = account.window;
                 self.repeat_transfers(key, window);
-                if self.attached && self.tell_shares(key, window, None) {
-                    room = room.saturating_sub(2);
+                if self.attached && self.send_class_report(key, window, None) {
+                    budget = budget.saturating_sub(2);
                 }
                 let state = &mut self.limits.keys[key];
                 let account = state.open.get_mut(&number).expect("listed above");
                 if account.repeat > 0 && self.attached {
                     account.repeat -= 1;
-                    for row in self.rows_of(key, window, Actor::ME) {
-                        room = room.saturating_sub(1 + row.given.len() / GIFTS_PER_COPY);
-                        self.sending.send(Target::Everyone, Message::Row(row));
+                    for row in self.rows_of(key, window, ReplicaIndex::ME) {
+                        budget = budget.saturating_sub(1 + row.given.len() / TRANSFERS_PER_COPY);
+                        self.outbox.send(Target::Everyone, Message::Row(row));
                     }
                 }
             }
@@ -82,25 +84,26 @@ impl Ledger {
     }
 
     /// Sends this replica's row to one peer immediately. The row lists only the transfers to that peer.
-    pub(in crate::ledger) fn answer(&mut self, key: KeyNo, window: Window, actor: Actor, id: ReplicaId) {
+    pub(in crate::ledger) fn reply_with_row(&mut self, key: KeyNo, window: Window, actor: ReplicaIndex, id: ReplicaId) {
         let me = self.roster.me();
-        let gives = self.limits.may_give(key, window, self.time.now);
+        let may_transfer = self.limits.may_transfer(key, window, self.time.now);
         let state = &mut self.limits.keys[key];
         let Some(account) = state.open.get_mut(&window.number()) else { return };
-        if account.publish(&state.ring, gives) {
+        if account.publish(&state.ring, may_transfer) {
             account.repeat = SENDS;
-            account.changed = self.sending.changes.note(RowAt { key, window: window.number(), actor: Actor::ME });
+            account.changed =
+                self.outbox.changes.record(RowId { key, window: window.number(), actor: ReplicaIndex::ME });
         }
         let total = account.given_to(actor);
         let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
         let row = own_row(me, state, &state.open[&window.number()], given);
         // The peer must know which rights are guaranteed before its queued requests can spend them.
         if state.has_guarantees(window.number()) {
-            self.tell_shares(key, window, Some((actor, id)));
+            self.send_class_report(key, window, Some((actor, id)));
         }
-        self.sending.send(Target::Replica(id), Message::Row(row));
+        self.outbox.send(Target::Replica(id), Message::Row(row));
         // Send the class report after the row as well, because the row may be what opens the window at the peer.
-        self.tell_shares(key, window, Some((actor, id)));
+        self.send_class_report(key, window, Some((actor, id)));
     }
 
     /// Sends the roster to peers that have not read or acknowledged it.
@@ -108,10 +111,10 @@ impl Ledger {
         if !self.attached {
             return;
         }
-        self.sending.renew_roster_room();
+        self.outbox.reset_roster_budget();
         self.greet(self.roster.awaited());
         let owing: Vec<ReplicaId> =
-            self.roster.peers().map(|(id, _)| id).filter(|id| self.roster.owes_answer(*id)).collect();
+            self.roster.peers().map(|(id, _)| id).filter(|id| self.roster.owes_ack(*id)).collect();
         for id in owing {
             let tries = self.peers.get(id).map_or(0, |peer| peer.roster_tries);
             let sent = self.peers.get(id).map_or(Timestamp::ZERO, |peer| peer.roster_sent);
@@ -125,16 +128,16 @@ impl Ledger {
     /// Sends the roster to whichever replicas run at these addresses.
     pub(in crate::ledger) fn greet(&mut self, addresses: Vec<SocketAddr>) {
         if self.attached && !addresses.is_empty() {
-            let message = self.roster.message_to(None, false, &mut self.sending.roster_room);
+            let message = self.roster.message_to(None, false, &mut self.outbox.roster_budget);
             for address in addresses {
-                self.sending.send(Target::Address(address), Message::Roster(Arc::clone(&message)));
+                self.outbox.send(Target::Address(address), Message::Roster(Arc::clone(&message)));
             }
         }
     }
 
     /// Sends the roster to a replica that is marked as gone but does not seem to know it, because it may still be
     /// spending.
-    pub(in crate::ledger) fn tell_unaware(&mut self, to: ReplicaId, now: Timestamp) {
+    pub(in crate::ledger) fn notify_declared_dead(&mut self, to: ReplicaId, now: Timestamp) {
         let is_due = self.peers.get(to).is_none_or(|peer| now >= peer.roster_sent.plus(self.time.interval));
         if self.attached && is_due && self.roster.is_unaware(to) {
             self.send_roster(to, now);
@@ -143,27 +146,27 @@ impl Ledger {
 
     /// Sends the roster to one peer.
     pub(in crate::ledger) fn send_roster(&mut self, to: ReplicaId, now: Timestamp) {
-        let message = self.roster.message_to(Some(to), self.is_turn_of(to, now), &mut self.sending.roster_room);
+        let message = self.roster.message_to(Some(to), self.is_turn_of(to, now), &mut self.outbox.roster_budget);
         if let Some(peer) = self.peers.get_mut(to) {
-            peer.roster_tries = if self.roster.owes_answer(to) { peer.roster_tries.saturating_add(1) } else { 0 };
+            peer.roster_tries = if self.roster.owes_ack(to) { peer.roster_tries.saturating_add(1) } else { 0 };
             peer.roster_sent = now;
         }
-        self.sending.send(Target::Replica(to), Message::Roster(message));
+        self.outbox.send(Target::Replica(to), Message::Roster(message));
         if let Some(digest) = self.roster.digest() {
-            self.sending.send(Target::Replica(to), Message::Digest(digest));
+            self.outbox.send(Target::Replica(to), Message::Digest(digest));
         }
     }
 
     /// Returns whether a roster message sent now would contain anything new for a peer. Without this check, two
     /// replicas that are both waiting for send budget or for their turn would reply to each other forever.
-    pub(in crate::ledger) fn has_news_for(&self, to: ReplicaId, now: Timestamp) -> bool {
-        self.roster.has_news_for(to, self.is_turn_of(to, now), self.sending.roster_room)
+    pub(in crate::ledger) fn has_roster_update_for(&self, to: ReplicaId, now: Timestamp) -> bool {
+        self.roster.has_changes_for(to, self.is_turn_of(to, now), self.outbox.roster_budget)
     }
 
     /// Returns whether it is this replica's turn to send the bulk of a large roster to a peer. About [`ROSTER_SENDERS`]
     /// replicas do so in each tick.
     fn is_turn_of(&self, to: ReplicaId, now: Timestamp) -> bool {
-        let turns = self.peers.len() as u64 / TELLERS + 1;
+        let turns = self.peers.len() as u64 / ROSTER_SENDERS + 1;
         let tick = now.unix_ms() / self.time.interval.as_millis().max(1) as u64;
         ((to.bits() ^ self.roster.me().bits()) as u64).wrapping_add(tick).is_multiple_of(turns)
     }
@@ -175,7 +178,9 @@ impl Ledger {
         for key in self.limits.active.iter().copied() {
             let state = &self.limits.keys[key];
             for account in state.open.values().filter(|account| account.version > 0) {
-                rows.extend(self.rows_of(key, account.window, Actor::ME).into_iter().map(|row| (account.changed, row)));
+                rows.extend(
+                    self.rows_of(key, account.window, ReplicaIndex::ME).into_iter().map(|row| (account.changed, row)),
+                );
             }
         }
         rows.sort_by_key(|(changed, row)| (std::cmp::Reverse(*changed), row.key, row.window));
@@ -184,7 +189,7 @@ impl Ledger {
 
     /// Returns a counter that increases whenever a row of [`Ledger::own_rows`] changes.
     pub const fn changes(&self) -> u64 {
-        self.sending.changes.latest()
+        self.outbox.changes.latest()
     }
 
     /// Returns the current roster message.
@@ -194,16 +199,16 @@ impl Ledger {
 
     /// Returns the roster message that chitchat gossips to peers that direct datagrams do not reach.
     #[cfg(feature = "cluster")]
-    pub(crate) fn roster_for_all(&mut self) -> Arc<RosterMessage> {
-        self.roster.message_for_all(MOST_FOR_ALL)
+    pub(crate) fn gossiped_roster(&mut self) -> Arc<RosterMessage> {
+        self.roster.message_for_all(MAX_GOSSIPED_MEMBERS)
     }
 
     /// Returns one replica's account as a row, or as several rows if its transfers do not fit in one.
-    pub(in crate::ledger) fn rows_of(&self, key: KeyNo, window: Window, actor: Actor) -> Vec<Row> {
+    pub(in crate::ledger) fn rows_of(&self, key: KeyNo, window: Window, actor: ReplicaIndex) -> Vec<Row> {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
         let given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
-        let row = if actor == Actor::ME {
+        let row = if actor == ReplicaIndex::ME {
             own_row(self.roster.me(), state, account, Vec::new())
         } else {
             let Some(peer) = account.peers.get(&actor) else { return Vec::new() };

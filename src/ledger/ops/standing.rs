@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::admit::{Short, wanted};
+use super::admit::{Shortfall, required};
 use crate::ledger::Ledger;
-use crate::ledger::queue::Ask;
+use crate::ledger::queue::AdmissionRequest;
 use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, Obstacle, Standing, Timestamp, Window};
-use crate::wallet::Edge;
+use crate::wallet::BoundaryGuard;
 
 impl Ledger {
     /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
     /// yet.
-    pub(in crate::ledger) fn standing_of(&self, key: KeyNo, now: Timestamp) -> Standing {
+    pub(in crate::ledger) fn quota_status(&self, key: KeyNo, now: Timestamp) -> Standing {
         let state = &self.limits.keys[key];
         let window = state.window_at(now.max(state.ring.from()));
         let quota = state.version_at(window.start()).quota;
         let slices = quota.slices();
-        let limit = slices.most();
+        let limit = slices.max_spendable();
         let (used, balance, owned, reachable) = match state.open.get(&window.number()) {
             Some(account) => (
                 state.used_in(window),
@@ -27,7 +27,7 @@ impl Ledger {
             // This window is not open on this replica yet, so report the state that it would open with.
             None if !state.mode.has_rights() => (0, self.ceiling(key, window, now).unwrap_or(0) as i64, 0, 0),
             None => {
-                let (share, carried) = self.rights_untouched(key, window, now);
+                let (share, carried) = self.rights_if_opened(key, window, now);
                 let owned = share as i64 + carried;
                 let rest = if self.attached { limit.saturating_sub(owned.max(0) as u64) } else { 0 };
                 // Peers' usage is unknown. Assume that the rest is split evenly, and leave out unreachable peers'
@@ -48,7 +48,7 @@ impl Ledger {
             window_start: window.start(),
             window_end: window.end(),
             limit,
-            vested: if state.mode_in(window).has_rights() { slices.vested_at(window, now) } else { limit },
+            vested: if state.mode_in(window).has_rights() { slices.released_at(window, now) } else { limit },
             used,
             margin_reachable,
             margin_unreachable: margin - margin_reachable,
@@ -59,15 +59,15 @@ impl Ledger {
     }
 
     /// Returns a quota's status for one class: local and reachable rights are limited to those that the class may use.
-    fn standing_for(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
-        let standing = self.standing_of(key, now);
+    fn class_quota_status(&self, key: KeyNo, class: ClassNo, now: Timestamp) -> Standing {
+        let standing = self.quota_status(key, now);
         let state = &self.limits.keys[key];
         if !state.ring.has_classes() {
             return standing;
         }
         let window = state.window_at(now);
         let reachable = self.reachable_rights(key, window, Some(class), &self.reachable(now));
-        let spendable = standing.spendable.min(state.open_to(class, window.number(), now));
+        let spendable = standing.spendable.min(state.available_to(class, window.number(), now));
         Standing { spendable, margin_reachable: standing.margin_reachable.min(reachable), ..standing }
     }
 
@@ -76,59 +76,62 @@ impl Ledger {
     ///
     /// For a window that is released gradually, only the first step is included, because computing all of them is too
     /// slow.
-    fn rights_untouched(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
+    fn rights_if_opened(&self, key: KeyNo, window: Window, now: Timestamp) -> (u64, i64) {
         let state = &self.limits.keys[key];
         let version = state.version_at(window.start());
         let slices = version.quota.slices();
-        if let Some(left) = self.kept.as_ref().and_then(|kept| kept.left_of(&version, window)) {
+        if let Some(left) = self.checkpoint.as_ref().and_then(|kept| kept.left_of(&version, window)) {
             return (left, 0);
         }
         let share = |instalment, amount| {
             let place = self.roster.place(&version, instalment, now);
-            let place = place.or_else(|| self.kept.as_ref()?.place_before(&version, instalment));
-            let left = self.let_through(key, version.quota, amount, window.start(), now);
+            let place = place.or_else(|| self.checkpoint.as_ref()?.predecessor_place(&version, instalment));
+            let left = self.scale_to_provider(key, version.quota, amount, window.start(), now);
             place.map_or(0, |place| place.share(left))
         };
-        let first = share(slices.instalment_of(window, 0), slices.instalment(0));
+        let first = share(slices.step_period(window, 0), slices.step_amount(0));
         let Some(carry) = &state.carry else { return (first, 0) };
         let number = window.number();
-        let undealt = carry.yet_to_deal(number);
-        let first = if undealt.start > number { 0 } else { first };
-        let late = undealt.map(|number| share(slices.earlier(window, number), slices.amount)).sum();
+        let unallocated = carry.peek_unallocated(number);
+        let first = if unallocated.start > number { 0 } else { first };
+        let late = unallocated.map(|number| share(slices.earlier(window, number), slices.amount)).sum();
         (first, carry.left_for(number, late, &state.open, &state.ring))
     }
 
     /// Returns whether a request is not worth queuing because it needs more than twice what this replica and its
     /// reachable peers can spend (docs/algorithm.md section 8).
-    pub(in crate::ledger) fn is_hopeless(&self, key: KeyNo, ask: &Ask, now: Timestamp) -> bool {
+    pub(in crate::ledger) fn is_hopeless(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> bool {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
-        let own = state.open_to(ask.class, window.number(), now);
-        let amount = wanted(&ask.claim, state.key.quota.unit());
-        let reachable = self.reachable_rights(key, window, Some(ask.class), &self.reachable(now));
+        let own = state.available_to(request.class, window.number(), now);
+        let amount = required(&request.claim, state.key.quota.unit());
+        let reachable = self.reachable_rights(key, window, Some(request.class), &self.reachable(now));
         own.saturating_add(reachable) < amount.div_ceil(2)
     }
 
     /// Builds the rejection for a request. It names the quota in `shortfall`, or the first active quota if that is
     /// `None`.
-    pub(in crate::ledger) fn refusal(
+    pub(in crate::ledger) fn rejection(
         &mut self,
         limit: LimitNo,
-        short: Option<Short>,
-        ask: &Ask,
+        shortfall: Option<Shortfall>,
+        request: &AdmissionRequest,
         now: Timestamp,
     ) -> Denied {
-        let key = match short {
-            Some(short) => short.key,
+        let key = match shortfall {
+            Some(shortfall) => shortfall.key,
             None => self.limits.in_force(limit, now).next().unwrap_or(self.limits[limit].keys[0]),
         };
-        if let Some(retry_after) = short.and_then(|short| short.rest(ask.edge, now)) {
+        if let Some(retry_after) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now)) {
             let last = self.limits.keys[key].window_at(now).start().minus(Duration::from_millis(1));
-            return Denied::Exhausted { standing: Box::new(self.standing_for(key, ask.class, last)), retry_after };
+            return Denied::Exhausted {
+                standing: Box::new(self.class_quota_status(key, request.class, last)),
+                retry_after,
+            };
         }
-        let amount = wanted(&ask.claim, self.limits.keys[key].key.quota.unit());
-        let standing = self.standing_for(key, ask.class, now);
-        let retry_after = self.retry_after(key, &standing, amount, ask.edge, now);
+        let amount = required(&request.claim, self.limits.keys[key].key.quota.unit());
+        let standing = self.class_quota_status(key, request.class, now);
+        let retry_after = self.retry_after(key, &standing, amount, request.edge, now);
         let standing = Box::new(standing);
         match self.obstacle(key, &standing, amount, now) {
             Some(why) => Denied::Unreachable { standing, retry_after, why },
@@ -163,7 +166,14 @@ impl Ledger {
     }
 
     /// Returns the time until the request is expected to fit, plus random jitter (docs/algorithm.md section 6).
-    fn retry_after(&mut self, key: KeyNo, standing: &Standing, amount: u64, edge: Edge, now: Timestamp) -> Duration {
+    fn retry_after(
+        &mut self,
+        key: KeyNo,
+        standing: &Standing,
+        amount: u64,
+        edge: BoundaryGuard,
+        now: Timestamp,
+    ) -> Duration {
         let state = &self.limits.keys[key];
         let slices = standing.quota.slices();
         let window = slices.length();
@@ -171,10 +181,10 @@ impl Ledger {
             // Peers' rights can be fetched within a few round trips.
             Duration::from_millis(100).min(window)
         } else {
-            let running = state.window_at(now);
-            let covered = slices.covered_at(running, standing.used, amount, now);
+            let current = state.window_at(now);
+            let covered = slices.covered_at(current, standing.used, amount, now);
             // Just after the boundary, the boundary guard also charges this window, where the request does not fit.
-            let guarded_ms = if slices.guarded && covered >= running.end() { edge.early_ms } else { 0 };
+            let guarded_ms = if slices.guarded && covered >= current.end() { edge.early_ms } else { 0 };
             covered.plus(Duration::from_millis(guarded_ms)).since(now)
         };
         // All rejected callers would retry at the same moment. Spread them over the time that their backlog needs at

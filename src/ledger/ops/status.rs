@@ -58,7 +58,7 @@ impl Status {
             return Some("this process has been declared dead and gets no more quota. Restart it".into());
         }
         let behind = self.clock_behind;
-        (behind > STUCK).then(|| {
+        (behind > MAX_CLOCK_CATCH_UP).then(|| {
             format!(
                 "the clock stepped back, and this process cannot start new windows until it catches up in {} s. \
                  Restart the process",
@@ -70,7 +70,7 @@ impl Status {
 
 /// If the clock is further behind than this, restarting beats waiting. A pod restarts in about ten seconds, and then
 /// waits at most the rest of a window for its share.
-const STUCK: Duration = Duration::from_secs(60);
+const MAX_CLOCK_CATCH_UP: Duration = Duration::from_secs(60);
 
 /// One replica's view of a peer.
 #[derive(Clone, Debug)]
@@ -133,7 +133,7 @@ pub struct Mismatch {
 
 /// How long a peer must be unreachable before the status reports it. This is long enough to hide a restart, a garbage
 /// collection pause or a burst of packet loss.
-pub(in crate::ledger) const SILENT: Duration = Duration::from_secs(5);
+pub(in crate::ledger) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 impl Ledger {
     /// Returns the full status.
@@ -153,7 +153,12 @@ impl Ledger {
             let state = &self.limits.keys[key];
             let window = self.limits.keys[key].window_at(now);
             let quota = state.version_at(window.start()).quota;
-            (self.limits[state.limit].name.clone(), quota, self.limits.keys[key].used_in(window), quota.slices().most())
+            (
+                self.limits[state.limit].name.clone(),
+                quota,
+                self.limits.keys[key].used_in(window),
+                quota.slices().max_spendable(),
+            )
         });
         usage.collect()
     }
@@ -186,7 +191,7 @@ impl Ledger {
                         node: slot.node.to_string(),
                         addr: slot.addr,
                         reachable: gone.is_none() && self.is_reachable(id, now),
-                        staleness: peer.map(|peer| now.since(peer.heard)),
+                        staleness: peer.map(|peer| now.since(peer.last_seen)),
                         skew_ms: peer.map(|peer| peer.skew_ms),
                         gone,
                     }
@@ -214,7 +219,7 @@ impl Ledger {
     /// declared dead is excluded, and is sent only that fact.
     pub fn peers(&self) -> Vec<(ReplicaId, SocketAddr)> {
         let counted = self.roster.everybody().filter(|(id, _, gone)| {
-            gone.is_none() || (!self.roster.is_unaware(*id) && self.peers.was_heard_lately(*id, self.time))
+            gone.is_none() || (!self.roster.is_unaware(*id) && self.peers.was_seen_recently(*id, self.time))
         });
         counted.map(|(id, slot, _)| (id, slot.addr)).collect()
     }
@@ -238,36 +243,36 @@ impl Ledger {
     /// current clock reading, even if it has stepped back.
     pub fn blocked(&self, clock: Timestamp) -> Vec<Blocked> {
         let mut blocked = self.roster.blocked();
-        if let Some(trouble) = &self.trouble {
+        if let Some(problem) = &self.discovery_problem {
             // The lookup error is more specific than the roster's entry for a missing discovery result, so it replaces
             // that entry.
-            blocked.retain(|other| other.who != trouble.who);
-            blocked.insert(0, trouble.clone());
+            blocked.retain(|other| other.who != problem.who);
+            blocked.insert(0, problem.clone());
         }
         blocked.extend(self.roster.fenced(self.time.now));
-        blocked.extend(self.heard_by_nobody(clock));
+        blocked.extend(self.one_way_failure(clock));
         let behind = self.time.behind(clock);
-        blocked.extend((behind > 2 * EPSILON).then(|| Blocked::ahead(self.roster.me(), behind)));
+        blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.roster.me(), behind)));
         for block in &mut blocked {
             let addr = block.who.parse().ok();
             let addr = addr.or_else(|| self.address_of(ReplicaId::parse(&block.who)?));
             if let Some(why) = addr.and_then(|addr| self.peers.why_rejected(addr)) {
-                block.reject(why);
+                block.add_dropped_frames(why);
             }
         }
         blocked
     }
 
     /// Reports a one-way network failure: this replica receives peers' messages, but none of them receives its own.
-    fn heard_by_nobody(&self, clock: Timestamp) -> Option<Blocked> {
+    fn one_way_failure(&self, clock: Timestamp) -> Option<Blocked> {
         let now = self.time.now.max(clock);
         let peers = self.roster.peers().filter_map(|(id, _)| self.peers.get(id));
-        let heard: Vec<_> = peers.filter(|peer| now.since(peer.heard) < SILENT).collect();
+        let heard: Vec<_> = peers.filter(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER).collect();
         // Echoes are readings of the raw clock, so compare them with `clock`.
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
         let ever = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
-        (ever && unheard_for >= SILENT)
-            .then(|| Blocked::unheard(self.roster.me(), self.roster.slot(), heard.len(), unheard_for))
+        (ever && unheard_for >= UNREACHABLE_AFTER)
+            .then(|| Blocked::outgoing_lost(self.roster.me(), self.roster.slot(), heard.len(), unheard_for))
     }
 
     /// Returns the peers that have been unreachable for a while but are not confirmed dead. Their rights are
@@ -278,14 +283,14 @@ impl Ledger {
         let silent = peers.filter_map(|(id, slot)| {
             let peer = self.peers.get(id).copied().unwrap_or_default();
             // A peer that has never sent anything is reported by `blocked` instead.
-            let unheard = now.since(peer.heard);
+            let unheard = now.since(peer.last_seen);
             let unechoed = clock.min(now).since(peer.echo);
             let heard = peer.contact.is_some();
-            let silent = heard && unheard.max(unechoed) >= SILENT;
+            let silent = heard && unheard.max(unechoed) >= UNREACHABLE_AFTER;
             silent.then(|| {
-                let mut silent = Blocked::silent(id, slot, unheard, unechoed, self.roster.directory());
+                let mut silent = Blocked::unreachable_peer(id, slot, unheard, unechoed, self.roster.directory());
                 if let Some(why) = self.peers.why_rejected(slot.addr) {
-                    silent.reject(why);
+                    silent.add_dropped_frames(why);
                 }
                 silent
             })
@@ -299,7 +304,7 @@ impl Ledger {
         !self.roster.is_leaving()
             && !self.roster.is_declared_gone()
             && !self.roster.is_isolated(now)
-            && !self.learns_who_reads_callers(now)
+            && !self.awaits_peer_details(now)
             && (self.roster.first().is_some()
                 || (self.roster.has_looked() && self.roster.peers().any(|(id, _)| self.is_reachable(id, now))))
     }
@@ -312,7 +317,7 @@ impl Ledger {
             !self.roster.is_declared_gone()
                 && !self.roster.is_clock_off()
                 && !self.roster.is_fenced(now)
-                && states.all(|state| state.slices.latest_instalment(state.window_at(now), now).start() >= first)
+                && states.all(|state| state.slices.latest_step_period(state.window_at(now), now).start() >= first)
         })
     }
 
@@ -320,7 +325,7 @@ impl Ledger {
     pub fn standings(&self, limit: &str, now: Timestamp) -> Vec<Standing> {
         let now = self.time.now.max(now);
         let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
-        self.limits.in_force(limit, now).map(|key| self.standing_of(key, now)).collect()
+        self.limits.in_force(limit, now).map(|key| self.quota_status(key, now)).collect()
     }
 
     /// Returns this replica's counters for each open window of a limit's quotas in `unit`: window start, reserved,
@@ -356,7 +361,7 @@ impl Ledger {
         let account = state.open.get(&window.number());
         let bound = mode.overshoot_bound(quota, self.replicas_in(account, window))?;
         let expected = match mode {
-            Mode::Sum { .. } => self.unheard_over_margin(key, window, now),
+            Mode::Sum { .. } => self.expected_sum_overshoot(key, window, now),
             // In the other modes, the expected overshoot is the debt that is still uncovered.
             _ => account.map_or(0, |account| account.debts(&state.ring)),
         };
@@ -365,7 +370,7 @@ impl Ledger {
 
     /// Returns the number of tracked quotas: those that are configured, being phased out, or configured only on peers.
     pub fn keys_held(&self) -> usize {
-        self.limits.keys_held()
+        self.limits.tracked_quotas()
     }
 
     fn configured(&self) -> impl Iterator<Item = LimitNo> + '_ {
@@ -387,15 +392,15 @@ impl Ledger {
                 counters.admitted += usage.reserved;
                 counters.refunded += usage.refunded;
             }
-            (self.standing_of(key, now), counters, self.overshoot_of(key, now))
+            (self.quota_status(key, now), counters, self.overshoot_of(key, now))
         });
         LimitStatus {
             name: limit.name.to_string(),
             mode: limit.mode,
             quotas: quotas.collect(),
             switches: self.limits.switches(number, now),
-            parked: self.waiting.len(number),
-            refused: limit.refused.clone(),
+            parked: self.queues.len(number),
+            refused: limit.rejected.clone(),
             observed: limit.observed,
             mismatches: mismatches.remove(&number).unwrap_or_default(),
         }

@@ -13,20 +13,20 @@ use crate::quota::{KeyNo, Margin, Mode, Timestamp, Window};
 
 /// Safety factor on the estimate of unreported usage, because the last second's rate does not predict bursts. The value
 /// comes from simulations and is not a guarantee.
-const SAFETY: u64 = 2;
+const SAFETY_FACTOR: u64 = 2;
 
 impl Ledger {
     /// Recomputes the margins of a quota's windows, which depend on how recently each peer has reported.
-    pub(in crate::ledger) fn follow_sums(&mut self, key: KeyNo, now: Timestamp) {
+    pub(in crate::ledger) fn update_margins(&mut self, key: KeyNo, now: Timestamp) {
         let accounts = self.limits.keys[key].open.values().filter(|account| !account.mode.has_rights());
         let windows: Vec<Window> = accounts.map(|account| account.window).collect();
         for window in windows.into_iter().filter(|window| window.end() > now) {
-            self.follow_sum(key, window, now);
+            self.update_margin(key, window, now);
         }
     }
 
     /// Adjusts a window's wallet to its current margin. Does nothing outside `sum` mode.
-    pub(in crate::ledger) fn follow_sum(&mut self, key: KeyNo, window: Window, now: Timestamp) {
+    pub(in crate::ledger) fn update_margin(&mut self, key: KeyNo, window: Window, now: Timestamp) {
         let Some(ceiling) = self.ceiling(key, window, now) else { return };
         let state = &mut self.limits.keys[key];
         if let Some(account) = state.open.get_mut(&window.number()) {
@@ -38,14 +38,14 @@ impl Ledger {
     pub(in crate::ledger) fn ceiling(&self, key: KeyNo, window: Window, now: Timestamp) -> Option<u64> {
         let quota = self.limits.keys[key].version_at(window.start()).quota;
         let limit = quota.largest_claim();
-        let left = self.let_through(key, quota, limit, window.start(), now);
+        let left = self.scale_to_provider(key, quota, limit, window.start(), now);
         self.margin(key, window, now).map(|margin| left.saturating_sub(margin))
     }
 
     /// Returns the expected overshoot of a window: the estimated unreported usage minus the margin.
-    pub(in crate::ledger) fn unheard_over_margin(&self, key: KeyNo, window: Window, now: Timestamp) -> u64 {
-        let unheard = self.unheard(key, window, now).fold(0, u64::saturating_add);
-        unheard.saturating_sub(self.margin(key, window, now).unwrap_or(0))
+    pub(in crate::ledger) fn expected_sum_overshoot(&self, key: KeyNo, window: Window, now: Timestamp) -> u64 {
+        let unreported = self.unreported(key, window, now).fold(0, u64::saturating_add);
+        unreported.saturating_sub(self.margin(key, window, now).unwrap_or(0))
     }
 
     /// Returns how many replicas may have admitted requests in a window. It counts those not known to have ended before
@@ -57,7 +57,7 @@ impl Ledger {
             let users = account.peers.values().filter(|row| row.reserved > 0);
             replicas.extend(users.map(|row| self.actors.id_of(row.peer)));
         }
-        replicas.len() as u64 + self.roster.silent_in(window.start())
+        replicas.len() as u64 + self.roster.unanswered_in(window.start())
     }
 
     /// Returns the limit and the overshoot bound of a slice that is closing. `None` outside `sum` mode.
@@ -79,7 +79,8 @@ impl Ledger {
                 // An unreachable peer costs at most an even split of the limit, like its share in `strict` mode. So one
                 // crash does not block the fleet, and the sides of a partition add up to the limit.
                 let replicas = self.roster.peers().count() as u64 + 1;
-                let parts = self.unheard(key, window, now).map(|unheard| unheard.saturating_mul(SAFETY));
+                let parts =
+                    self.unreported(key, window, now).map(|unreported| unreported.saturating_mul(SAFETY_FACTOR));
                 Some(parts.map(|part| part.min(limit / replicas)).sum::<u64>().min(limit))
             }
             _ => None,
@@ -89,7 +90,7 @@ impl Ledger {
     /// Estimates each peer's unreported usage as its request rate times the age of its last report. The age includes
     /// half a round trip and the time that a row waits to be sent. A peer with no row in any open window is assumed to
     /// be as busy as this replica.
-    fn unheard(&self, key: KeyNo, window: Window, now: Timestamp) -> impl Iterator<Item = u64> + '_ {
+    fn unreported(&self, key: KeyNo, window: Window, now: Timestamp) -> impl Iterator<Item = u64> + '_ {
         let state = &self.limits.keys[key];
         // Usage cannot predate the window, so cap the age of a report at the window's age.
         let age = now.since(window.start());
@@ -98,12 +99,12 @@ impl Ledger {
             let rows = state.open.values().rev().filter_map(|account| account.peers.get(&actor?));
             let rate = rows.map(|row| u64::from(row.demand)).next().unwrap_or(state.demand);
             let silence = self.peers.get(id).map_or(age, |peer| {
-                now.since(peer.heard)
-                    + self.time.interval * self.sending.rounds
+                now.since(peer.last_seen)
+                    + self.time.interval * self.outbox.rounds
                     + Duration::from_millis(peer.rtt_ms / 2)
             });
-            let unheard = u128::from(rate) * silence.min(age).as_millis() / 1_000;
-            unheard.min(u128::from(state.key.quota.amount())) as u64
+            let unreported = u128::from(rate) * silence.min(age).as_millis() / 1_000;
+            unreported.min(u128::from(state.key.quota.amount())) as u64
         })
     }
 }

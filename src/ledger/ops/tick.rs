@@ -8,22 +8,22 @@ use crate::quota::{KeyNo, Timestamp};
 
 /// Work budget of one step, in peer rows visited: about half a millisecond. A pod with fewer than 500 limits in use, or
 /// ten peers, finishes a tick in one step.
-const LOOKS: usize = 16_384;
+const STEP_BUDGET: usize = 16_384;
 
 /// Fixed cost of processing one quota, in the unit of [`STEP_BUDGET`].
-const KEY: usize = 32;
+const COST_PER_QUOTA: usize = 32;
 
 /// The remaining work of a tick in progress.
 #[derive(Debug)]
 #[must_use = "the tick is not finished until `Ledger::go_on` returns `None`"]
 pub struct Tick {
     elapsed_ms: u64,
-    left: Left,
+    phase: Phase,
 }
 
 /// The next phase of a tick, with the quota at which it resumes.
 #[derive(Clone, Copy, Debug)]
-enum Left {
+enum Phase {
     /// Open and close windows, and measure demand.
     Windows(KeyNo),
     /// Publish this replica's rows.
@@ -51,68 +51,68 @@ impl Ledger {
         let elapsed_ms = self.time.tick();
         let off_ms = self.peers.compare_clocks(self.time, |id| self.roster.is_gone(id));
         self.roster.handle_clock(off_ms);
-        self.roster_moved(now);
-        self.roster.forget_gone(self.limits.longest().max(self.post.longest()), now);
+        self.on_roster_change(now);
+        self.roster.forget_gone(self.limits.longest().max(self.mailbox.longest()), now);
         self.limits.switch_all(now);
         // Do this before windows open, or an obsolete quota would take a share of its next window.
-        self.limits.forget_versions(|limit| self.waiting.is_empty(limit), now);
-        Tick { elapsed_ms, left: Left::Windows(KeyNo::FIRST) }
+        self.limits.forget_versions(|limit| self.queues.is_empty(limit), now);
+        Tick { elapsed_ms, phase: Phase::Windows(KeyNo::FIRST) }
     }
 
     /// Runs one step of a tick. Returns the remaining work, or `None` if the tick is finished.
     pub fn go_on(&mut self, tick: Tick, now: Timestamp) -> Option<Tick> {
         let now = self.time.advance(now);
         let peers = self.reachable(now);
-        let mut looked = 0;
-        let mut left = tick.left;
-        while looked < LOOKS {
-            left = match left {
-                Left::Windows(from) => match self.limits.active.range(from..).next().copied() {
+        let mut cost = 0;
+        let mut phase = tick.phase;
+        while cost < STEP_BUDGET {
+            phase = match phase {
+                Phase::Windows(from) => match self.limits.active.range(from..).next().copied() {
                     Some(key) => {
-                        let written = if self.kept.is_some() { 2 * KEY } else { 0 };
+                        let written = if self.checkpoint.is_some() { 2 * COST_PER_QUOTA } else { 0 };
                         // Ranking one replica costs as much as visiting two rows.
-                        looked += KEY + written + 2 * peers.len() * self.roll(key, now);
+                        cost += COST_PER_QUOTA + written + 2 * peers.len() * self.roll(key, now);
                         if !self.limits.keys[key].open.is_empty() {
                             self.limits.keys[key].measure(tick.elapsed_ms, now);
-                            self.follow_sums(key, now);
-                            self.limits.notice_allowances(key);
-                            self.spread_all(key, now);
-                            self.share_out(key, now);
+                            self.update_margins(key, now);
+                            self.limits.record_allowance_debts(key);
+                            self.sync_wallets(key, now);
+                            self.rebalance_classes(key, now);
                         }
-                        Left::Windows(key.next())
+                        Phase::Windows(key.next())
                     }
-                    None => Left::Rows,
+                    None => Phase::Rows,
                 },
-                Left::Rows => {
+                Phase::Rows => {
                     self.publish_rows();
-                    looked += self.limits.active.len() * KEY / 4;
-                    Left::Debts(KeyNo::FIRST)
+                    cost += self.limits.active.len() * COST_PER_QUOTA / 4;
+                    Phase::Debts(KeyNo::FIRST)
                 }
-                Left::Debts(from) => match self.limits.indebted.range((from, 0)..).next().copied() {
+                Phase::Debts(from) => match self.limits.indebted.range((from, 0)..).next().copied() {
                     Some((key, _)) => {
-                        self.ask_for_debts(key, &peers, now);
-                        looked += KEY + 4 * peers.len();
-                        Left::Debts(key.next())
+                        self.request_for_debts(key, &peers, now);
+                        cost += COST_PER_QUOTA + 4 * peers.len();
+                        Phase::Debts(key.next())
                     }
-                    None => Left::Rights(KeyNo::FIRST),
+                    None => Phase::Rights(KeyNo::FIRST),
                 },
-                Left::Rights(from) => match self.limits.active.range(from..).next().copied() {
+                Phase::Rights(from) => match self.limits.active.range(from..).next().copied() {
                     Some(key) => {
-                        looked += KEY + peers.len() * self.prefetch(key, &peers, now);
-                        Left::Rights(key.next())
+                        cost += COST_PER_QUOTA + peers.len() * self.prefetch(key, &peers, now);
+                        Phase::Rights(key.next())
                     }
-                    None => Left::Others,
+                    None => Phase::Others,
                 },
-                Left::Others => {
+                Phase::Others => {
                     if self.roster.is_leaving() {
                         self.open_entitled(now);
-                        self.hand_over(now);
-                        self.hand_callers_over(now);
+                        self.hand_off_rights(now);
+                        self.hand_off_callers(now);
                     }
-                    self.tell_heir(now);
+                    self.announce_takeovers(now);
                     self.review_long_windows(now);
-                    let delayed = self.post.tick();
-                    self.send_totals(delayed, None);
+                    let delayed = self.mailbox.tick();
+                    self.send_caller_updates(delayed, None);
                     self.relay(now);
                     self.announce(now);
                     self.handle_timeout(now);
@@ -120,6 +120,6 @@ impl Ledger {
                 }
             };
         }
-        Some(Tick { left, ..tick })
+        Some(Tick { phase, ..tick })
     }
 }

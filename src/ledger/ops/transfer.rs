@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::ledger::Ledger;
 use crate::ledger::message::{Message, ReplicaId, RequestKind, RightsRequest, Target};
-use crate::ledger::peers::index::Actor;
-use crate::ledger::queue::Ask;
-use crate::ledger::tuning::{FETCH, LONGEST_PAUSE_MS};
+use crate::ledger::peers::index::ReplicaIndex;
+use crate::ledger::queue::AdmissionRequest;
+use crate::ledger::tuning::{MAX_RETRY_INTERVAL_MS, MAX_TRANSFER_WAIT};
 use crate::quota::{ClassId, ClassNo, Key, KeyNo, LimitNo, Shape, Timestamp, Window};
 
 /// Maximum number of peers that are asked for one quota's rights at the same time.
@@ -20,11 +20,11 @@ const MAX_DONORS: usize = 16;
 const PREFETCH_HORIZON_S: u64 = 1;
 
 /// Maximum number of peers to which a leaving replica hands off its rights in each tick.
-const HEIRS: usize = 4;
+const MAX_HANDOFF_TARGETS: usize = 4;
 
 /// The parameters of an outgoing rights request.
 #[derive(Clone, Copy)]
-struct Wanted {
+struct RequestParams {
     need: u64,
     want: u64,
     kind: RequestKind,
@@ -34,12 +34,12 @@ struct Wanted {
 }
 
 /// A peer with which messages get through in both directions.
-pub(in crate::ledger) type Reachable = (Actor, ReplicaId);
+pub(in crate::ledger) type Reachable = (ReplicaIndex, ReplicaId);
 
 /// A peer that has rights to transfer.
 #[derive(Clone, Copy)]
 struct Donor {
-    actor: Actor,
+    actor: ReplicaIndex,
     id: ReplicaId,
     /// Its spendable rights, as last reported.
     hint: u64,
@@ -49,53 +49,54 @@ struct Donor {
 
 impl Ledger {
     /// Requests from peers the rights that a limit's queued requests are missing.
-    pub(in crate::ledger) fn ask_for_parked(&mut self, limit: LimitNo, now: Timestamp) {
-        let firsts = self.waiting.firsts(limit);
+    pub(in crate::ledger) fn request_for_queue(&mut self, limit: LimitNo, now: Timestamp) {
+        let firsts = self.queues.firsts(limit);
         if firsts.is_empty() {
             return;
         }
         // Each peer can have only one outstanding request per window. The class that started waiting last goes first,
         // so that another class's long queue does not occupy all peers.
-        let waited = firsts.last().and_then(|(_, ask)| self.waiting.waited_ms(limit, ask.class, self.time.clock));
+        let waited =
+            firsts.last().and_then(|(_, request)| self.queues.waited_ms(limit, request.class, self.time.clock));
         let waited = u64::from(waited.unwrap_or(0));
-        for (_, Ask { class, .. }) in firsts.into_iter().rev() {
+        for (_, AdmissionRequest { class, .. }) in firsts.into_iter().rev() {
             for position in 0..self.limits[limit].keys.len() {
                 let key = self.limits[limit].keys[position];
-                for window in self.limits.keys[key].windows(now, self.waiting.edge(limit)) {
-                    self.ask_for_class(key, window, class, now);
+                for window in self.limits.keys[key].windows(now, self.queues.edge(limit)) {
+                    self.request_for_class(key, window, class, now);
                 }
             }
         }
         let keys = &self.limits[limit].keys;
-        let rtt = keys.iter().map(|key| self.slowest_asked(*key, now)).max().unwrap_or_default();
+        let rtt = keys.iter().map(|key| self.longest_reply_wait(*key, now)).max().unwrap_or_default();
         // Refunds and rights held for other classes take time to become available, so back off as the wait gets longer.
         let pause_ms = match keys.iter().any(|key| self.limits.keys[*key].ring.has_classes()) {
             true => waited / 8,
-            false if Duration::from_millis(waited) > FETCH => (waited / 8).min(LONGEST_PAUSE_MS),
+            false if Duration::from_millis(waited) > MAX_TRANSFER_WAIT => (waited / 8).min(MAX_RETRY_INTERVAL_MS),
             false => 0,
         };
-        self.waiting.ask_again_at(limit, now.plus(rtt.max(Duration::from_millis(pause_ms.max(2)))));
+        self.queues.set_retry_at(limit, now.plus(rtt.max(Duration::from_millis(pause_ms.max(2)))));
     }
 
-    fn ask_for_class(&mut self, key: KeyNo, window: Window, class: ClassNo, now: Timestamp) {
+    fn request_for_class(&mut self, key: KeyNo, window: Window, class: ClassNo, now: Timestamp) {
         let state = &self.limits.keys[key];
-        let wanted = self.waiting.amount(state.limit, class, state.key.quota.unit());
+        let wanted = self.queues.amount(state.limit, class, state.key.quota.unit());
         let has = match state.ring.has_classes() {
-            true => state.open_to(class, window.number(), now).min(i64::MAX as u64) as i64,
+            true => state.available_to(class, window.number(), now).min(i64::MAX as u64) as i64,
             false => state.balance(window.number()),
         };
         let missing = i128::from(wanted) - i128::from(has);
         if missing > 0 {
             let need = missing as u64;
             let want = need.saturating_add(4 * state.typical);
-            let waiting_ms = self.waiting.waited_ms(state.limit, class, self.time.clock).unwrap_or(0);
-            let wanted = Wanted { need, want, kind: RequestKind::Parked, class, waiting_ms };
-            self.ask(key, window, wanted, &self.reachable(now), now);
+            let waiting_ms = self.queues.waited_ms(state.limit, class, self.time.clock).unwrap_or(0);
+            let wanted = RequestParams { need, want, kind: RequestKind::Parked, class, waiting_ms };
+            self.request_rights(key, window, wanted, &self.reachable(now), now);
         }
     }
 
     /// Requests rights from peers to cover a quota's debts.
-    pub(in crate::ledger) fn ask_for_debts(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) {
+    pub(in crate::ledger) fn request_for_debts(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) {
         let indebted: Vec<u64> =
             self.limits.indebted.range((key, 0)..=(key, u64::MAX)).map(|(_, number)| *number).collect();
         for number in indebted {
@@ -111,8 +112,8 @@ impl Ledger {
             // for other classes.
             let is_allowed = state.ring.has_classes() && state.balance(number) >= 0;
             let kind = if is_allowed { RequestKind::Prefetch } else { RequestKind::Debt };
-            let wanted = Wanted { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
-            self.ask(key, window, wanted, peers, now);
+            let wanted = RequestParams { need, want: need, kind, class: ClassNo::DEFAULT, waiting_ms: 0 };
+            self.request_rights(key, window, wanted, peers, now);
         }
     }
 
@@ -122,12 +123,12 @@ impl Ledger {
     pub(in crate::ledger) fn prefetch(&mut self, key: KeyNo, peers: &[Reachable], now: Timestamp) -> usize {
         let state = &self.limits.keys[key];
         let is_out = self.roster.is_leaving() || self.roster.is_declared_gone();
-        if !self.attached || is_out || !state.own || !state.ring.is_in_force(now) {
+        if !self.attached || is_out || !state.enforced || !state.ring.is_in_force(now) {
             return 0;
         }
         let window = state.window_at(now);
         let owned = state.owned(window.number());
-        let low = (state.demand * PREFETCH_HORIZON_S).max(3 * state.typical).min(state.slices.most());
+        let low = (state.demand * PREFETCH_HORIZON_S).max(3 * state.typical).min(state.slices.max_spendable());
         if state.demand == 0 || owned >= low as i64 || !state.open.contains_key(&window.number()) {
             return 0;
         }
@@ -138,7 +139,7 @@ impl Ledger {
             let spare = donor.hint.saturating_sub(2 * donor.demand * PREFETCH_HORIZON_S);
             // Randomize half of the score, so that replicas do not all pick the same donor.
             let spare = spare / 2 + random.below(spare / 2 + 1);
-            if best.is_none_or(|(most, _)| spare > most) {
+            if best.is_none_or(|(max, _)| spare > max) {
                 best = Some((spare, donor));
             }
         }
@@ -146,12 +147,12 @@ impl Ledger {
             return 3;
         }
         self.random = random;
-        let wish = (2 * low).saturating_sub(owned.max(0) as u64);
+        let desired = (2 * low).saturating_sub(owned.max(0) as u64);
         if let Some((spare, donor)) = best {
-            let want = wish.min(spare / 2);
-            if want > wish / 4 && want > 0 {
+            let want = desired.min(spare / 2);
+            if want > desired / 4 && want > 0 {
                 let class = ClassNo::DEFAULT;
-                let wanted = Wanted { need: 1, want, kind: RequestKind::Prefetch, class, waiting_ms: 0 };
+                let wanted = RequestParams { need: 1, want, kind: RequestKind::Prefetch, class, waiting_ms: 0 };
                 self.send_request(key, window, donor.actor, donor.id, wanted, now);
             }
         }
@@ -181,48 +182,48 @@ impl Ledger {
             self.notes.ignored.closed_window += 1;
             return;
         };
-        let question = account.question(actor);
-        if request.seq <= question.answered {
+        let exchange = account.request_state(actor);
+        if request.seq <= exchange.last_replied {
             self.notes.ignored.stale_request += 1;
             return;
         }
-        question.answered = request.seq;
+        exchange.last_replied = request.seq;
         let class = self.class_of(key, class);
-        self.begin_stakes(key, window.number());
-        let amount = self.generosity(key, window, class, from, request, now);
-        self.spread(key, window.number(), amount);
+        self.init_class_shares(key, window.number());
+        let amount = self.amount_to_grant(key, window, class, from, request, now);
+        self.sync_wallet(key, window.number(), amount);
         self.release(key, window.number(), class, amount);
         let state = &mut self.limits.keys[key];
         let account = state.open.get_mut(&window.number()).expect("opened above");
         let given = account.give(actor, amount, &state.ring);
-        if let Some(stakes) = state.stakes_mut(window.number()) {
-            stakes.give(actor, class, given);
+        if let Some(class_shares) = state.class_shares_mut(window.number()) {
+            class_shares.give(actor, class, given);
         }
         if given > 0 {
             let limit = state.limit;
             self.limits[limit].peers_busy = now;
         }
-        self.answer(key, window, actor, from);
+        self.reply_with_row(key, window, actor, from);
     }
 
     /// Transfers all remaining rights to the peers with the highest demand.
-    pub(in crate::ledger) fn hand_over(&mut self, now: Timestamp) {
+    pub(in crate::ledger) fn hand_off_rights(&mut self, now: Timestamp) {
         for key in self.limits.active.clone() {
             let windows: Vec<Window> = self.limits.keys[key].open.values().map(|account| account.window).collect();
             for window in windows.into_iter().filter(|window| window.end() > now) {
-                if !self.limits.may_give(key, window, now) {
+                if !self.limits.may_transfer(key, window, now) {
                     continue;
                 }
                 let owned = self.limits.keys[key].owned(window.number());
                 if owned <= 0 {
                     continue;
                 }
-                self.spread(key, window.number(), owned as u64);
+                self.sync_wallet(key, window.number(), owned as u64);
                 if self.limits[self.limits.keys[key].limit].classes.has_guarantees() {
                     // A window that was opened only to be handed off has no class shares yet.
-                    self.begin_stakes(key, window.number());
+                    self.init_class_shares(key, window.number());
                 }
-                let mut heirs: Vec<(u64, ReplicaId)> = Vec::new();
+                let mut targets: Vec<(u64, ReplicaId)> = Vec::new();
                 let peers: Vec<ReplicaId> = self.roster.peers().map(|(id, _)| id).collect();
                 for id in peers {
                     if self.is_reachable(id, now)
@@ -232,15 +233,15 @@ impl Ledger {
                             .peers
                             .get(&actor)
                             .map_or(0, |row| u64::from(row.demand));
-                        heirs.push((demand, id));
+                        targets.push((demand, id));
                     }
                 }
-                heirs.sort_unstable_by_key(|(demand, id)| (std::cmp::Reverse(*demand), *id));
-                heirs.truncate(HEIRS);
-                let weights: u64 = heirs.iter().map(|(demand, _)| demand + 1).sum();
+                targets.sort_unstable_by_key(|(demand, id)| (std::cmp::Reverse(*demand), *id));
+                targets.truncate(MAX_HANDOFF_TARGETS);
+                let weights: u64 = targets.iter().map(|(demand, _)| demand + 1).sum();
                 let mut left = owned as u64;
-                for (place, (demand, id)) in heirs.iter().enumerate() {
-                    let last = place + 1 == heirs.len();
+                for (index, (demand, id)) in targets.iter().enumerate() {
+                    let last = index + 1 == targets.len();
                     let part = (u128::from(owned as u64) * u128::from(demand + 1) / u128::from(weights)) as u64;
                     let part = if last { left } else { part.min(left) };
                     let actor = self.actor(*id).expect("interned above");
@@ -248,11 +249,11 @@ impl Ledger {
                     let state = &mut self.limits.keys[key];
                     let account = state.open.get_mut(&window.number()).expect("listed above");
                     let given = account.give(actor, part, &state.ring);
-                    if let Some(stakes) = state.stakes_mut(window.number()) {
-                        stakes.hand_over(actor, given, left, &used);
+                    if let Some(class_shares) = state.class_shares_mut(window.number()) {
+                        class_shares.hand_over(actor, given, left, &used);
                     }
                     left -= given;
-                    self.answer(key, window, actor, *id);
+                    self.reply_with_row(key, window, actor, *id);
                 }
             }
         }
@@ -270,14 +271,14 @@ impl Ledger {
         let handed_over = self.limits.active.iter().all(|key| {
             let state = &self.limits.keys[*key];
             state.open.values().all(|account| {
-                let is_over = account.window.end() <= now || !self.limits.may_give(*key, account.window, now);
+                let is_over = account.window.end() <= now || !self.limits.may_transfer(*key, account.window, now);
                 account.repeat == 0 && (is_over || account.owned(&state.ring) <= 0)
             })
         });
         handed_over
             && !self.awaits_last_share(now)
-            && self.post.has_handed_over()
-            && self.roster.everybody_knows(|id| self.is_reachable(id, now))
+            && self.mailbox.has_handed_over()
+            && self.roster.all_acked(|id| self.is_reachable(id, now))
     }
 
     /// Returns the reachable peers, in the same order as their rows.
@@ -310,7 +311,7 @@ impl Ledger {
         peers: &'a [Reachable],
     ) -> impl Iterator<Item = Donor> + use<'a> {
         let account = self.limits.keys[key].open.get(&window.number());
-        let stakes = self.limits.keys[key].stakes(window.number());
+        let class_shares = self.limits.keys[key].class_shares(window.number());
         // Computed lazily, because usually every peer has a row.
         let even = LazyCell::new(move || {
             let replicas = self.roster.peers().count() as u64 + 1;
@@ -327,7 +328,7 @@ impl Ledger {
             let row = rows.next_if(|row| row.peer == *actor);
             let hint =
                 row.map_or_else(|| if self.roster.is_gone(*id) { 0 } else { *even }, |row| row.spendable.max(0) as u64);
-            let can = stakes.and_then(|stakes| stakes.can_take_at(*actor, class?));
+            let can = class_shares.and_then(|class_shares| class_shares.can_take_at(*actor, class?));
             let hint = can.map_or(hint, |can| can.min(hint));
             let demand = row.map_or(0, |row| u64::from(row.demand));
             // A peer whose quota has different windows holds none of these rights. A different amount does not matter.
@@ -353,10 +354,17 @@ impl Ledger {
 
     /// Sends rights requests. If at least two peers have twice the needed amount, picks one of them at random.
     /// Otherwise splits the request over the peers with the most rights, up to what each has.
-    fn ask(&mut self, key: KeyNo, window: Window, wanted: Wanted, peers: &[Reachable], now: Timestamp) {
-        let mut donors: Vec<(u64, Actor, ReplicaId)> = self
+    fn request_rights(
+        &mut self,
+        key: KeyNo,
+        window: Window,
+        wanted: RequestParams,
+        peers: &[Reachable],
+        now: Timestamp,
+    ) {
+        let mut donors: Vec<(u64, ReplicaIndex, ReplicaId)> = self
             .donors(key, window, Some(wanted.class).filter(|_| wanted.kind != RequestKind::Debt), peers)
-            .filter(|donor| !self.is_being_asked(key, window, donor.actor, donor.id, now))
+            .filter(|donor| !self.has_outstanding_request(key, window, donor.actor, donor.id, now))
             .map(|donor| (donor.hint, donor.actor, donor.id))
             .collect();
         let plenty: Vec<_> =
@@ -371,7 +379,7 @@ impl Ledger {
         for (hint, actor, id) in donors.into_iter().take(MAX_DONORS) {
             let need = rest.min(hint);
             let want = wanted.want - (wanted.need - need);
-            self.send_request(key, window, actor, id, Wanted { need, want, ..wanted }, now);
+            self.send_request(key, window, actor, id, RequestParams { need, want, ..wanted }, now);
             rest -= need;
             if rest == 0 {
                 break;
@@ -383,18 +391,18 @@ impl Ledger {
         &mut self,
         key: KeyNo,
         window: Window,
-        actor: Actor,
+        actor: ReplicaIndex,
         id: ReplicaId,
-        wanted: Wanted,
+        wanted: RequestParams,
         now: Timestamp,
     ) {
         let state = &mut self.limits.keys[key];
         let Some(account) = state.open.get_mut(&window.number()) else { return };
-        account.question(actor).asked(now.unix_ms());
+        account.request_state(actor).mark_sent(now.unix_ms());
         let request = RightsRequest {
             key: account.key,
             window: window.id(),
-            seq: self.sending.next_seq(),
+            seq: self.outbox.next_seq(),
             need: wanted.need,
             want: wanted.want.max(wanted.need),
             kind: wanted.kind,
@@ -404,35 +412,43 @@ impl Ledger {
             Some(class) => Message::RequestFor(class, request),
             None => Message::Request(request),
         };
-        self.sending.send(Target::Replica(id), message);
+        self.outbox.send(Target::Replica(id), message);
     }
 
     /// Returns whether a rights request for this window was sent to a peer less than two round trips ago and is still
     /// outstanding.
-    fn is_being_asked(&self, key: KeyNo, window: Window, actor: Actor, id: ReplicaId, now: Timestamp) -> bool {
+    fn has_outstanding_request(
+        &self,
+        key: KeyNo,
+        window: Window,
+        actor: ReplicaIndex,
+        id: ReplicaId,
+        now: Timestamp,
+    ) -> bool {
         let account = self.limits.keys[key].open.get(&window.number());
-        let question = account.and_then(|account| account.questions.get(&actor));
-        question.is_some_and(|question| question.open_for_ms(self.patience_ms(id), now.unix_ms()) > 0)
+        let exchange = account.and_then(|account| account.requests.get(&actor));
+        exchange.is_some_and(|exchange| exchange.open_for_ms(self.reply_timeout_ms(id), now.unix_ms()) > 0)
     }
 
     /// Returns how long to wait for a peer's reply.
-    fn patience_ms(&self, id: ReplicaId) -> u64 {
+    fn reply_timeout_ms(&self, id: ReplicaId) -> u64 {
         let rtt_ms = self.peers.get(id).map_or(5, |peer| peer.rtt_ms);
         (2 * rtt_ms).clamp(2, 100)
     }
 
     /// Returns the time until all outstanding rights requests for a quota have timed out.
-    fn slowest_asked(&self, key: KeyNo, now: Timestamp) -> Duration {
+    fn longest_reply_wait(&self, key: KeyNo, now: Timestamp) -> Duration {
         let window = self.limits.keys[key].window_at(now);
         let account = self.limits.keys[key].open.get(&window.number());
-        let questions = account.into_iter().flat_map(|account| account.questions.values());
-        let slowest = questions
-            .map(|question| question.open_for_ms(self.patience_ms(self.actors.id_of(question.peer)), now.unix_ms()));
+        let exchanges = account.into_iter().flat_map(|account| account.requests.values());
+        let slowest = exchanges.map(|exchange| {
+            exchange.open_for_ms(self.reply_timeout_ms(self.actors.id_of(exchange.peer)), now.unix_ms())
+        });
         Duration::from_millis(slowest.max().unwrap_or(0))
     }
 
     /// Returns how many rights to grant for a peer's request.
-    fn generosity(
+    fn amount_to_grant(
         &self,
         key: KeyNo,
         window: Window,
@@ -443,7 +459,7 @@ impl Ledger {
     ) -> u64 {
         let state = &self.limits.keys[key];
         let owned = state.owned(window.number());
-        if owned <= 0 || !self.limits.may_give(key, window, now) {
+        if owned <= 0 || !self.limits.may_transfer(key, window, now) {
             return 0;
         }
         let owned = owned as u64;
@@ -452,8 +468,8 @@ impl Ledger {
             return request.need.min(owned);
         }
         let owned =
-            if state.ring.has_classes() { owned.min(state.open_to(class, window.number(), now)) } else { owned };
-        if let Some(own) = self.waiting.waited_ms(state.limit, class, self.time.clock) {
+            if state.ring.has_classes() { owned.min(state.available_to(class, window.number(), now)) } else { owned };
+        if let Some(own) = self.queues.waited_ms(state.limit, class, self.time.clock) {
             let older = (request.waiting_ms, std::cmp::Reverse(from)) > (own, std::cmp::Reverse(self.roster.me()));
             if request.kind != RequestKind::Parked || !older || self.keeps_for_burst(state.limit, class, own) {
                 return 0;

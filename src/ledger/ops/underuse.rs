@@ -4,7 +4,7 @@
 
 use super::rollover::closes;
 use crate::ledger::Ledger;
-use crate::ledger::queue::Ask;
+use crate::ledger::queue::AdmissionRequest;
 use crate::ledger::windows::account::Account;
 use crate::quota::{KeyNo, LimitId, LimitNo, Timestamp, Unit};
 
@@ -28,7 +28,7 @@ impl Ledger {
     }
 
     /// Marks the current window as full for each token quota that cannot fit the request.
-    pub(in crate::ledger) fn mark_full(&mut self, limit: LimitNo, ask: &Ask, now: Timestamp) {
+    pub(in crate::ledger) fn mark_full(&mut self, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
             let state = &mut self.limits.keys[key];
@@ -37,7 +37,7 @@ impl Ledger {
             if unit == Unit::Requests || state.carry.is_some() {
                 continue;
             }
-            let is_short = state.balance_of(ask.class, number, now) < ask.claim.amount(unit) as i64;
+            let is_short = state.balance_of(request.class, number, now) < request.claim.amount(unit) as i64;
             if let Some(account) = state.open.get_mut(&number).filter(|account| is_short && !account.was_full) {
                 account.was_full = u128::from(account.used(&state.ring)) * 100 >= capacity(account) * FULL_PERCENT;
             }
@@ -50,7 +50,7 @@ impl Ledger {
         let state = &self.limits.keys[key];
         let settled = state.open.values().filter(|account| {
             let end = account.window.end();
-            let closes = closes(account.window, state.slices.reach);
+            let closes = closes(account.window, state.slices.settle_slices);
             // For a one-minute window, this range starts 30 s after the window's end.
             (end.plus(closes.since(end) / 4)..closes).contains(&now)
         });

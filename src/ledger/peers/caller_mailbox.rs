@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ledger::message::caller_update::Totals;
+use crate::ledger::message::caller_update::CallerUpdate;
 use crate::ledger::message::{ReplicaId, Seat};
 use crate::ledger::roster::{Leaving, Seats};
 use crate::quota::{EPSILON, Grid, Timestamp, WindowLength};
 
 /// The first wire version that supports [`Totals`].
-const TOLD_FROM: u8 = 3;
+const MIN_WIRE_VERSION: u8 = 3;
 
 /// Maximum number of queued incoming messages. The limiter reads them as soon as the frame is handled.
-const MAX_HEARD: usize = 1 << 16;
+const MAX_INBOX: usize = 1 << 16;
 
 /// Maximum number of departed replicas whose share assignments are stored: enough for a fleet of 300 that is replaced
 /// 13 times a day.
@@ -30,14 +30,14 @@ const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
 
 /// Incoming and delayed outgoing messages about per-caller limits, and the state of handoffs.
 #[derive(Debug, Default)]
-pub(in crate::ledger) struct Post {
+pub(in crate::ledger) struct CallerMailbox {
     /// Whether each peer supports [`Totals`]. A peer is missing until that is known.
     reads: BTreeMap<ReplicaId, bool>,
     /// Whether this replica is set to use an older wire version, without per-caller limits.
-    is_mute: bool,
-    heard: Vec<(ReplicaId, Totals)>,
+    is_disabled: bool,
+    inbox: Vec<(ReplicaId, CallerUpdate)>,
     /// Non-urgent updates, sent with the next message to each replica or at the next tick.
-    unhurried: BTreeMap<ReplicaId, Vec<Totals>>,
+    delayed: BTreeMap<ReplicaId, Vec<CallerUpdate>>,
     /// When the limiter next has to process waiting per-caller requests.
     due: Option<Timestamp>,
     /// Whether a tick has passed that the limiter has not yet processed.
@@ -47,20 +47,20 @@ pub(in crate::ledger) struct Post {
     /// The share assignments that were handed off to this replica.
     seats: Arc<Seats>,
     /// The handoff target of each departed replica, as reported by the targets.
-    heirs: BTreeMap<ReplicaId, ReplicaId>,
+    handoff_targets: BTreeMap<ReplicaId, ReplicaId>,
     /// The peers that have reported which departed replicas they took over.
-    have_told: BTreeSet<ReplicaId>,
+    reported_takeovers: BTreeSet<ReplicaId>,
     /// This replica's own handoff, once it is leaving.
     leaving: Option<Arc<Leaving>>,
     /// Whether the handoff target has received the whole handoff.
     has_handed_over: bool,
 }
 
-impl Post {
+impl CallerMailbox {
     /// Records the newest wire version that this replica and each peer support.
     pub(in crate::ledger) fn set_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
-        self.is_mute = own < TOLD_FROM;
-        let announced = others.iter().map(|(id, version)| (*id, *version >= TOLD_FROM));
+        self.is_disabled = own < MIN_WIRE_VERSION;
+        let announced = others.iter().map(|(id, version)| (*id, *version >= MIN_WIRE_VERSION));
         // A peer that has sent a per-caller message supports them, even if it has not announced its version yet.
         let known = std::mem::take(&mut self.reads).into_iter().filter(|(_, reads)| *reads);
         self.reads = known.chain(announced).collect();
@@ -68,28 +68,28 @@ impl Post {
 
     /// Returns whether this replica takes part in per-caller limits.
     pub(in crate::ledger) const fn takes_part(&self) -> bool {
-        !self.is_mute
+        !self.is_disabled
     }
 
     /// Returns whether a peer supports [`Totals`], or `None` if that is not known yet.
-    pub(in crate::ledger) fn is_read_by(&self, id: ReplicaId) -> Option<bool> {
+    pub(in crate::ledger) fn is_supported_by(&self, id: ReplicaId) -> Option<bool> {
         self.reads.get(&id).copied()
     }
 
     /// Registers the window layout of a per-caller limit.
-    pub(in crate::ledger) fn count_window(&mut self, window: Grid) {
+    pub(in crate::ledger) fn register_window(&mut self, window: Grid) {
         if !self.windows.contains(&window) && self.windows.len() < MAX_GRIDS {
             self.windows.push(window);
         }
     }
 
     /// Returns whether any per-caller limit is registered.
-    pub(in crate::ledger) const fn has_templates(&self) -> bool {
+    pub(in crate::ledger) const fn has_caller_limits(&self) -> bool {
         !self.windows.is_empty()
     }
 
     /// Returns the start of the current window for each registered window layout.
-    pub(in crate::ledger) fn running(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
+    pub(in crate::ledger) fn current_starts(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> {
         self.windows.iter().map(move |window| window.window_at(now).start())
     }
 
@@ -103,7 +103,7 @@ impl Post {
     }
 
     /// Stores a share assignment that a leaving replica hands off. Returns whether it is new.
-    pub(in crate::ledger) fn hear_seat(&mut self, from: ReplicaId, seat: Arc<Seat>) -> bool {
+    pub(in crate::ledger) fn receive_seat(&mut self, from: ReplicaId, seat: Arc<Seat>) -> bool {
         let is_new = seat.number < Seat::MOST
             && self.seats.get(&from).is_none_or(|seats| !seats.contains_key(&seat.number))
             && (self.seats.contains_key(&from) || self.seats.len() < MAX_LEAVERS);
@@ -134,31 +134,31 @@ impl Post {
     }
 
     /// Records the handoff target of a departed replica.
-    pub(in crate::ledger) fn note_heir(&mut self, of: ReplicaId, heir: ReplicaId) {
-        self.heirs.insert(of, heir);
+    pub(in crate::ledger) fn set_handoff_target(&mut self, of: ReplicaId, heir: ReplicaId) {
+        self.handoff_targets.insert(of, heir);
     }
 
     /// Returns the handoff target of each departed replica.
-    pub(in crate::ledger) const fn heirs(&self) -> &BTreeMap<ReplicaId, ReplicaId> {
-        &self.heirs
+    pub(in crate::ledger) const fn handoff_targets(&self) -> &BTreeMap<ReplicaId, ReplicaId> {
+        &self.handoff_targets
     }
 
     /// Drops the state of replicas that are no longer on the roster.
-    pub(in crate::ledger) fn keep(&mut self, is_known: impl Fn(ReplicaId) -> bool) {
-        self.heirs.retain(|of, _| is_known(*of));
+    pub(in crate::ledger) fn retain_known(&mut self, is_known: impl Fn(ReplicaId) -> bool) {
+        self.handoff_targets.retain(|of, _| is_known(*of));
         self.reads.retain(|id, _| is_known(*id));
-        self.have_told.retain(|id| is_known(*id));
+        self.reported_takeovers.retain(|id| is_known(*id));
     }
 
     /// Records that a peer has reported which departed replicas it took over.
-    pub(in crate::ledger) fn note_told(&mut self, from: ReplicaId) {
+    pub(in crate::ledger) fn mark_takeovers_reported(&mut self, from: ReplicaId) {
         self.reads.insert(from, true);
-        self.have_told.insert(from);
+        self.reported_takeovers.insert(from);
     }
 
     /// Returns whether a peer has reported which departed replicas it took over.
-    pub(in crate::ledger) fn has_told(&self, id: ReplicaId) -> bool {
-        self.have_told.contains(&id)
+    pub(in crate::ledger) fn has_reported_takeovers(&self, id: ReplicaId) -> bool {
+        self.reported_takeovers.contains(&id)
     }
 
     /// Returns this replica's handoff, once it has been decided.
@@ -173,24 +173,24 @@ impl Post {
 
     /// Returns whether the handoff is complete, or there is nothing to hand off.
     pub(in crate::ledger) const fn has_handed_over(&self) -> bool {
-        self.has_handed_over || !self.has_templates()
+        self.has_handed_over || !self.has_caller_limits()
     }
 
     /// Records whether the handoff target has received the whole handoff.
-    pub(in crate::ledger) const fn note_handed_over(&mut self, all: bool) {
+    pub(in crate::ledger) const fn set_handed_over(&mut self, all: bool) {
         self.has_handed_over = all;
     }
 
     /// Queues a peer's update for the limiter. It is dropped if the queue is full.
-    pub(in crate::ledger) fn hear(&mut self, from: ReplicaId, totals: Totals) {
-        if self.heard.len() < MAX_HEARD {
-            self.heard.push((from, totals));
+    pub(in crate::ledger) fn receive(&mut self, from: ReplicaId, update: CallerUpdate) {
+        if self.inbox.len() < MAX_INBOX {
+            self.inbox.push((from, update));
         }
     }
 
     /// Returns the updates received since the last call.
-    pub(in crate::ledger) fn take_heard(&mut self) -> Vec<(ReplicaId, Totals)> {
-        std::mem::take(&mut self.heard)
+    pub(in crate::ledger) fn take_received(&mut self) -> Vec<(ReplicaId, CallerUpdate)> {
+        std::mem::take(&mut self.inbox)
     }
 
     /// Returns when the limiter next has to process waiting per-caller requests.
@@ -204,20 +204,20 @@ impl Post {
     }
 
     /// Delays an update until the next message to the same replica, or the next tick.
-    pub(in crate::ledger) fn delay(&mut self, to: ReplicaId, totals: Totals) {
-        self.unhurried.entry(to).or_default().push(totals);
+    pub(in crate::ledger) fn delay(&mut self, to: ReplicaId, update: CallerUpdate) {
+        self.delayed.entry(to).or_default().push(update);
     }
 
     /// Removes and returns the delayed updates for a replica.
-    pub(in crate::ledger) fn take_delayed(&mut self, to: ReplicaId) -> Vec<Totals> {
-        self.unhurried.remove(&to).unwrap_or_default()
+    pub(in crate::ledger) fn take_delayed(&mut self, to: ReplicaId) -> Vec<CallerUpdate> {
+        self.delayed.remove(&to).unwrap_or_default()
     }
 
     /// Records that a tick has passed, and removes and returns all delayed updates.
-    pub(in crate::ledger) fn tick(&mut self) -> Vec<(ReplicaId, Totals)> {
-        self.has_ticked = self.has_templates();
-        let delayed = std::mem::take(&mut self.unhurried).into_iter();
-        delayed.flat_map(|(to, all)| all.into_iter().map(move |totals| (to, totals))).collect()
+    pub(in crate::ledger) fn tick(&mut self) -> Vec<(ReplicaId, CallerUpdate)> {
+        self.has_ticked = self.has_caller_limits();
+        let delayed = std::mem::take(&mut self.delayed).into_iter();
+        delayed.flat_map(|(to, all)| all.into_iter().map(move |update| (to, update))).collect()
     }
 
     /// Returns whether a tick has passed since the last call.
@@ -226,7 +226,7 @@ impl Post {
     }
 
     /// Schedules a wake-up no later than `due`. Returns whether that moved the wake-up earlier.
-    pub(in crate::ledger) fn come_back(&mut self, due: Option<Timestamp>) -> bool {
+    pub(in crate::ledger) fn schedule_wakeup(&mut self, due: Option<Timestamp>) -> bool {
         let known = self.due;
         self.due = known.into_iter().chain(due).min();
         self.due != known

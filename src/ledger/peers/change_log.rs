@@ -2,32 +2,32 @@
 
 use std::collections::VecDeque;
 
-use super::index::Actor;
+use super::index::ReplicaIndex;
 use crate::quota::KeyNo;
 
 /// Capacity of the log: 0.1 MB. A fleet of ten that changes 30 rows per tick needs 1,000 entries until each peer has
 /// had its turn. A change that is evicted before it is relayed reaches the peer through the periodic resend of all
 /// rows, or through anti-entropy gossip (chitchat).
-const REMEMBERED: usize = 4_096;
+const CAPACITY: usize = 4_096;
 
 /// Identifies a row: one replica's account in one window of one quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::ledger) struct RowAt {
+pub(in crate::ledger) struct RowId {
     pub(in crate::ledger) key: KeyNo,
     pub(in crate::ledger) window: u64,
-    pub(in crate::ledger) actor: Actor,
+    pub(in crate::ledger) actor: ReplicaIndex,
 }
 
 /// A bounded log of the latest row changes, oldest first.
 #[derive(Debug)]
-pub(in crate::ledger) struct Changes {
+pub(in crate::ledger) struct ChangeLog {
     /// The sequence number of the latest change.
     latest: u64,
-    rows: VecDeque<RowAt>,
+    rows: VecDeque<RowId>,
 }
 
-impl Changes {
-    pub(in crate::ledger) const fn none() -> Self {
+impl ChangeLog {
+    pub(in crate::ledger) const fn new() -> Self {
         Self { latest: 0, rows: VecDeque::new() }
     }
 
@@ -37,8 +37,8 @@ impl Changes {
     }
 
     /// Appends a change and returns its sequence number.
-    pub(in crate::ledger) fn note(&mut self, row: RowAt) -> u64 {
-        if self.rows.len() == REMEMBERED {
+    pub(in crate::ledger) fn record(&mut self, row: RowId) -> u64 {
+        if self.rows.len() == CAPACITY {
             self.rows.pop_front();
         }
         self.rows.push_back(row);
@@ -47,7 +47,7 @@ impl Changes {
     }
 
     /// Returns the logged changes with a sequence number above `change`, each with its number.
-    pub(in crate::ledger) fn after(&self, change: u64) -> impl Iterator<Item = (u64, RowAt)> + '_ {
+    pub(in crate::ledger) fn after(&self, change: u64) -> impl Iterator<Item = (u64, RowId)> + '_ {
         let first = self.latest + 1 - self.rows.len() as u64;
         let skipped = (change + 1).saturating_sub(first) as usize;
         (first..).zip(self.rows.iter().copied()).skip(skipped)

@@ -35,13 +35,13 @@ impl Configuration {
 
 /// The advertised configurations of this replica and its peers.
 #[derive(Debug, Default)]
-pub(in crate::ledger) struct Configured {
+pub(in crate::ledger) struct PeerConfigs {
     own: BTreeMap<u8, u32>,
     /// Each distinct configuration, and the peers that advertise it. Usually all peers have the same one.
-    answers: Vec<(Configuration, BTreeSet<ReplicaId>)>,
+    configs: Vec<(Configuration, BTreeSet<ReplicaId>)>,
 }
 
-impl Configured {
+impl PeerConfigs {
     /// Sets this replica's quotas. `keys` must be sorted.
     pub(in crate::ledger) fn set_own(&mut self, keys: impl Iterator<Item = Key>) {
         let mut parts = BTreeMap::<u8, StableHash>::new();
@@ -60,8 +60,8 @@ impl Configured {
 
     /// Returns the parts in which this replica and a peer selected by `counts` both have quotas, but different ones.
     pub(in crate::ledger) fn differing(&self, counts: impl Fn(&ReplicaId) -> bool) -> BTreeSet<u8> {
-        let answers = self.answers.iter().filter(|(_, peers)| peers.iter().any(&counts));
-        answers
+        let configs = self.configs.iter().filter(|(_, peers)| peers.iter().any(&counts));
+        configs
             .flat_map(|(theirs, _)| &theirs.parts)
             .filter(|(part, hash)| self.own.get(*part).is_some_and(|own| own != *hash))
             .map(|(part, _)| *part)
@@ -70,7 +70,7 @@ impl Configured {
 
     /// Returns the configuration that a peer advertised, if any.
     pub(in crate::ledger) fn by(&self, peer: ReplicaId) -> Option<&Configuration> {
-        self.answers.iter().find(|(_, peers)| peers.contains(&peer)).map(|(theirs, _)| theirs)
+        self.configs.iter().find(|(_, peers)| peers.contains(&peer)).map(|(theirs, _)| theirs)
     }
 
     /// Returns whether a peer's advertised configuration determines all its quotas for this limit.
@@ -80,29 +80,29 @@ impl Configured {
     }
 
     /// Returns each distinct configuration, and the peers that advertise it.
-    pub(in crate::ledger) fn answers(&self) -> impl Iterator<Item = (&Configuration, &BTreeSet<ReplicaId>)> {
-        self.answers.iter().map(|(theirs, peers)| (theirs, peers))
+    pub(in crate::ledger) fn configs(&self) -> impl Iterator<Item = (&Configuration, &BTreeSet<ReplicaId>)> {
+        self.configs.iter().map(|(theirs, peers)| (theirs, peers))
     }
 
     /// Returns whether configurations are stored for the maximum number of peers.
-    pub(in crate::ledger) fn is_crowded(&self) -> bool {
-        self.answers.iter().map(|(_, peers)| peers.len()).sum::<usize>() >= MAX_MEMBERS
+    pub(in crate::ledger) fn is_full(&self) -> bool {
+        self.configs.iter().map(|(_, peers)| peers.len()).sum::<usize>() >= MAX_MEMBERS
     }
 
     /// Replaces a peer's configuration, and drops those of other peers for which `stays` returns false.
-    pub(in crate::ledger) fn note(
+    pub(in crate::ledger) fn update(
         &mut self,
         from: ReplicaId,
         theirs: Configuration,
         stays: impl Fn(ReplicaId) -> bool,
     ) {
-        self.answers.retain_mut(|(_, peers)| {
+        self.configs.retain_mut(|(_, peers)| {
             peers.retain(|peer| *peer != from && stays(*peer));
             !peers.is_empty()
         });
-        match self.answers.iter().position(|(known, _)| *known == theirs) {
-            Some(place) => drop(self.answers[place].1.insert(from)),
-            None if self.answers.len() < MAX_MEMBERS => self.answers.push((theirs, [from].into())),
+        match self.configs.iter().position(|(known, _)| *known == theirs) {
+            Some(index) => drop(self.configs[index].1.insert(from)),
+            None if self.configs.len() < MAX_MEMBERS => self.configs.push((theirs, [from].into())),
             None => {}
         }
     }

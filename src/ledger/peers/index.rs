@@ -8,58 +8,58 @@ use crate::ledger::message::ReplicaId;
 
 /// Maximum number of distinct replicas over a ledger's lifetime. Replacing 65,535 pods takes years. Rows from further
 /// replicas are ignored.
-const MAX_ACTORS: usize = u16::MAX as usize;
+const MAX_REPLICAS: usize = u16::MAX as usize;
 
 /// A replica's index within one ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Actor(pub(crate) u16);
+pub(crate) struct ReplicaIndex(pub(crate) u16);
 
-impl Actor {
+impl ReplicaIndex {
     /// This replica.
     pub(crate) const ME: Self = Self(0);
 }
 
 /// Two-way mapping between replica ids and indices, for every replica seen so far.
 #[derive(Debug)]
-pub(in crate::ledger) struct Actors {
+pub(in crate::ledger) struct ReplicaIndices {
     ids: Vec<ReplicaId>,
-    numbers: BTreeMap<ReplicaId, Actor>,
+    numbers: BTreeMap<ReplicaId, ReplicaIndex>,
 }
 
-impl Actors {
+impl ReplicaIndices {
     /// Creates a mapping that contains only this replica.
     pub(in crate::ledger) fn alone(me: ReplicaId) -> Self {
-        Self { ids: vec![me], numbers: BTreeMap::from([(me, Actor::ME)]) }
+        Self { ids: vec![me], numbers: BTreeMap::from([(me, ReplicaIndex::ME)]) }
     }
 
     /// Changes this replica's id.
     pub(in crate::ledger) fn rename_me(&mut self, me: ReplicaId) {
         self.ids[0] = me;
-        self.numbers.retain(|_, actor| *actor != Actor::ME);
-        self.numbers.insert(me, Actor::ME);
+        self.numbers.retain(|_, actor| *actor != ReplicaIndex::ME);
+        self.numbers.insert(me, ReplicaIndex::ME);
     }
 
     /// Returns a replica's index, assigning one if needed. `None` if the indices are exhausted.
-    pub(in crate::ledger) fn number(&mut self, id: ReplicaId) -> Option<Actor> {
+    pub(in crate::ledger) fn number(&mut self, id: ReplicaId) -> Option<ReplicaIndex> {
         if let Some(actor) = self.numbers.get(&id) {
             return Some(*actor);
         }
-        if self.ids.len() >= MAX_ACTORS {
+        if self.ids.len() >= MAX_REPLICAS {
             return None;
         }
-        let actor = Actor(self.ids.len() as u16);
+        let actor = ReplicaIndex(self.ids.len() as u16);
         self.ids.push(id);
         self.numbers.insert(id, actor);
         Some(actor)
     }
 
     /// Returns a replica's index, if it has one.
-    pub(in crate::ledger) fn known(&self, id: ReplicaId) -> Option<Actor> {
+    pub(in crate::ledger) fn known(&self, id: ReplicaId) -> Option<ReplicaIndex> {
         self.numbers.get(&id).copied()
     }
 
     /// Returns the id of the replica with this index.
-    pub(in crate::ledger) fn id_of(&self, actor: Actor) -> ReplicaId {
+    pub(in crate::ledger) fn id_of(&self, actor: ReplicaIndex) -> ReplicaId {
         self.ids[usize::from(actor.0)]
     }
 }

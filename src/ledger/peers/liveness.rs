@@ -24,7 +24,7 @@ const REJECTED_FOR: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::ledger) struct Peer {
     /// When its last frame arrived.
-    pub(in crate::ledger) heard: Timestamp,
+    pub(in crate::ledger) last_seen: Timestamp,
     /// When we sent the latest frame that it has echoed back.
     pub(in crate::ledger) echo: Timestamp,
     pub(in crate::ledger) rtt_ms: u64,
@@ -65,11 +65,11 @@ impl Peers {
     pub(in crate::ledger) fn handle_contact(&mut self, contact: Contact, time: Time) {
         let Time { now, clock, .. } = time;
         if !self.by_id.contains_key(&contact.from) && self.by_id.len() >= MAX_MEMBERS {
-            let stalest = self.by_id.iter().min_by_key(|(_, peer)| peer.heard).map(|(id, _)| *id);
+            let stalest = self.by_id.iter().min_by_key(|(_, peer)| peer.last_seen).map(|(id, _)| *id);
             stalest.and_then(|id| self.by_id.remove(&id));
         }
         let peer = self.by_id.entry(contact.from).or_default();
-        peer.heard = now;
+        peer.last_seen = now;
         peer.contact = Some(contact);
         if let Some(echo) = contact.echo.filter(|echo| *echo <= now) {
             let is_new = echo > peer.echo;
@@ -102,25 +102,25 @@ impl Peers {
     }
 
     /// Returns whether frames have recently passed in both directions between this replica and a peer.
-    pub(in crate::ledger) fn is_heard(&self, id: ReplicaId, now: Timestamp, time: Time) -> bool {
+    pub(in crate::ledger) fn is_reachable(&self, id: ReplicaId, now: Timestamp, time: Time) -> bool {
         let Some(peer) = self.by_id.get(&id) else { return false };
-        let least = (time.interval * REACHABLE_TICKS).max(Duration::from_millis(300));
-        let silence = least + Duration::from_millis(4 * peer.rtt_ms);
+        let min_timeout = (time.interval * REACHABLE_TICKS).max(Duration::from_millis(300));
+        let timeout = min_timeout + Duration::from_millis(4 * peer.rtt_ms);
         // The echo is a raw reading of our clock, which may have stepped backwards, so compare it with the raw clock.
-        let unheard = time.clock.min(now).since(peer.echo);
-        now.since(peer.heard) < silence && unheard < silence * 2
+        let echo_age = time.clock.min(now).since(peer.echo);
+        now.since(peer.last_seen) < timeout && echo_age < timeout * 2
     }
 
     /// Returns whether a frame arrived from a peer within the last twelve ticks, whether or not it receives ours.
-    pub(in crate::ledger) fn was_heard_lately(&self, id: ReplicaId, time: Time) -> bool {
-        self.by_id.get(&id).is_some_and(|peer| time.now.since(peer.heard) < time.interval * REACHABLE_TICKS * 2)
+    pub(in crate::ledger) fn was_seen_recently(&self, id: ReplicaId, time: Time) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| time.now.since(peer.last_seen) < time.interval * REACHABLE_TICKS * 2)
     }
 
     /// Compares this clock and those of all reachable peers that are not `gone` with their median. Returns this clock's
     /// offset from the median in milliseconds. `None` if there are fewer than two peers, because it is then impossible
     /// to tell which clock is wrong.
     pub(in crate::ledger) fn compare_clocks(&mut self, time: Time, gone: impl Fn(ReplicaId) -> bool) -> Option<i64> {
-        let fresh = self.by_id.iter().filter(|(id, _)| self.is_heard(**id, time.now, time) && !gone(**id));
+        let fresh = self.by_id.iter().filter(|(id, _)| self.is_reachable(**id, time.now, time) && !gone(**id));
         let mut skews: Vec<i64> = fresh.map(|(_, peer)| peer.skew_ms).chain([0]).collect();
         skews.sort_unstable();
         let middle = skews.len() / 2;
@@ -129,9 +129,9 @@ impl Peers {
             odd if odd % 2 == 1 => Some(skews[middle]),
             _ => Some(i64::midpoint(skews[middle - 1], skews[middle])),
         };
-        let most = EPSILON.as_millis() as u64;
+        let tolerance = EPSILON.as_millis() as u64;
         self.clocks_off =
-            median.map_or(0, |right| skews.iter().filter(|skew| i64::abs_diff(**skew, right) > most).count());
+            median.map_or(0, |right| skews.iter().filter(|skew| i64::abs_diff(**skew, right) > tolerance).count());
         median.map(i64::wrapping_neg)
     }
 

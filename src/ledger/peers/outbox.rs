@@ -2,57 +2,57 @@
 
 use std::collections::VecDeque;
 
-use super::change_log::{Changes, RowAt};
-use super::index::Actor;
+use super::change_log::{ChangeLog, RowId};
+use super::index::ReplicaIndex;
 use crate::ledger::message::{Message, Target, Transmit};
 use crate::quota::KeyNo;
 
 /// Maximum number of roster entries sent per tick when the roster is large, at 70 bytes each. A peer that waits for an
 /// acknowledgement gets it immediately, and the other changes as the budget allows.
-const ROSTER_ROOM: usize = 4_096;
+const ROSTER_BUDGET: usize = 4_096;
 
 /// Outgoing messages and the state that paces them.
 #[derive(Debug)]
-pub(in crate::ledger) struct Sending {
-    outbox: VecDeque<Transmit>,
-    pub(in crate::ledger) changes: Changes,
+pub(in crate::ledger) struct SendQueue {
+    queue: VecDeque<Transmit>,
+    pub(in crate::ledger) changes: ChangeLog,
     /// The number of roster entries that may still be sent in this tick.
-    pub(in crate::ledger) roster_room: usize,
+    pub(in crate::ledger) roster_budget: usize,
     /// The quota whose rows are published first at the next tick.
     pub(in crate::ledger) next_published: KeyNo,
     /// The number of ticks needed to publish every quota once, as computed at the last tick.
     pub(in crate::ledger) rounds: u32,
     /// The next row in the periodic resend of all rows, changed or not.
-    pub(in crate::ledger) next_resent: RowAt,
+    pub(in crate::ledger) next_resent: RowId,
     last_seq: u64,
 }
 
-impl Sending {
-    pub(in crate::ledger) const fn nothing() -> Self {
+impl SendQueue {
+    pub(in crate::ledger) const fn new() -> Self {
         Self {
-            outbox: VecDeque::new(),
-            changes: Changes::none(),
-            roster_room: ROSTER_ROOM,
+            queue: VecDeque::new(),
+            changes: ChangeLog::new(),
+            roster_budget: ROSTER_BUDGET,
             next_published: KeyNo::FIRST,
             rounds: 1,
-            next_resent: RowAt { key: KeyNo::FIRST, window: 0, actor: Actor::ME },
+            next_resent: RowId { key: KeyNo::FIRST, window: 0, actor: ReplicaIndex::ME },
             last_seq: 0,
         }
     }
 
     /// Queues a message for sending.
     pub(in crate::ledger) fn send(&mut self, to: Target, message: Message) {
-        self.outbox.push_back(Transmit { to, message });
+        self.queue.push_back(Transmit { to, message });
     }
 
     /// Removes and returns the oldest queued message.
     pub(in crate::ledger) fn next(&mut self) -> Option<Transmit> {
-        self.outbox.pop_front()
+        self.queue.pop_front()
     }
 
     /// Returns whether the queue is empty.
     pub(in crate::ledger) fn is_empty(&self) -> bool {
-        self.outbox.is_empty()
+        self.queue.is_empty()
     }
 
     /// Returns the next sequence number for a rights request.
@@ -62,7 +62,7 @@ impl Sending {
     }
 
     /// Resets the budget of roster entries for a new tick.
-    pub(in crate::ledger) const fn renew_roster_room(&mut self) {
-        self.roster_room = ROSTER_ROOM;
+    pub(in crate::ledger) const fn reset_roster_budget(&mut self) {
+        self.roster_budget = ROSTER_BUDGET;
     }
 }

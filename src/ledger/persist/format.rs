@@ -22,7 +22,7 @@ const MAGIC: [u8; 8] = *b"quotum\r\n";
 /// The format version. There has been only one.
 const VERSION: u64 = 1;
 
-const CENSUS: u64 = 16;
+const MEMBER_COUNT_TAG: u64 = 16;
 
 /// The machine's boot id. After a reboot the file may overstate the remaining rights, because pages that had not
 /// reached the disk are lost.
@@ -66,20 +66,20 @@ impl Saved {
     /// Parses a state file. Returns `None` if its header is invalid or was written during a boot other than `boot`.
     pub fn read(bytes: &[u8], boot: Boot) -> Option<Self> {
         let (parts, _) = bytes.as_chunks::<PART>();
-        let [magic, version, low, high, frozen, count, ..] = opened(0, parts.first()?)?;
-        if [magic, version, low, high] != head_of(boot) {
+        let [magic, version, low, high, frozen, count, ..] = decode_record(0, parts.first()?)?;
+        if [magic, version, low, high] != header_prefix(boot) {
             return None;
         }
         let count = usize::try_from(count).ok()?;
         let is_whole = (1..=parts.len()).contains(&count);
         let mut saved = Self { frozen: Timestamp::from_unix_ms(frozen), is_whole, ..Self::default() };
-        for (place, part) in parts.iter().enumerate().take(count).skip(1) {
-            match opened(place, part) {
-                Some([replicas, _, start, _, _, _, CENSUS, _]) if replicas > 0 => {
-                    saved.census.push((place, Timestamp::from_unix_ms(start), replicas));
+        for (index, part) in parts.iter().enumerate().take(count).skip(1) {
+            match decode_record(index, part) {
+                Some([replicas, _, start, _, _, _, MEMBER_COUNT_TAG, _]) if replicas > 0 => {
+                    saved.census.push((index, Timestamp::from_unix_ms(start), replicas));
                 }
-                Some(words) => match Rights::of(words) {
-                    Some(rights) => saved.rights.push((place, rights)),
+                Some(words) => match Rights::from_words(words) {
+                    Some(rights) => saved.rights.push((index, rights)),
                     None => saved.is_whole = false,
                 },
                 None => saved.is_whole = false,
@@ -90,12 +90,12 @@ impl Saved {
 
     /// Returns the contents of a new state file, in which nothing is allocated.
     pub(crate) fn initial(boot: Boot) -> [u8; PART] {
-        head(boot, Timestamp::ZERO, 1)
+        encode_header(boot, Timestamp::ZERO, 1)
     }
 
     /// Returns whether `bytes` begin with an intact header of a known version, from any boot.
     pub(crate) fn is_readable(bytes: &[u8]) -> bool {
-        let first = bytes.first_chunk().and_then(|part| opened(0, part));
+        let first = bytes.first_chunk().and_then(|part| decode_record(0, part));
         first.is_some_and(|words| words[..2] == [u64::from_le_bytes(MAGIC), VERSION])
     }
 
@@ -107,35 +107,35 @@ impl Saved {
 }
 
 /// Encodes the header of a file with this many records.
-pub(in crate::ledger) fn head(boot: Boot, frozen: Timestamp, parts: usize) -> [u8; PART] {
-    let [magic, version, low, high] = head_of(boot);
-    sealed(0, [magic, version, low, high, frozen.unix_ms(), parts as u64, 0, 0])
+pub(in crate::ledger) fn encode_header(boot: Boot, frozen: Timestamp, parts: usize) -> [u8; PART] {
+    let [magic, version, low, high] = header_prefix(boot);
+    encode_record(0, [magic, version, low, high, frozen.unix_ms(), parts as u64, 0, 0])
 }
 
 /// Encodes the member count of the windows that begin at `start`.
-pub(in crate::ledger) fn census(place: usize, start: Timestamp, replicas: u64) -> [u8; PART] {
-    sealed(place, [replicas, 0, start.unix_ms(), 0, 0, 0, CENSUS, 0])
+pub(in crate::ledger) fn census(index: usize, start: Timestamp, replicas: u64) -> [u8; PART] {
+    encode_record(index, [replicas, 0, start.unix_ms(), 0, 0, 0, MEMBER_COUNT_TAG, 0])
 }
 
 /// Encodes an empty record: zero rights in a window that ended long ago.
-pub(in crate::ledger) fn blank(place: usize) -> [u8; PART] {
-    sealed(place, [0, 0, 0, 0, 0, 0, 1, 0])
+pub(in crate::ledger) fn blank(index: usize) -> [u8; PART] {
+    encode_record(index, [0, 0, 0, 0, 0, 0, 1, 0])
 }
 
-fn head_of(boot: Boot) -> [u64; 4] {
+fn header_prefix(boot: Boot) -> [u64; 4] {
     let halves = boot.as_chunks::<8>().0;
     [u64::from_le_bytes(MAGIC), VERSION, u64::from_le_bytes(halves[0]), u64::from_le_bytes(halves[1])]
 }
 
 impl Rights {
     /// Encodes these rights as the record at this index.
-    pub(in crate::ledger) fn part(&self, place: usize) -> [u8; PART] {
+    pub(in crate::ledger) fn to_record(&self, index: usize) -> [u8; PART] {
         let Self { limit, unit, quota, start, end, dealt, left } = *self;
         let [start, end, dealt] = [start, end, dealt].map(Timestamp::unix_ms);
-        sealed(place, [limit.bits(), quota, start, end, dealt, left, 1 + unit as u64, 0])
+        encode_record(index, [limit.bits(), quota, start, end, dealt, left, 1 + unit as u64, 0])
     }
 
-    fn of([limit, quota, start, end, dealt, left, unit, _]: Words) -> Option<Self> {
+    fn from_words([limit, quota, start, end, dealt, left, unit, _]: Words) -> Option<Self> {
         let unit = *Unit::ALL.get(usize::try_from(unit.checked_sub(1)?).ok()?)?;
         let [start, end, dealt] = [start, end, dealt].map(Timestamp::from_unix_ms);
         (left <= crate::ledger::Quota::MAX_AMOUNT).then_some(Self {
@@ -150,24 +150,24 @@ impl Rights {
     }
 }
 
-fn sealed(place: usize, mut words: Words) -> [u8; PART] {
-    words[7] = check(place, &words);
+fn encode_record(index: usize, mut words: Words) -> [u8; PART] {
+    words[7] = checksum(index, &words);
     let mut part = [0; PART];
     part.as_chunks_mut::<8>().0.iter_mut().zip(words).for_each(|(bytes, word)| *bytes = word.to_le_bytes());
     part
 }
 
 /// Decodes a record into words, if its checksum matches.
-fn opened(place: usize, part: &[u8; PART]) -> Option<Words> {
+fn decode_record(index: usize, part: &[u8; PART]) -> Option<Words> {
     let mut words = [0; PART / 8];
     words.iter_mut().zip(part.as_chunks::<8>().0).for_each(|(word, bytes)| *word = u64::from_le_bytes(*bytes));
-    (words[7] == check(place, &words)).then_some(words)
+    (words[7] == checksum(index, &words)).then_some(words)
 }
 
-fn check(place: usize, words: &Words) -> u64 {
+fn checksum(index: usize, words: &Words) -> u64 {
     let mut hash = StableHash::new();
     words[..7].iter().for_each(|word| hash.write_u64(*word));
-    hash.write_u64(place as u64);
+    hash.write_u64(index as u64);
     hash.finish()
 }
 
@@ -189,7 +189,8 @@ mod tests {
     }
 
     fn bytes() -> Vec<u8> {
-        [head(BOOT, at(60_000), 4), rights(9).part(1), census(2, at(60_000), 3), rights(4).part(3)].concat()
+        [encode_header(BOOT, at(60_000), 4), rights(9).to_record(1), census(2, at(60_000), 3), rights(4).to_record(3)]
+            .concat()
     }
 
     #[test]
@@ -211,13 +212,13 @@ mod tests {
         #[test]
         fn corruption_never_adds_rights(at in 0usize..4 * PART, bit in 0u32..8, cut in 0usize..=4 * PART, moved: bool) {
             let whole = Saved::read(&bytes(), BOOT).expect("the state is valid");
-            let mut harmed = bytes();
-            harmed[at] ^= 1 << bit;
+            let mut corrupted = bytes();
+            corrupted[at] ^= 1 << bit;
             if moved {
-                harmed.copy_within(PART..2 * PART, 3 * PART);
+                corrupted.copy_within(PART..2 * PART, 3 * PART);
             }
-            harmed.truncate(cut);
-            if let Some(saved) = Saved::read(&harmed, BOOT) {
+            corrupted.truncate(cut);
+            if let Some(saved) = Saved::read(&corrupted, BOOT) {
                 prop_assert_eq!(saved.frozen, whole.frozen);
                 prop_assert!(!saved.is_whole, "{:?}", saved);
                 prop_assert!(saved.rights.iter().all(|found| whole.rights.contains(found)), "{:?}", saved);

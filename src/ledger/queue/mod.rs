@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::estimate::{InBurst, Outlook};
-use super::tuning::{MAX_IN_BURST, MAX_PARKED, REVIEW};
+use self::estimate::{BurstWait, UsageEstimate};
+use super::tuning::{MAX_IN_BURST, MAX_QUEUED, REVIEW_INTERVAL};
 use crate::quota::{Claim, ClassNo, Denied, LimitNo, Timestamp, Unit};
-use crate::wallet::{Counter, Edge};
+use crate::wallet::{BoundaryGuard, Counter};
 
 /// The id of a queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,12 +20,12 @@ pub(crate) struct Ticket(u64);
 
 /// A request for admission: its claim and how it may wait.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct AdmissionRequest {
     pub(crate) claim: Claim,
     /// The caller's class.
     pub(crate) class: ClassNo,
     /// The boundary guard. This close to a window boundary, the request must fit in both windows.
-    pub(crate) edge: Edge,
+    pub(crate) edge: BoundaryGuard,
     /// How long it may wait. Zero means not at all.
     pub(crate) wait: Duration,
     /// What it may wait for.
@@ -43,19 +43,19 @@ pub(crate) enum WaitPolicy {
     /// the next window.
     Last,
     /// The request may wait longer in a burst. Once queued, it keeps this policy only if it joined one.
-    Burst(InBurst),
+    Burst(BurstWait),
 }
 
 impl WaitPolicy {
     /// Returns whether this is the caller's last attempt after others.
     pub(crate) const fn is_last(self) -> bool {
-        matches!(self, Self::Last | Self::Burst(InBurst { is_last: true, .. }))
+        matches!(self, Self::Last | Self::Burst(BurstWait { is_last: true, .. }))
     }
 }
 
-impl Ask {
+impl AdmissionRequest {
     /// Returns the request's burst settings, if it may wait in a burst.
-    pub(super) const fn burst(&self) -> Option<&InBurst> {
+    pub(super) const fn burst(&self) -> Option<&BurstWait> {
         match &self.policy {
             WaitPolicy::Burst(burst) => Some(burst),
             _ => None,
@@ -65,20 +65,20 @@ impl Ask {
     /// Returns the same request with the policy that applies outside a burst.
     pub(super) const fn outside_burst(self) -> Self {
         match self.policy {
-            WaitPolicy::Burst(InBurst { is_last: true, .. }) => Self { policy: WaitPolicy::Last, ..self },
+            WaitPolicy::Burst(BurstWait { is_last: true, .. }) => Self { policy: WaitPolicy::Last, ..self },
             WaitPolicy::Burst(_) => Self { policy: WaitPolicy::Tentative, ..self },
             _ => self,
         }
     }
 
     /// Returns the request's expected usage.
-    pub(super) fn likely(&self) -> Claim {
-        self.burst().map_or(self.claim, |burst| burst.outlook.likely)
+    pub(super) fn expected_usage(&self) -> Claim {
+        self.burst().map_or(self.claim, |burst| burst.estimate.likely)
     }
 
     /// Returns the caller's estimate of what requests in flight will refund.
-    pub(super) fn back(&self) -> Claim {
-        self.burst().map_or(Claim::NOTHING, |burst| burst.outlook.back)
+    pub(super) fn expected_refunds(&self) -> Claim {
+        self.burst().map_or(Claim::NOTHING, |burst| burst.estimate.back)
     }
 }
 
@@ -89,36 +89,36 @@ pub(crate) enum Admission {
     Admitted(Timestamp, Arc<[Counter]>),
     /// The request is queued, and [`Ledger::poll_served`](super::Ledger::poll_served) will return the decision. If that
     /// returns this variant again, the caller should supply a fresh usage estimate.
-    Parked(Ticket),
+    Queued(Ticket),
     /// The request was rejected, and nothing was charged.
     Denied(Denied),
 }
 
 /// A request in a queue.
 #[derive(Debug)]
-pub(super) struct Parked {
+pub(super) struct Queued {
     pub(super) ticket: Ticket,
-    pub(super) ask: Ask,
+    pub(super) request: AdmissionRequest,
     /// The wait ends when the clock leaves `since..deadline`, so a clock that steps back cannot prolong it.
     since: Timestamp,
     deadline: Timestamp,
     /// Whether the last burst review predicted that it will not fit.
-    is_doubted: bool,
+    failed_review: bool,
 }
 
 /// The queued requests of one limit.
 #[derive(Debug)]
 struct Queue {
-    parked: VecDeque<Parked>,
+    queued: VecDeque<Queued>,
     /// When to request rights from peers again.
-    ask_again: Timestamp,
+    retry_at: Timestamp,
     /// When to re-evaluate the requests that wait in a burst.
     review: Timestamp,
 }
 
 /// The request queues of all limits.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitQueues {
     /// Whether a driver calls [`Ledger::handle_timeout`](super::Ledger::handle_timeout). Without one, requests are
     /// never queued, because they could not time out.
     pub(super) is_driven: bool,
@@ -128,7 +128,7 @@ pub(super) struct Waiting {
     next_ticket: u64,
 }
 
-impl Waiting {
+impl WaitQueues {
     pub(super) const fn none() -> Self {
         Self { is_driven: false, queues: BTreeMap::new(), decided: VecDeque::new(), next_ticket: 0 }
     }
@@ -145,7 +145,7 @@ impl Waiting {
 
     /// Returns how many requests wait for a limit.
     pub(super) fn len(&self, limit: LimitNo) -> usize {
-        self.parked(limit).len()
+        self.queued(limit).len()
     }
 
     /// Returns how many requests of a class wait for a limit.
@@ -169,11 +169,11 @@ impl Waiting {
     }
 
     /// Returns the first queued request of each class, with its index in the queue.
-    pub(super) fn firsts(&self, limit: LimitNo) -> Vec<(usize, Ask)> {
-        let mut firsts = Vec::<(usize, Ask)>::new();
-        for (place, parked) in self.parked(limit).enumerate() {
-            if firsts.iter().all(|(_, first)| first.class != parked.ask.class) {
-                firsts.push((place, parked.ask));
+    pub(super) fn firsts(&self, limit: LimitNo) -> Vec<(usize, AdmissionRequest)> {
+        let mut firsts = Vec::<(usize, AdmissionRequest)>::new();
+        for (index, queued) in self.queued(limit).enumerate() {
+            if firsts.iter().all(|(_, first)| first.class != queued.request.class) {
+                firsts.push((index, queued.request));
             }
         }
         firsts
@@ -181,52 +181,58 @@ impl Waiting {
 
     /// Returns whether the queue can take another request of `class`. `classes` is the limit's number of classes.
     pub(super) fn has_room(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
-        self.has_place(limit, class, classes, MAX_PARKED)
+        self.fits_in_queue(limit, class, classes, MAX_QUEUED)
     }
 
     /// Like [`Self::has_room`], with the larger capacity that applies in a burst.
     pub(super) fn has_room_in_burst(&self, limit: LimitNo, class: ClassNo, classes: usize) -> bool {
-        self.has_place(limit, class, classes, MAX_IN_BURST)
+        self.fits_in_queue(limit, class, classes, MAX_IN_BURST)
     }
 
     /// Any class may fill the queue to `capacity`. In a full queue each class can still use an equal part of
     /// `capacity`, and its heavy hitters' requests do not count against its other callers. So a queue stays below three
     /// times `capacity`.
-    fn has_place(&self, limit: LimitNo, class: ClassNo, classes: usize, places: usize) -> bool {
+    fn fits_in_queue(&self, limit: LimitNo, class: ClassNo, classes: usize, capacity: usize) -> bool {
         let own = || {
-            let light = if class.is_heavy() { self.count_of(limit, ClassNo::at(class.place())) } else { 0 };
+            let light = if class.is_heavy() { self.count_of(limit, ClassNo::from_index(class.index())) } else { 0 };
             self.count_of(limit, class) + light
         };
-        self.is_driven && (self.len(limit) < places || own() < places / classes.max(1))
+        self.is_driven && (self.len(limit) < capacity || own() < capacity / classes.max(1))
     }
 
     /// Adds a request to the end of a limit's queue.
-    pub(super) fn park(&mut self, limit: LimitNo, ask: Ask, clock: Timestamp) -> Ticket {
+    pub(super) fn enqueue(&mut self, limit: LimitNo, request: AdmissionRequest, clock: Timestamp) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
-        let deadline = clock.plus(ask.burst().map_or(ask.wait, |burst| burst.wait).max(Duration::from_millis(1)));
+        let deadline =
+            clock.plus(request.burst().map_or(request.wait, |burst| burst.wait).max(Duration::from_millis(1)));
         let queue = self.queues.entry(limit);
         let queue = queue.or_insert_with(|| Queue {
-            parked: VecDeque::new(),
-            ask_again: Timestamp::NEVER,
+            queued: VecDeque::new(),
+            retry_at: Timestamp::NEVER,
             review: Timestamp::NEVER,
         });
-        if ask.burst().is_some() {
-            queue.review = queue.review.min(clock.plus(REVIEW));
+        if request.burst().is_some() {
+            queue.review = queue.review.min(clock.plus(REVIEW_INTERVAL));
         }
-        queue.parked.push_back(Parked { ticket, ask, since: clock, deadline, is_doubted: false });
+        queue.queued.push_back(Queued { ticket, request, since: clock, deadline, failed_review: false });
         ticket
     }
 
     /// Updates the usage estimate of a request that waits in a burst, and returns the updated request.
-    pub(super) fn revise(&mut self, limit: LimitNo, ticket: Ticket, outlook: Outlook) -> Option<Ask> {
-        let parked = &mut self.queues.get_mut(&limit)?.parked;
-        let place = parked.binary_search_by_key(&ticket, |parked| parked.ticket).ok()?;
-        let ask = &mut parked[place].ask;
-        let WaitPolicy::Burst(burst) = &mut ask.policy else { return None };
-        burst.outlook = outlook;
-        ask.claim = outlook.claim;
-        Some(*ask)
+    pub(super) fn revise(
+        &mut self,
+        limit: LimitNo,
+        ticket: Ticket,
+        estimate: UsageEstimate,
+    ) -> Option<AdmissionRequest> {
+        let queued = &mut self.queues.get_mut(&limit)?.queued;
+        let index = queued.binary_search_by_key(&ticket, |queued| queued.ticket).ok()?;
+        let request = &mut queued[index].request;
+        let WaitPolicy::Burst(burst) = &mut request.policy else { return None };
+        burst.estimate = estimate;
+        request.claim = estimate.claim;
+        Some(*request)
     }
 
     /// Returns whether it is time to re-evaluate the requests that wait in a burst.
@@ -236,30 +242,30 @@ impl Waiting {
 
     /// Records which requests are predicted to fit, and returns the indices of those that failed two reviews in a row.
     /// One failure is not enough, because a usage estimate misses requests that were admitted just before it.
-    pub(super) fn reviewed(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
+    pub(super) fn record_review(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
         let mut given_up = Vec::new();
         let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
         queue.review = Timestamp::NEVER;
-        for (place, (parked, fits)) in queue.parked.iter_mut().zip(fits).enumerate() {
-            if std::mem::replace(&mut parked.is_doubted, !fits) && !fits {
-                given_up.push(place);
-            } else if parked.ask.burst().is_some() {
-                queue.review = now.plus(REVIEW);
-                self.decided.push_back((parked.ticket, Admission::Parked(parked.ticket)));
+        for (index, (queued, fits)) in queue.queued.iter_mut().zip(fits).enumerate() {
+            if std::mem::replace(&mut queued.failed_review, !fits) && !fits {
+                given_up.push(index);
+            } else if queued.request.burst().is_some() {
+                queue.review = now.plus(REVIEW_INTERVAL);
+                self.decided.push_back((queued.ticket, Admission::Queued(queued.ticket)));
             }
         }
         given_up
     }
 
     /// Removes the request at this index from a limit's queue.
-    pub(super) fn remove(&mut self, limit: LimitNo, place: usize) -> Option<Parked> {
-        self.queues.get_mut(&limit)?.parked.remove(place)
+    pub(super) fn remove(&mut self, limit: LimitNo, index: usize) -> Option<Queued> {
+        self.queues.get_mut(&limit)?.queued.remove(index)
     }
 
     /// Removes the request with this ticket from a limit's queue, if it is still there.
     pub(super) fn cancel(&mut self, limit: LimitNo, ticket: Ticket) {
         if let Some(queue) = self.queues.get_mut(&limit) {
-            queue.parked.retain(|parked| parked.ticket != ticket);
+            queue.queued.retain(|queued| queued.ticket != ticket);
         }
     }
 
@@ -269,42 +275,43 @@ impl Waiting {
     }
 
     /// Returns the index of the first request that has timed out.
-    pub(super) fn first_due(&self, limit: LimitNo, clock: Timestamp) -> Option<usize> {
-        self.parked(limit).position(|parked| !(parked.since..parked.deadline).contains(&clock))
+    pub(super) fn first_expired(&self, limit: LimitNo, clock: Timestamp) -> Option<usize> {
+        self.queued(limit).position(|queued| !(queued.since..queued.deadline).contains(&clock))
     }
 
     /// Returns the next deadline of a limit's queue: a request timeout, a retry of rights requests, or a burst review.
     pub(super) fn next_deadline(&self, limit: LimitNo) -> Option<Timestamp> {
-        let deadline = self.parked(limit).map(|parked| parked.deadline).min()?;
+        let deadline = self.queued(limit).map(|queued| queued.deadline).min()?;
         let queue = &self.queues[&limit];
-        Some(deadline.min(queue.ask_again).min(queue.review))
+        Some(deadline.min(queue.retry_at).min(queue.review))
     }
 
     /// Returns whether it is time to request rights from peers again.
-    pub(super) fn asks_again(&self, limit: LimitNo, now: Timestamp) -> bool {
-        self.queues.get(&limit).is_some_and(|queue| now >= queue.ask_again && !queue.parked.is_empty())
+    pub(super) fn is_retry_due(&self, limit: LimitNo, now: Timestamp) -> bool {
+        self.queues.get(&limit).is_some_and(|queue| now >= queue.retry_at && !queue.queued.is_empty())
     }
 
     /// Sets when to request rights from peers again.
-    pub(super) fn ask_again_at(&mut self, limit: LimitNo, at: Timestamp) {
+    pub(super) fn set_retry_at(&mut self, limit: LimitNo, at: Timestamp) {
         if let Some(queue) = self.queues.get_mut(&limit) {
-            queue.ask_again = at;
+            queue.retry_at = at;
         }
     }
 
     /// Returns the total amount of `unit` that a class's queued requests claim.
     pub(super) fn amount(&self, limit: LimitNo, class: ClassNo, unit: Unit) -> u64 {
-        self.of(limit, class).fold(0, |sum: u64, parked| sum.saturating_add(parked.ask.claim.amount(unit)))
+        self.of(limit, class).fold(0, |sum: u64, queued| sum.saturating_add(queued.request.claim.amount(unit)))
     }
 
     /// Returns the total expected usage of a class's queued requests.
-    pub(super) fn likely(&self, limit: LimitNo, class: ClassNo) -> Claim {
-        self.of(limit, class).fold(Claim::NOTHING, |sum, parked| sum.each(parked.ask.likely(), u64::saturating_add))
+    pub(super) fn expected_usage(&self, limit: LimitNo, class: ClassNo) -> Claim {
+        self.of(limit, class)
+            .fold(Claim::NOTHING, |sum, queued| sum.zip_with(queued.request.expected_usage(), u64::saturating_add))
     }
 
     /// Returns the widest boundary guard among a limit's queued requests.
-    pub(super) fn edge(&self, limit: LimitNo) -> Edge {
-        self.parked(limit).map(|parked| parked.ask.edge).fold(Edge::default(), Edge::or)
+    pub(super) fn edge(&self, limit: LimitNo) -> BoundaryGuard {
+        self.queued(limit).map(|queued| queued.request.edge).fold(BoundaryGuard::default(), BoundaryGuard::or)
     }
 
     /// Returns how many milliseconds the first queued request of a class has waited, or `None` if there is none.
@@ -314,8 +321,8 @@ impl Waiting {
     }
 
     /// Returns whether the first request of a class is waiting in a burst for refunds from this replica's own requests.
-    pub(super) fn awaits_own_answers(&self, limit: LimitNo, class: ClassNo) -> bool {
-        self.of(limit, class).next().is_some_and(|first| first.ask.back() != Claim::NOTHING)
+    pub(super) fn awaits_local_refunds(&self, limit: LimitNo, class: ClassNo) -> bool {
+        self.of(limit, class).next().is_some_and(|first| first.request.expected_refunds() != Claim::NOTHING)
     }
 
     /// Stores the decision on a queued request until the limiter fetches it.
@@ -330,16 +337,16 @@ impl Waiting {
 
     /// Removes and returns the decision on one request, if there is one.
     pub(super) fn decision_of(&mut self, ticket: Ticket) -> Option<Admission> {
-        let place = self.decided.iter().position(|(decided, _)| *decided == ticket)?;
-        self.decided.remove(place).map(|(_, admission)| admission)
+        let index = self.decided.iter().position(|(decided, _)| *decided == ticket)?;
+        self.decided.remove(index).map(|(_, admission)| admission)
     }
 
-    fn of(&self, limit: LimitNo, class: ClassNo) -> impl Iterator<Item = &Parked> {
-        self.parked(limit).filter(move |parked| parked.ask.class == class)
+    fn of(&self, limit: LimitNo, class: ClassNo) -> impl Iterator<Item = &Queued> {
+        self.queued(limit).filter(move |queued| queued.request.class == class)
     }
 
     /// Returns a limit's queued requests in arrival order.
-    pub(super) fn parked(&self, limit: LimitNo) -> impl ExactSizeIterator<Item = &Parked> {
-        self.queues.get(&limit).map(|queue| queue.parked.iter()).unwrap_or_default()
+    pub(super) fn queued(&self, limit: LimitNo) -> impl ExactSizeIterator<Item = &Queued> {
+        self.queues.get(&limit).map(|queue| queue.queued.iter()).unwrap_or_default()
     }
 }

@@ -29,7 +29,7 @@ pub struct Absence {
 impl Entry {
     /// Returns since when this replica has been both absent from discovery and unheard from.
     fn missing_since(&self) -> Option<Timestamp> {
-        self.absent_since.filter(|_| self.gone.is_none()).map(|since| since.max(self.heard))
+        self.absent_since.filter(|_| self.gone.is_none()).map(|since| since.max(self.last_seen))
     }
 }
 
@@ -47,8 +47,8 @@ impl Roster {
         let Some(entry) = self.members.get_mut(&absence.replica) else { return };
         let overlaps = entry.missing_since().is_some_and(|own| absence.since < own && own <= absence.until);
         if overlaps && entry.echo == Timestamp::ZERO {
-            (entry.absent_since, entry.heard) = (Some(absence.since), absence.since);
-            entry.asked = entry.asked.min(absence.since);
+            (entry.absent_since, entry.last_seen) = (Some(absence.since), absence.since);
+            entry.awaited_since = entry.awaited_since.min(absence.since);
         }
     }
 
@@ -65,7 +65,7 @@ impl Roster {
         for (id, entry) in &mut self.members {
             let address = entry.slot.addr;
             let by_me = self.slot.exclusive && address == self.slot.addr && id.started() <= latest_predecessor;
-            let by_peer = held.get(&address).is_some_and(|(at, holder)| holder != id && *at > entry.heard);
+            let by_peer = held.get(&address).is_some_and(|(at, holder)| holder != id && *at > entry.last_seen);
             let is_absent = !addresses.contains(&address) || (entry.slot.exclusive && (by_me || by_peer));
             entry.absent_since = (is_absent && entry.gone.is_none()).then(|| entry.absent_since.unwrap_or(now));
         }
@@ -79,8 +79,8 @@ impl Roster {
         let fresh = now.minus(absent_for);
         let live = || self.members.values().filter(|entry| entry.gone.is_none());
         // Distrust a response that omits an active peer and lists no other active peer.
-        let may_prove = live().any(|entry| entry.absent_since.is_none() && entry.heard > fresh)
-            || live().all(|entry| entry.absent_since.is_some() && entry.heard <= fresh);
+        let may_prove = live().any(|entry| entry.absent_since.is_none() && entry.last_seen > fresh)
+            || live().all(|entry| entry.absent_since.is_some() && entry.last_seen <= fresh);
         let is_overdue = |entry: &Entry| entry.missing_since().is_some_and(|since| now.since(since) >= absent_for);
         let gone = self.members.iter().filter(|(_, entry)| may_prove && is_overdue(entry)).map(|(id, _)| *id);
         for id in gone.collect::<Vec<_>>() {

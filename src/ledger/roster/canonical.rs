@@ -15,28 +15,29 @@ impl Roster {
     ///
     /// A model checker can then treat rosters that differ only in that state as one.
     #[must_use]
-    pub fn essence(&self) -> Self {
+    pub fn canonical(&self) -> Self {
         let joined = self.first.is_some()
-            && self.silent_ids.is_empty()
+            && self.given_up_ids.is_empty()
             && self.placeholders.is_empty()
             && self.has_looked()
             && !self.members.values().any(|entry| entry.grants_lease);
         let entry = |entry: &Entry| Entry {
             // An acknowledgement is used only once, to join or to regain a rank.
             ack: if joined { None } else { entry.ack },
-            alive_after_look: joined || entry.alive_after_look,
+            alive_after_lookup: joined || entry.alive_after_lookup,
             floor: if joined { Timestamp::ZERO } else { entry.floor },
-            ahead: false,
-            namesake: false,
+            ack_too_far_ahead: false,
+            duplicate_node_reported: false,
             joined: false,
-            aware: entry.aware && (entry.grants_lease || (entry.sponsor.is_some() && !self.has_looked())),
-            seen: 0,
-            seen_of_mine: 0,
-            knows: 0,
-            news: 0,
-            heard: self.started,
+            announced_gone: entry.announced_gone
+                && (entry.grants_lease || (entry.sponsor.is_some() && !self.has_looked())),
+            received_revision: 0,
+            acked_revision: 0,
+            digest_revision: 0,
+            changed_in: 0,
+            last_seen: self.started,
             absent_since: None,
-            asked: self.started,
+            awaited_since: self.started,
             // A sponsor lease, which needs `echo`, can begin only before discovery lists this replica.
             echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
             sponsor: entry.sponsor.filter(|_| !joined),
@@ -48,24 +49,33 @@ impl Roster {
             placeholders: self
                 .placeholders
                 .iter()
-                .map(|(address, silent)| (*address, Placeholder { asked: self.started, absent_since: None, ..*silent }))
+                .map(|(address, silent)| {
+                    (*address, Placeholder { awaited_since: self.started, absent_since: None, ..*silent })
+                })
                 .collect(),
-            looked: if joined { Some(self.started) } else { self.looked },
+            first_lookup: if joined { Some(self.started) } else { self.first_lookup },
             listed: if self.settings.directory == Directory::Static { self.listed.clone() } else { BTreeSet::new() },
             stale: self.stale.keys().map(|address| (*address, self.started)).collect(),
             confirmed: self.started,
             future_answers: 0,
-            asked: None,
+            probe_revision: None,
             revision: 1,
-            own_news: 1,
+            own_revision: 1,
             digest: None,
-            lately: Timestamp::ZERO,
-            news: BTreeMap::new(),
+            digest_cutoff: Timestamp::ZERO,
+            changes: BTreeMap::new(),
             latest_gone: Timestamp::ZERO,
             forgotten: Timestamp::ZERO,
             message: None,
             notes: Vec::new(),
             ..self.clone()
         }
+    }
+
+    /// Earlier name of [`Self::canonical`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn essence(&self) -> Self {
+        self.canonical()
     }
 }

@@ -70,8 +70,8 @@ impl Roster {
             }
             entry.gone = Some(at);
             self.latest_gone = self.latest_gone.max(at);
-            self.is_news(id);
-            self.settle_silence();
+            self.member_changed(id);
+            self.update_given_up();
         }
     }
 
@@ -124,40 +124,40 @@ impl Roster {
 
     /// Asks all peers whether they still count this replica, if it may have been declared dead. Raising the revision
     /// makes each peer send a fresh reply.
-    pub(super) fn ask_whether_i_count(&mut self, now: Timestamp) {
-        if self.asked.is_none() && self.may_be_gone(now) {
+    pub(super) fn probe_membership(&mut self, now: Timestamp) {
+        if self.probe_revision.is_none() && self.may_be_gone(now) {
             self.changed();
-            self.asked = Some(self.revision);
+            self.probe_revision = Some(self.revision);
         }
     }
 
     /// Handles a joined peer's entry for this replica, if it replies to a pending membership probe.
-    pub(super) fn hear_whether_i_count(&mut self, mine: &Member, now: Timestamp) {
-        if self.asked.is_none_or(|asked| mine.seen < asked) || mine.gone.is_some() {
+    pub(super) fn handle_probe_reply(&mut self, mine: &Member, now: Timestamp) {
+        if self.probe_revision.is_none_or(|asked| mine.seen < asked) || mine.gone.is_some() {
             return;
         }
         if self.first.is_some_and(|first| mine.counts > first) {
             // The peer had forgotten us, and has divided windows without us in which we take a share. Treat that as
             // being declared dead.
-            self.believe_gone(self.unfrozen());
+            self.accept_own_gone(self.unfrozen());
             return;
         }
-        self.go_on(now);
+        self.confirm_membership(now);
     }
 
     /// Records that this replica is still a member, which ends self-fencing.
-    pub(super) fn go_on(&mut self, now: Timestamp) {
-        (self.asked, self.confirmed) = (None, now);
+    pub(super) fn confirm_membership(&mut self, now: Timestamp) {
+        (self.probe_revision, self.confirmed) = (None, now);
     }
 
     /// Accepts that peers exclude this replica from windows that start at or after `gone`. Taking further shares would
     /// exceed the limit.
-    pub(super) fn believe_gone(&mut self, gone: Timestamp) {
-        if self.gone_me.is_none_or(|known| gone < known) {
-            if self.gone_me.is_none() {
+    pub(super) fn accept_own_gone(&mut self, gone: Timestamp) {
+        if self.own_gone.is_none_or(|known| gone < known) {
+            if self.own_gone.is_none() {
                 self.notes.push(RosterNote::DeclaredGone);
             }
-            self.gone_me = Some(gone);
+            self.own_gone = Some(gone);
             self.changed();
         }
     }
@@ -172,7 +172,7 @@ impl Roster {
     /// Returns whether a replica is marked gone here but has not announced that itself. It may still be running and
     /// spending quota.
     pub(in crate::ledger) fn is_unaware(&self, id: ReplicaId) -> bool {
-        self.members.get(&id).is_some_and(|entry| entry.gone.is_some() && !entry.aware)
+        self.members.get(&id).is_some_and(|entry| entry.gone.is_some() && !entry.announced_gone)
     }
 
     /// Returns the problem to show to the operator if this replica has fenced itself.
@@ -197,7 +197,7 @@ impl Roster {
         let keep = longest + REMEMBER_GONE;
         // A replica that leaves before taking any share has `gone` at the epoch. Keep it for the full time anyway, or
         // the next message that mentions it would add it back as alive.
-        let expired = |entry: &Entry| entry.gone.is_some_and(|gone| gone.max(entry.heard).plus(keep) <= now);
+        let expired = |entry: &Entry| entry.gone.is_some_and(|gone| gone.max(entry.last_seen).plus(keep) <= now);
         if !self.members.values().any(expired) {
             return;
         }
@@ -206,7 +206,7 @@ impl Roster {
         self.forgotten = forgotten.filter_map(|(_, entry)| entry.gone).fold(self.forgotten, Timestamp::max);
         self.members.retain(|_, entry| !expired(entry));
         let members = &self.members;
-        self.news.retain(|_, id| members.contains_key(id));
+        self.changes.retain(|_, id| members.contains_key(id));
         self.watermark = self.watermark.max(watermark.unwrap_or_default());
         self.changed();
     }

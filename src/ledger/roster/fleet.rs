@@ -40,14 +40,14 @@ pub(crate) struct Fleet {
     /// The latest window start for which this snapshot may be used to allocate shares.
     frozen: Timestamp,
     /// For each listed address that has not replied, the time until which it counts as a member.
-    silent: Vec<Timestamp>,
+    unanswered: Vec<Timestamp>,
     /// The number of replicas that this one gave up waiting for. They might not count it as a member.
     given_up: u64,
     /// In windows that start before this, some peer might not count this replica as a member.
     ranked_from: Timestamp,
     peers: Vec<Peer>,
     /// Whether this replica currently allocates shares, its own and those handed off to it.
-    deals: bool,
+    allocates: bool,
     /// The share assignments that departed replicas handed off to this one.
     seats: Arc<Seats>,
     /// This replica's own handoff, if it is leaving.
@@ -96,13 +96,18 @@ impl Fleet {
 
     /// Sets each peer's contact from its reachability and from the handoff targets of departed replicas. A peer for
     /// which `reachable` returns `None` takes no share of any caller's limit, and is removed.
-    pub(crate) fn keep(&mut self, answers: impl Fn(ReplicaId) -> Option<bool>, heirs: &BTreeMap<ReplicaId, ReplicaId>) {
+    pub(crate) fn set_contacts(
+        &mut self,
+        reachable: impl Fn(ReplicaId) -> Option<bool>,
+        handoff_targets: &BTreeMap<ReplicaId, ReplicaId>,
+    ) {
         let (me, stays) = (self.me, self.end == Timestamp::NEVER);
         self.peers.retain_mut(|peer| {
-            let Some(itself) = answers(peer.id) else { return false };
-            let heir =
-                heirs.get(&peer.id).filter(|heir| if **heir == me { stays } else { answers(**heir) == Some(true) });
-            peer.contact = if itself { Some(peer.id) } else { heir.copied() };
+            let Some(is_reachable) = reachable(peer.id) else { return false };
+            let heir = handoff_targets
+                .get(&peer.id)
+                .filter(|heir| if **heir == me { stays } else { reachable(**heir) == Some(true) });
+            peer.contact = if is_reachable { Some(peer.id) } else { heir.copied() };
             true
         });
     }
@@ -125,7 +130,7 @@ impl Fleet {
     /// Returns the total share of a caller's limit in the assignments that `from` handed off. `set` is a bit mask of
     /// the assignment numbers to include.
     pub(crate) fn share_of(&self, (from, set): (ReplicaId, u64), limit: Shared) -> u64 {
-        let seats = self.seats_of(from).filter(|(number, _)| self.deals && set & (1 << number) != 0);
+        let seats = self.seats_of(from).filter(|(number, _)| self.allocates && set & (1 << number) != 0);
         seats.map(|(_, seat)| seat.share(limit)).sum()
     }
 
@@ -137,21 +142,21 @@ impl Fleet {
         }
         let mine = (place(self.hash, caller), self.me);
         let before = self.counted(start).filter(|peer| (place(peer.hash, caller), peer.id) < mine).count() as u64;
-        let silent = self.silent.iter().filter(|gone| **gone > start).count() as u64;
+        let silent = self.unanswered.iter().filter(|gone| **gone > start).count() as u64;
         let unsure = (silent + self.given_up).max(u64::from(start < self.ranked_from));
         share(limit, 1 + self.counted(start).count() as u64 + silent, before + unsure)
     }
 
     /// Returns the caller's primary, which is asked for the caller's quota: the first reachable replica in the caller's
     /// rendezvous order. A leaving replica picks itself only if no other is reachable.
-    pub(crate) fn home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
-        self.first_that_answers(caller, start, true)
+    pub(crate) fn primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
+        self.first_reachable(caller, start, true)
     }
 
     /// Returns the replica that collects a caller's usage reports: its primary, as the window's members see it. A
     /// replica that joined later may consider itself the primary, but gets no reports.
-    pub(crate) fn usage_home(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
-        self.first_that_answers(caller, start, self.first <= start)
+    pub(crate) fn usage_primary(&self, caller: CallerId, start: Timestamp) -> ReplicaId {
+        self.first_reachable(caller, start, self.first <= start)
     }
 
     /// Returns the number of reachable replicas, including this one.
@@ -177,7 +182,7 @@ impl Fleet {
         })
     }
 
-    fn first_that_answers(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
+    fn first_reachable(&self, caller: CallerId, start: Timestamp, with_me: bool) -> ReplicaId {
         // Skip replicas that have announced their departure. They still return the quota they hold, but requests for
         // more go to their handoff targets.
         let staying = self.counted(start).filter(|peer| peer.gone == Timestamp::NEVER || peer.contact != Some(peer.id));
@@ -199,12 +204,12 @@ impl Fleet {
     }
 
     /// Returns whether a peer is reachable.
-    pub(crate) fn answers(&self, id: ReplicaId) -> bool {
+    pub(crate) fn is_reachable(&self, id: ReplicaId) -> bool {
         self.peers.iter().any(|peer| peer.id == id && peer.contact == Some(id))
     }
 
     /// Returns the handoff target that stands in for an unreachable or departed replica.
-    pub(crate) fn heir_of(&self, id: ReplicaId) -> Option<ReplicaId> {
+    pub(crate) fn handoff_target_of(&self, id: ReplicaId) -> Option<ReplicaId> {
         self.peers.iter().find(|peer| peer.id == id)?.contact.filter(|contact| *contact != id)
     }
 
@@ -220,7 +225,7 @@ impl Roster {
         let takes = takes_part && self.clock_off.is_none() && !self.is_fenced(now);
         // Take no share of windows that had a member we have since forgotten, because their membership is unknown.
         let first = self.first.filter(|_| takes).map_or(Timestamp::NEVER, |first| first.max(self.forgotten));
-        let end = self.gone_me.unwrap_or(Timestamp::NEVER);
+        let end = self.own_gone.unwrap_or(Timestamp::NEVER);
         let start = start.min(self.lease());
         if first <= start && start < end {
             self.max_start = self.max_start.max(Some(start));
@@ -228,7 +233,7 @@ impl Roster {
         let peers = self.members.iter().map(|(id, entry)| Peer {
             id: *id,
             hash: entry.hash.finish(),
-            counts: entry.counts,
+            counts: entry.counted_from,
             gone: entry.gone.unwrap_or(Timestamp::NEVER),
             contact: None,
         });
@@ -238,11 +243,11 @@ impl Roster {
             first,
             end,
             frozen: self.max_start.unwrap_or(Timestamp::ZERO),
-            silent: self.placeholders.values().map(|there| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
-            given_up: self.silent_ids.len() as u64,
+            unanswered: self.placeholders.values().map(|there| there.gone.unwrap_or(Timestamp::NEVER)).collect(),
+            given_up: self.given_up_ids.len() as u64,
             ranked_from: self.ranked_from,
             peers: peers.collect(),
-            deals: takes,
+            allocates: takes,
             seats: Arc::default(),
             leaving: None,
             bases: BTreeMap::new(),
@@ -251,22 +256,24 @@ impl Roster {
 
     /// Returns whether this replica has a share of its own in per-caller windows that begin at `start`.
     pub(in crate::ledger) fn has_seat_at(&self, start: Timestamp) -> bool {
-        self.first.is_some_and(|first| first.max(self.forgotten) <= start) && self.gone_me.is_none_or(|end| start < end)
+        self.first.is_some_and(|first| first.max(self.forgotten) <= start)
+            && self.own_gone.is_none_or(|end| start < end)
     }
 
     /// Returns the running peers that have joined and are members of windows that begin at `start`.
     pub(in crate::ledger) fn peers_seated_at(&self, start: Timestamp) -> impl Iterator<Item = ReplicaId> {
-        let seated = self.members.iter().filter(move |(_, it)| it.joined && it.gone.is_none() && it.counts <= start);
+        let seated =
+            self.members.iter().filter(move |(_, it)| it.joined && it.gone.is_none() && it.counted_from <= start);
         seated.map(|(id, _)| *id)
     }
 
     /// Returns the instant from which the members are exactly the running replicas. `None` if this replica takes no
     /// shares, or might not know all the others.
     pub(in crate::ledger) fn unchanged_from(&self, now: Timestamp) -> Option<Timestamp> {
-        let takes = self.gone_me.is_none() && self.clock_off.is_none() && !self.is_fenced(now);
-        let knows_all = self.silent_ids.is_empty() && self.unresolved().next().is_none();
+        let takes = self.own_gone.is_none() && self.clock_off.is_none() && !self.is_fenced(now);
+        let knows_all = self.given_up_ids.is_empty() && self.unresolved().next().is_none();
         let first = self.first.filter(|_| takes && knows_all)?;
-        let members = self.members.values().map(|entry| entry.gone.unwrap_or(entry.counts));
+        let members = self.members.values().map(|entry| entry.gone.unwrap_or(entry.counted_from));
         let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
         members.chain(dismissed).chain([first, self.forgotten, self.ranked_from]).max()
     }
@@ -287,7 +294,11 @@ impl Fleet {
     /// `None` if it currently takes no shares, or if its rank is uncertain because a possible member has not replied.
     fn seat(&self, oldest: Timestamp) -> Option<Seat> {
         let first = self.first.max(self.ranked_from);
-        if !self.deals || first >= self.end || self.silent.iter().any(|gone| *gone > oldest) || self.given_up > 0 {
+        if !self.allocates
+            || first >= self.end
+            || self.unanswered.iter().any(|gone| *gone > oldest)
+            || self.given_up > 0
+        {
             return None;
         }
         let others = self.peers.iter().filter(|peer| peer.gone > oldest && peer.counts < self.end);
@@ -300,16 +311,16 @@ impl Fleet {
 impl Fleet {
     /// Builds the snapshot of a replica that takes shares from `first` until `end`. Each of `others` is
     /// `(id, member from, member until, reachable)`.
-    pub(crate) fn seen(
+    pub(crate) fn for_test(
         (me, first, end): (ReplicaId, Timestamp, Timestamp),
         others: impl IntoIterator<Item = (ReplicaId, Timestamp, Timestamp, bool)>,
     ) -> Self {
-        let peers = others.into_iter().map(|(id, counts, gone, answers)| Peer {
+        let peers = others.into_iter().map(|(id, counts, gone, reachable)| Peer {
             id,
             hash: hash_of(id).finish(),
             counts,
             gone,
-            contact: answers.then_some(id),
+            contact: reachable.then_some(id),
         });
         Self {
             me,
@@ -317,11 +328,11 @@ impl Fleet {
             first,
             end,
             frozen: Timestamp::NEVER,
-            silent: Vec::new(),
+            unanswered: Vec::new(),
             given_up: 0,
             ranked_from: Timestamp::ZERO,
             peers: peers.collect(),
-            deals: true,
+            allocates: true,
             seats: Arc::default(),
             leaving: None,
             bases: BTreeMap::new(),
@@ -357,7 +368,7 @@ mod tests {
                     let share = |roster: usize| {
                         let others = (0..replicas).filter(|other| *other != me && has(roster, *other));
                         let others = others.map(|other| (id(other), Timestamp::ZERO, NEVER, true));
-                        Fleet::seen((id(me), Timestamp::ZERO, NEVER), others).share(limit)
+                        Fleet::for_test((id(me), Timestamp::ZERO, NEVER), others).share(limit)
                     };
                     rosters.map(share).max().unwrap()
                 };
@@ -375,11 +386,11 @@ mod tests {
     #[test]
     fn unanswered_address_halves_the_share() {
         let (caller, amount) = (CallerId::from_bits(9), 10);
-        let mut fleet = Fleet::seen((id(0), Timestamp::ZERO, NEVER), []);
+        let mut fleet = Fleet::for_test((id(0), Timestamp::ZERO, NEVER), []);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 10);
-        fleet.silent.push(NEVER);
+        fleet.unanswered.push(NEVER);
         assert_eq!(fleet.share(limit(caller, Timestamp::ZERO, amount)), 5);
-        fleet.silent.clear();
+        fleet.unanswered.clear();
         fleet.given_up = 1;
         assert_eq!(
             fleet.share(limit(caller, Timestamp::ZERO, amount)),
@@ -391,7 +402,7 @@ mod tests {
     #[test]
     fn window_outside_the_snapshot_has_no_share() {
         let (caller, at) = (CallerId::from_bits(9), Timestamp::from_unix_ms);
-        let mut fleet = Fleet::seen((id(0), at(60_000), at(180_000)), []);
+        let mut fleet = Fleet::for_test((id(0), at(60_000), at(180_000)), []);
         fleet.frozen = at(120_000);
         let shares = [0, 60_000, 120_000, 180_000, 240_000].map(|start| fleet.share(limit(caller, at(start), 10)));
         assert_eq!(shares, [0, 10, 10, 0, 0]);

@@ -44,11 +44,11 @@ impl Roster {
             });
         }
         for (id, entry) in &self.members {
-            let waits = self.first.is_none() || self.silent_ids.contains(id);
+            let waits = self.first.is_none() || self.given_up_ids.contains(id);
             if waits && entry.ack.is_none() && entry.gone.is_none() {
                 blocked.push(Blocked {
                     who: id.to_string(),
-                    why: if entry.ahead {
+                    why: if entry.ack_too_far_ahead {
                         format!(
                             "the replies of {} at {} are ignored because its clock is too far ahead",
                             entry.slot.node, entry.slot.addr
@@ -59,7 +59,7 @@ impl Roster {
                             entry.slot.node, entry.slot.addr
                         )
                     },
-                    resolve: if entry.ahead {
+                    resolve: if entry.ack_too_far_ahead {
                         format!("correct the clock of {} and restart that pod", entry.slot.node)
                     } else {
                         format!("if you are sure that it is dead, run: quotum forget {id}")
@@ -105,12 +105,12 @@ impl Roster {
 
     /// Handles a discovery response: all listed addresses, normally including this replica's own.
     pub fn handle_listing(&mut self, addresses: &[SocketAddr], now: Timestamp) {
-        self.take_listing(addresses, true, now);
+        self.apply_listing(addresses, true, now);
     }
 
     /// Like [`Roster::handle_listing`]. The response postpones self-fencing only if `confirms` is set, which means that
     /// it comes from the same source that peers use to detect absent replicas.
-    pub(in crate::ledger) fn take_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
+    pub(in crate::ledger) fn apply_listing(&mut self, addresses: &[SocketAddr], confirms: bool, now: Timestamp) {
         if self.settings.directory == Directory::Alone {
             return;
         }
@@ -120,29 +120,29 @@ impl Roster {
             // This response may predate our registration, so it does not count as the lookup that joining requires.
             self.note_once(RosterNote::NotListed);
             if self.settings.directory == Directory::Name && !self.has_looked() {
-                self.note_stale_listing(addresses, now);
+                self.record_stale_listing(addresses, now);
                 self.track_absence(addresses, now);
             }
             return;
         }
         if addresses.len() == 1 {
-            self.go_on(now); // There is no peer that could confirm us.
+            self.confirm_membership(now); // There is no peer that could confirm us.
         } else if confirms {
             self.confirm(now, now);
         }
         self.listed = addresses.clone();
-        if self.looked.is_none() {
-            self.looked = Some(now);
+        if self.first_lookup.is_none() {
+            self.first_lookup = Some(now);
             if self.first.is_none() {
                 self.floor = safe_floor(now);
                 self.changed();
             }
         }
-        if self.first.is_none() || self.wait_again(addresses, now) {
+        if self.first.is_none() || self.withdraw_join_if_outdated(addresses, now) {
             self.expect_listed(addresses, now);
         }
         if self.settings.directory == Directory::Name {
-            self.look_again(addresses, now);
+            self.dismiss_departed(addresses, now);
             self.prove_absence(addresses, now);
         }
     }
@@ -150,7 +150,7 @@ impl Roster {
     /// Restarts the `patience` timer for an address that sends undecodable frames. A process is running there and may
     /// hold a share, so giving up on it would exceed the limit.
     pub(in crate::ledger) fn handle_rejected(&mut self, address: SocketAddr, now: Timestamp) {
-        self.placeholders.entry(address).and_modify(|placeholder| placeholder.asked = now);
+        self.placeholders.entry(address).and_modify(|placeholder| placeholder.awaited_since = now);
     }
 
     /// Returns whether this replica gave up on the headless Service's addresses without a reply from any of them. It is
@@ -168,20 +168,20 @@ impl Roster {
     ///
     /// The first response contained our address, but that proves it fresh only if no earlier process used the same
     /// address. It may have been cached, and so lack replicas that have started since (docs/decisions/0015).
-    fn wait_again(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
+    fn withdraw_join_if_outdated(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
         let Some(first) = self.first else { return false };
         let has_begun = now >= first || self.max_start >= Some(first);
         if self.settings.directory != Directory::Name || has_begun || self.retired {
             return false;
         }
         let known: BTreeSet<SocketAddr> = self.members.values().map(|entry| entry.slot.addr).collect();
-        let is_news = addresses.iter().any(|address| {
+        let has_new_address = addresses.iter().any(|address| {
             *address != self.slot.addr && !known.contains(address) && !self.placeholders.contains_key(address)
         });
-        if !is_news {
+        if !has_new_address {
             return false;
         }
-        self.promised = first;
+        self.min_first = first;
         self.first = None;
         self.changed();
         true
@@ -189,12 +189,14 @@ impl Roster {
 
     /// Adds a placeholder for each listed address that has not replied yet. Joining waits for these addresses.
     pub(super) fn expect_listed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
-        let answered = self.members.values().filter(|entry| entry.spoke && entry.alive_after_look);
+        let answered = self.members.values().filter(|entry| entry.self_described && entry.alive_after_lookup);
         let answered: BTreeSet<SocketAddr> = answered.map(|entry| entry.slot.addr).collect();
         for address in addresses {
             if *address != self.slot.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
                 let asked = self.stale.get(address).copied().unwrap_or(now);
-                self.placeholders.entry(*address).or_insert(Placeholder { asked, ..Placeholder::default() });
+                self.placeholders
+                    .entry(*address)
+                    .or_insert(Placeholder { awaited_since: asked, ..Placeholder::default() });
             }
         }
     }
@@ -204,7 +206,7 @@ impl Roster {
     /// A newer discovery response may replace the first one, provided that the earliest window we can join is
     /// recomputed with it. An address is dropped only if two sources agree: discovery no longer lists it, and every
     /// replica known at it is gone.
-    pub(super) fn look_again(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
+    pub(super) fn dismiss_departed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         if self.first.is_some() {
             return;
         }
@@ -226,20 +228,20 @@ impl Roster {
         if self.placeholders.is_empty() {
             return;
         }
-        let (Some(looked), Some(entry)) = (self.looked, self.members.get(&id)) else { return };
-        if entry.spoke && entry.alive_after_look && self.placeholders.remove(&entry.slot.addr).is_some() {
+        let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get(&id)) else { return };
+        if entry.self_described && entry.alive_after_lookup && self.placeholders.remove(&entry.slot.addr).is_some() {
             // If it started after our first lookup, an earlier process at that address may have taken shares up to this
             // replica's `floor`, so we must not start before that (scenario J3 in docs/algorithm.md section 7). Its
             // clock may be off by epsilon in either direction.
-            if id.started().plus(EPSILON * 2) >= looked {
+            if id.started().plus(EPSILON * 2) >= first_lookup {
                 self.floor = self.floor.max(entry.floor);
             }
-            if let Some(place) = self.silent_addresses.iter().position(|silent| *silent == entry.slot.addr) {
-                self.silent_addresses.swap_remove(place);
-                self.silent_ids.push(id);
+            if let Some(index) = self.given_up_addresses.iter().position(|silent| *silent == entry.slot.addr) {
+                self.given_up_addresses.swap_remove(index);
+                self.given_up_ids.push(id);
             }
         }
-        self.settle_silence();
+        self.update_given_up();
     }
 
     pub(super) fn join(&mut self, running: Timestamp, now: Timestamp) {
@@ -249,7 +251,7 @@ impl Roster {
         let RosterSettings { on_silence, patience, .. } = self.settings;
         let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
         let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
-        if missing.clone().any(|(_, entry)| waits(entry.asked)) {
+        if missing.clone().any(|(_, entry)| waits(entry.awaited_since)) {
             return;
         }
         let sponsored = self.sponsored_from();
@@ -258,7 +260,7 @@ impl Roster {
         }
         let silent = || self.unresolved().filter(|address| sponsored.is_none() || !self.explains(*address));
         let is_list_complete = self.unlisted().is_empty();
-        if silent().any(|address| waits(self.placeholders[&address].asked))
+        if silent().any(|address| waits(self.placeholders[&address].awaited_since))
             || (!is_list_complete && waits(self.started))
         {
             return;
@@ -279,13 +281,13 @@ impl Roster {
             self.floor = self.floor.max(safe_floor(now));
             let names = missing.iter().map(ToString::to_string).chain(silent.iter().map(ToString::to_string));
             self.notes.push(RosterNote::GaveUp { silent: names.collect() });
-            (self.silent_ids, self.silent_addresses) = (missing, silent.clone());
+            (self.given_up_ids, self.given_up_addresses) = (missing, silent.clone());
             self.floor
         };
         self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
         let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
         let known = self.members.values().flat_map(|entry| [entry.ack, entry.gone]).flatten().chain(dismissed);
-        let first = known.fold(earliest.max(self.unfrozen()).max(self.promised), Timestamp::max);
+        let first = known.fold(earliest.max(self.unfrozen()).max(self.min_first), Timestamp::max);
         self.first = Some(first);
         self.begin_lease();
         self.notes.push(RosterNote::Joined { first });
@@ -304,10 +306,10 @@ impl Roster {
 
     /// Removes replicas from the given-up list once they have replied or are gone. This replica regains its normal rank
     /// from the first window in which they count it.
-    pub(super) fn settle_silence(&mut self) {
+    pub(super) fn update_given_up(&mut self) {
         let members = &self.members;
         let mut ranked_from = self.ranked_from;
-        self.silent_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
+        self.given_up_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
             Some((None, _)) => true,
             Some((Some(counts_me), floor)) => {
                 // Its floor is later than any window in which an earlier process at its address took a share.
@@ -322,12 +324,12 @@ impl Roster {
     /// Returns the addresses of live replicas that are missing from the static list. If there are any, the list is
     /// incomplete and cannot be relied on for joining.
     pub(super) fn unlisted(&self) -> Vec<SocketAddr> {
-        if self.settings.directory != Directory::Static || self.looked.is_none() {
+        if self.settings.directory != Directory::Static || self.first_lookup.is_none() {
             return Vec::new();
         }
         self.members
             .values()
-            .filter(|entry| entry.spoke && entry.gone.is_none() && !self.listed.contains(&entry.slot.addr))
+            .filter(|entry| entry.self_described && entry.gone.is_none() && !self.listed.contains(&entry.slot.addr))
             .map(|entry| entry.slot.addr)
             .collect()
     }

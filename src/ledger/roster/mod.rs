@@ -48,42 +48,42 @@ struct Entry {
     /// Hash state after its id. Cached, because ranking it in each window continues from this state.
     hash: StableHash,
     /// The first window start from which we count it as a member.
-    counts: Timestamp,
+    counted_from: Timestamp,
     /// The first window start from which it takes no share, if it has left or died.
     gone: Option<Timestamp>,
     /// Its acknowledgement: the first window start from which it counts us as a member.
     ack: Option<Timestamp>,
     /// Whether `slot` came from the replica itself, rather than from another peer.
-    spoke: bool,
+    self_described: bool,
     /// Whether it has echoed a frame that we sent after our first discovery lookup. That proves it is the current
     /// process at its address.
-    alive_after_look: bool,
+    alive_after_lookup: bool,
     /// Whether its acknowledgement was ignored because it named a window implausibly far in the future.
-    ahead: bool,
+    ack_too_far_ahead: bool,
     /// Whether we have already reported that it uses our node name.
-    namesake: bool,
+    duplicate_node_reported: bool,
     /// Whether it has itself announced that it has joined.
     joined: bool,
     /// Whether it has itself announced that it is gone.
-    aware: bool,
+    announced_gone: bool,
     /// The earliest window start at which it may take a share. Raises our own floor if it may have started after our
     /// first lookup.
     floor: Timestamp,
     /// The latest revision of its roster that we have received.
-    seen: u64,
+    received_revision: u64,
     /// The latest revision of our roster that it has acknowledged.
-    seen_of_mine: u64,
+    acked_revision: u64,
     /// The latest revision of our roster that matched its digest. It knows all changes to other members up to there.
-    knows: u64,
+    digest_revision: u64,
     /// The revision of our roster in which this entry last changed: it was added, described itself or was declared
     /// gone.
-    news: u64,
+    changed_in: u64,
     /// When we last received anything new from it, directly or relayed.
-    heard: Timestamp,
+    last_seen: Timestamp,
     /// Since when it has been missing from the headless Service.
     absent_since: Option<Timestamp>,
     /// When we started waiting for its reply. `patience` counts from here.
-    asked: Timestamp,
+    awaited_since: Timestamp,
     /// When we sent the latest frame that it has echoed. It was alive then.
     echo: Timestamp,
     /// Its first window start, if it acknowledged us as a running member before we joined. It can then sponsor our
@@ -99,7 +99,7 @@ struct Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Placeholder {
     /// When we started waiting for its reply. `patience` counts from here.
-    asked: Timestamp,
+    awaited_since: Timestamp,
     absent_since: Option<Timestamp>,
     /// The first window start from which this address no longer counts as a member. Set when an operator forgets it, or
     /// when discovery drops it before it has replied.
@@ -125,7 +125,7 @@ pub struct Roster {
     members: BTreeMap<ReplicaId, Entry>,
     placeholders: BTreeMap<SocketAddr, Placeholder>,
     /// When discovery first returned a response that lists this replica.
-    looked: Option<Timestamp>,
+    first_lookup: Option<Timestamp>,
     /// The addresses in the latest discovery response that lists this replica.
     listed: BTreeSet<SocketAddr>,
     /// The addresses in discovery responses that did not list this replica, and when each first appeared. Cleared on
@@ -135,16 +135,16 @@ pub struct Roster {
     /// The first window start from which this replica takes shares. `None` until it has joined.
     first: Option<Timestamp>,
     /// Lower bound for `first` after a withdrawn join. Peers were told that we take no share before this.
-    promised: Timestamp,
+    min_first: Timestamp,
     /// The start of the latest window of which this replica has taken a share.
     max_start: Option<Timestamp>,
     /// Whether this replica has announced its departure. It may still admit requests until it leaves.
     retired: bool,
     leaving: bool,
-    gone_me: Option<Timestamp>,
+    own_gone: Option<Timestamp>,
     /// The replicas that this one gave up waiting for and that still have not replied.
-    silent_ids: Vec<ReplicaId>,
-    silent_addresses: Vec<SocketAddr>,
+    given_up_ids: Vec<ReplicaId>,
+    given_up_addresses: Vec<SocketAddr>,
     /// In windows that start before this, our share is rounded down, because we had given up on a peer that might not
     /// count us.
     ranked_from: Timestamp,
@@ -152,7 +152,7 @@ pub struct Roster {
     confirmed: Timestamp,
     /// The revision of a pending membership probe, which asks peers whether they still count us. It is sent after so
     /// long without confirmation that they may have declared us dead.
-    asked: Option<u64>,
+    probe_revision: Option<u64>,
     watermark: Timestamp,
     /// This replica's clock offset from the median of its peers, in ms, if it exceeds the tolerance.
     clock_off: Option<i64>,
@@ -160,9 +160,9 @@ pub struct Roster {
     future_answers: u64,
     revision: u64,
     /// The latest revision in which this replica's own state changed.
-    own_news: u64,
+    own_revision: u64,
     /// Changed members, keyed by the revision of their latest change. Used to send peers only what is new to them.
-    news: BTreeMap<u64, ReplicaId>,
+    changes: BTreeMap<u64, ReplicaId>,
     /// The latest `gone` time of any member.
     latest_gone: Timestamp,
     /// The latest `gone` time of any replica removed from the roster. The members of earlier windows are no longer
@@ -172,7 +172,7 @@ pub struct Roster {
     /// Cached hash of the roster. Cleared on every change.
     digest: Option<u64>,
     /// Members that were gone before this time are left out of the digest.
-    lately: Timestamp,
+    digest_cutoff: Timestamp,
     notes: Vec<RosterNote>,
 }
 
@@ -186,32 +186,32 @@ impl Roster {
             started: now,
             members: BTreeMap::new(),
             placeholders: BTreeMap::new(),
-            looked: (settings.directory == Directory::Alone).then_some(now),
+            first_lookup: (settings.directory == Directory::Alone).then_some(now),
             listed: BTreeSet::new(),
             stale: BTreeMap::new(),
             floor: safe_floor(now),
             first: None,
-            promised: Timestamp::ZERO,
+            min_first: Timestamp::ZERO,
             max_start: None,
             retired: false,
             leaving: false,
-            gone_me: None,
-            silent_ids: Vec::new(),
-            silent_addresses: Vec::new(),
+            own_gone: None,
+            given_up_ids: Vec::new(),
+            given_up_addresses: Vec::new(),
             ranked_from: Timestamp::ZERO,
             confirmed: now,
-            asked: None,
+            probe_revision: None,
             watermark: Timestamp::ZERO,
             clock_off: None,
             future_answers: 0,
             revision: 1,
-            own_news: 1,
-            news: BTreeMap::new(),
+            own_revision: 1,
+            changes: BTreeMap::new(),
             latest_gone: Timestamp::ZERO,
             forgotten: Timestamp::ZERO,
             message: None,
             digest: None,
-            lately: Timestamp::ZERO,
+            digest_cutoff: Timestamp::ZERO,
             notes: Vec::new(),
         }
     }
@@ -254,17 +254,17 @@ impl Roster {
 
     /// Returns whether the fleet has declared this replica dead although it is still running.
     pub const fn is_declared_gone(&self) -> bool {
-        self.gone_me.is_some() && !self.retired
+        self.own_gone.is_some() && !self.retired
     }
 
     /// Returns the first window start from which this replica takes no share, if it is leaving or was declared dead.
     pub(in crate::ledger) const fn end(&self) -> Option<Timestamp> {
-        self.gone_me
+        self.own_gone
     }
 
     /// Returns whether discovery has returned a response that lists this replica.
     pub const fn has_looked(&self) -> bool {
-        self.looked.is_some()
+        self.first_lookup.is_some()
     }
 
     /// Returns the replicas other than this one that are not known to be gone.
@@ -302,7 +302,7 @@ impl Roster {
     }
 
     /// Returns how many listed addresses that have not replied count as members of a window that begins at `start`.
-    pub(crate) fn silent_in(&self, start: Timestamp) -> u64 {
+    pub(crate) fn unanswered_in(&self, start: Timestamp) -> u64 {
         self.placeholders.values().filter(|placeholder| placeholder.counts_in(start)).count() as u64
     }
 
@@ -312,20 +312,22 @@ impl Roster {
     pub fn handle_contact(&mut self, contact: &Contact, now: Timestamp) {
         // An echo confirms us only as of when we sent that frame. The peer may have missed later ones.
         contact.echo.into_iter().for_each(|echo| self.confirm(echo, now));
-        let looked = self.looked;
+        let first_lookup = self.first_lookup;
         let Some(entry) = self.members.get_mut(&contact.from) else { return };
-        entry.heard = entry.heard.max(now);
+        entry.last_seen = entry.last_seen.max(now);
         entry.echo = entry.echo.max(contact.echo.map_or(Timestamp::ZERO, |echo| echo.min(now)));
-        if !entry.alive_after_look && looked.is_some_and(|looked| contact.echo.is_some_and(|echo| echo >= looked)) {
-            entry.alive_after_look = true;
+        if !entry.alive_after_lookup
+            && first_lookup.is_some_and(|first_lookup| contact.echo.is_some_and(|echo| echo >= first_lookup))
+        {
+            entry.alive_after_lookup = true;
             self.resolve_placeholder(contact.from);
         }
     }
 
     /// Records that new information from `id` arrived, directly or relayed.
-    pub(crate) fn handle_news_of(&mut self, id: ReplicaId, now: Timestamp) {
+    pub(crate) fn record_activity(&mut self, id: ReplicaId, now: Timestamp) {
         if let Some(entry) = self.members.get_mut(&id) {
-            entry.heard = entry.heard.max(now);
+            entry.last_seen = entry.last_seen.max(now);
         }
     }
 
@@ -335,8 +337,8 @@ impl Roster {
     /// A replica that is off by more than epsilon takes no share, because confirming deaths relies on clocks within
     /// epsilon. It recovers only at 90% of epsilon, so that an offset near the threshold does not flap.
     pub fn handle_clock(&mut self, off_ms: Option<i64>) {
-        let most = if self.clock_off.is_some() { EPSILON - EPSILON / 10 } else { EPSILON };
-        let off = off_ms.filter(|off| off.unsigned_abs() > most.as_millis() as u64);
+        let tolerance = if self.clock_off.is_some() { EPSILON - EPSILON / 10 } else { EPSILON };
+        let off = off_ms.filter(|off| off.unsigned_abs() > tolerance.as_millis() as u64);
         if off.is_some() != self.clock_off.is_some() {
             self.notes.push(off.map_or(RosterNote::ClockRight, |off_ms| RosterNote::ClockOff { off_ms }));
         }
@@ -370,65 +372,66 @@ impl Roster {
         let Some(entry) = self.members.get_mut(&message.from) else { return false };
         entry.floor = entry.floor.max(message.floor);
         entry.joined |= own.counts > Timestamp::ZERO;
-        entry.aware |= own.gone.is_some();
+        entry.announced_gone |= own.gone.is_some();
         // A joined peer takes no share before its first window. Counting it in earlier windows would leave that share
         // unused (docs/decisions/0014).
-        entry.counts = entry.counts.max(own.counts);
+        entry.counted_from = entry.counted_from.max(own.counts);
         if let Some(mine) = mine {
             // Until we join, a peer's acknowledgement of us never changes, so an old message is as good as a new one. A
             // joined peer may reply with our own floor, which other peers may have raised, so allow that too.
-            let credible = mine.counts <= latest_answer(now).max(self.floor);
-            entry.ahead = entry.ack.is_none() && !credible;
-            if credible {
+            let plausible = mine.counts <= latest_plausible_ack(now).max(self.floor);
+            entry.ack_too_far_ahead = entry.ack.is_none() && !plausible;
+            if plausible {
                 entry.ack.get_or_insert(mine.counts);
             }
-            self.future_answers += u64::from(entry.ahead);
+            self.future_answers += u64::from(entry.ack_too_far_ahead);
         }
         // Treat a message with an implausible acknowledgement as unread, so that the peer resends it. Do not reply
         // immediately, or the two replicas would exchange messages forever.
-        let news = message.revision > entry.seen && !entry.ahead;
-        if news {
-            entry.seen = message.revision;
+        let is_new = message.revision > entry.received_revision && !entry.ack_too_far_ahead;
+        if is_new {
+            entry.received_revision = message.revision;
             self.message = None;
         }
-        let mut owed = news;
+        let mut needs_reply = is_new;
         if let Some(mine) = mine {
-            entry.seen_of_mine = entry.seen_of_mine.max(mine.seen.min(revision));
-            let knows = entry.seen_of_mine >= self.own_news && entry.knows >= revision;
-            owed |= mine.seen < revision && !knows;
+            entry.acked_revision = entry.acked_revision.max(mine.seen.min(revision));
+            let knows = entry.acked_revision >= self.own_revision && entry.digest_revision >= revision;
+            needs_reply |= mine.seen < revision && !knows;
         } else {
-            owed = true;
+            needs_reply = true;
         }
         // Report a duplicate node name once, although every message shows it.
-        let namesake = own.slot.node == self.slot.node && own.slot.addr != self.slot.addr && entry.gone.is_none();
-        if namesake && !std::mem::replace(&mut entry.namesake, true) {
+        let is_duplicate_node =
+            own.slot.node == self.slot.node && own.slot.addr != self.slot.addr && entry.gone.is_none();
+        if is_duplicate_node && !std::mem::replace(&mut entry.duplicate_node_reported, true) {
             let node = Arc::clone(&own.slot.node);
             self.notes.push(RosterNote::DuplicateNode { node, replica: message.from });
         }
-        self.note_sponsor(message, own);
+        self.record_sponsor(message, own);
         if let Some(mine) = mine.filter(|_| own.counts > Timestamp::ZERO) {
-            self.hear_whether_i_count(mine, now);
+            self.handle_probe_reply(mine, now);
         }
         if self.revision != known {
             self.prove_by_slot(now);
             self.resolve_placeholder(message.from);
         }
-        self.settle_silence();
-        owed
+        self.update_given_up();
+        needs_reply
     }
 
     /// Runs the periodic work: joins if possible, and removes replicas that have been gone for the `longest` window
     /// plus an hour. `running` is the earliest start of any current window.
     pub fn handle_time(&mut self, running: Timestamp, longest: Duration, now: Timestamp) {
-        self.handle_answers(running, now);
+        self.try_join(running, now);
         self.forget_gone(longest, now);
     }
 
     /// Joins if all replies have arrived, or gives up on the missing ones after `patience`. `running` is the earliest
     /// start of any current window, over all quotas.
-    pub(in crate::ledger) fn handle_answers(&mut self, running: Timestamp, now: Timestamp) {
-        self.ask_whether_i_count(now);
-        self.digest_from(now);
+    pub(in crate::ledger) fn try_join(&mut self, running: Timestamp, now: Timestamp) {
+        self.probe_membership(now);
+        self.advance_digest_cutoff(now);
         self.join(running, now);
         self.review_lease(now);
     }
@@ -441,7 +444,7 @@ impl Roster {
     /// than that, it continues until the first of them begins, so that the windows in between are not left unused.
     pub fn retire(&mut self, now: Timestamp) {
         let successors = self.members.range(self.me..).filter(|(_, entry)| entry.gone.is_none());
-        let succeeded = successors.map(|(_, entry)| entry.counts).min().filter(|_| self.first.is_some());
+        let succeeded = successors.map(|(_, entry)| entry.counted_from).min().filter(|_| self.first.is_some());
         self.end_at(self.unfrozen().max(succeeded.unwrap_or_default().min(safe_floor(now))));
     }
 
@@ -454,7 +457,7 @@ impl Roster {
 
     fn end_at(&mut self, gone: Timestamp) {
         if !std::mem::replace(&mut self.retired, true) {
-            self.gone_me = Some(self.gone_me.map_or(gone, |known| known.min(gone)));
+            self.own_gone = Some(self.own_gone.map_or(gone, |known| known.min(gone)));
             self.changed();
         }
     }
@@ -478,64 +481,64 @@ impl Roster {
     /// our acknowledgement. So once we have joined, we do not count it in earlier windows, where its share would go
     /// unused.
     fn learn(&mut self, id: ReplicaId, slot: &Slot, floor: Option<Timestamp>, now: Timestamp) -> bool {
-        let itself = floor.is_some();
+        let is_sender = floor.is_some();
         if id == self.me {
             return false;
         }
         if let Some(entry) = self.members.get_mut(&id) {
-            if itself && !entry.spoke {
-                entry.spoke = true;
+            if is_sender && !entry.self_described {
+                entry.self_described = true;
                 entry.slot = slot.clone();
-                self.is_news(id);
+                self.member_changed(id);
             }
             return true;
         }
         // A stale mention must not bring back a long-dead replica that was removed from the roster. A message from the
         // replica itself shows that it is alive.
-        if !itself && id.started() < self.watermark {
+        if !is_sender && id.started() < self.watermark {
             return false;
         }
         if self.is_full() {
             self.note_once(RosterNote::Full);
             return false;
         }
-        let holder = self.first.is_some();
-        let counts = self.unfrozen().max(floor.filter(|_| holder).unwrap_or(Timestamp::ZERO));
+        let has_joined = self.first.is_some();
+        let counts = self.unfrozen().max(floor.filter(|_| has_joined).unwrap_or(Timestamp::ZERO));
         self.members.insert(
             id,
             Entry {
                 slot: slot.clone(),
                 hash: hash_of(id),
-                counts,
+                counted_from: counts,
                 gone: None,
                 ack: None,
-                spoke: itself,
-                alive_after_look: false,
-                ahead: false,
-                namesake: false,
+                self_described: is_sender,
+                alive_after_lookup: false,
+                ack_too_far_ahead: false,
+                duplicate_node_reported: false,
                 joined: false,
-                aware: false,
+                announced_gone: false,
                 floor: Timestamp::ZERO,
-                seen: 0,
-                seen_of_mine: 0,
-                knows: 0,
-                news: 0,
-                heard: now,
+                received_revision: 0,
+                acked_revision: 0,
+                digest_revision: 0,
+                changed_in: 0,
+                last_seen: now,
                 absent_since: None,
-                asked: now,
+                awaited_since: now,
                 echo: Timestamp::ZERO,
                 sponsor: None,
                 reported_gone: false,
                 grants_lease: false,
             },
         );
-        self.is_news(id);
+        self.member_changed(id);
         true
     }
 
     fn merge_member(&mut self, member: &Member, now: Timestamp) {
         if member.id == self.me {
-            member.gone.into_iter().for_each(|gone| self.believe_gone(gone));
+            member.gone.into_iter().for_each(|gone| self.accept_own_gone(gone));
             return;
         }
         // The message's sender was already added, with its floor, so `None` is right here.
@@ -562,7 +565,7 @@ fn safe_floor(now: Timestamp) -> Timestamp {
 
 /// Returns the latest window start that a correct peer can name in an acknowledgement. Its clock is at most 2 epsilon
 /// ahead of ours, and it takes shares at most `MAX_LEAD` in advance.
-fn latest_answer(now: Timestamp) -> Timestamp {
+fn latest_plausible_ack(now: Timestamp) -> Timestamp {
     now.plus(MAX_LEAD + EPSILON * 2).next()
 }
 

@@ -53,7 +53,7 @@ impl Roster {
     pub(crate) fn place(&self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let start = window.start();
         let entitled = self.first.is_some_and(|first| start >= first)
-            && self.gone_me.is_none_or(|gone| start < gone)
+            && self.own_gone.is_none_or(|gone| start < gone)
             && start <= self.lease()
             && self.clock_off.is_none()
             && !self.is_fenced(now);
@@ -64,22 +64,22 @@ impl Roster {
         let mut replicas = 1;
         let mut rank = 0;
         for (id, entry) in &self.members {
-            if entry.counts <= start && entry.gone.is_none_or(|gone| gone > start) {
+            if entry.counted_from <= start && entry.gone.is_none_or(|gone| gone > start) {
                 replicas += 1;
                 let theirs = order(entry.hash, key, window);
                 // Branchless, because a branch would be mispredicted for half of the members.
                 rank += u64::from(theirs < mine) + u64::from(theirs == mine && *id < self.me);
             }
         }
-        let silent = self.silent_in(start);
+        let silent = self.unanswered_in(start);
         replicas += silent;
-        let ranked = silent == 0 && self.silent_ids.is_empty() && start >= self.ranked_from;
+        let ranked = silent == 0 && self.given_up_ids.is_empty() && start >= self.ranked_from;
         Some(Place { replicas, rank: ranked.then_some(rank) })
     }
 
     /// After a restart, rules out shares of windows that start at or before `frozen`, because the previous process took
     /// them.
-    pub(crate) fn go_on_after(&mut self, frozen: Timestamp) {
+    pub(crate) fn resume_after(&mut self, frozen: Timestamp) {
         if frozen > Timestamp::ZERO {
             self.max_start = self.max_start.max(Some(frozen));
             self.first = self.first.map(|first| first.max(frozen.next()));

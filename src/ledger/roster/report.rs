@@ -145,7 +145,7 @@ pub struct Blocked {
 
 impl Blocked {
     /// Describes a peer that is unreachable but not confirmed dead.
-    pub(in crate::ledger) fn silent(
+    pub(in crate::ledger) fn unreachable_peer(
         id: ReplicaId,
         slot: &Slot,
         unheard: Duration,
@@ -160,7 +160,7 @@ impl Blocked {
                 unechoed.as_secs()
             )
         };
-        let by_itself = match directory {
+        let if_dead = match directory {
             Directory::Name => {
                 "If not, its share is released when it restarts, or after its address has been missing from DNS for \
                  gossip.absent_for. DNS keeps listing a pod on a lost node (run: kubectl delete node) and a pod in \
@@ -172,14 +172,14 @@ impl Blocked {
             who: id.to_string(),
             why: format!("{} at {} {what}, so its share of each limit is unavailable", slot.node, slot.addr),
             resolve: format!(
-                "if the pod is running, allow UDP between the pods. {by_itself}. If you are sure that it is \
+                "if the pod is running, allow UDP between the pods. {if_dead}. If you are sure that it is \
                  dead, run: quotum forget {id}"
             ),
         }
     }
 
     /// Describes one-way connectivity: this replica receives from its peers, but none of them receives from it.
-    pub(in crate::ledger) fn unheard(me: ReplicaId, slot: &Slot, peers: usize, unheard_for: Duration) -> Self {
+    pub(in crate::ledger) fn outgoing_lost(me: ReplicaId, slot: &Slot, peers: usize, unheard_for: Duration) -> Self {
         Self {
             who: me.to_string(),
             why: format!(
@@ -193,7 +193,7 @@ impl Blocked {
 
     /// Adds that frames do arrive from this peer but are dropped. The peer is running, so the fix must not be to forget
     /// it, which would cost a share of each window.
-    pub(in crate::ledger) fn reject(&mut self, why: &str) {
+    pub(in crate::ledger) fn add_dropped_frames(&mut self, why: &str) {
         self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
         self.resolve = "use the same gossip key, cluster name and quotum release on both pods. A pod is running at \
             that address, so do not forget it (`quotum forget` is only for dead pods)"
@@ -201,7 +201,7 @@ impl Blocked {
     }
 
     /// Describes a clock that has stepped backwards.
-    pub(in crate::ledger) fn ahead(me: ReplicaId, behind: Duration) -> Self {
+    pub(in crate::ledger) fn clock_stepped_back(me: ReplicaId, behind: Duration) -> Self {
         Self {
             who: me.to_string(),
             why: format!(

@@ -14,35 +14,36 @@ use crate::quota::{StableHash, Timestamp};
 
 /// Maximum number of members in one message, besides the sender and the receiver: about five datagrams. A smaller
 /// roster is always sent whole.
-const PART: usize = 64;
+const MAX_MEMBERS_PER_MESSAGE: usize = 64;
 
 /// Up to this many changes are sent to all peers immediately. Larger updates go to peers in turns, because most will
 /// learn them from another replica in the meantime.
-const FEW: usize = 8;
+const MAX_BROADCAST_CHANGES: usize = 8;
 
 /// How long after its departure a replica is left out of digests. This is well before it is removed from the roster,
 /// which happens at a different moment on each peer.
-const FORGOTTEN_SOON: Duration = Duration::from_secs(1_800);
+const DIGEST_RETENTION: Duration = Duration::from_secs(1_800);
 
 impl Roster {
     /// Returns whether `id` has yet to acknowledge this replica or its latest roster changes.
-    pub(crate) fn owes_answer(&self, id: ReplicaId) -> bool {
+    pub(crate) fn owes_ack(&self, id: ReplicaId) -> bool {
         self.members
             .get(&id)
             .is_some_and(|entry| entry.gone.is_none() && (entry.ack.is_none() || !self.is_read_by(entry)))
     }
 
     fn is_read_by(&self, entry: &Entry) -> bool {
-        entry.seen_of_mine >= self.revision || (entry.seen_of_mine >= self.own_news && entry.knows >= self.revision)
+        entry.acked_revision >= self.revision
+            || (entry.acked_revision >= self.own_revision && entry.digest_revision >= self.revision)
     }
 
     /// Returns the latest roster revision received from `id`.
-    pub(in crate::ledger) fn read_of(&self, id: ReplicaId) -> Option<u64> {
-        self.members.get(&id).map(|entry| entry.seen)
+    pub(in crate::ledger) fn received_revision_of(&self, id: ReplicaId) -> Option<u64> {
+        self.members.get(&id).map(|entry| entry.received_revision)
     }
 
     /// Returns whether every reachable peer has received our latest roster changes.
-    pub(crate) fn everybody_knows(&self, reachable: impl Fn(ReplicaId) -> bool) -> bool {
+    pub(crate) fn all_acked(&self, reachable: impl Fn(ReplicaId) -> bool) -> bool {
         self.members.iter().all(|(id, entry)| entry.gone.is_some() || !reachable(*id) || self.is_read_by(entry))
     }
 
@@ -52,7 +53,7 @@ impl Roster {
             return Arc::clone(message);
         }
         let members = self.members.iter().map(|(id, entry)| member(*id, entry)).collect();
-        let message = self.saying(self.revision, members);
+        let message = self.build_message(self.revision, members);
         self.message = Some(Arc::clone(&message));
         message
     }
@@ -66,72 +67,75 @@ impl Roster {
         &mut self,
         to: Option<ReplicaId>,
         turn: bool,
-        room: &mut usize,
+        budget: &mut usize,
     ) -> Arc<RosterMessage> {
-        if self.members.len() <= PART {
+        if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
             return self.message();
         }
         let Some((to, entry)) = to.and_then(|to| self.members.get_key_value(&to)) else {
-            return self.saying(0, Vec::new());
+            return self.build_message(0, Vec::new());
         };
-        let most = self.most_for(*to, entry, turn, *room);
-        let news = self.news_for(*to, entry).take(most);
+        let max = self.max_changes_for(*to, entry, turn, *budget);
+        let news = self.changes_for(*to, entry).take(max);
         let mut members: Vec<Member> = news.filter_map(|(_, id)| Some(member(id, self.members.get(&id)?))).collect();
-        let revision = self.told_up_to(*to, entry, most);
-        *room -= members.len();
-        members.push(self.answer(*to, entry, revision));
+        let revision = self.revision_after(*to, entry, max);
+        *budget -= members.len();
+        members.push(self.ack_entry(*to, entry, revision));
         members.sort_unstable_by_key(|member| member.id);
-        self.saying(revision, members)
+        self.build_message(revision, members)
     }
 
     /// Returns whether [`Roster::message_to`] would contain anything that `to` has not acknowledged.
-    pub(in crate::ledger) fn has_news_for(&self, to: ReplicaId, turn: bool, room: usize) -> bool {
-        let Some(entry) = self.members.get(&to).filter(|_| self.members.len() > PART) else { return true };
-        self.told_up_to(to, entry, self.most_for(to, entry, turn, room)) > entry.seen_of_mine
+    pub(in crate::ledger) fn has_changes_for(&self, to: ReplicaId, turn: bool, budget: usize) -> bool {
+        let Some(entry) = self.members.get(&to).filter(|_| self.members.len() > MAX_MEMBERS_PER_MESSAGE) else {
+            return true;
+        };
+        self.revision_after(to, entry, self.max_changes_for(to, entry, turn, budget)) > entry.acked_revision
     }
 
     /// Returns the revision that a peer will have reached after it receives its next `max` changes.
-    fn told_up_to(&self, to: ReplicaId, entry: &Entry, most: usize) -> u64 {
-        self.news_for(to, entry).nth(most).map_or(self.revision, |(next, _)| next - 1)
+    fn revision_after(&self, to: ReplicaId, entry: &Entry, max: usize) -> u64 {
+        self.changes_for(to, entry).nth(max).map_or(self.revision, |(next, _)| next - 1)
     }
 
     /// Returns the changed members that a peer has not received, oldest change first.
-    fn news_for(&self, to: ReplicaId, entry: &Entry) -> impl Iterator<Item = (u64, ReplicaId)> + use<'_> {
-        let since = entry.seen_of_mine.max(entry.knows);
-        self.news.range(since + 1..).map(|(revision, id)| (*revision, *id)).filter(move |(_, id)| *id != to)
+    fn changes_for(&self, to: ReplicaId, entry: &Entry) -> impl Iterator<Item = (u64, ReplicaId)> + use<'_> {
+        let since = entry.acked_revision.max(entry.digest_revision);
+        self.changes.range(since + 1..).map(|(revision, id)| (*revision, *id)).filter(move |(_, id)| *id != to)
     }
 
     /// Returns the maximum number of changed members to send to a peer now.
-    fn most_for(&self, to: ReplicaId, entry: &Entry, turn: bool, room: usize) -> usize {
+    fn max_changes_for(&self, to: ReplicaId, entry: &Entry, turn: bool, budget: usize) -> usize {
         // A peer that is gone needs no updates.
-        let waits = entry.gone.is_some() || (!turn && self.news_for(to, entry).nth(FEW).is_some());
-        if waits { 0 } else { PART.min(room) }
+        let waits = entry.gone.is_some() || (!turn && self.changes_for(to, entry).nth(MAX_BROADCAST_CHANGES).is_some());
+        if waits { 0 } else { MAX_MEMBERS_PER_MESSAGE.min(budget) }
     }
 
     /// Returns the roster message for anti-entropy gossip. A small roster is sent whole. For a large one, it holds only
     /// acknowledgements for peers that have not received our direct messages.
     #[cfg(feature = "cluster")]
-    pub(in crate::ledger) fn message_for_all(&mut self, most: usize) -> Arc<RosterMessage> {
-        if self.members.len() <= PART {
+    pub(in crate::ledger) fn message_for_all(&mut self, max: usize) -> Arc<RosterMessage> {
+        if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
             return self.message();
         }
         let waiting = self.members.iter().filter(|(id, entry)| match entry.gone {
-            Some(_) => !entry.aware,
-            None => self.owes_answer(**id),
+            Some(_) => !entry.announced_gone,
+            None => self.owes_ack(**id),
         });
-        let members = waiting.take(most).map(|(id, entry)| self.answer(*id, entry, 0)).collect();
-        self.saying(0, members)
+        let members = waiting.take(max).map(|(id, entry)| self.ack_entry(*id, entry, 0)).collect();
+        self.build_message(0, members)
     }
 
     /// Returns a hash of all current and recent members and their `gone` times. Replicas with the same knowledge get
     /// the same hash. `None` for a small roster, which is always sent whole.
     pub(in crate::ledger) fn digest(&mut self) -> Option<u64> {
-        if self.members.len() <= PART {
+        if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
             return None;
         }
-        let lately =
-            |(id, gone): &(ReplicaId, Option<Timestamp>)| gone.is_none_or(|gone| gone.max(id.started()) >= self.lately);
-        let everybody = self.members.iter().map(|(id, entry)| (*id, entry.gone)).chain([(self.me, self.gone_me)]);
+        let lately = |(id, gone): &(ReplicaId, Option<Timestamp>)| {
+            gone.is_none_or(|gone| gone.max(id.started()) >= self.digest_cutoff)
+        };
+        let everybody = self.members.iter().map(|(id, entry)| (*id, entry.gone)).chain([(self.me, self.own_gone)]);
         let digest = self.digest.unwrap_or_else(|| {
             everybody.filter(lately).fold(0, |digest, (id, gone)| {
                 let mut hash = StableHash::new();
@@ -150,23 +154,23 @@ impl Roster {
         if self.digest() == Some(digest)
             && let Some(entry) = self.members.get_mut(&from)
         {
-            entry.knows = self.revision;
+            entry.digest_revision = self.revision;
         }
     }
 
     /// Advances the cutoff that leaves long-gone replicas out of digests. It moves in whole minutes, so that slightly
     /// different clocks agree.
-    pub(super) fn digest_from(&mut self, now: Timestamp) {
-        let minute = Timestamp::from_unix_ms(now.unix_ms() / 60_000 * 60_000).minus(FORGOTTEN_SOON);
-        if minute != self.lately {
-            (self.lately, self.digest) = (minute, None);
+    pub(super) fn advance_digest_cutoff(&mut self, now: Timestamp) {
+        let minute = Timestamp::from_unix_ms(now.unix_ms() / 60_000 * 60_000).minus(DIGEST_RETENTION);
+        if minute != self.digest_cutoff {
+            (self.digest_cutoff, self.digest) = (minute, None);
         }
     }
 
     /// Records a change in this replica's own state, which must be sent to all peers.
     pub(super) fn changed(&mut self) {
         self.revised();
-        self.own_news = self.revision;
+        self.own_revision = self.revision;
     }
 
     fn revised(&mut self) {
@@ -175,16 +179,16 @@ impl Roster {
     }
 
     /// Records a change in a member's entry, which must be sent to all peers.
-    pub(super) fn is_news(&mut self, id: ReplicaId) {
+    pub(super) fn member_changed(&mut self, id: ReplicaId) {
         self.revised();
         if let Some(entry) = self.members.get_mut(&id) {
-            self.news.remove(&std::mem::replace(&mut entry.news, self.revision));
-            self.news.insert(self.revision, id);
+            self.changes.remove(&std::mem::replace(&mut entry.changed_in, self.revision));
+            self.changes.insert(self.revision, id);
         }
     }
 
     /// Returns the receiver's own entry, which acknowledges it, for a message that covers changes up to `revision`.
-    fn answer(&self, id: ReplicaId, entry: &Entry, revision: u64) -> Member {
+    fn ack_entry(&self, id: ReplicaId, entry: &Entry, revision: u64) -> Member {
         let mut answer = member(id, entry);
         if revision < self.revision && !entry.joined {
             // The peer has not been sent all departures yet, so make it join no earlier than the latest one.
@@ -194,20 +198,20 @@ impl Roster {
     }
 
     /// Builds a message from `members`, which must be sorted by id, plus this replica's own entry.
-    fn saying(&self, revision: u64, mut members: Vec<Member>) -> Arc<RosterMessage> {
+    fn build_message(&self, revision: u64, mut members: Vec<Member>) -> Arc<RosterMessage> {
         let me = Member {
             id: self.me,
             slot: self.slot.clone(),
             counts: self.first.unwrap_or(Timestamp::ZERO),
-            gone: self.gone_me,
+            gone: self.own_gone,
             seen: self.revision,
         };
-        let place = members.partition_point(|member| member.id < self.me);
-        members.insert(place, me);
+        let index = members.partition_point(|member| member.id < self.me);
+        members.insert(index, me);
         Arc::new(RosterMessage { from: self.me, revision, floor: self.floor, watermark: self.watermark, members })
     }
 }
 
 fn member(id: ReplicaId, entry: &Entry) -> Member {
-    Member { id, slot: entry.slot.clone(), counts: entry.counts, gone: entry.gone, seen: entry.seen }
+    Member { id, slot: entry.slot.clone(), counts: entry.counted_from, gone: entry.gone, seen: entry.received_revision }
 }

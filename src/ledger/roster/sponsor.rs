@@ -25,7 +25,7 @@ impl Roster {
     }
 
     /// Records the addresses in a stale discovery response, one that does not list this replica yet.
-    pub(super) fn note_stale_listing(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
+    pub(super) fn record_stale_listing(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         for address in addresses {
             if self.first.is_none() && self.stale.len() < MAX_MEMBERS {
                 self.stale.entry(*address).or_insert(now);
@@ -47,8 +47,8 @@ impl Roster {
 
     /// Returns the listed addresses at which no live replica is known. A member sends its roster to them. A process
     /// there then learns of the member even if its own DNS response is stale, and a gossip key mismatch is noticed.
-    pub(in crate::ledger) fn strangers(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
-        if self.settings.directory != Directory::Name || self.first.is_none() || self.gone_me.is_some() {
+    pub(in crate::ledger) fn unknown_listed(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
+        if self.settings.directory != Directory::Name || self.first.is_none() || self.own_gone.is_some() {
             return Vec::new();
         }
         let known = self.peers().map(|(_, slot)| slot.addr).chain([self.slot.addr]).chain(self.unresolved());
@@ -58,7 +58,7 @@ impl Roster {
 
     /// Records whether the sender of a roster message can sponsor our join, and which replicas it reports gone.
     /// `sender` is the sender's own entry in the message.
-    pub(super) fn note_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
+    pub(super) fn record_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
         if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
             return;
         }
@@ -102,26 +102,26 @@ impl Roster {
         }
     }
 
-    fn lessors(&self) -> impl Iterator<Item = &Entry> {
+    fn lease_sponsors(&self) -> impl Iterator<Item = &Entry> {
         self.members.values().filter(|entry| entry.grants_lease)
     }
 
     /// Returns the latest window start for which the sponsor lease allows a share, or `NEVER` if there is no lease. A
     /// replica that starts after a sponsor's death only takes shares of later windows.
     pub(super) fn lease(&self) -> Timestamp {
-        self.lessors().map(|entry| entry.echo.plus(MAX_LEAD)).max().unwrap_or(Timestamp::NEVER)
+        self.lease_sponsors().map(|entry| entry.echo.plus(MAX_LEAD)).max().unwrap_or(Timestamp::NEVER)
     }
 
     /// Ends the sponsor lease when a sponsor has replied after discovery listed this replica, when all sponsors are
     /// gone, or when none has replied for `patience`.
     pub(super) fn review_lease(&mut self, now: Timestamp) {
-        let Some(echo) = self.lessors().map(|entry| entry.echo).max() else { return };
-        if self.lessors().all(|entry| entry.gone.is_some()) {
+        let Some(echo) = self.lease_sponsors().map(|entry| entry.echo).max() else { return };
+        if self.lease_sponsors().all(|entry| entry.gone.is_some()) {
             // If all sponsors crashed, their successors may since have shared windows without us, so join again.
-            if !self.lessors().any(|entry| entry.aware) {
+            if !self.lease_sponsors().any(|entry| entry.announced_gone) {
                 self.join_again();
             }
-        } else if !self.lessors().any(|entry| entry.alive_after_look) {
+        } else if !self.lease_sponsors().any(|entry| entry.alive_after_lookup) {
             if now.since(echo.max(self.started)) < self.settings.patience {
                 return;
             }
@@ -133,9 +133,9 @@ impl Roster {
 
     /// Withdraws a sponsored join, and starts over like a replica that has not read discovery yet.
     fn join_again(&mut self) {
-        self.promised = self.first.take().unwrap_or(self.promised);
-        self.looked = None;
-        self.members.values_mut().for_each(|entry| (entry.sponsor, entry.alive_after_look) = (None, false));
+        self.min_first = self.first.take().unwrap_or(self.min_first);
+        self.first_lookup = None;
+        self.members.values_mut().for_each(|entry| (entry.sponsor, entry.alive_after_lookup) = (None, false));
         self.changed();
     }
 }

@@ -6,10 +6,10 @@
 
 use crdts::{CmRDT, CvRDT, Dot};
 
-use super::peer_rows::{Gifts, PeerRow, Question};
-use crate::ledger::collections::vec_map::{Few, Keyed};
+use super::peer_rows::{PeerRow, RequestState, Transfers};
+use crate::ledger::collections::vec_map::{Keyed, VecMap};
 use crate::ledger::message::Row;
-use crate::ledger::peers::index::Actor;
+use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::{Key, Mode, Quota, Timestamp, Window};
 use crate::wallet::Wallets;
 
@@ -34,9 +34,9 @@ pub(crate) struct Merged {
     /// Rights that were credited here.
     pub(crate) credit: u64,
     /// Rights that were not credited, because the transfer was larger than the limit allows.
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     /// Whether the row contained anything new.
-    pub(crate) news: bool,
+    pub(crate) changed: bool,
     /// Whether the peer has reserved or refunded more since its previous row.
     pub(crate) is_busy: bool,
 }
@@ -51,13 +51,13 @@ pub(crate) struct Account {
     pub(crate) window: Window,
     /// The number of release steps processed so far. A long window releases its quota in several steps, and this
     /// replica may have had no share of some.
-    pub(crate) dealt: u32,
+    pub(crate) released_steps: u32,
     /// Shares + received - transferred + carried over. Negative only if a token bucket's debt was moved on to the next
     /// slice.
     rights: i64,
     /// The part of the wallet's balance that is not rights. In `elastic` mode it is the allowance. In `sum` mode it is
     /// the ceiling minus the peers' known usage, and may be negative.
-    beside: i64,
+    extra: i64,
     /// The amount that all replicas together may use in `sum` mode, which has no rights. `None` in other modes.
     ceiling: Option<u64>,
     /// Rights carried over from earlier slices of a token bucket, minus what was deducted for their debts.
@@ -66,19 +66,19 @@ pub(crate) struct Account {
     /// fleet.
     written_off: i64,
     /// Rights that are persisted for a restarted process. They are not in any wallet.
-    pub(crate) kept: u64,
+    pub(crate) persisted: u64,
     /// The index of their record in the state store.
-    pub(crate) place: Option<u32>,
-    gifts: Gifts,
+    pub(crate) store_index: Option<u32>,
+    transfers: Transfers,
     /// Upper bound on one replica's rights in this window, based on the largest amount that any replica has enforced in
     /// it.
-    most: u64,
+    max_rights: u64,
     /// The running sum of `reserved - refunded` over peers.
     used_by_peers: i64,
     /// The rows of all peers that have reported on this window.
-    pub(crate) peers: Few<PeerRow>,
+    pub(crate) peers: VecMap<PeerRow>,
     /// The state of rights requests to and from each peer.
-    pub(crate) questions: Few<Question>,
+    pub(crate) requests: VecMap<RequestState>,
     /// The last published row's version and counters.
     pub(crate) version: u64,
     pub(crate) published: Usage,
@@ -106,19 +106,19 @@ impl Account {
             key,
             mode,
             window,
-            dealt: 0,
+            released_steps: 0,
             rights: 0,
-            beside: 0,
+            extra: 0,
             ceiling: None,
             carried: 0,
             written_off: 0,
-            kept: 0,
-            place: None,
-            gifts: Gifts::default(),
-            most: most(key.quota),
+            persisted: 0,
+            store_index: None,
+            transfers: Transfers::default(),
+            max_rights: most(key.quota),
             used_by_peers: 0,
-            peers: Few::default(),
-            questions: Few::default(),
+            peers: VecMap::default(),
+            requests: VecMap::default(),
             version: 0,
             published: Usage::default(),
             given_changed: false,
@@ -139,14 +139,14 @@ impl Account {
     }
 
     /// Credits this replica's share of the next release step, plus the mode's allowance on top of it.
-    pub(crate) fn deal(&mut self, share: u64, ring: &Wallets) {
-        self.dealt += 1;
+    pub(crate) fn allocate(&mut self, share: u64, ring: &Wallets) {
+        self.released_steps += 1;
         if self.ceiling.is_some() {
             return; // `sum` mode has no rights, but the step still counts as processed.
         }
         let allowance = self.mode.allowance(share);
         self.rights += share as i64;
-        self.beside += allowance as i64;
+        self.extra += allowance as i64;
         ring.credit(self.window.number(), share + allowance);
     }
 
@@ -163,38 +163,38 @@ impl Account {
 
     /// Returns the rights minus the amount spent, including persisted rights.
     fn unspent(&self, ring: &Wallets) -> i64 {
-        self.in_wallet(ring) + self.kept as i64
+        self.in_wallet(ring) + self.persisted as i64
     }
 
     /// Returns the unspent rights that are in the wallet, excluding persisted rights.
     pub(crate) fn in_wallet(&self, ring: &Wallets) -> i64 {
-        ring.balance(self.window.number()) - self.beside
+        ring.balance(self.window.number()) - self.extra
     }
 
     /// Returns whether this window's rights are persisted across restarts. A token bucket's are not, because they live
     /// for only seconds, and `sum` mode has none.
-    pub(crate) fn is_kept(&self) -> bool {
+    pub(crate) fn is_persisted(&self) -> bool {
         self.mode.has_rights() && self.key.quota.lifetime() == 1
     }
 
     /// Returns the end of the last release step that was processed.
-    pub(crate) fn dealt_until(&self) -> Timestamp {
-        match self.dealt {
+    pub(crate) fn allocated_until(&self) -> Timestamp {
+        match self.released_steps {
             0 => self.window.start(),
-            dealt => self.key.quota.slices().instalment_of(self.window, dealt - 1).end(),
+            dealt => self.key.quota.slices().step_period(self.window, dealt - 1).end(),
         }
     }
 
     /// Restores the rights that the previous process persisted.
-    pub(crate) fn go_on_with(&mut self, left: u64, place: usize) {
-        let left = left.min(self.room());
+    pub(crate) fn restore(&mut self, left: u64, index: usize) {
+        let left = left.min(self.headroom());
         self.rights += left as i64;
-        (self.kept, self.place) = (left, Some(place as u32));
+        (self.persisted, self.store_index) = (left, Some(index as u32));
     }
 
     /// Takes rights out of the wallet so that they can be persisted. Returns whether the wallet had enough.
     pub(crate) fn withdraw(&self, amount: u64, ring: &Wallets) -> bool {
-        ring.take_above(self.window.number(), amount, self.beside.max(0) as u64).is_ok()
+        ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_ok()
     }
 
     /// Returns rights to the wallet after they were removed from the state store.
@@ -203,8 +203,8 @@ impl Account {
     }
 
     /// Discards the persisted rights.
-    pub(crate) fn drop_kept(&mut self) {
-        self.rights -= std::mem::take(&mut self.kept) as i64;
+    pub(crate) fn drop_persisted(&mut self) {
+        self.rights -= std::mem::take(&mut self.persisted) as i64;
     }
 
     /// In `sum` mode, sets the wallet to `ceiling` minus the known usage of all replicas. Returns the amount credited,
@@ -213,9 +213,9 @@ impl Account {
         self.ceiling = Some(ceiling);
         // A peer may report more than a wallet can hold. Usage beyond the largest possible limit makes no difference.
         let known = self.used_by_peers.clamp(0, Quota::MAX_AMOUNT as i64);
-        let beside = ceiling as i64 - known;
-        let change = beside - self.beside;
-        self.beside = beside;
+        let extra = ceiling as i64 - known;
+        let change = extra - self.extra;
+        self.extra = extra;
         if change < 0 {
             ring.charge(self.window.number(), change.unsigned_abs());
             return 0;
@@ -236,7 +236,7 @@ impl Account {
     /// Removes up to `amount` of unspent rights, to carry them over to the current slice. Returns the amount removed.
     pub(crate) fn carry_out(&mut self, amount: u64, ring: &Wallets) -> u64 {
         let amount = amount.min(self.owned(ring).max(0) as u64);
-        if amount == 0 || ring.take_above(self.window.number(), amount, self.beside.max(0) as u64).is_err() {
+        if amount == 0 || ring.take_above(self.window.number(), amount, self.extra.max(0) as u64).is_err() {
             return 0;
         }
         self.rights -= amount as i64;
@@ -286,28 +286,28 @@ impl Account {
 
     /// Marks the current row as published, and returns whether it has changed. Peers request the rights that a row
     /// advertises, so it advertises none unless `may_transfer` is set.
-    pub(crate) fn publish(&mut self, ring: &Wallets, gives: bool) -> bool {
+    pub(crate) fn publish(&mut self, ring: &Wallets, may_transfer: bool) -> bool {
         let mut usage = self.usage(ring);
-        usage.owned = if gives { usage.owned } else { usage.owned.min(0) };
-        let news = usage != self.published || self.given_changed || self.version == 0;
-        if news {
+        usage.owned = if may_transfer { usage.owned } else { usage.owned.min(0) };
+        let changed = usage != self.published || self.given_changed || self.version == 0;
+        if changed {
             self.published = usage;
             self.given_changed = false;
             self.version += 1;
         }
-        news
+        changed
     }
 
     /// Transfers `amount` to `to`. Returns `amount`, or 0 if the wallet has too little. The debit comes first, so a
     /// crash in between loses rights but never duplicates them.
-    pub(crate) fn give(&mut self, to: Actor, amount: u64, ring: &Wallets) -> u64 {
-        let floor = self.beside.max(0) as u64;
+    pub(crate) fn give(&mut self, to: ReplicaIndex, amount: u64, ring: &Wallets) -> u64 {
+        let floor = self.extra.max(0) as u64;
         if amount == 0 || ring.take_above(self.window.number(), amount, floor).is_err() {
             return 0;
         }
         self.rights -= amount as i64;
         let total = self.given_to(to) + amount;
-        self.gifts.apply(Dot::new((Actor::ME, to), total));
+        self.transfers.apply(Dot::new((ReplicaIndex::ME, to), total));
         self.given_changed = true;
         amount
     }
@@ -319,9 +319,9 @@ impl Account {
             return;
         }
         let balance = ring.take_all(self.window.number()) as i64;
-        let owned = (balance - self.beside).max(0);
+        let owned = (balance - self.extra).max(0);
         self.rights -= owned;
-        self.beside -= balance - owned;
+        self.extra -= balance - owned;
         self.carried = 0;
         self.written_off += self.own_use(ring);
     }
@@ -335,7 +335,7 @@ impl Account {
     /// Returns the amount spent beyond the rights, as `(within the allowance, beyond the allowance)`.
     pub(crate) fn overspent(&self, ring: &Wallets) -> (u64, u64) {
         let debt = self.owned(ring).min(0).unsigned_abs();
-        let allowed = debt.min(self.beside.max(0) as u64);
+        let allowed = debt.min(self.extra.max(0) as u64);
         (allowed, debt - allowed)
     }
 
@@ -350,70 +350,76 @@ impl Account {
     }
 
     /// Returns the known total that `from` has transferred to each replica.
-    pub(crate) fn given_by(&self, from: Actor) -> impl Iterator<Item = (Actor, u64)> + '_ {
-        self.gifts.of(from).iter().map(|gift| (gift.to, gift.total))
+    pub(crate) fn given_by(&self, from: ReplicaIndex) -> impl Iterator<Item = (ReplicaIndex, u64)> + '_ {
+        self.transfers.of(from).iter().map(|gift| (gift.to, gift.total))
     }
 
     /// Returns the total that this replica has transferred to peers.
     pub(crate) fn given(&self) -> u64 {
-        self.gifts.of(Actor::ME).iter().map(|gift| gift.total).sum()
+        self.transfers.of(ReplicaIndex::ME).iter().map(|gift| gift.total).sum()
     }
 
     /// Returns the total that this replica has received from peers.
     pub(crate) fn received(&self) -> u64 {
-        self.gifts.to(Actor::ME).map(|gift| gift.total).sum()
+        self.transfers.to(ReplicaIndex::ME).map(|gift| gift.total).sum()
     }
 
-    pub(crate) fn given_to(&self, to: Actor) -> u64 {
-        self.gifts.total(Actor::ME, to)
+    pub(crate) fn given_to(&self, to: ReplicaIndex) -> u64 {
+        self.transfers.total(ReplicaIndex::ME, to)
     }
 
     /// Returns the state of rights requests between this replica and a peer.
-    pub(crate) fn question(&mut self, peer: Actor) -> &mut Question {
-        self.questions.get_or_insert_with(&peer, || Question::with(peer))
+    pub(crate) fn request_state(&mut self, peer: ReplicaIndex) -> &mut RequestState {
+        self.requests.get_or_insert_with(&peer, || RequestState::with(peer))
     }
 
     /// Merges a row from the peer `from`. `given` is the row's list of transfers, with replica ids mapped to local
     /// indices.
-    pub(crate) fn merge(&mut self, from: Actor, row: &Row, given: &[(Actor, u64)], ring: &Wallets) -> Merged {
-        let said = PeerRow::of(from, row);
-        let mut news = !self.peers.contains_key(&from);
-        let peer = self.peers.get_or_insert_with(&from, || PeerRow { reserved: 0, refunded: 0, ..said });
+    pub(crate) fn merge(
+        &mut self,
+        from: ReplicaIndex,
+        row: &Row,
+        given: &[(ReplicaIndex, u64)],
+        ring: &Wallets,
+    ) -> Merged {
+        let incoming = PeerRow::of(from, row);
+        let mut changed = !self.peers.contains_key(&from);
+        let peer = self.peers.get_or_insert_with(&from, || PeerRow { reserved: 0, refunded: 0, ..incoming });
         let before = *peer;
-        peer.merge(said);
-        news |= *peer != before;
+        peer.merge(incoming);
+        changed |= *peer != before;
         let is_busy = (peer.reserved, peer.refunded) != (before.reserved, before.refunded);
         // Saturate, because a faulty peer may report any number. The bound is far above any quota.
         self.used_by_peers = self.used_by_peers.saturating_add(grown(peer.reserved, before.reserved));
         self.used_by_peers = self.used_by_peers.saturating_sub(grown(peer.refunded, before.refunded));
         self.touched |= row.reserved > 0;
-        self.most = self.most.max(most(row.key.quota));
+        self.max_rights = self.max_rights.max(most(row.key.quota));
         let mut credit = 0_u64;
         for (to, total) in given {
-            let known = self.gifts.total(from, *to);
+            let known = self.transfers.total(from, *to);
             if *total > known {
-                self.gifts.apply(Dot::new((from, *to), *total));
-                news = true;
-                credit = credit.saturating_add(if *to == Actor::ME { total - known } else { 0 });
+                self.transfers.apply(Dot::new((from, *to), *total));
+                changed = true;
+                credit = credit.saturating_add(if *to == ReplicaIndex::ME { total - known } else { 0 });
             }
         }
         if let Some(ceiling) = self.ceiling {
             // `sum` mode has no rights to receive.
-            return Merged { credit: self.follow(ceiling, ring), refused: 0, news, is_busy };
+            return Merged { credit: self.follow(ceiling, ring), rejected: 0, changed, is_busy };
         }
         let given = credit;
         if credit > 0 {
-            credit = credit.min(self.room());
+            credit = credit.min(self.headroom());
             self.rights += credit as i64;
             ring.credit(self.window.number(), credit);
         }
-        Merged { credit, refused: given - credit, news, is_busy }
+        Merged { credit, rejected: given - credit, changed, is_busy }
     }
 
     /// Returns how many more rights can be received. All replicas together never hold more than the largest amount that
     /// any of them enforces, so a larger transfer is invalid.
-    fn room(&self) -> u64 {
-        self.most.saturating_sub(self.rights.max(0) as u64)
+    fn headroom(&self) -> u64 {
+        self.max_rights.saturating_sub(self.rights.max(0) as u64)
     }
 }
 
@@ -449,11 +455,11 @@ mod tests {
         let window = WindowLength::MINUTE.window_at(Timestamp::from_unix_ms(60_000));
         let mode = Mode::Elastic { beta: Portion::percent(10) };
         let mut account = Account::open(key, mode, window, &ring);
-        account.deal(500, &ring);
+        account.allocate(500, &ring);
         assert_eq!((account.owned(&ring), ring.balance(window.number())), (500, 550));
-        assert_eq!(account.give(Actor(1), 501, &ring), 0);
-        assert_eq!(account.give(Actor(1), 500, &ring), 500);
-        assert_eq!(account.give(Actor(1), 1, &ring), 0);
+        assert_eq!(account.give(ReplicaIndex(1), 501, &ring), 0);
+        assert_eq!(account.give(ReplicaIndex(1), 500, &ring), 500);
+        assert_eq!(account.give(ReplicaIndex(1), 1, &ring), 0);
         assert_eq!((account.owned(&ring), ring.balance(window.number()), account.rights()), (0, 50, 0));
     }
 }

@@ -1,46 +1,46 @@
 //! Record of the periods for which this replica has taken a share of a limit.
 //!
-//! [`Dealt`] is checked before a share of any slice or release step is taken. So no period is allocated twice, even if
+//! [`AllocatedPeriods`] is checked before a share of any slice or release step is taken. So no period is allocated twice, even if
 //! the limit's window length changes or a window is closed and reopened.
 
 use crate::quota::{Shape, Timestamp, Window};
 
 /// The periods for which this replica has taken a share of one limit that can still be spent.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dealt(Vec<Span>);
+pub(crate) struct AllocatedPeriods(Vec<Span>);
 
 /// Consecutive slices that were allocated under one window layout.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     shape: Shape,
     /// Whether local requests are checked against this quota.
-    own: bool,
+    enforced: bool,
     from: Timestamp,
     until: Timestamp,
 }
 
-impl Dealt {
+impl AllocatedPeriods {
     /// Returns whether a share of this slice can be taken without duplicating one already taken for the same period.
     /// Quotas that are enforced together, such as a minute and a day, do not duplicate each other.
-    pub(in crate::ledger) fn is_free(&self, shape: Shape, own: bool, slice: Window) -> bool {
+    pub(in crate::ledger) fn is_free(&self, shape: Shape, enforced: bool, slice: Window) -> bool {
         let overlaps =
             |span: &&Span| span.shape.unit() == shape.unit() && span.from < slice.end() && slice.start() < span.until;
-        self.0.iter().filter(overlaps).all(|span| span.shape != shape && own && span.own)
+        self.0.iter().filter(overlaps).all(|span| span.shape != shape && enforced && span.enforced)
     }
 
     /// Records that the share of a slice or release step was taken.
-    pub(in crate::ledger) fn note(&mut self, shape: Shape, own: bool, slice: Window, now: Timestamp) {
+    pub(in crate::ledger) fn record(&mut self, shape: Shape, enforced: bool, slice: Window, now: Timestamp) {
         if let Some(span) = self.0.iter_mut().find(|span| span.shape == shape && span.until == slice.start()) {
-            (span.own, span.until) = (own, slice.end());
+            (span.enforced, span.until) = (enforced, slice.end());
             return;
         }
-        self.0.retain(|span| span.shape.lives_until(span.until) > now);
-        self.0.push(Span { shape, own, from: slice.start(), until: slice.end() });
+        self.0.retain(|span| span.shape.expires_at(span.until) > now);
+        self.0.push(Span { shape, enforced, from: slice.start(), until: slice.end() });
     }
 
     /// Sets whether local requests are checked against the quota with this window layout.
-    pub(in crate::ledger) fn set_own(&mut self, shape: Shape, own: bool) {
-        self.0.iter_mut().filter(|span| span.shape == shape).for_each(|span| span.own = own);
+    pub(in crate::ledger) fn set_enforced(&mut self, shape: Shape, enforced: bool) {
+        self.0.iter_mut().filter(|span| span.shape == shape).for_each(|span| span.enforced = enforced);
     }
 }
 
@@ -62,33 +62,36 @@ mod tests {
     #[test]
     fn period_is_allocated_once_across_window_lengths() {
         let (minute, short) = (Quota::tokens(9).per_minute(), Quota::tokens(9).per(Duration::from_secs(20)));
-        let mut dealt = Dealt::default();
+        let mut allocated = AllocatedPeriods::default();
         let now = Timestamp::from_unix_ms(60_000);
-        assert!(dealt.is_free(shape(minute), true, slice(minute, 60)));
-        dealt.note(shape(minute), true, slice(minute, 60), now);
+        assert!(allocated.is_free(shape(minute), true, slice(minute, 60)));
+        allocated.record(shape(minute), true, slice(minute, 60), now);
         let again = Quota::tokens(7).per_minute();
-        assert!(!dealt.is_free(shape(again), true, slice(again, 60)), "a different amount covers the same period");
-        assert!(!dealt.is_free(shape(short), false, slice(short, 80)), "a share held for peers would be a duplicate");
+        assert!(!allocated.is_free(shape(again), true, slice(again, 60)), "a different amount covers the same period");
         assert!(
-            dealt.is_free(shape(short), true, slice(short, 80)),
+            !allocated.is_free(shape(short), false, slice(short, 80)),
+            "a share held for peers would be a duplicate"
+        );
+        assert!(
+            allocated.is_free(shape(short), true, slice(short, 80)),
             "quotas that are enforced together each count all usage"
         );
-        assert!(dealt.is_free(shape(short), false, slice(short, 120)));
+        assert!(allocated.is_free(shape(short), false, slice(short, 120)));
         assert!(
-            dealt.is_free(shape(Quota::requests(9).per_minute()), false, slice(minute, 60)),
+            allocated.is_free(shape(Quota::requests(9).per_minute()), false, slice(minute, 60)),
             "units are independent"
         );
-        dealt.set_own(shape(minute), false);
-        assert!(!dealt.is_free(shape(short), true, slice(short, 80)), "peers may hold the first quota's rights");
+        allocated.set_enforced(shape(minute), false);
+        assert!(!allocated.is_free(shape(short), true, slice(short, 80)), "peers may hold the first quota's rights");
     }
 
     #[test]
     fn expired_periods_are_dropped() {
         let minute = Quota::tokens(9).per_minute();
-        let mut dealt = Dealt::default();
+        let mut allocated = AllocatedPeriods::default();
         for window in (0..1_000).map(|number| slice(minute, number * 120)) {
-            dealt.note(shape(minute), true, window, window.start());
+            allocated.record(shape(minute), true, window, window.start());
         }
-        assert_eq!(dealt.0.len(), 1, "the windows are not adjacent, so only the last span remains");
+        assert_eq!(allocated.0.len(), 1, "the windows are not adjacent, so only the last span remains");
     }
 }

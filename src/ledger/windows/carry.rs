@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use super::account::Account;
-use crate::ledger::collections::vec_map::Few;
+use crate::ledger::collections::vec_map::VecMap;
 use crate::wallet::Wallets;
 
 /// A token bucket's rights on one replica, over all slices.
@@ -35,26 +35,26 @@ impl Carry {
 
     /// Skips expired slices, and returns those before `slice` whose shares were not taken and could still be spent in
     /// it.
-    pub(in crate::ledger) fn undealt(&mut self, slice: u64) -> std::ops::Range<u64> {
-        self.next = self.yet_to_deal(slice).start;
+    pub(in crate::ledger) fn unallocated(&mut self, slice: u64) -> std::ops::Range<u64> {
+        self.next = self.peek_unallocated(slice).start;
         self.next..slice
     }
 
     /// Returns the unexpired slices before `slice` whose shares were not taken, without changing any state.
-    pub(in crate::ledger) fn yet_to_deal(&self, slice: u64) -> std::ops::Range<u64> {
+    pub(in crate::ledger) fn peek_unallocated(&self, slice: u64) -> std::ops::Range<u64> {
         self.next.max((slice + 1).saturating_sub(self.lifetime))..slice
     }
 
-    /// Returns what [`Carry::move_on`] would carry over into a current slice that is still unused. A negative value is
+    /// Returns what [`Carry::advance`] would carry over into a current slice that is still unused. A negative value is
     /// debt. `late` is the sum of the earlier shares that would be taken on its first use.
-    pub(in crate::ledger) fn left_for(&self, running: u64, late: u64, open: &Few<Account>, ring: &Wallets) -> i64 {
-        let first = open.keys().next().unwrap_or(running).min(running);
+    pub(in crate::ledger) fn left_for(&self, current: u64, late: u64, open: &VecMap<Account>, ring: &Wallets) -> i64 {
+        let first = open.keys().next().unwrap_or(current).min(current);
         let mut gone = self.gone.max(self.expired(first));
-        for account in open.values().take_while(|account| account.window.number() < running) {
+        for account in open.values().take_while(|account| account.window.number() < current) {
             gone = gone.max(self.expired(account.window.number())) + account.own_use(ring);
         }
-        let dealt: u64 = self.shares.range(..running).map(|(_, share)| share).sum();
-        (dealt + late) as i64 - gone.max(self.expired(running))
+        let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();
+        (allocated + late) as i64 - gone.max(self.expired(current))
     }
 
     /// Returns the sum of the shares of slices in `from..slice` that have not expired by `slice`.
@@ -64,7 +64,7 @@ impl Carry {
     }
 
     /// Records this replica's share of a slice, or that it has none. Must be called in slice order.
-    pub(in crate::ledger) fn deal(&mut self, slice: u64, share: Option<u64>) {
+    pub(in crate::ledger) fn allocate(&mut self, slice: u64, share: Option<u64>) {
         self.next = self.next.max(slice + 1);
         if let Some(share) = share {
             self.shares.insert(slice, share);
@@ -72,36 +72,36 @@ impl Carry {
     }
 
     /// Records the share of a past slice that never had an account.
-    pub(in crate::ledger) fn deal_late(&mut self, slice: u64, share: Option<u64>) {
-        self.deal(slice, share);
+    pub(in crate::ledger) fn allocate_late(&mut self, slice: u64, share: Option<u64>) {
+        self.allocate(slice, share);
         self.loose += share.unwrap_or(0);
     }
 
     /// Moves the unspent rights of earlier slices into the current one, or deducts their late overruns from it.
-    pub(in crate::ledger) fn move_on(&mut self, running: u64, open: &mut Few<Account>, ring: &Wallets) {
-        let first = open.keys().next().unwrap_or(running).min(running);
+    pub(in crate::ledger) fn advance(&mut self, current: u64, open: &mut VecMap<Account>, ring: &Wallets) {
+        let first = open.keys().next().unwrap_or(current).min(current);
         self.drop_before(first);
         let mut gone = self.gone;
-        for account in open.range_mut(..running) {
+        for account in open.range_mut(..current) {
             let slice = account.window.number();
             // Setting the queued bit disables the fast path for this slice, so the usage read below stays valid.
-            ring.set_parked(slice, true);
+            ring.set_queued(slice, true);
             gone = gone.max(self.expired(slice)) + account.own_use(ring);
         }
-        gone = gone.max(self.expired(running));
-        let dealt: u64 = self.shares.range(..running).map(|(_, share)| share).sum();
-        let Some(carried) = open.get(&running).map(|account| account.carried) else { return };
-        let change = dealt as i64 - gone - carried;
+        gone = gone.max(self.expired(current));
+        let allocated: u64 = self.shares.range(..current).map(|(_, share)| share).sum();
+        let Some(carried) = open.get(&current).map(|account| account.carried) else { return };
+        let change = allocated as i64 - gone - carried;
         if change > 0 {
             let mut found = self.loose.min(change as u64);
-            for account in open.range_mut(..running).iter_mut().rev() {
+            for account in open.range_mut(..current).iter_mut().rev() {
                 found += account.carry_out(change as u64 - found, ring);
             }
-            self.account(open, running).carry_in(found, ring);
+            self.account(open, current).carry_in(found, ring);
         } else if change < 0 {
-            self.account(open, running).carry_debt(change.unsigned_abs(), ring);
+            self.account(open, current).carry_debt(change.unsigned_abs(), ring);
             let mut rest = change.unsigned_abs();
-            for account in open.range_mut(..running).iter_mut().rev() {
+            for account in open.range_mut(..current).iter_mut().rev() {
                 let part = rest.min(account.owned(ring).min(0).unsigned_abs());
                 account.cover(part, ring);
                 rest -= part;
@@ -140,7 +140,7 @@ impl Carry {
         }
     }
 
-    fn account<'a>(&self, open: &'a mut Few<Account>, slice: u64) -> &'a mut Account {
+    fn account<'a>(&self, open: &'a mut VecMap<Account>, slice: u64) -> &'a mut Account {
         open.get_mut(&slice).expect("the caller checked that the slice is open")
     }
 }

@@ -8,9 +8,9 @@ use std::convert::Infallible;
 
 use crdts::{CmRDT, CvRDT, Dot};
 
-use crate::ledger::collections::vec_map::{Few, Keyed};
+use crate::ledger::collections::vec_map::{Keyed, VecMap};
 use crate::ledger::message::Row;
-use crate::ledger::peers::index::Actor;
+use crate::ledger::peers::index::ReplicaIndex;
 
 /// A peer's published state for one window, in 48 bytes.
 ///
@@ -19,7 +19,7 @@ use crate::ledger::peers::index::Actor;
 /// year at 136 rows a second, and its later hints would be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRow {
-    pub(crate) peer: Actor,
+    pub(crate) peer: ReplicaIndex,
     pub(crate) version: u32,
     /// Cumulative amounts reserved and refunded, in units.
     pub(crate) reserved: u64,
@@ -33,7 +33,7 @@ pub(crate) struct PeerRow {
 
 impl PeerRow {
     /// Converts a received row to its stored form.
-    pub(crate) fn of(peer: Actor, row: &Row) -> Self {
+    pub(crate) fn of(peer: ReplicaIndex, row: &Row) -> Self {
         Self {
             peer,
             version: hint(row.version),
@@ -53,9 +53,9 @@ fn hint(number: u64) -> u32 {
 }
 
 impl Keyed for PeerRow {
-    type Key = Actor;
+    type Key = ReplicaIndex;
 
-    fn key(&self) -> Actor {
+    fn key(&self) -> ReplicaIndex {
         self.peer
     }
 }
@@ -80,44 +80,44 @@ impl CvRDT for PeerRow {
 
 /// The cumulative rights that one replica has transferred to another, in 16 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Gift {
-    pub(crate) from: Actor,
-    pub(crate) to: Actor,
+pub(crate) struct Transfer {
+    pub(crate) from: ReplicaIndex,
+    pub(crate) to: ReplicaIndex,
     pub(crate) total: u64,
 }
 
-impl Keyed for Gift {
-    type Key = (Actor, Actor);
+impl Keyed for Transfer {
+    type Key = (ReplicaIndex, ReplicaIndex);
 
-    fn key(&self) -> (Actor, Actor) {
+    fn key(&self) -> (ReplicaIndex, ReplicaIndex) {
         (self.from, self.to)
     }
 }
 
 /// All known transfers in a window: those that this replica sent or received, and those between peers, which it relays.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Gifts(Few<Gift>);
+pub(crate) struct Transfers(VecMap<Transfer>);
 
-impl Gifts {
+impl Transfers {
     /// Returns the total that `from` has transferred to `to`.
-    pub(crate) fn total(&self, from: Actor, to: Actor) -> u64 {
-        self.0.get(&(from, to)).map_or(0, |gift| gift.total)
+    pub(crate) fn total(&self, from: ReplicaIndex, to: ReplicaIndex) -> u64 {
+        self.0.get(&(from, to)).map_or(0, |transfer| transfer.total)
     }
 
     /// Returns the totals that `from` has transferred, one per receiver.
-    pub(crate) fn of(&self, from: Actor) -> &[Gift] {
-        self.0.range((from, Actor(0))..=(from, Actor(u16::MAX)))
+    pub(crate) fn of(&self, from: ReplicaIndex) -> &[Transfer] {
+        self.0.range((from, ReplicaIndex(0))..=(from, ReplicaIndex(u16::MAX)))
     }
 
     /// Returns the totals that `to` has received, one per sender.
-    pub(crate) fn to(&self, to: Actor) -> impl Iterator<Item = &Gift> {
-        self.0.values().filter(move |gift| gift.to == to)
+    pub(crate) fn to(&self, to: ReplicaIndex) -> impl Iterator<Item = &Transfer> {
+        self.0.values().filter(move |transfer| transfer.to == to)
     }
 }
 
 /// Merges like a version vector of `crdts`: the highest total wins.
-impl CmRDT for Gifts {
-    type Op = Dot<(Actor, Actor)>;
+impl CmRDT for Transfers {
+    type Op = Dot<(ReplicaIndex, ReplicaIndex)>;
     type Validation = Infallible;
 
     fn validate_op(&self, _: &Self::Op) -> Result<(), Infallible> {
@@ -126,50 +126,50 @@ impl CmRDT for Gifts {
 
     fn apply(&mut self, op: Self::Op) {
         let (from, to) = op.actor;
-        let gift = self.0.get_or_insert_with(&op.actor, || Gift { from, to, total: 0 });
-        gift.total = gift.total.max(op.counter);
+        let transfer = self.0.get_or_insert_with(&op.actor, || Transfer { from, to, total: 0 });
+        transfer.total = transfer.total.max(op.counter);
     }
 }
 
 /// The state of rights requests between this replica and one peer, in 16 bytes. It exists only once either side has
 /// sent a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Question {
-    pub(crate) peer: Actor,
+pub(crate) struct RequestState {
+    pub(crate) peer: ReplicaIndex,
     /// When our pending rights request was sent to the peer, or 0 if none is pending. Holds the low 32 bits of the time
     /// in unix ms, which is enough to time a round trip.
-    asked_ms: u32,
+    sent_ms: u32,
     /// The sequence number of the peer's last rights request that we replied to.
-    pub(crate) answered: u64,
+    pub(crate) last_replied: u64,
 }
 
-impl Keyed for Question {
-    type Key = Actor;
+impl Keyed for RequestState {
+    type Key = ReplicaIndex;
 
-    fn key(&self) -> Actor {
+    fn key(&self) -> ReplicaIndex {
         self.peer
     }
 }
 
-impl Question {
-    pub(crate) const fn with(peer: Actor) -> Self {
-        Self { peer, asked_ms: 0, answered: 0 }
+impl RequestState {
+    pub(crate) const fn with(peer: ReplicaIndex) -> Self {
+        Self { peer, sent_ms: 0, last_replied: 0 }
     }
 
     /// Records that a rights request was sent to the peer.
-    pub(crate) const fn asked(&mut self, now_ms: u64) {
-        self.asked_ms = now_ms as u32;
+    pub(crate) const fn mark_sent(&mut self, now_ms: u64) {
+        self.sent_ms = now_ms as u32;
     }
 
     /// Records that the peer has replied.
     pub(crate) const fn close(&mut self) {
-        self.asked_ms = 0;
+        self.sent_ms = 0;
     }
 
     /// Returns the milliseconds until the pending request times out after `patience_ms`, or 0 if none is pending.
     pub(crate) fn open_for_ms(&self, patience_ms: u64, now_ms: u64) -> u64 {
-        let waited_ms = (now_ms as u32).wrapping_sub(self.asked_ms);
-        if self.asked_ms == 0 { 0 } else { patience_ms.saturating_sub(u64::from(waited_ms)) }
+        let waited_ms = (now_ms as u32).wrapping_sub(self.sent_ms);
+        if self.sent_ms == 0 { 0 } else { patience_ms.saturating_sub(u64::from(waited_ms)) }
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
 
     fn row() -> impl Strategy<Value = PeerRow> {
         (0u32..6, 0u64..50, 0u64..50).prop_map(|(version, reserved, refunded)| PeerRow {
-            peer: Actor(1),
+            peer: ReplicaIndex(1),
             version,
             reserved,
             refunded,
@@ -222,19 +222,19 @@ mod tests {
 
         #[test]
         fn transfers_merge_like_a_version_vector(
-            told in prop::collection::vec((0u16..4, 0u16..4, 1u64..100), 0..60),
+            totals in prop::collection::vec((0u16..4, 0u16..4, 1u64..100), 0..60),
         ) {
-            let (mut gifts, mut oracle) = (Gifts::default(), VClock::<(Actor, Actor)>::new());
-            for (from, to, total) in told {
-                let dot = Dot::new((Actor(from), Actor(to)), total);
-                gifts.apply(dot);
+            let (mut transfers, mut oracle) = (Transfers::default(), VClock::<(ReplicaIndex, ReplicaIndex)>::new());
+            for (from, to, total) in totals {
+                let dot = Dot::new((ReplicaIndex(from), ReplicaIndex(to)), total);
+                transfers.apply(dot);
                 oracle.apply(dot);
             }
-            for (from, to) in (0..4).flat_map(|from| (0..4).map(move |to| (Actor(from), Actor(to)))) {
-                prop_assert_eq!(gifts.total(from, to), oracle.get(&(from, to)));
-                prop_assert_eq!(gifts.of(from).iter().map(|gift| gift.total).sum::<u64>(),
+            for (from, to) in (0..4).flat_map(|from| (0..4).map(move |to| (ReplicaIndex(from), ReplicaIndex(to)))) {
+                prop_assert_eq!(transfers.total(from, to), oracle.get(&(from, to)));
+                prop_assert_eq!(transfers.of(from).iter().map(|transfer| transfer.total).sum::<u64>(),
                     oracle.iter().filter(|dot| dot.actor.0 == from).map(|dot| dot.counter).sum::<u64>());
-                prop_assert_eq!(gifts.to(to).map(|gift| gift.total).sum::<u64>(),
+                prop_assert_eq!(transfers.to(to).map(|transfer| transfer.total).sum::<u64>(),
                     oracle.iter().filter(|dot| dot.actor.1 == to).map(|dot| dot.counter).sum::<u64>());
             }
         }
@@ -242,17 +242,17 @@ mod tests {
 
     #[test]
     fn entry_sizes_match_the_documented_budget() {
-        assert_eq!([size_of::<PeerRow>(), size_of::<Gift>(), size_of::<Question>()], [48, 16, 16]);
+        assert_eq!([size_of::<PeerRow>(), size_of::<Transfer>(), size_of::<RequestState>()], [48, 16, 16]);
     }
 
     #[test]
     fn request_timeout_survives_32_bit_wraparound() {
-        let mut question = Question::with(Actor(1));
-        assert_eq!(question.open_for_ms(10, 5), 0);
-        let asked_ms = (7 << 32) + u64::from(u32::MAX) - 2;
-        question.asked(asked_ms);
-        assert_eq!([0, 4, 10].map(|later| question.open_for_ms(10, asked_ms + later)), [10, 6, 0]);
-        question.close();
-        assert_eq!(question.open_for_ms(10, asked_ms + 1), 0);
+        let mut request = RequestState::with(ReplicaIndex(1));
+        assert_eq!(request.open_for_ms(10, 5), 0);
+        let sent_ms = (7 << 32) + u64::from(u32::MAX) - 2;
+        request.mark_sent(sent_ms);
+        assert_eq!([0, 4, 10].map(|later| request.open_for_ms(10, sent_ms + later)), [10, 6, 0]);
+        request.close();
+        assert_eq!(request.open_for_ms(10, sent_ms + 1), 0);
     }
 }

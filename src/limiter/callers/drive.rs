@@ -5,19 +5,19 @@ use std::sync::{Arc, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
-use super::registry::{News, Part, Seen, Table, lock};
-use crate::ledger::{Fleet, Say, Work};
+use super::registry::{CachedFleet, Effects, Shard, Table, lock};
+use crate::ledger::{CallerOp, CallerWork, Fleet};
 use crate::limiter::shared::Inner;
 use crate::quota::{CallerId, Timestamp};
 
 /// The number of callers per handoff batch: 25 datagrams. The target's socket buffer holds about 150 datagrams.
-const ROOM: usize = 1_000;
+const HANDOFF_BATCH: usize = 1_000;
 
 /// The maximum number of callers to prefetch quota for per tick: 50 datagrams.
-const AHEAD: usize = 2_000;
+const PREFETCH_BATCH: usize = 2_000;
 
 /// How long the cached view of the fleet's members and their reachability stays valid.
-const FRESH: Duration = Duration::from_millis(100);
+const FLEET_VIEW_TTL: Duration = Duration::from_millis(100);
 
 impl Inner {
     /// Returns the highest time read from the clock so far, so that a backward clock step cannot reopen a finished
@@ -36,7 +36,7 @@ impl Inner {
     /// Returns a cached view of the fleet's members and their reachability, valid for windows that start by `start`.
     pub(super) fn fleet(&self, start: Timestamp, now: Timestamp) -> Arc<Fleet> {
         let seen = self.callers.fleet.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FRESH) {
+        if let Some(seen) = seen.as_ref().filter(|seen| start <= seen.up_to && now.since(seen.at) < FLEET_VIEW_TTL) {
             return Arc::clone(&seen.fleet);
         }
         drop(seen);
@@ -44,138 +44,138 @@ impl Inner {
         // one.
         let mut seen = self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner);
         let fleet = Arc::new(self.lock().ledger.fleet(start, now));
-        *seen = Some(Seen { fleet: Arc::clone(&fleet), at: now, up_to: start });
+        *seen = Some(CachedFleet { fleet: Arc::clone(&fleet), at: now, up_to: start });
         fleet
     }
 
     /// Runs `act` on the shard that holds `caller`, then sends the resulting messages and wakes the waiters.
-    pub(super) fn on<R>(
+    pub(super) fn with_shard<R>(
         &self,
         table: &Table,
         caller: CallerId,
-        act: impl FnOnce(&mut Part, &Fleet, Timestamp) -> R,
+        act: impl FnOnce(&mut Shard, &Fleet, Timestamp) -> R,
     ) -> R {
         let now = self.now_for_callers();
         let fleet = self.fleet(table.grid.window_at(now).start(), now);
-        let mut part = table.part(caller);
-        let result = act(&mut part, &fleet, now);
-        let news = part.news();
-        drop(part);
-        self.publish(news);
+        let mut shard = table.shard(caller);
+        let result = act(&mut shard, &fleet, now);
+        let effects = shard.effects();
+        drop(shard);
+        self.publish(effects);
         result
     }
 
     /// Runs `act` on every shard of every table.
-    pub(super) fn on_all(&self, mut act: impl FnMut(&mut Part, &Fleet, Timestamp)) {
+    pub(super) fn with_all_shards(&self, mut act: impl FnMut(&mut Shard, &Fleet, Timestamp)) {
         let now = self.now_for_callers();
         let tables = self.callers.all();
         let Some(start) = tables.iter().map(|table| table.grid.window_at(now).start()).max() else { return };
         let fleet = self.fleet(start, now);
-        let mut news = News::default();
-        for part in tables.iter().flat_map(|table| table.parts.iter()) {
-            let mut part = lock(part);
-            act(&mut part, &fleet, now);
-            news.add(part.news());
+        let mut effects = Effects::default();
+        for shard in tables.iter().flat_map(|table| table.shards.iter()) {
+            let mut shard = lock(shard);
+            act(&mut shard, &fleet, now);
+            effects.add(shard.effects());
         }
-        self.publish(news);
+        self.publish(effects);
     }
 
-    fn publish(&self, news: News) {
-        if news.unplaced > 0 {
-            self.callers.unplaced.fetch_add(news.unplaced, Ordering::Relaxed);
+    fn publish(&self, effects: Effects) {
+        if effects.unplaced > 0 {
+            self.callers.unplaced.fetch_add(effects.unplaced, Ordering::Relaxed);
         }
-        if !news.totals.is_empty() || !news.unhurried.is_empty() || news.due.is_some() {
+        if !effects.totals.is_empty() || !effects.deferred.is_empty() || effects.due.is_some() {
             // Report unmatched refunds immediately, because the caller's next request may arrive before the next tick.
-            let is_urgent = news.totals.iter().any(|(_, totals)| matches!(totals.say, Say::Unplaced { .. }));
+            let is_urgent = effects.totals.iter().any(|(_, totals)| matches!(totals.say, CallerOp::Unplaced { .. }));
             let mut core = self.lock();
-            core.ledger.send_totals_soon(news.unhurried);
-            let is_sooner = core.ledger.send_totals(news.totals, news.due);
+            core.ledger.queue_caller_updates(effects.deferred);
+            let is_sooner = core.ledger.send_caller_updates(effects.totals, effects.due);
             core.parked |= is_sooner || is_urgent;
             let wake = core.take_served();
             drop(core);
             wake.into_iter().for_each(Waker::wake);
         }
-        news.wake.into_iter().for_each(Waker::wake);
+        effects.wake.into_iter().for_each(Waker::wake);
     }
 
     /// Sends the next batch of per-caller quota to the handoff target, and records whether it has received everything.
     fn hand_callers_over(&self) {
         // Drop the cached view, because the handoff target may have changed.
         *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
-        let mut room = ROOM;
+        let mut budget = HANDOFF_BATCH;
         let mut all = true;
-        self.on_all(|part, fleet, now| all &= part.accounts.hand_over(fleet, &mut room, now));
+        self.with_all_shards(|shard, fleet, now| all &= shard.accounts.hand_over(fleet, &mut budget, now));
         let now = self.now_for_callers();
-        self.lock().ledger.note_handed_over(all, now);
+        self.lock().ledger.record_handoff(all, now);
     }
 
     /// Prefetches the next window's quota for sticky callers (those that only use this replica), up to the per-tick
     /// limit.
-    fn ask_ahead(&self) {
+    fn prefetch(&self) {
         let now = self.now_for_callers();
-        let mut room = AHEAD;
-        let mut news = News::default();
+        let mut budget = PREFETCH_BATCH;
+        let mut effects = Effects::default();
         for table in self.callers.all() {
             let next = table.grid.next(table.grid.window_at(now));
             if now < next.opens() {
                 continue;
             }
-            for part in &table.parts {
-                let regulars = lock(part).accounts.take_regulars(next, &mut room, now);
-                if !regulars.is_empty() {
+            for shard in &table.shards {
+                let sticky_callers = lock(shard).accounts.take_sticky_callers(next, &mut budget, now);
+                if !sticky_callers.is_empty() {
                     let fleet = self.fleet(next.start(), now);
-                    let mut part = lock(part);
-                    part.accounts.ask_ahead(&regulars, next, &fleet);
-                    news.add(part.news());
+                    let mut shard = lock(shard);
+                    shard.accounts.prefetch(&sticky_callers, next, &fleet);
+                    effects.add(shard.effects());
                 }
             }
         }
-        self.publish(news);
+        self.publish(effects);
     }
 
     /// Processes per-caller updates from peers, and any timeouts, handoffs and prefetches that are due.
-    pub(in crate::limiter) fn work_for_callers(&self, work: Work) {
-        let Work { heard, is_due, hands_over, asks_ahead, is_stale } = work;
+    pub(in crate::limiter) fn work_for_callers(&self, work: CallerWork) {
+        let CallerWork { received: heard, is_due, hands_off: hands_over, prefetches: asks_ahead, is_stale } = work;
         if is_stale {
             *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
         }
         if is_due {
-            self.on_all(|part, fleet, now| part.accounts.handle_timeout(fleet, now));
+            self.with_all_shards(|shard, fleet, now| shard.accounts.handle_timeout(fleet, now));
         }
         if hands_over {
             self.hand_callers_over();
         }
         if asks_ahead {
-            self.ask_ahead();
+            self.prefetch();
         }
         if heard.is_empty() {
             return;
         }
         let now = self.now_for_callers();
-        let mut news = News::default();
+        let mut effects = Effects::default();
         for (from, totals) in heard {
             let Some(table) = self.callers.table(totals.key, false) else { continue };
             let fleet = self.fleet(totals.window.start(), now);
-            let mut part = table.part(totals.caller);
-            part.accounts.handle(from, &totals, &fleet, now);
-            let readers = part.readers.range((totals.caller, 0)..=(totals.caller, u64::MAX));
-            news.wake.extend(readers.map(|(_, waker)| waker.clone()));
-            news.add(part.news());
+            let mut shard = table.shard(totals.caller);
+            shard.accounts.handle(from, &totals, &fleet, now);
+            let readers = shard.usage_waiters.range((totals.caller, 0)..=(totals.caller, u64::MAX));
+            effects.wake.extend(readers.map(|(_, waker)| waker.clone()));
+            effects.add(shard.effects());
         }
-        self.publish(news);
+        self.publish(effects);
     }
 
     /// Switches to cluster operation. Requests may wait for peers, and quota owned in standalone operation is
     /// forfeited.
-    pub(in crate::limiter) fn begin_to_ask(&self) {
+    pub(in crate::limiter) fn enable_waiting(&self) {
         *self.callers.fleet.write().unwrap_or_else(PoisonError::into_inner) = None;
         self.callers.is_driven.store(true, Ordering::Relaxed);
-        self.on_all(|part, _, _| part.accounts.forfeit());
+        self.with_all_shards(|shard, _, _| shard.accounts.forfeit());
     }
 
     /// Stops all waiting, because no cluster loop is left to deliver replies.
-    pub(in crate::limiter) fn end_asking(&self) {
+    pub(in crate::limiter) fn disable_waiting(&self) {
         self.callers.is_driven.store(false, Ordering::Relaxed);
-        self.on_all(|part, _, _| part.accounts.end_waiting());
+        self.with_all_shards(|shard, _, _| shard.accounts.end_waiting());
     }
 }

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use super::permit::{CallerPermit, Starts, UNCHARGED};
 use super::registry::Table;
-use super::template::{Caller, Callers, Template};
+use super::template::{Caller, CallerLimit, Callers};
 use crate::callers::Accounts;
 use crate::ledger::Fleet;
 use crate::quota::{CallerId, Claim, Timestamp, Unit};
@@ -28,7 +28,7 @@ impl Caller {
     /// Exchanges usage with the caller's primary replica if the local copy is stale.
     fn refresh(&self) {
         for limited in &self.of.limits {
-            self.of.inner.on(&limited.table, self.id, |part, fleet, now| {
+            self.of.inner.with_shard(&limited.table, self.id, |part, fleet, now| {
                 part.accounts.refresh((self.id, limited.amount), fleet, now);
             });
         }
@@ -40,16 +40,16 @@ impl Caller {
     /// The future holds no quota. It is never woken if a reply is lost, so use it with a timeout.
     async fn replies(&self) {
         for limited in &self.of.limits {
-            let mut reader = Reader { table: &limited.table, caller: self.id, number: None };
+            let mut reader = UsageWaiter { table: &limited.table, caller: self.id, number: None };
             poll_fn(|cx| {
                 let now = self.of.inner.now_for_callers();
-                let mut part = reader.table.part(self.id);
+                let mut part = reader.table.shard(self.id);
                 if !part.accounts.awaits_reply(self.id, now) {
                     return Poll::Ready(());
                 }
-                let last = part.readers.range((self.id, 0)..=(self.id, u64::MAX)).next_back();
+                let last = part.usage_waiters.range((self.id, 0)..=(self.id, u64::MAX)).next_back();
                 let number = *reader.number.get_or_insert(last.map_or(0, |((_, number), _)| number + 1));
-                part.readers.insert((self.id, number), cx.waker().clone());
+                part.usage_waiters.insert((self.id, number), cx.waker().clone());
                 Poll::Pending
             })
             .await;
@@ -58,7 +58,7 @@ impl Caller {
 
     /// Refreshes the quota status of these callers. Waits only if a query is needed, and at most for `timeout`.
     #[cfg(feature = "server")]
-    pub(crate) async fn refresh_all(callers: &[&Self], patience: std::time::Duration) {
+    pub(crate) async fn refresh_all(callers: &[&Self], timeout: std::time::Duration) {
         for caller in callers {
             caller.refresh();
         }
@@ -68,17 +68,17 @@ impl Caller {
             }
         };
         // On timeout, the previously known usage is shown.
-        _ = tokio::time::timeout(patience, replies).await;
+        _ = tokio::time::timeout(timeout, replies).await;
     }
 }
 
 #[cfg(feature = "server")]
 impl super::refusal::CallerDenied {
     /// Refreshes the quota status in a `TooLarge` rejection, which is decided without querying any peer.
-    pub(crate) async fn refresh(&mut self, callers: &[&Caller], patience: std::time::Duration) {
+    pub(crate) async fn refresh(&mut self, callers: &[&Caller], timeout: std::time::Duration) {
         let crate::quota::Denied::TooLarge { standing, .. } = &mut self.denied else { return };
         let Some(caller) = callers.iter().find(|caller| caller.of.name == self.template) else { return };
-        Caller::refresh_all(&[caller], patience).await;
+        Caller::refresh_all(&[caller], timeout).await;
         if let Some(fresh) = caller.standings().into_iter().find(|fresh| fresh.quota == standing.quota) {
             **standing = fresh;
         }
@@ -86,23 +86,23 @@ impl super::refusal::CallerDenied {
 }
 
 /// A task's registration as a waiter for a usage reply. Dropping it removes the waker.
-struct Reader<'a> {
+struct UsageWaiter<'a> {
     table: &'a Table,
     caller: CallerId,
     number: Option<u64>,
 }
 
-impl Drop for Reader<'_> {
+impl Drop for UsageWaiter<'_> {
     fn drop(&mut self) {
         if let Some(number) = self.number {
-            self.table.part(self.caller).readers.remove(&(self.caller, number));
+            self.table.shard(self.caller).usage_waiters.remove(&(self.caller, number));
         }
     }
 }
 
 /// A guard that marks a reservation as in flight, so that it may still be refunded. Drop it after settling the permit.
 pub(crate) struct InFlight {
-    of: Arc<Template>,
+    of: Arc<CallerLimit>,
     caller: CallerId,
     claim: Claim,
     starts: Starts,
@@ -124,7 +124,7 @@ impl InFlight {
             // Request counts are never refunded once the request is sent, so they are not reported as in flight.
             let unit = limited.quota.unit();
             let amount = if unit == Unit::Requests { 0 } else { self.claim.amount(unit) };
-            self.of.inner.on(&limited.table, self.caller, |part, fleet, _| {
+            self.of.inner.with_shard(&limited.table, self.caller, |part, fleet, _| {
                 step(&mut part.accounts, (self.caller, start), amount, fleet);
             });
         }

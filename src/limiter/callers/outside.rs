@@ -22,7 +22,7 @@ impl Caller {
     pub fn charge(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
-            self.of.inner.on(&limited.table, self.id, |part, fleet, now| {
+            self.of.inner.with_shard(&limited.table, self.id, |part, fleet, now| {
                 part.accounts.charge(caller, amount, fleet, now);
             });
         }
@@ -33,7 +33,7 @@ impl Caller {
     pub fn give_back(&self, claim: Claim) {
         for limited in &self.of.limits {
             let (caller, amount) = ((self.id, limited.amount), claim.amount(limited.quota.unit()));
-            self.of.inner.on(&limited.table, self.id, |part, fleet, now| {
+            self.of.inner.with_shard(&limited.table, self.id, |part, fleet, now| {
                 part.accounts.give_back(caller, amount, fleet, now);
             });
         }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::registry::MAX_LIMITS;
-use super::template::{Limited, Template};
+use super::template::{CallerLimit, CallerQuota};
 use crate::callers::Charge;
 use crate::quota::{CallerId, Claim, Quota, Timestamp, Unit};
 
@@ -25,7 +25,7 @@ pub(super) const UNCHARGED: Timestamp = Timestamp::NEVER;
 #[must_use = "dropping a permit immediately refunds its reservation"]
 pub struct CallerPermit {
     /// `None` once it is settled.
-    pub(super) of: Option<Arc<Template>>,
+    pub(super) of: Option<Arc<CallerLimit>>,
     pub(super) caller: CallerId,
     claim: Claim,
     pub(super) starts: Starts,
@@ -34,12 +34,12 @@ pub struct CallerPermit {
 
 impl CallerPermit {
     #[inline(always)]
-    pub(super) fn new(of: &Arc<Template>, caller: CallerId, claim: Claim, starts: Starts) -> Self {
+    pub(super) fn new(of: &Arc<CallerLimit>, caller: CallerId, claim: Claim, starts: Starts) -> Self {
         Self { of: Some(Arc::clone(of)), caller, claim, starts, is_started: false }
     }
 
-    pub(super) fn hold(&mut self, place: usize, start: Timestamp) {
-        self.starts[place] = start;
+    pub(super) fn hold(&mut self, index: usize, start: Timestamp) {
+        self.starts[index] = start;
     }
 
     /// Marks the request as sent. Call this before it can reach the upstream. If the permit is dropped afterwards, the
@@ -111,22 +111,28 @@ impl fmt::Debug for CallerPermit {
 /// Replaces the reservation with the actual usage. It is not inlined and takes its arguments by value, so that the
 /// permit's address is never taken and the permit can stay in registers.
 #[inline(never)]
-fn replace(of: &Template, caller: CallerId, starts: Starts, reserved: Claim, actual: Claim) {
-    for (place, (limited, start)) in of.limits.iter().zip(&starts).enumerate() {
+fn replace(of: &CallerLimit, caller: CallerId, starts: Starts, reserved: Claim, actual: Claim) {
+    for (index, (limited, start)) in of.limits.iter().zip(&starts).enumerate() {
         let unit = limited.quota.unit();
         if *start != UNCHARGED {
-            give_back(of, caller, place, *start, (reserved.amount(unit), actual.amount(unit)));
+            give_back(of, caller, index, *start, (reserved.amount(unit), actual.amount(unit)));
         }
     }
 }
 
 /// Replaces the reserved amount with the actual usage in one quota.
-pub(super) fn give_back(of: &Template, caller: CallerId, place: usize, start: Timestamp, (reserved, used): (u64, u64)) {
-    let Limited { table, till, .. } = &of.limits[place];
+pub(super) fn give_back(
+    of: &CallerLimit,
+    caller: CallerId,
+    index: usize,
+    start: Timestamp,
+    (reserved, used): (u64, u64),
+) {
+    let CallerQuota { table, wallet: till, .. } = &of.limits[index];
     let is_done =
         reserved == used || (reserved > used && till.as_ref().is_some_and(|till| till.put(start, reserved - used)));
     if !is_done {
         let charge = Charge { caller, start, reserved, used };
-        of.inner.on(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));
+        of.inner.with_shard(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));
     }
 }

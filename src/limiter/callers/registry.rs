@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock};
 use std::task::Waker;
 
-use crate::callers::{Accounts, No, Ticket};
-use crate::ledger::{Fleet, Holders, ReplicaId, Totals};
+use crate::callers::{Accounts, RejectReason, Ticket};
+use crate::ledger::{CallerUpdate, Fleet, Holders, ReplicaId};
 use crate::quota::{CallerId, Grid, Key, LimitId, Timestamp, Unit};
 
 /// The default number of callers that a per-caller limit can track in each window. See
@@ -17,7 +17,7 @@ pub const DEFAULT_CALLERS: usize = 100_000;
 pub(super) const MAX_LIMITS: usize = 4;
 
 /// The number of shards per table. Handoff works shard by shard, so this must be the same in every release.
-const PARTS: usize = 64;
+const SHARDS: usize = 64;
 
 /// Once this many tables exist, peers cannot create more for per-caller limits that are not configured here.
 const MAX_TABLES: usize = 1_024;
@@ -26,45 +26,45 @@ const MAX_TABLES: usize = 1_024;
 pub(super) struct Table {
     pub(super) key: Key,
     pub(super) grid: Grid,
-    pub(super) parts: Box<[Mutex<Part>]>,
+    pub(super) shards: Box<[Mutex<Shard>]>,
     /// Completed once usage reporting is enabled on all shards.
     reports_usage: Once,
 }
 
-pub(super) struct Part {
+pub(super) struct Shard {
     pub(super) accounts: Accounts,
     pub(super) waiters: BTreeMap<Ticket, Waiter>,
     /// Tasks that are waiting for the reply to a caller's usage query.
-    pub(super) readers: BTreeMap<(CallerId, u64), Waker>,
+    pub(super) usage_waiters: BTreeMap<(CallerId, u64), Waker>,
 }
 
 pub(super) enum Waiter {
     Waiting(Waker),
-    Decided(Result<(), No>),
+    Decided(Result<(), RejectReason>),
 }
 
 /// Side effects collected from a shard, to be performed after its lock is released.
 #[derive(Default)]
-pub(super) struct News {
+pub(super) struct Effects {
     pub(super) wake: Vec<Waker>,
-    pub(super) totals: Vec<(ReplicaId, Totals)>,
-    pub(super) unhurried: Vec<(ReplicaId, Totals)>,
+    pub(super) totals: Vec<(ReplicaId, CallerUpdate)>,
+    pub(super) deferred: Vec<(ReplicaId, CallerUpdate)>,
     pub(super) due: Option<Timestamp>,
     pub(super) unplaced: u64,
 }
 
 impl Table {
     fn new(key: Key) -> Self {
-        let parts = (0..PARTS).map(|part| {
-            let accounts = Accounts::new(key, room(DEFAULT_CALLERS), first_of(part));
-            Mutex::new(Part { accounts, waiters: BTreeMap::new(), readers: BTreeMap::new() })
+        let shards = (0..SHARDS).map(|shard| {
+            let accounts = Accounts::new(key, shard_capacity(DEFAULT_CALLERS), first_of(shard));
+            Mutex::new(Shard { accounts, waiters: BTreeMap::new(), usage_waiters: BTreeMap::new() })
         });
-        Self { key, grid: key.quota.grid(), parts: parts.collect(), reports_usage: Once::new() }
+        Self { key, grid: key.quota.grid(), shards: shards.collect(), reports_usage: Once::new() }
     }
 
     #[inline]
-    pub(super) fn part(&self, caller: CallerId) -> MutexGuard<'_, Part> {
-        lock(&self.parts[(caller.bits() >> 64) as usize % PARTS])
+    pub(super) fn shard(&self, caller: CallerId) -> MutexGuard<'_, Shard> {
+        lock(&self.shards[(caller.bits() >> 64) as usize % SHARDS])
     }
 
     /// Returns whether its windows last longer than a minute.
@@ -73,19 +73,19 @@ impl Table {
     }
 
     pub(super) fn report_usage(&self) {
-        self.reports_usage.call_once(|| self.parts.iter().for_each(|part| lock(part).accounts.report_usage()));
+        self.reports_usage.call_once(|| self.shards.iter().for_each(|shard| lock(shard).accounts.report_usage()));
     }
 
-    pub(super) fn set_most(&self, callers: usize) {
-        self.parts.iter().for_each(|part| lock(part).accounts.set_most(room(callers)));
+    pub(super) fn set_max_callers(&self, callers: usize) {
+        self.shards.iter().for_each(|shard| lock(shard).accounts.set_max_callers(shard_capacity(callers)));
     }
 }
 
-impl Part {
-    pub(super) fn news(&mut self) -> News {
-        let mut news = News {
+impl Shard {
+    pub(super) fn effects(&mut self) -> Effects {
+        let mut effects = Effects {
             totals: self.accounts.take_totals(),
-            unhurried: self.accounts.take_unhurried(),
+            deferred: self.accounts.take_deferred(),
             due: self.accounts.poll_timeout(),
             wake: Vec::new(),
             unplaced: self.accounts.take_unplaced(),
@@ -93,38 +93,38 @@ impl Part {
         for (ticket, decision) in self.accounts.take_decided() {
             let Some(waiter) = self.waiters.get_mut(&ticket) else { continue };
             if let Waiter::Waiting(waker) = std::mem::replace(waiter, Waiter::Decided(decision)) {
-                news.wake.push(waker);
+                effects.wake.push(waker);
             }
         }
-        news
+        effects
     }
 }
 
-impl News {
+impl Effects {
     pub(super) fn add(&mut self, other: Self) {
         self.wake.extend(other.wake);
         self.totals.extend(other.totals);
-        self.unhurried.extend(other.unhurried);
+        self.deferred.extend(other.deferred);
         self.due = self.due.into_iter().chain(other.due).min();
         self.unplaced = self.unplaced.saturating_add(other.unplaced);
     }
 }
 
 /// Returns the lowest caller id in a shard, which represents the whole shard.
-const fn first_of(part: usize) -> CallerId {
-    CallerId::from_bits((part as u128) << 64)
+const fn first_of(shard: usize) -> CallerId {
+    CallerId::from_bits((shard as u128) << 64)
 }
 
 /// Locks a shard, ignoring poisoning. A panic under the lock is a bug for tests to find, and should not cause an
 /// outage.
-pub(super) fn lock(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
-    part.lock().unwrap_or_else(PoisonError::into_inner)
+pub(super) fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
+    shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the capacity of one shard. Callers hash to shards at random, so it is the mean plus five standard
 /// deviations.
-fn room(callers: usize) -> usize {
-    let mean = callers.div_ceil(PARTS);
+fn shard_capacity(callers: usize) -> usize {
+    let mean = callers.div_ceil(SHARDS);
     mean + 5 * mean.isqrt().max(1)
 }
 
@@ -136,14 +136,14 @@ pub(in crate::limiter) struct Registry {
     /// Whether a cluster loop is running. Requests can only wait if it is.
     pub(super) is_driven: AtomicBool,
     tables: RwLock<BTreeMap<(LimitId, Unit, Grid), Arc<Table>>>,
-    pub(super) fleet: RwLock<Option<Seen>>,
+    pub(super) fleet: RwLock<Option<CachedFleet>>,
     /// The total of external refunds since startup that did not match any charge.
     pub(super) unplaced: AtomicU64,
 }
 
 /// A cached view of the fleet, taken at `at` and valid for windows that start by `up_to`.
 #[derive(Clone)]
-pub(super) struct Seen {
+pub(super) struct CachedFleet {
     pub(super) fleet: Arc<Fleet>,
     pub(super) at: Timestamp,
     pub(super) up_to: Timestamp,

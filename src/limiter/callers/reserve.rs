@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
 use super::registry::{MAX_LIMITS, Waiter};
-use super::template::{Caller, Limited, Template};
-use crate::callers::{Admission, Figures, No, Request, Ticket, Usage};
+use super::template::{Caller, CallerLimit, CallerQuota};
+use crate::callers::{Admission, Figures, RejectReason, Request, Ticket, Usage};
 use crate::quota::{Claim, Denied, Obstacle, Quota, Standing, Timestamp};
 
 /// How long a request waits for the replica that holds its caller's rights. It is long because no other replica can
@@ -32,7 +32,7 @@ impl Caller {
     pub fn try_acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
         let now = self.of.inner.now_for_callers();
         let of = self.for_request();
-        let starts = match Self::hit(of, claim, now) {
+        let starts = match Self::take_fast(of, claim, now) {
             Ok(starts) => starts,
             Err(begun) => self.reserve_rest(of, claim, begun, now)?,
         };
@@ -42,12 +42,12 @@ impl Caller {
     /// The fast path for a reused handle, which takes the claim from each quota's caller wallet. If a wallet has too
     /// little, the error holds the charges made so far.
     #[inline(always)]
-    fn hit(of: &Template, claim: Claim, now: Timestamp) -> Result<Starts, Starts> {
+    fn take_fast(of: &CallerLimit, claim: Claim, now: Timestamp) -> Result<Starts, Starts> {
         let mut starts = [UNCHARGED; MAX_LIMITS];
         // The compiler unrolls this fixed-length loop, which keeps `starts` in registers.
-        for (place, start) in starts.iter_mut().enumerate() {
-            let Some(limited) = of.limits.get(place) else { break };
-            match limited.take_from_till(claim, now) {
+        for (index, start) in starts.iter_mut().enumerate() {
+            let Some(limited) = of.limits.get(index) else { break };
+            match limited.take_from_wallet(claim, now) {
                 Some(taken) => *start = taken,
                 None => return Err(starts),
             }
@@ -59,22 +59,22 @@ impl Caller {
     #[inline(never)]
     fn reserve_rest(
         &self,
-        of: &Arc<Template>,
+        of: &Arc<CallerLimit>,
         claim: Claim,
         mut starts: Starts,
         now: Timestamp,
     ) -> Result<Starts, CallerDenied> {
-        for (place, limited) in of.limits.iter().enumerate() {
-            if starts[place] != UNCHARGED {
+        for (index, limited) in of.limits.iter().enumerate() {
+            if starts[index] != UNCHARGED {
                 continue;
             }
             match self.reserve(limited, claim, None, now) {
-                Admission::Admitted(start) => starts[place] = start,
-                Admission::Denied(no) => {
+                Admission::Admitted(start) => starts[index] = start,
+                Admission::Denied(reason) => {
                     CallerPermit::new(of, self.id, claim, starts).refund();
-                    return Err(self.denied(limited, claim, no));
+                    return Err(self.denied(limited, claim, reason));
                 }
-                Admission::Parked(_) => unreachable!("a request that cannot wait is never queued"),
+                Admission::Queued(_) => unreachable!("a request that cannot wait is never queued"),
             }
         }
         Ok(starts)
@@ -90,9 +90,9 @@ impl Caller {
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
         let of = self.for_request();
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
-        for (place, limited) in self.of.limits.iter().enumerate() {
-            let start = Reserving { caller: self, of, place, claim, parked: None }.await;
-            permit.hold(place, start.map_err(|no| self.denied(limited, claim, no))?);
+        for (index, limited) in self.of.limits.iter().enumerate() {
+            let start = Reserving { caller: self, of, index, claim, parked: None }.await;
+            permit.hold(index, start.map_err(|reason| self.denied(limited, claim, reason))?);
         }
         Ok(permit)
     }
@@ -109,7 +109,7 @@ impl Caller {
     }
 
     /// Returns the status of one quota, and the fleet-wide usage that it is based on.
-    fn standing(&self, limited: &Limited, was_exhausted: bool) -> (Standing, Usage) {
+    fn standing(&self, limited: &CallerQuota, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
         let window = limited.table.grid.window_at(now);
@@ -117,7 +117,7 @@ impl Caller {
         let fleet = self.of.inner.fleet(window.start(), now);
         // A caller without an account has used nothing.
         let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
-        let figures = limited.table.part(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new);
+        let figures = limited.table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new);
         let spendable = figures.here.min(limit);
         let left = figures.fleet.left.min(limit);
         let standing = Standing {
@@ -138,41 +138,42 @@ impl Caller {
 
     /// Reserves in one quota. The request may be queued only if `waker` is given.
     #[inline]
-    fn reserve(&self, limited: &Limited, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
+    fn reserve(&self, limited: &CallerQuota, claim: Claim, waker: Option<&Waker>, now: Timestamp) -> Admission {
         let amount = claim.amount(limited.quota.unit());
-        if let Some(start) = limited.take_from_till(claim, now) {
+        if let Some(start) = limited.take_from_wallet(claim, now) {
             return Admission::Admitted(start);
         }
         let taken =
-            limited.table.part(self.id).accounts.take((self.id, limited.amount), amount, limited.till.as_ref(), now);
+            limited.table.shard(self.id).accounts.take((self.id, limited.amount), amount, limited.wallet.as_ref(), now);
         taken.map_or_else(|| self.admit(limited, amount, waker), Admission::Admitted)
     }
 
     /// The slow path, which opens the caller's account or requests the missing rights from a peer.
     #[inline(never)]
-    fn admit(&self, limited: &Limited, amount: u64, waker: Option<&Waker>) -> Admission {
+    fn admit(&self, limited: &CallerQuota, amount: u64, waker: Option<&Waker>) -> Admission {
         let caller = self.id;
         let limit = limited.amount;
         if amount > limit {
-            return Admission::Denied(No::Exhausted);
+            return Admission::Denied(RejectReason::Exhausted);
         }
-        self.of.inner.on(&limited.table, caller, |part, fleet, now| {
+        self.of.inner.with_shard(&limited.table, caller, |shard, fleet, now| {
             // Read this under the shard lock. A stopping cluster loop rejects all waiters under that lock, so none is
             // missed.
             let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
             let wait = if waker.is_some() && is_driven { WAIT } else { Duration::ZERO };
-            let admission = part.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
-            if let (Admission::Parked(ticket), Some(waker)) = (admission, waker) {
-                part.waiters.insert(ticket, Waiter::Waiting(waker.clone()));
+            let admission = shard.accounts.admit(Request { caller, limit, amount, wait }, fleet, now);
+            if let (Admission::Queued(ticket), Some(waker)) = (admission, waker) {
+                shard.waiters.insert(ticket, Waiter::Waiting(waker.clone()));
             }
             admission
         })
     }
 
     #[cold]
-    fn denied(&self, limited: &Limited, claim: Claim, no: No) -> CallerDenied {
+    fn denied(&self, limited: &CallerQuota, claim: Claim, reason: RejectReason) -> CallerDenied {
         let requested = claim.amount(limited.quota.unit());
-        let (standing, usage) = self.standing(limited, no == No::Exhausted && requested <= limited.amount);
+        let (standing, usage) =
+            self.standing(limited, reason == RejectReason::Exhausted && requested <= limited.amount);
         let used = usage.used.min(standing.used);
         let standing = Box::new(Standing { used, margin_unreachable: standing.used - used, ..standing });
         let retry_after = standing.resets_in;
@@ -181,72 +182,72 @@ impl Caller {
         let is_pending = || {
             limited.table.is_long() && inner.fleet(start, inner.now_for_callers()).is_pending(&limited.table.key, start)
         };
-        let denied = match no {
-            No::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
-            No::Exhausted if !is_pending() => {
+        let denied = match reason {
+            RejectReason::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
+            RejectReason::Exhausted if !is_pending() => {
                 let settled = usage.used.saturating_sub(usage.in_flight).min(used);
                 let may_fit_soon = settled.saturating_add(requested.max(1)) <= standing.limit;
                 let retry_after = if may_fit_soon { retry_after.min(RETRY) } else { retry_after };
                 Denied::Exhausted { standing, retry_after }
             }
-            No::Exhausted | No::Unanswered => {
+            RejectReason::Exhausted | RejectReason::Unanswered => {
                 let retry_after = retry_after.min(RETRY);
                 Denied::Unreachable { standing, retry_after, why: Obstacle::PeersSilent }
             }
-            No::TooMany => Denied::Unreachable { standing, retry_after, why: Obstacle::TooManyCallers },
+            RejectReason::TooMany => Denied::Unreachable { standing, retry_after, why: Obstacle::TooManyCallers },
         };
         CallerDenied { template: Arc::clone(&self.of.name), denied }
     }
 }
 
-impl Limited {
+impl CallerQuota {
     /// Takes the claim from the caller wallet, if there is one with enough balance. Returns the start of the charged
     /// window.
     #[inline(always)]
-    fn take_from_till(&self, claim: Claim, now: Timestamp) -> Option<Timestamp> {
-        self.till.as_ref()?.take_now(now, claim.amount(self.quota.unit()))
+    fn take_from_wallet(&self, claim: Claim, now: Timestamp) -> Option<Timestamp> {
+        self.wallet.as_ref()?.take_now(now, claim.amount(self.quota.unit()))
     }
 }
 
 /// A future that reserves in one of a caller's quotas. It resolves to the start of the charged window.
 struct Reserving<'a> {
     caller: &'a Caller,
-    of: &'a Template,
-    place: usize,
+    of: &'a CallerLimit,
+    index: usize,
     claim: Claim,
     parked: Option<Ticket>,
 }
 
 impl<'a> Reserving<'a> {
-    fn limited(&self) -> &'a Limited {
-        &self.of.limits[self.place]
+    fn limited(&self) -> &'a CallerQuota {
+        &self.of.limits[self.index]
     }
 }
 
 impl Future for Reserving<'_> {
-    type Output = Result<Timestamp, No>;
+    type Output = Result<Timestamp, RejectReason>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(ticket) = self.parked else {
             let now = self.caller.of.inner.now_for_callers();
             return match self.caller.reserve(self.limited(), self.claim, Some(cx.waker()), now) {
                 Admission::Admitted(start) => Poll::Ready(Ok(start)),
-                Admission::Denied(no) => Poll::Ready(Err(no)),
-                Admission::Parked(ticket) => {
+                Admission::Denied(reason) => Poll::Ready(Err(reason)),
+                Admission::Queued(ticket) => {
                     self.parked = Some(ticket);
                     Poll::Pending
                 }
             };
         };
-        let mut part = self.limited().table.part(self.caller.id);
-        match part.waiters.remove(&ticket) {
+        let mut shard = self.limited().table.shard(self.caller.id);
+        match shard.waiters.remove(&ticket) {
             Some(Waiter::Decided(decision)) => {
-                drop(part);
+                drop(shard);
                 self.parked = None;
                 Poll::Ready(decision.map(|()| ticket.start))
             }
             _ => {
-                part.waiters.insert(ticket, Waiter::Waiting(cx.waker().clone()));
+                shard.waiters.insert(ticket, Waiter::Waiting(cx.waker().clone()));
                 Poll::Pending
             }
         }
@@ -256,14 +257,14 @@ impl Future for Reserving<'_> {
 impl Drop for Reserving<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.parked else { return };
-        let mut part = self.limited().table.part(self.caller.id);
-        part.accounts.cancel(self.caller.id, ticket);
-        let decided = part.waiters.remove(&ticket);
-        drop(part);
+        let mut shard = self.limited().table.shard(self.caller.id);
+        shard.accounts.cancel(self.caller.id, ticket);
+        let decided = shard.waiters.remove(&ticket);
+        drop(shard);
         if let Some(Waiter::Decided(Ok(()))) = decided {
             // The request was admitted, but the result was never returned. Refund it.
             let reserved = self.claim.amount(self.limited().quota.unit());
-            give_back(self.of, self.caller.id, self.place, ticket.start, (reserved, 0));
+            give_back(self.of, self.caller.id, self.index, ticket.start, (reserved, 0));
         }
     }
 }

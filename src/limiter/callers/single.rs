@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::permit::CallerPermit;
-use super::template::{Caller, Limited, Template};
+use super::template::{Caller, CallerLimit, CallerQuota};
 use crate::quota::{CallerId, Claim, Quota, Timestamp};
 
-fn single(id: CallerId, of: &Template, limited: &Limited) -> Caller {
-    let limits = Box::new([Limited { till: None, ..limited.clone() }]);
-    Caller::new(id, Arc::new(Template { inner: Arc::clone(&of.inner), name: Arc::clone(&of.name), limits }))
+fn single(id: CallerId, of: &CallerLimit, limited: &CallerQuota) -> Caller {
+    let limits = Box::new([CallerQuota { wallet: None, ..limited.clone() }]);
+    Caller::new(id, Arc::new(CallerLimit { inner: Arc::clone(&of.inner), name: Arc::clone(&of.name), limits }))
 }
 
 impl Caller {
@@ -23,8 +23,9 @@ impl Caller {
     /// Returns a handle for the same caller, restricted to the quota with the same unit and windows as `quota`.
     pub(crate) fn only(&self, quota: Quota) -> Option<Self> {
         let slice = quota.for_callers()?;
-        let is_it = |limited: &&Limited| limited.quota.unit() == slice.unit() && limited.table.grid == slice.grid();
-        self.of.limits.iter().find(is_it).map(|limited| single(self.id, &self.of, limited))
+        let is_match =
+            |limited: &&CallerQuota| limited.quota.unit() == slice.unit() && limited.table.grid == slice.grid();
+        self.of.limits.iter().find(is_match).map(|limited| single(self.id, &self.of, limited))
     }
 }
 
@@ -34,15 +35,15 @@ impl CallerPermit {
     /// to `owe`.
     pub(crate) fn settle_or_owe(mut self, actual: Claim, mut owe: impl FnMut(Quota, u64, Timestamp)) {
         let Some(of) = self.of.take() else { return };
-        for (place, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {
+        for (index, (limited, start)) in of.limits.iter().zip(self.starts).enumerate() {
             let (quota, unit) = (limited.quota, limited.quota.unit());
             let (reserved, used) = (self.claim().amount(unit), actual.amount(unit));
-            if used <= reserved || quota.looks_back().is_zero() {
-                super::permit::give_back(&of, self.caller, place, start, (reserved, used));
+            if used <= reserved || quota.lookback().is_zero() {
+                super::permit::give_back(&of, self.caller, index, start, (reserved, used));
                 continue;
             }
             let (caller, excess) = (single(self.caller, &of, limited), used - reserved);
-            let here = caller.standings().iter().fold(excess, |most, standing| most.min(standing.spendable));
+            let here = caller.standings().iter().fold(excess, |min, standing| min.min(standing.spendable));
             let paid = caller.try_acquire(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
                 permit.start();
                 here

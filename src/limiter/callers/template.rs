@@ -9,60 +9,67 @@ use super::refusal::CallersError;
 use super::registry::{MAX_LIMITS, Table};
 use crate::limiter::shared::{Inner, Limiter};
 use crate::quota::{CallerId, Key, LimitId, Quota};
-use crate::wallet::Till;
+use crate::wallet::CallerWallet;
 
 /// A per-caller limit, such as "20,000 tokens per minute for each API key". Create one with [`Limiter::callers`].
 #[derive(Clone)]
-pub struct Callers(pub(super) Arc<Template>);
+pub struct Callers(pub(super) Arc<CallerLimit>);
 
 /// A handle for reserving quota for one caller. It is cheap to clone. Reuse it for frequent callers, because a reused
 /// handle has a lock-free fast path.
 pub struct Caller {
     pub(super) id: CallerId,
-    pub(super) of: Arc<Template>,
+    pub(super) of: Arc<CallerLimit>,
     /// A copy of the limit with a caller wallet for each quota. It is created when the handle is cloned or used again.
-    kept: OnceLock<Arc<Template>>,
+    with_wallets: OnceLock<Arc<CallerLimit>>,
     is_used: AtomicBool,
 }
 
 impl Caller {
     #[inline]
-    pub(super) const fn new(id: CallerId, of: Arc<Template>) -> Self {
-        Self { id, of, kept: OnceLock::new(), is_used: AtomicBool::new(false) }
+    pub(super) const fn new(id: CallerId, of: Arc<CallerLimit>) -> Self {
+        Self { id, of, with_wallets: OnceLock::new(), is_used: AtomicBool::new(false) }
     }
 
     /// Returns the limit to reserve from. It has caller wallets from the handle's second request on.
     #[inline]
-    pub(super) fn for_request(&self) -> &Arc<Template> {
+    pub(super) fn for_request(&self) -> &Arc<CallerLimit> {
         if self.is_used.load(Ordering::Relaxed) {
-            return self.keep();
+            return self.ensure_wallets();
         }
         self.is_used.store(true, Ordering::Relaxed);
         &self.of
     }
 
     #[inline]
-    fn keep(&self) -> &Arc<Template> {
-        self.kept.get_or_init(|| self.of.with(|limited| Limited { till: Some(Arc::new(Till::new())), ..limited }))
+    fn ensure_wallets(&self) -> &Arc<CallerLimit> {
+        self.with_wallets.get_or_init(|| {
+            self.of.with(|limited| CallerQuota { wallet: Some(Arc::new(CallerWallet::new())), ..limited })
+        })
     }
 }
 
 impl Clone for Caller {
     fn clone(&self) -> Self {
-        let kept = self.keep();
-        Self { id: self.id, of: Arc::clone(kept), kept: Arc::clone(kept).into(), is_used: AtomicBool::new(true) }
+        let kept = self.ensure_wallets();
+        Self {
+            id: self.id,
+            of: Arc::clone(kept),
+            with_wallets: Arc::clone(kept).into(),
+            is_used: AtomicBool::new(true),
+        }
     }
 }
 
 /// The definition of a per-caller limit, shared by its callers.
-pub(super) struct Template {
+pub(super) struct CallerLimit {
     pub(super) inner: Arc<Inner>,
     pub(super) name: Arc<str>,
-    pub(super) limits: Box<[Limited]>,
+    pub(super) limits: Box<[CallerQuota]>,
 }
 
-impl Template {
-    fn with(&self, change: impl Fn(Limited) -> Limited) -> Arc<Self> {
+impl CallerLimit {
+    fn with(&self, change: impl Fn(CallerQuota) -> CallerQuota) -> Arc<Self> {
         let limits = self.limits.iter().cloned().map(change).collect();
         Arc::new(Self { inner: Arc::clone(&self.inner), name: Arc::clone(&self.name), limits })
     }
@@ -70,13 +77,13 @@ impl Template {
 
 /// One quota of a per-caller limit, and the table that holds its accounts.
 #[derive(Clone)]
-pub(super) struct Limited {
+pub(super) struct CallerQuota {
     pub(super) table: Arc<Table>,
     pub(super) quota: Quota,
     /// The amount allowed in each of the table's windows.
     pub(super) amount: u64,
     /// The lock-free wallet of one caller's reused handle.
-    pub(super) till: Option<Arc<Till>>,
+    pub(super) wallet: Option<Arc<CallerWallet>>,
 }
 
 impl Limiter {
@@ -117,11 +124,13 @@ impl Limiter {
         let limits = quotas.iter().filter_map(|quota| {
             let slice = quota.for_callers()?;
             let table = self.inner.callers.table(Key { limit, quota: slice }, true)?;
-            Some(Limited { table, quota: *quota, amount: slice.amount(), till: None })
+            Some(CallerQuota { table, quota: *quota, amount: slice.amount(), wallet: None })
         });
-        let limits: Box<[Limited]> = limits.collect();
-        self.with_ledger(|ledger, _| limits.iter().for_each(|limited| ledger.count_window(limited.table.key, name)));
-        Ok(Callers(Arc::new(Template { inner: Arc::clone(&self.inner), name: name.into(), limits })))
+        let limits: Box<[CallerQuota]> = limits.collect();
+        self.with_ledger(|ledger, _| {
+            limits.iter().for_each(|limited| ledger.register_caller_windows(limited.table.key, name))
+        });
+        Ok(Callers(Arc::new(CallerLimit { inner: Arc::clone(&self.inner), name: name.into(), limits })))
     }
 }
 
@@ -146,7 +155,7 @@ impl Callers {
     /// windows.
     #[cfg(feature = "server")]
     pub(crate) fn of_amount(&self, amount: u64) -> Self {
-        Self(self.0.with(|limited| Limited { quota: limited.quota.with_amount(amount), amount, ..limited }))
+        Self(self.0.with(|limited| CallerQuota { quota: limited.quota.with_amount(amount), amount, ..limited }))
     }
 
     /// Sets the maximum number of callers tracked per window. The default is
@@ -154,7 +163,7 @@ impl Callers {
     /// of each window.
     #[must_use]
     pub fn at_most(self, callers: usize) -> Self {
-        self.0.limits.iter().for_each(|limited| limited.table.set_most(callers));
+        self.0.limits.iter().for_each(|limited| limited.table.set_max_callers(callers));
         self
     }
 
@@ -162,7 +171,7 @@ impl Callers {
     /// values need no allocation.
     #[inline]
     pub fn caller<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> Caller {
-        let id = name_of(&self.0.name, values);
+        let id = caller_id(&self.0.name, values);
         Caller::new(id, Arc::clone(&self.0))
     }
 }
@@ -180,8 +189,8 @@ impl fmt::Debug for Caller {
 }
 
 /// Hashes a caller's values into its id. Each value is length-prefixed, so `["ab", "c"]` differs from `["a", "bc"]`.
-fn name_of<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) -> CallerId {
-    let mut text = Text { short: [0; SHORT], length: 0, long: None };
+fn caller_id<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) -> CallerId {
+    let mut text = IdHasher { short: [0; SHORT], length: 0, long: None };
     text.add(template.as_bytes());
     values.into_iter().for_each(|value| text.add(value.as_ref()));
     let hash = text.hash();
@@ -192,14 +201,14 @@ fn name_of<V: AsRef<[u8]>>(template: &str, values: impl IntoIterator<Item = V>) 
 /// Input up to this many bytes is buffered and hashed in one call, which saves 60 ns per caller lookup.
 const SHORT: usize = 256;
 
-struct Text {
+struct IdHasher {
     short: [u8; SHORT],
     length: usize,
     /// The incremental hasher, used once the input outgrows `short`.
     long: Option<Box<blake3::Hasher>>,
 }
 
-impl Text {
+impl IdHasher {
     #[inline]
     fn add(&mut self, part: &[u8]) {
         let length = (part.len() as u64).to_le_bytes();
@@ -242,7 +251,7 @@ mod tests {
             }
             let mut bits = [0; 16];
             hasher.finalize_xof().fill(&mut bits);
-            assert_eq!(name_of("key", &values).bits(), u128::from_be_bytes(bits), "{length}");
+            assert_eq!(caller_id("key", &values).bits(), u128::from_be_bytes(bits), "{length}");
         }
     }
 }

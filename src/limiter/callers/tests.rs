@@ -8,16 +8,16 @@ use crate::quota::Zone;
 use crate::{Claim, Clock, Denied, Limiter, Quota, Timestamp, Unit};
 
 #[derive(Clone, Default)]
-struct Hand(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_unix_ms(60_000_000 + self.0.load(Ordering::Relaxed))
     }
 }
 
-fn limiter() -> (Limiter, Hand) {
-    let clock = Hand::default();
+fn limiter() -> (Limiter, ManualClock) {
+    let clock = ManualClock::default();
     (Limiter::builder().clock(clock.clone()).build().unwrap(), clock)
 }
 
@@ -29,10 +29,10 @@ fn all_quotas_are_charged_or_none() {
     let used = |unit: Unit| alice.standings().iter().find(|standing| standing.quota.unit() == unit).unwrap().used;
     alice.try_acquire(Claim::tokens(10)).unwrap().settle(10);
     alice.try_acquire(Claim::tokens(10)).unwrap().settle(4);
-    let refused = alice.try_acquire(Claim::tokens(10)).unwrap_err();
-    assert_eq!(refused.denied.by(), Quota::requests(2).per_minute());
+    let rejected = alice.try_acquire(Claim::tokens(10)).unwrap_err();
+    assert_eq!(rejected.denied.by(), Quota::requests(2).per_minute());
     assert_eq!((used(Unit::Tokens), used(Unit::Requests)), (14, 2));
-    assert!(!refused.to_string().contains("alice") && refused.to_string().contains("each key"), "{refused}");
+    assert!(!rejected.to_string().contains("alice") && rejected.to_string().contains("each key"), "{rejected}");
 }
 
 #[test]
@@ -80,13 +80,13 @@ fn value_boundaries_distinguish_callers() {
 fn callers_beyond_capacity_are_rejected() {
     let (limiter, _) = limiter();
     let keys = limiter.callers("key", [Quota::requests(1).per_minute()]).unwrap().at_most(1);
-    let refused =
+    let rejected =
         (0..1_000_u32).find_map(|value| keys.caller([value.to_le_bytes()]).try_acquire(Claim::tokens(1)).err());
-    let refused = refused.unwrap();
+    let rejected = rejected.unwrap();
     assert!(
-        matches!(refused.denied, Denied::Unreachable { .. })
-            && refused.to_string().contains("maximum number of callers"),
-        "{refused}"
+        matches!(rejected.denied, Denied::Unreachable { .. })
+            && rejected.to_string().contains("maximum number of callers"),
+        "{rejected}"
     );
 }
 
@@ -101,9 +101,9 @@ fn invalid_limits_have_specific_errors() {
         (&[Quota::tokens(100).per_second().sliding()], "each of its parts must last a second to a day"),
         (&[Quota::tokens(6_000).per_minute().bucket(150)], "refilling half of its burst must last a second"),
     ];
-    for (quotas, said) in cases {
+    for (quotas, expected) in cases {
         let error = limiter.callers("key", quotas.iter().copied()).unwrap_err().to_string();
-        assert!(error.contains(said) && error.contains("key"), "{error}");
+        assert!(error.contains(expected) && error.contains("key"), "{error}");
     }
 }
 
@@ -176,8 +176,8 @@ fn daily_limit_resets_at_local_midnight() {
 fn too_large_rejection_reports_the_slice_limit() {
     let (limiter, _) = limiter();
     let quota = Quota::tokens(1_000).per_minute().sliding();
-    let refused =
+    let rejected =
         limiter.callers("key", [quota]).unwrap().caller(["alice"]).try_acquire(Claim::tokens(201)).unwrap_err();
-    let Denied::TooLarge { standing, .. } = refused.denied else { panic!("{refused}") };
+    let Denied::TooLarge { standing, .. } = rejected.denied else { panic!("{rejected}") };
     assert_eq!((standing.quota, standing.limit), (quota, 200));
 }

@@ -175,7 +175,7 @@ impl Terms {
         let quota = Quota::new(unit, amount, Duration::from_secs(60));
         let quota = match self.kind {
             Some(kind) => quota.and_then(|quota| quota.of_kind(kind)),
-            None => quota.map(|quota| self.profile().usual(quota)),
+            None => quota.map(|quota| self.profile().with_default_kind(quota)),
         };
         quota.map_err(|error| error.to_string())
     }
@@ -220,16 +220,16 @@ impl Terms {
     /// Returns the settings for estimating token usage. `tokenizer` is the model's, used unless the settings override
     /// it.
     pub fn metering(&self, tokenizer: Tokenizer) -> Metering {
-        let usual = Metering::default();
+        let defaults = Metering::default();
         Metering {
-            reserve: self.reserve.unwrap_or(usual.reserve),
+            reserve: self.reserve.unwrap_or(defaults.reserve),
             // `Portion::new` rejects a weight of 1. That gives `None`, which means no discount.
             cached_input: self
                 .cached_input_weight
                 .map_or(self.profile().cached_input, |weight| Portion::new(weight).ok()),
-            unreported: self.unreported.unwrap_or(usual.unreported),
+            unreported: self.unreported.unwrap_or(defaults.unreported),
             tokenizer: self.tokenizer.unwrap_or(tokenizer),
-            default_max_tokens: self.default_max_tokens.unwrap_or(usual.default_max_tokens),
+            default_max_tokens: self.default_max_tokens.unwrap_or(defaults.default_max_tokens),
         }
     }
 

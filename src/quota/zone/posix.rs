@@ -8,7 +8,7 @@ use std::fmt;
 use super::{Change, Zone, ZoneError};
 
 /// The default time of a DST change: 02:00 (POSIX, XBD 8.3).
-const USUAL_CHANGE: i32 = 2 * 3_600;
+const DEFAULT_CHANGE_TIME: i32 = 2 * 3_600;
 
 impl Zone {
     /// Parses a POSIX `TZ` string, such as `<-03>3` or `PST8PDT,M3.2.0,M11.1.0`. The format is that of POSIX.1-2024,
@@ -59,7 +59,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Consumes and returns the longest prefix whose characters satisfy `is_in`.
-    fn run(&mut self, is_in: impl Fn(char) -> bool) -> &'a str {
+    fn take_while(&mut self, is_in: impl Fn(char) -> bool) -> &'a str {
         let rest = self.rest();
         let run = &rest[..rest.find(|c| !is_in(c)).unwrap_or(rest.len())];
         self.at += run.len();
@@ -77,13 +77,13 @@ impl<'a> Cursor<'a> {
     fn name(&mut self) -> Result<(), ZoneError> {
         const EXPECTED: &str = "an abbreviation of at least three letters, such as CET or <+01>";
         let at = self.at;
-        let is_right = if self.skip('<') {
-            let name = self.run(|c| c.is_ascii_alphanumeric() || c == '+' || c == '-');
+        let is_valid = if self.skip('<') {
+            let name = self.take_while(|c| c.is_ascii_alphanumeric() || c == '+' || c == '-');
             name.len() >= 3 && self.skip('>')
         } else {
-            self.run(|c| c.is_ascii_alphabetic()).len() >= 3
+            self.take_while(|c| c.is_ascii_alphabetic()).len() >= 3
         };
-        if !is_right {
+        if !is_valid {
             self.at = at;
             return Err(self.expected(EXPECTED));
         }
@@ -111,7 +111,7 @@ impl<'a> Cursor<'a> {
         let weekday = self.part('.', 0..=6, "a weekday, .0 for Sunday to .6")?;
         let at = match self.skip('/') {
             true => self.time(167, "a time, at most 167 hours: 2 or -1:30")?,
-            false => USUAL_CHANGE,
+            false => DEFAULT_CHANGE_TIME,
         };
         Ok(Change { month: month as u8, week: week as u8, weekday: weekday as u8, at })
     }
@@ -154,7 +154,7 @@ impl<'a> Cursor<'a> {
         expected: &'static str,
     ) -> Result<i32, ZoneError> {
         let at = self.at;
-        let run = self.run(|c| c.is_ascii_digit());
+        let run = self.take_while(|c| c.is_ascii_digit());
         let number = if run.len() <= digits { run.parse().ok() } else { None };
         number.filter(|number| range.contains(number)).ok_or_else(|| {
             self.at = at;
@@ -175,7 +175,7 @@ impl fmt::Display for Zone {
         }
         for change in [daylight.start, daylight.end] {
             write!(f, ",M{}.{}.{}", change.month, change.week, change.weekday)?;
-            if change.at != USUAL_CHANGE {
+            if change.at != DEFAULT_CHANGE_TIME {
                 f.write_str("/")?;
                 write_time(f, change.at)?;
             }

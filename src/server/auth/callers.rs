@@ -13,27 +13,27 @@ use ring::digest::{SHA256, digest};
 
 use super::credentials::presented;
 use crate::config::callers::{self, CLASS, KEY, KeyHash, MODEL, USER};
-use crate::layer::parts::{self, Demand, Paid, Payer, Rejected, Shown, Slots};
+use crate::layer::parts::{self, CallerLabels, CallerReservation, Demand, Payer, Rejected, Slots};
 use crate::telemetry::Telemetry;
 use crate::{Caller, CallersError, Claim, Limiter, Quota, Standing, Unit};
 
 /// Number of bytes of an API key's hash that operators are shown: enough to find its line in the callers file.
-const KEY_SHOWN: usize = 4;
+const KEY_HASH_BYTES_SHOWN: usize = 4;
 
 /// The callers listed in the callers file, and their limits.
 pub(crate) struct Callers {
     limiter: Limiter,
     telemetry: Arc<Telemetry>,
     slots: Arc<Slots>,
-    known: RwLock<Arc<Known>>,
+    known: RwLock<Arc<CallerTable>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct CallerTable {
     templates: Vec<Template>,
     keys: BTreeMap<KeyHash, Key>,
     /// All headers that any gateway uses to identify the end user of a request.
-    naming: HashSet<HeaderName>,
+    identity_headers: HashSet<HeaderName>,
     limits_tokens: bool,
 }
 
@@ -50,14 +50,14 @@ struct Limits {
 }
 
 struct Key {
-    known: Arc<callers::Known>,
+    known: Arc<callers::KeyEntry>,
     /// Limits set on this API key itself. They replace the `each: key` limit.
     own: Option<Limits>,
 }
 
 /// The caller attributes that decide which class share of a limit a request uses.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Asker {
+pub(in crate::server) struct CallerIdentity {
     /// The API key's `class` label. A gateway may override it with a request header.
     pub(in crate::server) class: Option<String>,
     pub(in crate::server) is_gateway: bool,
@@ -69,11 +69,11 @@ pub(in crate::server) struct Asker {
 
 /// A request's reservations against its caller's limits.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Held {
-    pub(in crate::server) asker: Asker,
+pub(in crate::server) struct CallerReservations {
+    pub(in crate::server) identity: CallerIdentity,
     payers: Vec<Payer>,
     demand: Demand,
-    pub(in crate::server) paid: Vec<Paid>,
+    pub(in crate::server) paid: Vec<CallerReservation>,
 }
 
 impl Callers {
@@ -97,7 +97,7 @@ impl Callers {
     /// If the limiter rejects one of the limits. Nothing is changed in that case.
     pub(crate) fn replace(&self, read: &callers::Callers) -> Result<(), CallersError> {
         let mut templates = Vec::new();
-        for template in &read.templates {
+        for template in &read.rules {
             let limits = self.limits(&template.labels.join(" x "), &template.quotas)?;
             templates.push(Template { labels: template.labels.clone(), limits });
         }
@@ -106,11 +106,11 @@ impl Callers {
             let own = (!known.quotas.is_empty()).then(|| self.limits(KEY, &known.quotas)).transpose()?;
             keys.push((*hash, Key { known: known.clone(), own }));
         }
-        let naming = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
+        let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
         let own = read.keys.values().flat_map(|known| &known.quotas);
-        let mut quotas = read.templates.iter().flat_map(|template| &template.quotas).chain(own);
+        let mut quotas = read.rules.iter().flat_map(|template| &template.quotas).chain(own);
         let limits_tokens = quotas.any(|quota| matches!(quota.unit(), Unit::Tokens | Unit::InputTokens));
-        let known = Known { templates, keys: keys.into_iter().collect(), naming, limits_tokens };
+        let known = CallerTable { templates, keys: keys.into_iter().collect(), identity_headers, limits_tokens };
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         Ok(())
     }
@@ -141,27 +141,27 @@ impl Callers {
         headers: &HeaderMap,
         model: &str,
         demand: Demand,
-    ) -> Result<Held, (Rejected, Claim)> {
+    ) -> Result<CallerReservations, (Rejected, Claim)> {
         let known = self.known();
         let found = known.find(headers);
-        if known.ignores_a_name(found, headers) {
+        if known.has_untrusted_identity(found, headers) {
             self.telemetry.ignored_name();
         }
-        let Some((hash, key)) = found else { return Ok(Held::default()) };
+        let Some((hash, key)) = found else { return Ok(CallerReservations::default()) };
         let payers = known.payers((hash, key), headers, model);
-        let asker = key.asker(hash, headers);
+        let identity = key.identity(hash, headers);
         let mut paid = parts::reserve(&payers, &demand, &*self.telemetry).await;
         if let Err((rejected, _)) = &mut paid {
-            Box::pin(rejected.denied.refresh(&callers_of(&payers), FIGURES_WITHIN)).await;
+            Box::pin(rejected.denied.refresh(&callers_of(&payers), FLEET_USAGE_TIMEOUT)).await;
         }
-        Ok(Held { asker, payers, demand, paid: paid? })
+        Ok(CallerReservations { identity, payers, demand, paid: paid? })
     }
 
     /// Reserves again, for another attempt or in a new window. A reservation that is still held is refunded first.
     ///
     /// # Errors
     /// As [`Callers::reserve`].
-    pub(in crate::server) async fn renew(&self, held: &mut Held) -> Result<(), (Rejected, Claim)> {
+    pub(in crate::server) async fn renew(&self, held: &mut CallerReservations) -> Result<(), (Rejected, Claim)> {
         held.paid.clear();
         held.paid = parts::reserve(&held.payers, &held.demand, &*self.telemetry).await?;
         Ok(())
@@ -184,29 +184,29 @@ impl Callers {
         self.known().templates.iter().any(|template| template.labels.iter().any(|label| label == MODEL))
     }
 
-    fn known(&self) -> Arc<Known> {
+    fn known(&self) -> Arc<CallerTable> {
         Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// How long a response may be delayed to fetch its caller's fleet-wide usage.
-const FIGURES_WITHIN: std::time::Duration = std::time::Duration::from_millis(50);
+const FLEET_USAGE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(50);
 
 fn callers_of(payers: &[Payer]) -> Vec<&Caller> {
     payers.iter().map(|payer| &payer.caller).collect()
 }
 
-impl Held {
+impl CallerReservations {
     /// Returns whether none of the windows that the caller was charged for has ended.
     pub(in crate::server) fn is_current(&self) -> bool {
-        self.paid.iter().all(Paid::is_current)
+        self.paid.iter().all(CallerReservation::is_current)
     }
 
-    /// Fetches the caller's fleet-wide usage, so that [`CallerReservation::standings`] is up to date.
+    /// Fetches the caller's fleet-wide usage, so that [`CallerReservations::standings`] is up to date.
     pub(in crate::server) async fn refresh(&self) {
         if !self.payers.is_empty() {
             // Boxed, so that this future does not enlarge the future of requests without caller limits.
-            Box::pin(Caller::refresh_all(&callers_of(&self.payers), FIGURES_WITHIN)).await;
+            Box::pin(Caller::refresh_all(&callers_of(&self.payers), FLEET_USAGE_TIMEOUT)).await;
         }
     }
 
@@ -216,7 +216,7 @@ impl Held {
     }
 }
 
-impl Known {
+impl CallerTable {
     fn find(&self, headers: &HeaderMap) -> Option<(KeyHash, &Key)> {
         if self.keys.is_empty() {
             return None;
@@ -229,8 +229,8 @@ impl Known {
     }
 
     /// Returns whether a request has an identity header that its API key is not allowed to use.
-    fn ignores_a_name(&self, found: Option<(KeyHash, &Key)>, headers: &HeaderMap) -> bool {
-        let mut named = self.naming.iter().filter(|header| headers.contains_key(*header));
+    fn has_untrusted_identity(&self, found: Option<(KeyHash, &Key)>, headers: &HeaderMap) -> bool {
+        let mut named = self.identity_headers.iter().filter(|header| headers.contains_key(*header));
         named.any(|header| !found.is_some_and(|(_, key)| key.known.headers.values().any(|own| own == header)))
     }
 
@@ -260,13 +260,13 @@ impl Known {
 }
 
 impl Key {
-    fn asker(&self, hash: KeyHash, headers: &HeaderMap) -> Asker {
+    fn identity(&self, hash: KeyHash, headers: &HeaderMap) -> CallerIdentity {
         let named = self.known.headers.get(CLASS).and_then(|header| headers.get(header));
         let named = named.and_then(|value| value.to_str().ok());
         let class = named.or_else(|| self.known.labels.get(CLASS).map(String::as_str)).map(str::to_owned);
         let user = self.known.headers.get(USER).and_then(|header| headers.get(header));
         let name = user.map_or(&hash[..], HeaderValue::as_bytes).to_vec();
-        Asker { class, is_gateway: !self.known.headers.is_empty(), is_listed: true, name }
+        CallerIdentity { class, is_gateway: !self.known.headers.is_empty(), is_listed: true, name }
     }
 }
 
@@ -278,11 +278,11 @@ impl Limits {
             if label != KEY {
                 return String::from_utf8_lossy(value);
             }
-            let digits: String = value.iter().take(KEY_SHOWN).map(|byte| format!("{byte:02x}")).collect();
+            let digits: String = value.iter().take(KEY_HASH_BYTES_SHOWN).map(|byte| format!("{byte:02x}")).collect();
             Cow::from(user.map_or(digits.clone(), |user| format!("{digits} ({user})")))
         });
         let who = shown.collect::<Vec<Cow<'_, str>>>().join(" x ");
-        let shown = Shown { each: Arc::clone(&self.each), who: who.into() };
+        let shown = CallerLabels { each: Arc::clone(&self.each), who: who.into() };
         Payer { caller: self.callers.caller(values), slots: Arc::clone(&self.slots), shown }
     }
 }

@@ -46,7 +46,7 @@ impl Credentials {
     /// Returns whether the request carries an accepted API key as a bearer token, in `x-api-key`, or in Azure's
     /// `api-key`.
     pub(crate) fn accept(&self, headers: &HeaderMap) -> bool {
-        presented(headers).any(|presented| self.knows(presented))
+        presented(headers).any(|presented| self.contains(presented))
     }
 
     /// Returns the number of API keys.
@@ -58,16 +58,16 @@ impl Credentials {
     pub(crate) fn caller(&self, headers: &HeaderMap) -> Option<u64> {
         // If the request has only one key, it must be the accepted one, so skip the second lookup.
         let has_one = presented(headers).nth(1).is_none();
-        let accepted = presented(headers).find(|presented| has_one || self.knows(presented))?;
+        let accepted = presented(headers).find(|presented| has_one || self.contains(presented))?;
         Some(self.keys[0].hash_one(accepted))
     }
 
     /// Returns a keyed hash of any other caller identifier, such as an IP address. The hash differs between processes.
-    pub(crate) fn hash(&self, who: &impl std::hash::Hash) -> u64 {
-        self.keys[1].hash_one(who)
+    pub(crate) fn hash(&self, value: &impl std::hash::Hash) -> u64 {
+        self.keys[1].hash_one(value)
     }
 
-    fn knows(&self, presented: &[u8]) -> bool {
+    fn contains(&self, presented: &[u8]) -> bool {
         let presented = hash(&self.keys, presented);
         // Constant time: every hash is compared in full, even after a match.
         let hashes = self.hashes.read().unwrap_or_else(PoisonError::into_inner);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::layer::parts::Turns;
+use crate::layer::parts::OffloadSlots;
 
 /// The heaviest tenant must leave `1 / HEADROOM` of the capacity free, so that small requests from other tenants need
 /// no eviction.
@@ -51,7 +51,7 @@ struct State {
     leases: BTreeMap<Key, Entry>,
     credentials: BTreeMap<u64, usize>,
     tenants: BTreeMap<Tenant, usize>,
-    turns: BTreeMap<Tenant, Turns>,
+    turns: BTreeMap<Tenant, OffloadSlots>,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl Budget {
     }
 
     /// Returns the limit on concurrent blocking tasks that a tenant's requests share, or `None` if it has no lease.
-    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<Turns> {
+    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<OffloadSlots> {
         let mut state = self.state();
         state.tenants.contains_key(&tenant).then(|| state.turns.entry(tenant).or_default().clone())
     }

@@ -28,34 +28,34 @@ pub(in crate::server) struct Buffer {
     /// The memory mapping used instead of `heap` for a large body, and the number of bytes written to it.
     mapped: Option<(MmapMut, usize)>,
     /// The declared content length, or 0 if unknown.
-    announced: usize,
+    declared_len: usize,
     /// The maximum length of the body.
-    most: usize,
+    max_len: usize,
     /// The last field, so that it is dropped after the memory.
     pub(in crate::server) lease: Lease,
 }
 
 impl Buffer {
-    pub(in crate::server) fn new(announced: usize, most: usize, lease: Lease) -> Self {
-        Self { heap: Vec::new(), mapped: None, announced, most, lease }
+    pub(in crate::server) fn new(declared_len: usize, max_len: usize, lease: Lease) -> Self {
+        Self { heap: Vec::new(), mapped: None, declared_len, max_len, lease }
     }
 
     /// Appends a chunk.
     ///
     /// # Errors
     /// If the system is out of memory, or the body exceeds its declared length.
-    pub(in crate::server) fn push(&mut self, piece: &[u8]) -> io::Result<()> {
+    pub(in crate::server) fn push(&mut self, chunk: &[u8]) -> io::Result<()> {
         if self.mapped.is_none() {
-            let length = self.announced.max(self.heap.len() + piece.len());
+            let length = self.declared_len.max(self.heap.len() + chunk.len());
             if length <= MAX_INLINE || (length <= MAX_HEAP_BODY && ON_HEAP.load(Ordering::Relaxed) < MAX_HEAP) {
                 let before = self.heap.capacity();
                 self.heap.reserve_exact(length - self.heap.len());
                 ON_HEAP.fetch_add(self.heap.capacity() - before, Ordering::Relaxed);
-                self.heap.extend_from_slice(piece);
+                self.heap.extend_from_slice(chunk);
                 return Ok(());
             }
             // Only the pages that are written take memory.
-            let mut map = MmapOptions::new().len(self.most.max(length)).no_reserve_swap().map_anon()?;
+            let mut map = MmapOptions::new().len(self.max_len.max(length)).no_reserve_swap().map_anon()?;
             #[cfg(target_os = "linux")]
             let _ = map.advise(memmap2::Advice::NoHugePage);
             let heap = std::mem::take(&mut self.heap);
@@ -64,8 +64,8 @@ impl Buffer {
             self.mapped = Some((map, heap.len()));
         }
         if let Some((map, filled)) = &mut self.mapped {
-            map.get_mut(*filled..*filled + piece.len()).ok_or(io::ErrorKind::InvalidData)?.copy_from_slice(piece);
-            *filled += piece.len();
+            map.get_mut(*filled..*filled + chunk.len()).ok_or(io::ErrorKind::InvalidData)?.copy_from_slice(chunk);
+            *filled += chunk.len();
         }
         Ok(())
     }

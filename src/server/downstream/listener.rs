@@ -15,20 +15,21 @@ use tokio::time::Instant;
 
 pub use super::socket::Stream;
 
-use super::connection::{self, Door, Endpoints, stopped};
-use super::socket::say_at_once;
-use crate::cluster::log_throttle::Complaints;
+use super::connection::{self, Endpoints, ListenerConfig, stopped};
+use super::socket::try_write;
+use crate::cluster::log_throttle::LogThrottle;
 use crate::config::Listen;
 
 /// Delay before retrying after `accept` fails, usually because the process has run out of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// TCP keep-alive: idle time before the first probe, and the interval between probes.
-const ALIVE_AFTER: Duration = Duration::from_secs(60);
-const ALIVE_EVERY: Duration = Duration::from_secs(15);
+const TCP_KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The response to a connection over the limit. It makes a load balancer try another pod.
-const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n\
+const TOO_MANY_CONNECTIONS_RESPONSE: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n\
 content-length: 142\r\nconnection: close\r\n\r\n{\"error\":{\"message\":\"This pod has reached its connection \
 limit. Try again.\",\"type\":\"server_error\",\"param\":null,\"code\":\"too_many_connections\"}}";
 
@@ -53,7 +54,7 @@ impl Listener for TcpListener {
         // it.
         let _ = io.set_nodelay(true);
         // A response may take ten minutes, and NAT gateways drop connections that are idle for four.
-        let alive = TcpKeepalive::new().with_time(ALIVE_AFTER).with_interval(ALIVE_EVERY);
+        let alive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_AFTER).with_interval(TCP_KEEPALIVE_INTERVAL);
         let _ = SockRef::from(&io).set_tcp_keepalive(&alive);
         Ok((io, from))
     }
@@ -100,23 +101,23 @@ pub(in crate::server) fn name(listen: Listen) -> String {
 pub(in crate::server) async fn serve(
     mut listener: impl Listener,
     endpoints: impl Into<Endpoints>,
-    door: Door,
+    config: ListenerConfig,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let endpoints = door.threads.spared(endpoints.into());
-    let door = Arc::new(door);
+    let endpoints = config.threads.offload_large(endpoints.into());
+    let config = Arc::new(config);
     let mut connections = JoinSet::new();
-    let mut complaints = Complaints::default();
+    let mut throttle = LogThrottle::default();
     loop {
         tokio::select! {
             biased;
             () = stopped(&mut stop) => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
-                Ok((io, _)) if connections.len() >= door.bounds.connections => {
-                    if let Some(times) = complaints.note("full", Instant::now()) {
+                Ok((io, _)) if connections.len() >= config.bounds.connections => {
+                    if let Some(times) = throttle.record("full", Instant::now()) {
                         let event = "connections_full";
-                        let bound = door.bounds.connections;
+                        let bound = config.bounds.connections;
                         tracing::warn!(
                             event,
                             bound,
@@ -124,15 +125,15 @@ pub(in crate::server) async fn serve(
                             "rejecting new connections: max_connections reached (logged at most once a minute)"
                         );
                     }
-                    door.telemetry.turned_away("connections");
-                    refuse(io, door.tls.is_some());
+                    config.telemetry.turned_away("connections");
+                    reject(io, config.tls.is_some());
                 }
                 Ok((io, from)) => {
-                    connection::serve(&mut connections, io, from, endpoints.clone(), door.clone(), stop.clone());
+                    connection::serve(&mut connections, io, from, endpoints.clone(), config.clone(), stop.clone());
                 }
-                Err(error) if is_callers(&error) => {}
+                Err(error) if is_client_abort(&error) => {}
                 Err(error) => {
-                    if let Some(times) = complaints.note("accept", Instant::now()) {
+                    if let Some(times) = throttle.record("accept", Instant::now()) {
                         let event = "accept_failed";
                         tracing::error!(
                             event,
@@ -141,7 +142,7 @@ pub(in crate::server) async fn serve(
                             "a connection could not be accepted (logged at most once a minute)"
                         );
                     }
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -152,14 +153,14 @@ pub(in crate::server) async fn serve(
 }
 
 /// Rejects a connection without blocking. On a TLS port it is just closed, because a response would need a handshake.
-fn refuse(mut io: impl Stream, has_tls: bool) {
+fn reject(mut io: impl Stream, has_tls: bool) {
     if !has_tls {
-        say_at_once(&mut io, FULL);
+        try_write(&mut io, TOO_MANY_CONNECTIONS_RESPONSE);
     }
 }
 
 /// Returns whether an `accept` error only means that the caller disconnected first.
-fn is_callers(error: &io::Error) -> bool {
+fn is_client_abort(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }

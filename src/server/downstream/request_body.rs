@@ -18,7 +18,7 @@ use super::connection::SlowSender;
 use crate::config::Proxy;
 use crate::layer::Family;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{LARGE, MAX_INLINE, Turns, encoding, offload};
+use crate::layer::parts::{LARGE, MAX_INLINE, OffloadSlots, encoding, offload};
 
 /// An HTTP/1 upload that is still unfinished after this long needs an upload slot.
 const SLOW_UPLOAD: Duration = Duration::from_millis(100);
@@ -34,10 +34,10 @@ const OUTLINE_COPIES: usize = 4;
 
 /// Reads request bodies, enforcing the size limit and the shared memory and upload budgets.
 #[derive(Debug)]
-pub(in crate::server) struct Intake {
+pub(in crate::server) struct BodyReader {
     max_body: usize,
     /// Time limit for draining a rejected request's body, and for waiting until evicted requests release their memory.
-    patience: Duration,
+    wait_timeout: Duration,
     memory: Arc<Budget>,
     /// Slots for slow uploads, which may occupy 75% of the connections.
     uploads: Arc<Budget>,
@@ -45,28 +45,28 @@ pub(in crate::server) struct Intake {
 
 /// One request's handle to the [`BodyReader`].
 pub(in crate::server) struct Ticket<'a> {
-    intake: &'a Intake,
+    reader: &'a BodyReader,
     tenant: Tenant,
     evicted: Arc<Notify>,
 }
 
-impl Intake {
+impl BodyReader {
     pub(in crate::server) fn new(config: &Proxy) -> Self {
         let connections = config.bounds.connections;
         Self {
             max_body: config.max_body,
-            patience: config.bounds.body_idle,
+            wait_timeout: config.bounds.body_idle,
             memory: Budget::new(config.max_bodies),
             uploads: Budget::new(connections - connections / 4),
         }
     }
 
     pub(in crate::server) fn ticket(&self, tenant: Tenant) -> Ticket<'_> {
-        Ticket { intake: self, tenant, evicted: Arc::default() }
+        Ticket { reader: self, tenant, evicted: Arc::default() }
     }
 
     /// Returns the limit on concurrent blocking tasks that a tenant's requests share.
-    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<Turns> {
+    pub(in crate::server) fn turns(&self, tenant: Tenant) -> Option<OffloadSlots> {
         self.memory.turns(tenant)
     }
 
@@ -87,21 +87,21 @@ impl Intake {
         if body.is_end_stream() || head.headers.contains_key(header::EXPECT) {
             return response;
         }
-        let (most, is_http1) = (self.max_body.saturating_mul(2), head.version < Version::HTTP_2);
+        let (max_bytes, is_http1) = (self.max_body.saturating_mul(2), head.version < Version::HTTP_2);
         let status = response.status();
         if status == StatusCode::SERVICE_UNAVAILABLE || (is_http1 && status == StatusCode::PAYLOAD_TOO_LARGE) {
-            tokio::spawn(timeout(self.patience, drain(body, most, DRAIN_IDLE)));
+            tokio::spawn(timeout(self.wait_timeout, drain(body, max_bytes, DRAIN_IDLE)));
             if is_http1 {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
         } else {
-            let _ = timeout(self.patience, drain(body, most, self.patience)).await;
+            let _ = timeout(self.wait_timeout, drain(body, max_bytes, self.wait_timeout)).await;
         }
         response
     }
 
     async fn charge(&self, lease: &mut Lease, bytes: usize) -> Result<(), Refusal> {
-        timeout(self.patience, lease.grow_to(bytes)).await.unwrap_or(Err(Full)).map_err(|Full| too_many_bodies())
+        timeout(self.wait_timeout, lease.grow_to(bytes)).await.unwrap_or(Err(Full)).map_err(|Full| too_many_bodies())
     }
 
     /// Charges a body of this length to the memory budget, or rejects it if it exceeds `max_body`.
@@ -129,7 +129,7 @@ impl Ticket<'_> {
     /// If the body is compressed, too large, too slow or truncated, or does not fit in its tenant's share of memory.
     pub(in crate::server) async fn read(&self, head: &Parts, body: &mut Body) -> Result<Buffer, Refusal> {
         if let Some(encoding) = encoding(&head.headers) {
-            return Err(refusal::encoded(encoding));
+            return Err(refusal::unsupported_encoding(encoding));
         }
         let read = tokio::select! {
             biased;
@@ -142,20 +142,20 @@ impl Ticket<'_> {
     }
 
     async fn receive(&self, head: &Parts, body: &mut Body) -> Result<Buffer, Refusal> {
-        let intake = self.intake;
+        let reader = self.reader;
         let exact = body.size_hint().exact();
-        let announced = exact.or_else(|| head.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
-        let announced = usize::try_from(announced.unwrap_or(0)).unwrap_or(usize::MAX);
-        let mut lease = intake.memory.lease(self.tenant, self.evicted.clone());
-        intake.charge_body(&mut lease, announced).await?;
-        let mut buffer = Buffer::new(announced, if exact.is_some() { announced } else { intake.max_body }, lease);
+        let declared_len = exact.or_else(|| head.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
+        let declared_len = usize::try_from(declared_len.unwrap_or(0)).unwrap_or(usize::MAX);
+        let mut lease = reader.memory.lease(self.tenant, self.evicted.clone());
+        reader.charge_body(&mut lease, declared_len).await?;
+        let mut buffer = Buffer::new(declared_len, if exact.is_some() { declared_len } else { reader.max_body }, lease);
         while let Some(frame) = body.frame().await {
-            let Ok(piece) = frame.map_err(|error| broken(&error))?.into_data() else { continue };
-            let length = buffer.bytes().len() + piece.len();
-            if length > announced {
-                intake.charge_body(&mut buffer.lease, length).await?;
+            let Ok(chunk) = frame.map_err(|error| broken(&error))?.into_data() else { continue };
+            let length = buffer.bytes().len() + chunk.len();
+            if length > declared_len {
+                reader.charge_body(&mut buffer.lease, length).await?;
             }
-            buffer.push(&piece).map_err(|_| too_many_bodies())?;
+            buffer.push(&chunk).map_err(|_| too_many_bodies())?;
         }
         Ok(buffer)
     }
@@ -165,7 +165,7 @@ impl Ticket<'_> {
     async fn lose_slot(&self) -> Refusal {
         sleep(SLOW_UPLOAD).await;
         let evicted = Arc::<Notify>::default();
-        let mut slot = self.intake.uploads.lease(self.tenant, evicted.clone());
+        let mut slot = self.reader.uploads.lease(self.tenant, evicted.clone());
         if slot.grow_to(1).await.is_ok() {
             evicted.notified().await;
         }
@@ -186,7 +186,7 @@ impl Ticket<'_> {
         if length <= LARGE {
             return Ok(parse(buffer));
         }
-        Box::pin(offload(length, self.intake.turns(self.tenant), || parse(buffer))).await.ok_or_else(too_many_bodies)
+        Box::pin(offload(length, self.reader.turns(self.tenant), || parse(buffer))).await.ok_or_else(too_many_bodies)
     }
 
     /// Charges the memory for copies of an unusually long outline, such as that of a multipart form with hundreds of
@@ -195,8 +195,8 @@ impl Ticket<'_> {
         if outline.len() <= 2 * MAX_INLINE {
             return Ok(None);
         }
-        let mut lease = self.intake.memory.lease(self.tenant, self.evicted.clone());
-        Box::pin(self.intake.charge(&mut lease, outline.len() * OUTLINE_COPIES)).await?;
+        let mut lease = self.reader.memory.lease(self.tenant, self.evicted.clone());
+        Box::pin(self.reader.charge(&mut lease, outline.len() * OUTLINE_COPIES)).await?;
         Ok(Some(lease))
     }
 }

@@ -27,8 +27,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
 impl Stream for TcpStream {
     async fn first(&mut self) -> io::Result<Option<u8>> {
         let mut first = [0];
-        let came = self.peek(&mut first).await?;
-        Ok((came > 0).then_some(first[0]))
+        let count = self.peek(&mut first).await?;
+        Ok((count > 0).then_some(first[0]))
     }
 
     fn moved_here(self) -> io::Result<Self> {
@@ -37,6 +37,6 @@ impl Stream for TcpStream {
 }
 
 /// Best-effort write: sends as much as is possible without blocking.
-pub(in crate::server) fn say_at_once(io: &mut impl Stream, words: &[u8]) {
-    let _ = Pin::new(io).poll_write(&mut Context::from_waker(Waker::noop()), words);
+pub(in crate::server) fn try_write(io: &mut impl Stream, bytes: &[u8]) {
+    let _ = Pin::new(io).poll_write(&mut Context::from_waker(Waker::noop()), bytes);
 }

@@ -17,7 +17,7 @@ use tokio::io::ReadBuf;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::socket::{Stream, say_at_once};
+use super::socket::{Stream, try_write};
 
 /// The first byte of every TLS connection: the handshake record type (RFC 8446, 5.1).
 const HANDSHAKE: u8 = 0x16;
@@ -44,14 +44,14 @@ impl Tls {
     /// # Errors
     /// If rustls cannot offer its default protocol versions with ring.
     pub(crate) fn new(certified: Arc<CertifiedKey>) -> Result<Self, Error> {
-        Self::asking(certified, Vec::new())
+        Self::with_client_auth(certified, Vec::new())
     }
 
     /// Like [`Tls::new`], but requires a client certificate issued by one of `authorities`, unless that list is empty.
     ///
     /// # Errors
     /// As [`Tls::new`], and if one of the certificates is not a valid CA.
-    pub(crate) fn asking(
+    pub(crate) fn with_client_auth(
         certified: Arc<CertifiedKey>,
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, Error> {
@@ -59,7 +59,7 @@ impl Tls {
     }
 
     /// Requires client certificates to be valid for `client_name`, if it is set.
-    pub(crate) fn requiring(self, client_name: Option<ServerName<'static>>) -> Self {
+    pub(crate) fn with_client_name(self, client_name: Option<ServerName<'static>>) -> Self {
         Self { client_name, ..self }
     }
 
@@ -79,9 +79,9 @@ impl Tls {
     /// If the caller disconnects or the handshake fails.
     pub(in crate::server) async fn accept<I: Stream>(&self, mut io: I) -> io::Result<TlsStream<I>> {
         if io.first().await?.is_some_and(|first| first != HANDSHAKE) {
-            say_at_once(&mut io, NOT_TLS);
+            try_write(&mut io, NOT_TLS);
             // Closing with unread bytes would reset the connection, and the caller would lose the response.
-            discard_at_once(&mut io);
+            discard_pending(&mut io);
             return Err(io::Error::other("the client did not start a TLS handshake"));
         }
         let config = self.config.read().unwrap_or_else(PoisonError::into_inner).clone();
@@ -96,7 +96,7 @@ impl Tls {
 }
 
 /// Discards whatever can be read without blocking.
-fn discard_at_once(io: &mut impl Stream) {
+fn discard_pending(io: &mut impl Stream) {
     let mut bytes = [0; 4_096];
     let mut cx = Context::from_waker(Waker::noop());
     loop {
@@ -133,7 +133,7 @@ fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, Error
 ///
 /// # Errors
 /// If rustls cannot offer its default protocol versions with ring, or one of the certificates is not a valid CA.
-pub(in crate::server) fn mutual(
+pub(in crate::server) fn client_config(
     authorities: &[CertificateDer<'static>],
     own: Option<Arc<CertifiedKey>>,
 ) -> Result<ClientConfig, Error> {

@@ -17,7 +17,7 @@ use super::connection::Endpoints;
 
 /// Maximum number of threads. Each has its own connections to every upstream, and a pod without a CPU limit sees all
 /// cores of its node.
-const MOST: usize = 16;
+const MAX_THREADS: usize = 16;
 
 /// Largest body that is handled on a worker thread. Parsing this much ordinary text takes less than a millisecond.
 const LARGE: u64 = 256 << 10;
@@ -36,7 +36,7 @@ pub(in crate::server) struct Thread {
 impl Threads {
     /// Starts as many threads as the current runtime has workers, up to the maximum.
     pub(in crate::server) fn start() -> io::Result<Self> {
-        let count = Handle::current().metrics().num_workers().min(MOST);
+        let count = Handle::current().metrics().num_workers().min(MAX_THREADS);
         (0..count).map(|_| Thread::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
     }
 
@@ -47,21 +47,21 @@ impl Threads {
 
     /// Wraps `endpoints` so that requests with a large or unknown body size run on the current (shared) runtime, where
     /// they do not block a worker's other connections.
-    pub(in crate::server) fn spared(&self, endpoints: Endpoints) -> Endpoints {
+    pub(in crate::server) fn offload_large(&self, endpoints: Endpoints) -> Endpoints {
         if self.0.is_empty() {
             return endpoints;
         }
         let shared = Handle::current();
         Endpoints::new(move |request, from| {
             if request.body().size_hint().upper().is_some_and(|bytes| bytes <= LARGE) {
-                return endpoints.answer(request, from);
+                return endpoints.call(request, from);
             }
             // Dropping the set aborts the task, so the request is cancelled when the caller disconnects.
             let mut task = JoinSet::new();
-            task.spawn_on(endpoints.answer(request, from), &shared);
+            task.spawn_on(endpoints.call(request, from), &shared);
             Box::pin(async move {
-                let answer = task.join_next().await.and_then(Result::ok);
-                answer.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+                let response = task.join_next().await.and_then(Result::ok);
+                response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
             })
         })
     }
@@ -94,8 +94,8 @@ mod tests {
 
     use super::*;
 
-    fn ask(endpoints: &Endpoints, body: Body) -> impl Future<Output = axum::response::Response> + use<> {
-        endpoints.answer(Request::new(body), ([127, 0, 0, 1], 1).into())
+    fn send(endpoints: &Endpoints, body: Body) -> impl Future<Output = axum::response::Response> + use<> {
+        endpoints.call(Request::new(body), ([127, 0, 0, 1], 1).into())
     }
 
     fn body_of(bytes: u64) -> Body {
@@ -123,27 +123,27 @@ mod tests {
     #[tokio::test]
     async fn large_body_runs_on_shared_runtime() {
         let threads = Threads::start().unwrap();
-        let endpoints = threads.spared(Endpoints::new(|_, _| {
+        let endpoints = threads.offload_large(Endpoints::new(|_, _| {
             Box::pin(async { std::thread::current().name().unwrap_or_default().to_owned().into_response() })
         }));
         let unknown = Body::from_stream(tokio_stream::once(io::Result::Ok(Bytes::new())));
         for (body, is_own) in [(body_of(LARGE), true), (body_of(LARGE + 1), false), (unknown, false)] {
-            let answer = threads.least_busy().unwrap().runtime.spawn(ask(&endpoints, body)).await.unwrap();
-            assert_eq!(to_bytes(answer.into_body(), 1_000).await.unwrap() == "quotum-proxy", is_own);
+            let response = threads.least_busy().unwrap().runtime.spawn(send(&endpoints, body)).await.unwrap();
+            assert_eq!(to_bytes(response.into_body(), 1_000).await.unwrap() == "quotum-proxy", is_own);
         }
     }
 
     #[tokio::test]
     async fn large_request_is_cancelled_on_disconnect() {
         let (runs, mut running) = mpsc::unbounded_channel();
-        let endpoints = Threads::start().unwrap().spared(Endpoints::new(move |_, _| {
+        let endpoints = Threads::start().unwrap().offload_large(Endpoints::new(move |_, _| {
             let runs = runs.clone();
             Box::pin(async move {
                 runs.send(()).unwrap();
                 pending().await
             })
         }));
-        let asked = ask(&endpoints, body_of(LARGE + 1));
+        let asked = send(&endpoints, body_of(LARGE + 1));
         assert_eq!(running.recv().await, Some(()));
         drop((asked, endpoints));
         assert_eq!(running.recv().await, None);

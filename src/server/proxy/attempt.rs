@@ -9,30 +9,30 @@ use axum::http::{Response, StatusCode};
 
 use super::{Head, Proxy};
 use crate::MAX_PAUSE;
-use crate::config::Failing;
+use crate::config::FailoverSettings;
 use crate::layer::Call;
 use crate::layer::parts::refusal::{self, Refusal};
 use crate::layer::parts::{Charge, Prompts, Shortage};
-use crate::server::auth::callers::Held;
+use crate::server::auth::callers::CallerReservations;
 use crate::server::auth::sender::Sender;
-use crate::server::routing::backend::Served;
-use crate::server::routing::failover::Fate;
+use crate::server::routing::backend::Backend;
+use crate::server::routing::failover::AttemptOutcome;
 use crate::server::routing::health::{Epoch, Rule};
 use crate::server::routing::select::Granted;
 use crate::server::routing::weighted::Route;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
-use crate::server::upstream::rejection::{self, Seen, Why};
+use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
 use crate::server::upstream::retry_after;
 
 /// An upstream's response.
-pub(in crate::server) type Answer = Response<Seen>;
+pub(in crate::server) type UpstreamResponse = Response<PeekedBody>;
 
 /// LiteLLM's default cooldown, used if a LiteLLM file sets the number of allowed failures but no cooldown time.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// Number of consecutive failures tolerated by default. Any upstream has one or two occasionally.
-const IN_A_ROW: u32 = 2;
+const MAX_CONSECUTIVE_FAILURES: u32 = 2;
 
 /// The request data that an attempt needs, whichever deployment it goes to.
 #[derive(Clone, Copy)]
@@ -53,9 +53,9 @@ pub(in crate::server) struct Outgoing<'a> {
 pub(in crate::server) struct Attempt {
     /// The reservations of the deployment and the caller. Already settled if another attempt can follow.
     pub(in crate::server) charge: Charge,
-    pub(in crate::server) sent: Result<Answer, Failure>,
-    pub(in crate::server) why: Option<Why>,
-    pub(in crate::server) fate: Fate,
+    pub(in crate::server) sent: Result<UpstreamResponse, Failure>,
+    pub(in crate::server) why: Option<RejectionCause>,
+    pub(in crate::server) outcome: AttemptOutcome,
     /// How long to back off before sending to this upstream again.
     pub(in crate::server) pause: Option<Duration>,
     /// How many retries the configuration allows after this result.
@@ -65,7 +65,7 @@ pub(in crate::server) struct Attempt {
 impl Attempt {
     /// Returns whether the request never reached the upstream, in which case the caller keeps its reservation.
     pub(in crate::server) fn was_free(&self) -> bool {
-        self.fate.is_unexecuted() && self.sent.is_err()
+        self.outcome.is_unexecuted() && self.sent.is_err()
     }
 }
 
@@ -79,12 +79,12 @@ impl Proxy {
         &self,
         Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender }: Outgoing<'_>,
         granted: Granted<'_>,
-        held: &mut Held,
+        held: &mut CallerReservations,
         without_options: bool,
     ) -> Result<Option<Attempt>, Refusal> {
         let (route, served) = (granted.candidate, &*granted.candidate.to);
         let plain =
-            (without_options || !served.takes_stream_options()).then(|| call.without_stream_options()).flatten();
+            (without_options || !served.supports_stream_options()).then(|| call.without_stream_options()).flatten();
         let sent_call = plain.as_ref().unwrap_or(call);
         let claim = granted.permit.claim();
         let mut charge =
@@ -109,30 +109,36 @@ impl Proxy {
             }
         }
         // From here on the caller is charged together with the deployment, even if it disconnects.
-        charge.pay_for_callers(std::mem::take(&mut held.paid));
+        charge.attach_callers(std::mem::take(&mut held.paid));
         let epoch = route.health.epoch();
-        let mark = served.mark();
+        let mark = served.usage_snapshot();
         let sent = match prepared {
             Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
             Err(failure) => Err(failure),
         };
         let (sent, text) = match sent {
-            Ok(answer) if served.reads(answer.status()) => rejection::read(answer, served.upstream.idle()).await,
+            Ok(answer) if served.should_read_body(answer.status()) => {
+                rejection::read(answer, served.upstream.idle()).await
+            }
             sent => (sent.map(rejection::unread), String::new()),
         };
         let status = sent.as_ref().map(Response::status);
         charge.responded(status.ok().map(|status| status.as_u16()));
-        let why = status.ok().and_then(|status| Why::of(status, &text, to.path, sent_call));
+        let why = status.ok().and_then(|status| RejectionCause::of(status, &text, to.path, sent_call));
         // Conclude that `stream_options` is unsupported only after a retry without it succeeds, because some upstreams
         // echo the whole request in every error. Azure rejects it only in requests with `data_sources`.
         if without_options && status.is_ok_and(|status| status.is_success()) && !call.has("data_sources") {
-            served.takes_no_stream_options();
+            served.disable_stream_options();
         }
-        let fate = if why.is_some() { Fate::Elsewhere } else { Fate::of(status, charge.was_written()) };
+        let outcome = if why.is_some() {
+            AttemptOutcome::WrongDeployment
+        } else {
+            AttemptOutcome::of(status, charge.was_written())
+        };
         let mut pause = None;
         // A rejection of a field that the proxy added does not count against the upstream's health.
-        if why != Some(Why::StreamOptions) {
-            self.outcomes.begun(&served.configured.id, &sent);
+        if why != Some(RejectionCause::StreamOptions) {
+            self.outcomes.record_start(&served.configured.id, &sent);
             // Providers rate-limit token counting separately, so its headers and 429s do not describe the deployment's
             // limit.
             let only_counts = prompts.are_only_counted();
@@ -142,18 +148,18 @@ impl Proxy {
                 Err(Failure::Unprocessed) => {}
                 Err(_) if !charge.was_written() => route.health.unreachable(),
                 Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
-                sent => pause = record(route, (sender, epoch), sent.as_ref().ok(), fate, shortage),
+                sent => pause = record(route, (sender, epoch), sent.as_ref().ok(), outcome, shortage),
             }
         }
         let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
-        let mut attempt = Attempt { charge, sent, why, fate, pause, retries };
+        let mut attempt = Attempt { charge, sent, why, outcome, pause, retries };
         if attempt.was_free() {
             held.paid = attempt.charge.take_callers();
             attempt.charge.refund();
-        } else if fate.is_unexecuted() || fate == Fate::Rejected {
+        } else if outcome.is_unexecuted() || outcome == AttemptOutcome::Rejected {
             // The upstream may have counted the request.
             attempt.charge.settle_rejected();
-        } else if fate == Fate::Failed && (retries > 0 || has_fallbacks) {
+        } else if outcome == AttemptOutcome::Failed && (retries > 0 || has_fallbacks) {
             // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
             // it.
             attempt.charge.settle_failed();
@@ -165,10 +171,10 @@ impl Proxy {
 /// Updates the upstream's circuit breakers and pauses with the result of a sent request. Returns how long the sender
 /// should wait before trying this upstream again.
 fn record(
-    route: &Route<Served>,
+    route: &Route<Backend>,
     (sender, epoch): (Sender, Epoch),
-    response: Option<&Answer>,
-    fate: Fate,
+    response: Option<&UpstreamResponse>,
+    outcome: AttemptOutcome,
     shortage: Option<Shortage>,
 ) -> Option<Duration> {
     let (served, health, handle) = (&route.to, &route.health, &route.to.limits.handle);
@@ -182,7 +188,7 @@ fn record(
         || shortage.is_some_and(|shortage| shortage.unconfirmed.is_none())
         || response.is_some_and(retry_after::shows_exhaustion);
     let own_pause = pause.filter(|_| !is_for_all).map(|pause| pause.min(MAX_PAUSE));
-    let rule = cooldown_rule(&served.configured.failing, status, fate, pause.is_some());
+    let rule = cooldown_rule(&served.configured.failing, status, outcome, pause.is_some());
     let mut shared_pause = pause.filter(|_| is_for_all);
     if rule.is_none() && own_pause.is_none() {
         health.succeeded(sender.id, epoch);
@@ -200,12 +206,18 @@ fn record(
 }
 
 /// Returns the rule by which a result counts towards cooldown, or `None` if it does not count.
-fn cooldown_rule(failing: &Failing, status: Option<StatusCode>, fate: Fate, pauses: bool) -> Option<Rule> {
+fn cooldown_rule(
+    failing: &FailoverSettings,
+    status: Option<StatusCode>,
+    outcome: AttemptOutcome,
+    pauses: bool,
+) -> Option<Rule> {
     let cooldown = failing.cooldown;
     if let Some(allowed) = failing.allowed {
         // As in LiteLLM, an invalid or forbidden request does not count.
         let is_exempt =
-            matches!(fate, Fate::Answered | Fate::Rejected | Fate::Elsewhere) || status == Some(StatusCode::FORBIDDEN);
+            matches!(outcome, AttemptOutcome::Final | AttemptOutcome::Rejected | AttemptOutcome::WrongDeployment)
+                || status == Some(StatusCode::FORBIDDEN);
         let cooldown = cooldown.or(Some(COOLDOWN));
         return (!is_exempt).then_some(Rule { allowed, window: cooldown, cooldown });
     }
@@ -213,16 +225,16 @@ fn cooldown_rule(failing: &Failing, status: Option<StatusCode>, fate: Fate, paus
         _ if pauses => return None,
         Some(StatusCode::UNAUTHORIZED) => 0,
         Some(StatusCode::TOO_MANY_REQUESTS) if cooldown.is_some() => 0,
-        _ if matches!(fate, Fate::Failed | Fate::NotNow) => IN_A_ROW,
+        _ if matches!(outcome, AttemptOutcome::Failed | AttemptOutcome::Unavailable) => MAX_CONSECUTIVE_FAILURES,
         _ => return None,
     };
     Some(Rule { allowed, window: None, cooldown })
 }
 
 /// Returns the number of retries that the configuration allows after this response or failure.
-fn retries(failing: &Failing, sent: &Result<Answer, Failure>) -> u32 {
+fn retries(failing: &FailoverSettings, sent: &Result<UpstreamResponse, Failure>) -> u32 {
     let status = match sent {
-        Ok(answer) => answer.status(),
+        Ok(response) => response.status(),
         Err(Failure::Slow) => StatusCode::REQUEST_TIMEOUT,
         Err(_) => return failing.retries,
     };

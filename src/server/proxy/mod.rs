@@ -27,16 +27,16 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 
 use self::overrides::Overrides;
 use self::parse::Parsed;
-use self::path::{Address, BASES};
-use self::resource_ids::{Holders, Kept, is_uncharged};
-use super::auth::callers::{Asker, Callers};
+use self::path::{ApiPath, BASES};
+use self::resource_ids::{ResourceLocations, StoredResource, is_uncharged};
+use super::auth::callers::{CallerIdentity, Callers};
 use super::auth::credentials::Credentials;
 use super::auth::sender::{Addresses, Sender};
 use super::downstream::budget::Tenant;
-use super::downstream::request_body::{Intake, Ticket};
-use super::routing::backend::Served;
+use super::downstream::request_body::{BodyReader, Ticket};
+use super::routing::backend::Backend;
 use super::routing::models::Models;
-use super::routing::weighted::Place;
+use super::routing::weighted::Priority;
 use super::start_error::StartError;
 use super::upstream::client::Client;
 use super::upstream::identity::Tokens;
@@ -64,13 +64,13 @@ pub(crate) struct Proxy {
     addresses: Addresses,
     pub(super) credentials: Arc<Credentials>,
     pub(super) callers: Arc<Callers>,
-    pub(super) intake: Intake,
+    pub(super) body_reader: BodyReader,
     bounds: Bounds,
     cors_origins: Vec<HeaderValue>,
     with_uncharged: bool,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) outcomes: Arc<Outcomes>,
-    pub(super) holders: Holders,
+    pub(super) holders: ResourceLocations,
 }
 
 /// A request's method, URI and headers, with its remote address and tenant.
@@ -99,15 +99,15 @@ impl Proxy {
             addresses: Addresses::default(),
             credentials,
             callers: Arc::new(Callers::new(limiter.clone(), &config.callers, telemetry.clone())?),
-            intake: Intake::new(config),
+            body_reader: BodyReader::new(config),
             bounds: config.bounds,
             cors_origins: config.cors_origins.clone(),
             outcomes: Outcomes::new(telemetry.clone()),
             with_uncharged: config.uncharged,
             telemetry,
-            holders: Holders::default(),
+            holders: ResourceLocations::default(),
         };
-        proxy.serve_these(deployments, limiter, client)?;
+        proxy.set_deployments(deployments, limiter, client)?;
         Ok(Arc::new(proxy))
     }
 
@@ -116,26 +116,26 @@ impl Proxy {
     ///
     /// # Errors
     /// If the limiter does not know one of the deployments. Nothing is changed in that case.
-    pub(crate) fn serve_these(
+    pub(crate) fn set_deployments(
         &self,
         deployments: &[Arc<Deployment>],
         limiter: &Limiter,
         mut client: impl FnMut(&Deployment) -> Client,
     ) -> Result<(), UnknownDeployment> {
         let before = self.models();
-        let previous: BTreeMap<&str, &Served> =
-            before.all().map(|served| (served.configured.id.as_str(), served)).collect();
-        let mut tokens = Tokens::after(before.all().filter_map(|served| served.upstream.token().cloned()));
+        let previous: BTreeMap<&str, &Backend> =
+            before.all().map(|backend| (backend.configured.id.as_str(), backend)).collect();
+        let mut tokens = Tokens::after(before.all().filter_map(|backend| backend.upstream.token().cloned()));
         let mut all = Vec::new();
         for deployment in deployments {
-            let place = Place { order: deployment.order, weight: deployment.weight };
+            let priority = Priority { order: deployment.order, weight: deployment.weight };
             let client = client(deployment);
             let token = deployment.access.token.as_ref().map(|source| tokens.get(source, &client, &self.telemetry));
             let handle = limiter.handle(&deployment.id)?;
             let upstream = Upstream::new(deployment.clone(), client, token);
-            let served =
-                Served::new(deployment.clone(), handle, upstream, previous.get(deployment.id.as_str()).copied());
-            all.push((Box::new(served), place));
+            let backend =
+                Backend::new(deployment.clone(), handle, upstream, previous.get(deployment.id.as_str()).copied());
+            all.push((Box::new(backend), priority));
         }
         let models = Models::new(all);
         *self.models.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(models);
@@ -167,13 +167,15 @@ impl Proxy {
         }
         router = router.method_not_allowed_fallback(wrong_method).fallback(unknown);
         if !self.cors_origins.is_empty() {
-            router = router.layer(cors(&self.cors_origins)).layer(from_fn_with_state(Arc::clone(&self), other_pages));
+            router = router
+                .layer(cors(&self.cors_origins))
+                .layer(from_fn_with_state(Arc::clone(&self), reject_other_origins));
         }
         router.with_state(self)
     }
 
     /// Handles one request in the given API dialect, returning the upstream's response or a rejection.
-    async fn answer(
+    async fn handle(
         self: Arc<Self>,
         dialect: Arc<dyn Dialect>,
         from: Option<IpAddr>,
@@ -181,7 +183,7 @@ impl Proxy {
     ) -> Response<Body> {
         let (parts, mut body) = request.into_parts();
         let head = Head { tenant: self.tenant(&parts.headers, from), parts, from };
-        let ticket = self.intake.ticket(head.tenant);
+        let ticket = self.body_reader.ticket(head.tenant);
         let refusal = tokio::select! {
             biased;
             served = self.serve(&dialect, &head, &ticket, &mut body) => match served {
@@ -190,7 +192,7 @@ impl Proxy {
             },
             refusal = ticket.evicted() => refusal,
         };
-        self.intake.reject(&head.parts, body, refusal, dialect.family()).await
+        self.body_reader.reject(&head.parts, body, refusal, dialect.family()).await
     }
 
     /// Returns the tenant whose share of memory and upload slots a request uses.
@@ -205,34 +207,34 @@ impl Proxy {
     }
 
     /// Rejects a request with `refusal`. CORS, header size and authentication errors take precedence over it.
-    async fn refuse(&self, request: Request, refusal: impl FnOnce(&Parts) -> Refusal) -> Response<Body> {
+    async fn reject(&self, request: Request, refusal: impl FnOnce(&Parts) -> Refusal) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let refused = refuse_browser(&head).or_else(|| self.refuse_caller(&head.headers).err());
+        let refused = reject_preflight(&head).or_else(|| self.authenticate(&head.headers).err());
         let refusal = refused.unwrap_or_else(|| refusal(&head));
-        self.intake.reject(&head, body, refusal, family(head.uri.path())).await
+        self.body_reader.reject(&head, body, refusal, family(head.uri.path())).await
     }
 
     /// Authenticates, reads, parses and forwards one request.
     async fn serve(
         &self,
         dialect: &Arc<dyn Dialect>,
-        asked: &Head,
+        request_head: &Head,
         ticket: &Ticket<'_>,
         body: &mut Body,
     ) -> Result<Response<Body>, Refusal> {
-        let head = &asked.parts;
-        self.refuse_caller(&head.headers)?;
+        let head = &request_head.parts;
+        self.authenticate(&head.headers)?;
         if dialect.is_known() {
-            refuse_type(&head.headers)?;
+            check_content_type(&head.headers)?;
         }
         // The body stays charged to the memory budget until the response starts, because a retry may need it.
         let buffer = ticket.read(head, body).await?;
         let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
-        let model = Address::of(head.uri.path()).model.map(String::from);
+        let model = ApiPath::of(head.uri.path()).model.map(String::from);
         let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
         let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(&head.method, head.uri.path()),
-            _ => mend(bad),
+            _ => bad_request(bad),
         })?;
         let _outline = ticket.charge_outline(&parsed.call.body).await?;
         let models = self.models();
@@ -240,15 +242,15 @@ impl Proxy {
             Some(usual) if usual == parsed.call.model => unnamed_model(usual),
             _ => unknown_model(&parsed.call.model),
         })?;
-        if routes.all().any(|served| served.configured.access.refuses_guardrails) && parsed.asks_for_guardrails() {
-            return Err(unguarded());
+        if routes.all().any(|backend| backend.configured.access.rejects_guardrails) && parsed.asks_for_guardrails() {
+            return Err(guardrails_unsupported());
         }
         let (call, prompt) = (&mut parsed.call, parsed.prompt);
-        let first = routes.all().min_by_key(|served| served.configured.access.litellm.is_none());
+        let first = routes.all().min_by_key(|backend| backend.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
         let limits_models = || self.callers.limits_models();
         let overrides =
-            Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(mend)?;
+            Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(bad_request)?;
         let family = dialect.family();
         let to = Target {
             method: &head.method,
@@ -258,21 +260,21 @@ impl Proxy {
             version: head.version,
             bulk: &parsed.bulk,
         };
-        if !routes.all().all(|served| served.upstream.fits(to.path, to.query)) {
+        if !routes.all().all(|backend| backend.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        self.exchange(dialect, asked, (call, prompt), to, (&models, routes, &overrides)).await
+        self.exchange(dialect, request_head, (call, prompt), to, (&models, routes, &overrides)).await
     }
 
     /// Rejects a request that has too many headers or no accepted API key.
-    pub(super) fn refuse_caller(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        self.refuse_headers(headers)?;
-        if self.callers.accept(headers) { Ok(()) } else { self.refuse_unlisted(headers) }
+    pub(super) fn authenticate(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        self.check_header_limits(headers)?;
+        if self.callers.accept(headers) { Ok(()) } else { self.check_unlisted_key(headers) }
     }
 
     /// Rejects a request whose API key is not in the callers file, unless it is another accepted key or none is
     /// required.
-    pub(super) fn refuse_unlisted(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+    pub(super) fn check_unlisted_key(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         if !self.requires_key || self.credentials.accept(headers) {
             return Ok(());
         }
@@ -284,26 +286,26 @@ impl Proxy {
     }
 
     /// Returns the sender of an authenticated request.
-    pub(super) fn sender(&self, head: &Head, asker: &Asker) -> Sender {
+    pub(super) fn sender(&self, head: &Head, identity: &CallerIdentity) -> Sender {
         if !self.requires_key {
             let id = self.credentials.hash(&head.from);
             return Sender { id, is_only_caller: self.addresses.is_only(id) };
         }
-        let listed = asker.name.is_empty().then(|| self.credentials.caller(&head.parts.headers)).flatten();
-        let id = listed.unwrap_or_else(|| self.credentials.hash(&asker.name));
+        let listed = identity.name.is_empty().then(|| self.credentials.caller(&head.parts.headers)).flatten();
+        let id = listed.unwrap_or_else(|| self.credentials.hash(&identity.name));
         Sender { id, is_only_caller: self.callers.count().saturating_add(self.credentials.count()) == 1 }
     }
 
-    fn refuse_headers(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        let Bounds { headers: most, header_bytes: most_bytes, .. } = self.bounds;
+    fn check_header_limits(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        let Bounds { headers: max_count, header_bytes: max_bytes, .. } = self.bounds;
         let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-        if headers.len() <= most && bytes <= most_bytes {
+        if headers.len() <= max_count && bytes <= max_bytes {
             return Ok(());
         }
         self.telemetry.turned_away("headers");
         let message = format!(
-            "The request has {} headers totalling {bytes} bytes. This proxy allows at most {most} headers and \
-             {most_bytes} bytes.",
+            "The request has {} headers totalling {bytes} bytes. This proxy allows at most {max_count} headers and \
+             {max_bytes} bytes.",
             headers.len()
         );
         let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
@@ -312,7 +314,7 @@ impl Proxy {
 }
 
 /// Rejects a body whose `content-type` is not JSON.
-fn refuse_type(headers: &HeaderMap) -> Result<(), Refusal> {
+fn check_content_type(headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(()) };
     let media_type = parts::media_type(content_type.as_bytes());
     let (_, suffix) = media_type.split_at(media_type.len().saturating_sub(b"+json".len()));
@@ -324,7 +326,7 @@ fn refuse_type(headers: &HeaderMap) -> Result<(), Refusal> {
     Err(Refusal::invalid(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, None, Some("unsupported_media_type")))
 }
 
-fn mend(bad: BadRequest) -> Refusal {
+fn bad_request(bad: BadRequest) -> Refusal {
     Refusal::invalid(StatusCode::BAD_REQUEST, bad.message, bad.param, None)
 }
 
@@ -348,18 +350,18 @@ fn cors(origins: &[HeaderValue]) -> CorsLayer {
 }
 
 /// Rejects a CORS preflight from an origin that is not allowed. The [`cors`] layer alone would give no explanation.
-async fn other_pages(State(proxy): State<Arc<Proxy>>, request: Request, next: Next) -> Response<Body> {
+async fn reject_other_origins(State(proxy): State<Arc<Proxy>>, request: Request, next: Next) -> Response<Body> {
     let (head, body) = request.into_parts();
     let origin = head.headers.get(header::ORIGIN);
     let is_allowed = proxy.cors_origins.iter().any(|allowed| allowed == "*" || Some(allowed) == origin);
-    match refuse_browser(&head).filter(|_| !is_allowed) {
+    match reject_preflight(&head).filter(|_| !is_allowed) {
         Some(refusal) => refusal.response(family(head.uri.path())),
         None => next.run(Request::from_parts(head, body)).await,
     }
 }
 
 /// Returns a 403 if the request is a CORS preflight.
-fn refuse_browser(head: &Parts) -> Option<Refusal> {
+fn reject_preflight(head: &Parts) -> Option<Refusal> {
     let asks = head.method == Method::OPTIONS && head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     let message = "Browser requests from this origin are not allowed. The proxy's operator can add the origin to \
          proxy.cors_origins.";
@@ -372,7 +374,7 @@ fn too_long() -> Refusal {
 }
 
 /// Returns the error for a request that asks for guardrails, which quotum does not run.
-fn unguarded() -> Refusal {
+fn guardrails_unsupported() -> Refusal {
     let message = "This request asks for guardrails, which quotum does not run. Remove `guardrails` from the \
                    request, or use a proxy that runs them.";
     Refusal::invalid(StatusCode::BAD_REQUEST, message, Some("guardrails"), Some("guardrails_not_run"))
@@ -384,7 +386,7 @@ pub(super) fn unknown_model(model: &str) -> Refusal {
 }
 
 fn unknown_url(method: &Method, path: &str) -> Refusal {
-    let why = match is_uncharged(Address::of(path).below) {
+    let why = match is_uncharged(ApiPath::of(path).endpoint) {
         true => {
             "This endpoint is disabled because its usage cannot be metered. Set `proxy.uncharged: true` to \
              enable it. Requests that list an account's objects are never forwarded"
@@ -407,7 +409,7 @@ fn dialects() -> [(&'static str, Arc<dyn Dialect>); 5] {
 }
 
 fn metered(dialect: Arc<dyn Dialect>) -> MethodRouter<Arc<Proxy>> {
-    post(move |State(proxy): State<Arc<Proxy>>, request: Request| proxy.answer(dialect, sender(&request), request))
+    post(move |State(proxy): State<Arc<Proxy>>, request: Request| proxy.handle(dialect, sender(&request), request))
 }
 
 /// Returns the address that a routed request came from.
@@ -423,33 +425,35 @@ pub(super) fn other(path: &str, headers: &HeaderMap) -> Other {
 
 /// Handles all other API paths: requests for stored resources, and requests whose body names a model.
 async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
-    let address = Address::of(request.uri().path());
-    let path = address.below;
-    if let Some(kept) = Kept::of(request.method(), path, proxy.with_uncharged).filter(|_| !leads_elsewhere(path)) {
-        let ticket = proxy.intake.ticket(proxy.tenant(request.headers(), sender(&request)));
+    let address = ApiPath::of(request.uri().path());
+    let path = address.endpoint;
+    if let Some(resource) =
+        StoredResource::of(request.method(), path, proxy.with_uncharged).filter(|_| !has_path_traversal(path))
+    {
+        let ticket = proxy.body_reader.ticket(proxy.tenant(request.headers(), sender(&request)));
         let (head, mut body) = request.into_parts();
         let refusal = tokio::select! {
             biased;
-            fetched = proxy.fetch(&kept, &head, &ticket, &mut body) => match fetched {
+            fetched = proxy.fetch(&resource, &head, &ticket, &mut body) => match fetched {
                 Ok(response) => return response,
                 Err(refusal) => refusal,
             },
             refusal = ticket.evicted() => refusal,
         };
-        return proxy.intake.reject(&head, body, refusal, Family::of_caller(&head.headers)).await;
+        return proxy.body_reader.reject(&head, body, refusal, Family::of_caller(&head.headers)).await;
     }
     let dialect = other(path, request.headers());
     let may_name_a_model = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
     let is_closed = is_uncharged(path) && !proxy.with_uncharged;
-    if !may_name_a_model || is_closed || leads_elsewhere(path) || !address.is_of_an_api(request.uri().path()) {
+    if !may_name_a_model || is_closed || has_path_traversal(path) || !address.is_api_path(request.uri().path()) {
         return unknown(State(proxy), request).await;
     }
-    proxy.answer(Arc::new(dialect), sender(&request), request).await
+    proxy.handle(Arc::new(dialect), sender(&request), request).await
 }
 
 /// Detects path traversal (`.` or `..` segments), which could escape the upstream's base URL and reach non-model
 /// endpoints with the proxy's API key.
-fn leads_elsewhere(path: &str) -> bool {
+fn has_path_traversal(path: &str) -> bool {
     let mut plain = path.to_ascii_lowercase();
     loop {
         // Decode repeatedly, because each intermediate proxy may decode the path once.
@@ -465,13 +469,13 @@ fn leads_elsewhere(path: &str) -> bool {
 
 /// Returns the API family whose error format a caller of this path expects.
 fn family(path: &str) -> Family {
-    let path = Address::of(path).below;
+    let path = ApiPath::of(path).endpoint;
     if path == "/messages" || path.starts_with("/messages/") { Family::Anthropic } else { Family::OpenAi }
 }
 
 async fn models(State(proxy): State<Arc<Proxy>>, headers: HeaderMap) -> Response<Body> {
     let family = Family::of_caller(&headers);
-    if let Err(refusal) = proxy.refuse_caller(&headers) {
+    if let Err(refusal) = proxy.authenticate(&headers) {
         return refusal.response(family);
     }
     let models = proxy.models();
@@ -488,7 +492,7 @@ async fn models(State(proxy): State<Arc<Proxy>>, headers: HeaderMap) -> Response
 async fn model(State(proxy): State<Arc<Proxy>>, params: RawPathParams, headers: HeaderMap) -> Response<Body> {
     let name = params.iter().find(|(param, _)| *param == "model").map_or("", |(_, name)| name);
     let family = Family::of_caller(&headers);
-    if let Err(refusal) = proxy.refuse_caller(&headers) {
+    if let Err(refusal) = proxy.authenticate(&headers) {
         return refusal.response(family);
     }
     match proxy.models().get(name).is_some() {
@@ -513,11 +517,11 @@ fn json_response(value: Value) -> Response<Body> {
 }
 
 async fn unknown(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
-    proxy.refuse(request, |head| unknown_url(&head.method, head.uri.path())).await
+    proxy.reject(request, |head| unknown_url(&head.method, head.uri.path())).await
 }
 
 async fn wrong_method(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
-    let refused = proxy.refuse(request, |head: &Parts| {
+    let refused = proxy.reject(request, |head: &Parts| {
         let message = format!("Method {} is not allowed for {}.", head.method, head.uri.path());
         Refusal::invalid(StatusCode::METHOD_NOT_ALLOWED, message, None, Some("method_not_supported"))
     });

@@ -36,7 +36,9 @@ impl Parsed {
         };
         let mut buffer = Arc::new(buffer);
         let ((call, prompt), bulk) = read(buffer.share()).or_else(|bad| {
-            let start = Arc::get_mut(&mut buffer).and_then(|buffer| parts::mend(buffer.bytes_mut())).ok_or(bad)?;
+            let start = Arc::get_mut(&mut buffer)
+                .and_then(|buffer| parts::repair_json_in_place(buffer.bytes_mut()))
+                .ok_or(bad)?;
             read(buffer.share().slice(start..))
         })?;
         let asks_for_guardrails = (buffer.bytes().len() > LARGE).then(|| call.outline_asks_for_guardrails(&bulk));

@@ -35,36 +35,36 @@ const WITHOUT_BASE: [&str; 11] = [
 
 /// A request path, split into its prefix's model and its endpoint.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::server) struct Address<'a> {
+pub(in crate::server) struct ApiPath<'a> {
     /// The path without its prefix, such as `/chat/completions`.
-    pub(in crate::server) below: &'a str,
+    pub(in crate::server) endpoint: &'a str,
     /// The model, if the prefix names one.
     pub(in crate::server) model: Option<Cow<'a, str>>,
 }
 
-impl<'a> Address<'a> {
+impl<'a> ApiPath<'a> {
     pub(in crate::server) fn of(path: &'a str) -> Self {
         // Azure's client sends `/v1/deployments/` if its base URL ends in `/v1`.
         let azure = ["/openai/deployments/", "/v1/deployments/"].into_iter().find_map(|base| path.strip_prefix(base));
         if let Some(rest) = azure {
             let (name, below) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            return Self { below, model: Some(percent_decode_str(name).decode_utf8_lossy()) };
+            return Self { endpoint: below, model: Some(percent_decode_str(name).decode_utf8_lossy()) };
         }
         for base in ["/v1", "/anthropic/v1", "/openai/v1", "/openai"] {
             if let Some(below) = path.strip_prefix(base)
                 && (below.is_empty() || below.starts_with('/'))
             {
-                return Self { below, model: None };
+                return Self { endpoint: below, model: None };
             }
         }
-        Self { below: path, model: None }
+        Self { endpoint: path, model: None }
     }
 
     /// Returns whether the path may be an API endpoint: any path under a prefix, or a known path without one. At some
     /// upstreams the proxy's API key also grants access to other services, which callers must not reach by accident.
-    pub(in crate::server) fn is_of_an_api(&self, path: &str) -> bool {
-        let first = self.below.split('/').nth(1).unwrap_or_default();
-        !first.is_empty() && (self.below.len() < path.len() || WITHOUT_BASE.contains(&first))
+    pub(in crate::server) fn is_api_path(&self, path: &str) -> bool {
+        let first = self.endpoint.split('/').nth(1).unwrap_or_default();
+        !first.is_empty() && (self.endpoint.len() < path.len() || WITHOUT_BASE.contains(&first))
     }
 }
 
@@ -77,21 +77,21 @@ mod tests {
         for path in
             ["/v1/chat/completions", "/chat/completions", "/openai/v1/chat/completions", "/openai/chat/completions"]
         {
-            assert_eq!(Address::of(path), Address { below: "/chat/completions", model: None }, "{path}");
+            assert_eq!(ApiPath::of(path), ApiPath { endpoint: "/chat/completions", model: None }, "{path}");
         }
-        let azure = Address::of("/openai/deployments/meta%2Fllama-3/chat/completions");
-        assert_eq!(azure, Address { below: "/chat/completions", model: Some("meta/llama-3".into()) });
-        assert_eq!(Address::of("/v1/deployments/m/embeddings").model.as_deref(), Some("m"));
+        let azure = ApiPath::of("/openai/deployments/meta%2Fllama-3/chat/completions");
+        assert_eq!(azure, ApiPath { endpoint: "/chat/completions", model: Some("meta/llama-3".into()) });
+        assert_eq!(ApiPath::of("/v1/deployments/m/embeddings").model.as_deref(), Some("m"));
         for odd in ["/openai/deployments/", "/openai/deployments/m", "/v1", "/openaix/y", "/", ""] {
-            let _ = Address::of(odd);
+            let _ = ApiPath::of(odd);
         }
-        assert_eq!(Address::of("/v1x/y").below, "/v1x/y");
-        let is_of_an_api = |path: &str| Address::of(path).is_of_an_api(path);
+        assert_eq!(ApiPath::of("/v1x/y").endpoint, "/v1x/y");
+        let is_api_path = |path: &str| ApiPath::of(path).is_api_path(path);
         for path in ["/v1/new", "/openai/new", "/rerank", "/openai/deployments/m/new"] {
-            assert!(is_of_an_api(path), "{path}");
+            assert!(is_api_path(path), "{path}");
         }
         for path in ["/new", "/v2/rerank", "/metrics", "//v1/chat/completions", "/V1/x", "/v1", "/v1//x", "/", ""] {
-            assert!(!is_of_an_api(path), "{path}");
+            assert!(!is_api_path(path), "{path}");
         }
     }
 }

@@ -10,14 +10,14 @@ use std::sync::{Mutex, PoisonError};
 use axum::http::Method;
 
 /// Maximum number of resource ids whose deployment is cached.
-const MAX_KNOWN: usize = 10_000;
+const MAX_CACHED: usize = 10_000;
 
 /// Paths of resources that models generate. Retrieving, cancelling and deleting them is free. Any other operation
 /// generates something new.
-const BY_MODELS: [&str; 2] = ["/responses", "/videos"];
+const GENERATED: [&str; 2] = ["/responses", "/videos"];
 
 /// Paths of resources that callers create. Requests for them never count against a model's limit.
-const BY_CALLERS: [&str; 5] = ["/containers", "/conversations", "/files", "/uploads", "/vector_stores"];
+const CALLER_CREATED: [&str; 5] = ["/containers", "/conversations", "/files", "/uploads", "/vector_stores"];
 
 /// Batch endpoints, enabled only by `proxy.uncharged`. Providers count batches against separate limits, and a batch can
 /// use any model in the account.
@@ -25,62 +25,62 @@ const BATCHES: [&str; 2] = ["/batches", "/messages/batches"];
 
 /// Other endpoints whose usage no response reports: evals and fine-tuning, which run later, and realtime sessions,
 /// which give the caller a key that bypasses this proxy. Azure has two paths for realtime.
-const UNTOLD: [&str; 4] = ["/evals", "/fine_tuning", "/realtime", "/realtimeapi"];
+const UNMETERED: [&str; 4] = ["/evals", "/fine_tuning", "/realtime", "/realtimeapi"];
 
 /// Stored chat completions, which can only be retrieved, labelled and deleted.
 const CHATS: &str = "/chat/completions";
 
 /// The stored resource that a request refers to.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::server) enum Kept {
+pub(in crate::server) enum StoredResource {
     /// The existing resource with this id.
-    One(String),
+    Existing(String),
     /// A resource that the request creates.
     New,
 }
 
 /// Cache from resource id to the deployment that has it. Only an optimisation: on a miss, all accounts are queried.
 #[derive(Debug, Default)]
-pub(in crate::server) struct Holders(Mutex<BTreeMap<String, String>>);
+pub(in crate::server) struct ResourceLocations(Mutex<BTreeMap<String, String>>);
 
-impl Holders {
+impl ResourceLocations {
     pub(in crate::server) fn of(&self, id: &str) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(id).cloned()
     }
 
-    pub(in crate::server) fn note(&self, id: &str, deployment: &str) {
+    pub(in crate::server) fn insert(&self, id: &str, deployment: &str) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MAX_KNOWN {
+        if known.len() >= MAX_CACHED {
             known.pop_first();
         }
         known.insert(id.to_owned(), deployment.to_owned());
     }
 }
 
-impl Kept {
+impl StoredResource {
     /// Returns the stored resource that a request refers to, if callers may access it. `below` is the path without its
     /// prefix.
     pub(in crate::server) fn of(method: &Method, below: &str, with_uncharged: bool) -> Option<Self> {
         if !matches!(*method, Method::GET | Method::POST | Method::DELETE) {
             return None;
         }
-        let by_callers = || BY_CALLERS.iter().chain(BATCHES.iter().filter(move |_| with_uncharged));
+        let by_callers = || CALLER_CREATED.iter().chain(BATCHES.iter().filter(move |_| with_uncharged));
         if by_callers().any(|kind| *kind == below) {
             return (method == Method::POST).then_some(Self::New);
         }
         let under = |kind: &&str| below.strip_prefix(*kind)?.strip_prefix('/');
-        let (named, makes_new) = match BY_MODELS.iter().find_map(under) {
+        let (named, makes_new) = match GENERATED.iter().find_map(under) {
             Some(named) => (named, method == Method::POST && !named.ends_with("/cancel")),
             None => (by_callers().chain([&CHATS]).find_map(under)?, false),
         };
         // With a missing or blank id, the upstream would return the list of all resources.
         let id = named.split('/').next().filter(|id| id.starts_with(|first: char| first.is_ascii_alphanumeric()))?;
-        (!makes_new).then(|| Self::One(id.to_owned()))
+        (!makes_new).then(|| Self::Existing(id.to_owned()))
     }
 }
 
 /// Returns whether a path (without its prefix) starts work that cannot be metered.
 pub(in crate::server) fn is_uncharged(below: &str) -> bool {
-    let mut rests = BATCHES.iter().chain(&UNTOLD).filter_map(|kind| below.strip_prefix(kind));
+    let mut rests = BATCHES.iter().chain(&UNMETERED).filter_map(|kind| below.strip_prefix(kind));
     rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -13,24 +13,24 @@ use http_body::Body as _;
 use serde_json::{Map, Value};
 use tower_http::timeout::TimeoutBody;
 
-use super::forward::{clean, failed};
+use super::forward::{failure_response, strip_response_headers};
 use super::parse;
-use super::path::Address;
-use super::resource_ids::Kept;
+use super::path::ApiPath;
+use super::resource_ids::StoredResource;
 use super::{Proxy, other, unknown_model};
 use crate::layer::parts::refusal::Refusal;
 use crate::layer::parts::{self, Bulk};
 use crate::layer::{Estimate as _, Family};
 use crate::server::downstream::buffer::Buffer;
 use crate::server::downstream::request_body::Ticket;
-use crate::server::routing::backend::Served;
+use crate::server::routing::backend::Backend;
 use crate::server::routing::models::Models;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
-use crate::server::upstream::rejection::{self, Seen};
+use crate::server::upstream::rejection::{self, PeekedBody};
 
 /// Timeout for each account while searching for the one that has a resource.
-const WITHIN: Duration = Duration::from_secs(30);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Successful responses up to this many bytes are checked for being an error sent with a 2xx status.
 const SHORT: u64 = 512;
@@ -41,7 +41,7 @@ fn is_only_an_error(text: &str) -> bool {
 }
 
 /// Ranks an unsuccessful result by how informative it is. The caller gets the highest-ranked one.
-fn weight(sent: Result<StatusCode, &Failure>) -> u8 {
+fn rank(sent: Result<StatusCode, &Failure>) -> u8 {
     match sent.map(|status| status.as_u16()) {
         // An authentication error, a redirect or a missing endpoint reveals nothing about the resource.
         Ok(300..=399 | 401 | 403 | 405 | 501) => 0,
@@ -57,17 +57,17 @@ impl Proxy {
     /// one succeeds.
     pub(in crate::server) async fn fetch(
         &self,
-        kept: &Kept,
+        resource: &StoredResource,
         head: &Parts,
         ticket: &Ticket<'_>,
         body: &mut Body,
     ) -> Result<Response<Body>, Refusal> {
-        self.refuse_caller(&head.headers)?;
+        self.authenticate(&head.headers)?;
         let buffer = ticket.read(head, body).await?;
-        let address = Address::of(head.uri.path());
+        let address = ApiPath::of(head.uri.path());
         let boundary = parse::boundary(&head.headers);
-        let reader =
-            (matches!(kept, Kept::New) && address.model.is_none()).then(|| other(address.below, &head.headers));
+        let reader = (matches!(resource, StoredResource::New) && address.model.is_none())
+            .then(|| other(address.endpoint, &head.headers));
         let parse = move |buffer: Buffer| {
             let body = Arc::new(buffer).share();
             let (body, bulk) = parts::outline(&body, boundary.as_deref()).unwrap_or_else(|_| Bulk::opaque(&body));
@@ -79,61 +79,69 @@ impl Proxy {
         let query = head.uri.query();
         let family = Family::of_caller(&head.headers);
         let to =
-            Target { method: &head.method, path: address.below, query, family, version: head.version, bulk: &bulk };
+            Target { method: &head.method, path: address.endpoint, query, family, version: head.version, bulk: &bulk };
         let models = self.models();
-        let (mut asked, known) = match kept {
-            Kept::One(id) => (accounts(models.all(), to), self.holders.of(id)),
-            Kept::New => (vec![keeper(&models, address.model.map(String::from).or(model), to)?], None),
+        let (mut candidates, known) = match resource {
+            StoredResource::Existing(id) => (accounts(models.all(), to), self.holders.of(id)),
+            StoredResource::New => {
+                (vec![account_for_new(&models, address.model.map(String::from).or(model), to)?], None)
+            }
         };
-        asked.sort_by_key(|served| (known.as_ref() != Some(&served.configured.id), served.upstream.family() != family));
-        let is_alone = asked.len() == 1;
-        let mut told: Option<(u8, Result<Response<Body>, Failure>)> = None;
-        for served in asked {
+        candidates.sort_by_key(|backend| {
+            (known.as_ref() != Some(&backend.configured.id), backend.upstream.family() != family)
+        });
+        let is_alone = candidates.len() == 1;
+        let mut best: Option<(u8, Result<Response<Body>, Failure>)> = None;
+        for backend in candidates {
             let sending = async {
-                let prepared = served.upstream.prepare(to, &head.headers, body.clone()).await?;
-                served.upstream.send(prepared, &AtomicBool::default()).await
+                let prepared = backend.upstream.prepare(to, &head.headers, body.clone()).await?;
+                backend.upstream.send(prepared, &AtomicBool::default()).await
             };
             // The search timeout does not apply to the cached account, or if there is only one.
-            let is_sure = is_alone || known.as_ref() == Some(&served.configured.id);
-            let within = if is_sure { Duration::MAX } else { WITHIN };
+            let is_sure = is_alone || known.as_ref() == Some(&backend.configured.id);
+            let within = if is_sure { Duration::MAX } else { SEARCH_TIMEOUT };
             let sent = match tokio::time::timeout(within, sending).await.unwrap_or(Err(Failure::Slow)) {
-                Ok(answer) if !is_sure && answer.body().size_hint().exact().is_some_and(|bytes| bytes <= SHORT) => {
-                    let (sent, text) = rejection::read(answer, WITHIN).await;
-                    if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) && is_only_an_error(&text) {
+                Ok(upstream_response)
+                    if !is_sure && upstream_response.body().size_hint().exact().is_some_and(|bytes| bytes <= SHORT) =>
+                {
+                    let (sent, text) = rejection::read(upstream_response, SEARCH_TIMEOUT).await;
+                    if sent.as_ref().is_ok_and(|upstream_response| upstream_response.status().is_success())
+                        && is_only_an_error(&text)
+                    {
                         continue;
                     }
                     sent
                 }
                 sent => sent.map(rejection::unread),
             };
-            let sent = sent.map(|answer| pass(answer, served.upstream.idle()));
-            if sent.as_ref().is_ok_and(|answer| answer.status().is_success()) {
-                if let Kept::One(id) = kept {
-                    self.holders.note(id, &served.configured.id);
+            let sent = sent.map(|upstream_response| into_response(upstream_response, backend.upstream.idle()));
+            if sent.as_ref().is_ok_and(|upstream_response| upstream_response.status().is_success()) {
+                if let StoredResource::Existing(id) = resource {
+                    self.holders.insert(id, &backend.configured.id);
                 }
-                return sent.map_err(|failure| failed(&failure));
+                return sent.map_err(|failure| failure_response(&failure));
             }
-            let weight = weight(sent.as_ref().map(Response::status));
-            if told.as_ref().is_none_or(|(most, _)| weight > *most) {
-                told = Some((weight, sent));
+            let rank = rank(sent.as_ref().map(Response::status));
+            if best.as_ref().is_none_or(|(best_rank, _)| rank > *best_rank) {
+                best = Some((rank, sent));
             }
-            if is_sure && weight > 1 {
+            if is_sure && rank > 1 {
                 break;
             }
         }
-        match told {
-            Some((1.., sent)) => sent.map_err(|failure| failed(&failure)),
-            _ => Err(not_kept(kept)),
+        match best {
+            Some((1.., sent)) => sent.map_err(|failure| failure_response(&failure)),
+            _ => Err(resource_not_found(resource)),
         }
     }
 }
 
 /// Returns one deployment for each distinct provider account that the request can be sent to.
-fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'a Served> {
-    let mut accounts: Vec<&Served> = Vec::new();
-    for served in all.filter(|served| served.upstream.fits(to.path, to.query)) {
-        if !accounts.iter().any(|other| other.upstream.is_as(&served.upstream)) {
-            accounts.push(served);
+fn accounts<'a>(all: impl Iterator<Item = &'a Backend>, to: Target<'_>) -> Vec<&'a Backend> {
+    let mut accounts: Vec<&Backend> = Vec::new();
+    for backend in all.filter(|backend| backend.upstream.fits(to.path, to.query)) {
+        if !accounts.iter().any(|other| other.upstream.is_same_account(&backend.upstream)) {
+            accounts.push(backend);
         }
     }
     accounts
@@ -141,26 +149,26 @@ fn accounts<'a>(all: impl Iterator<Item = &'a Served>, to: Target<'_>) -> Vec<&'
 
 /// Picks the account in which to create a resource: the named model's first account, so that later requests find it, or
 /// otherwise the only account for the caller's API.
-fn keeper<'a>(models: &'a Models, named: Option<String>, to: Target<'_>) -> Result<&'a Served, Refusal> {
+fn account_for_new<'a>(models: &'a Models, named: Option<String>, to: Target<'_>) -> Result<&'a Backend, Refusal> {
     let mut accounts = match &named {
         Some(model) => accounts(models.get(model).ok_or_else(|| unknown_model(model))?.all(), to),
         None => accounts(models.all(), to),
     };
-    if accounts.iter().any(|served| served.upstream.family() == to.family) {
-        accounts.retain(|served| served.upstream.family() == to.family);
+    if accounts.iter().any(|backend| backend.upstream.family() == to.family) {
+        accounts.retain(|backend| backend.upstream.family() == to.family);
     }
     match accounts[..] {
         [only] => Ok(only),
         [first, ..] if named.is_some() => Ok(first),
-        [] => Err(not_kept(&Kept::New)),
+        [] => Err(resource_not_found(&StoredResource::New)),
         _ => Err(several_accounts(accounts.len())),
     }
 }
 
-fn not_kept(kept: &Kept) -> Refusal {
-    let message = match kept {
-        Kept::One(id) => format!("No upstream of this proxy has a resource with the id '{id}'."),
-        Kept::New => "No upstream of this proxy can store this resource.".to_owned(),
+fn resource_not_found(resource: &StoredResource) -> Refusal {
+    let message = match resource {
+        StoredResource::Existing(id) => format!("No upstream of this proxy has a resource with the id '{id}'."),
+        StoredResource::New => "No upstream of this proxy can store this resource.".to_owned(),
     };
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("not_kept"))
 }
@@ -174,9 +182,9 @@ fn several_accounts(count: usize) -> Refusal {
     Refusal::invalid(StatusCode::BAD_REQUEST, message, None, Some("several_accounts"))
 }
 
-fn pass(answer: Response<Seen>, idle: Duration) -> Response<Body> {
-    let (mut head, body) = answer.into_parts();
-    clean(&mut head.headers, body.size_hint().exact());
+fn into_response(upstream_response: Response<PeekedBody>, idle: Duration) -> Response<Body> {
+    let (mut head, body) = upstream_response.into_parts();
+    strip_response_headers(&mut head.headers, body.size_hint().exact());
     let mut response = Response::new(Body::new(TimeoutBody::new(idle, body)));
     (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
     response

@@ -8,25 +8,25 @@ use std::time::Duration;
 use axum::http::{Response, StatusCode};
 
 use crate::config::Deployment;
-use crate::layer::parts::{Says, Shortage};
+use crate::layer::parts::{LimitFormat, Shortage};
 use crate::layer::{Call, Metering};
-use crate::ledger::Mark;
+use crate::ledger::UsageSnapshot;
 use crate::pod::deployment;
 use crate::server::auth::sender::Sender;
 use crate::server::upstream::Upstream;
-use crate::server::upstream::rejection::Why;
+use crate::server::upstream::rejection::RejectionCause;
 use crate::{Claim, Handle};
 
 /// One deployment, ready to serve.
 #[derive(Debug)]
-pub(in crate::server) struct Served {
+pub(in crate::server) struct Backend {
     pub(in crate::server) configured: Arc<Deployment>,
     pub(in crate::server) limits: deployment::Deployment,
     pub(in crate::server) upstream: Upstream,
-    takes_stream_options: AtomicBool,
+    supports_stream_options: AtomicBool,
 }
 
-impl Served {
+impl Backend {
     /// Creates a backend, carrying over the learned state of its `previous` version after a reload.
     pub(in crate::server) fn new(
         configured: Arc<Deployment>,
@@ -45,8 +45,8 @@ impl Served {
             profile: configured.provider,
         };
         let limits = deployment::Deployment::new(handle, settings, previous.map(|previous| &previous.limits));
-        let takes_stream_options = AtomicBool::new(configured.stream_options);
-        Self { configured, limits, upstream, takes_stream_options }
+        let supports_stream_options = AtomicBool::new(configured.stream_options);
+        Self { configured, limits, upstream, supports_stream_options }
     }
 
     /// Returns the upstream's name for the model if it differs from the one in the request. `routed` is the model name
@@ -62,28 +62,28 @@ impl Served {
 
     /// Takes a snapshot of the fleet's usage before a request, if the provider profile compares it with the remaining
     /// quota that the response reports.
-    pub(in crate::server) fn mark(&self) -> Option<Mark> {
+    pub(in crate::server) fn usage_snapshot(&self) -> Option<UsageSnapshot> {
         self.limits.profile.mark(&self.limits.handle)
     }
 
     /// Returns whether a response body with this status should be read, to find the cause of an error or the remaining
     /// quota.
-    pub(in crate::server) fn reads(&self, status: StatusCode) -> bool {
-        let tells_limits = matches!(self.limits.profile.says, Says::RateLimits { .. });
-        Why::may_be_told(status) || tells_limits && status == StatusCode::TOO_MANY_REQUESTS
+    pub(in crate::server) fn should_read_body(&self, status: StatusCode) -> bool {
+        let reports_limits = matches!(self.limits.profile.limit_format, LimitFormat::RateLimits { .. });
+        RejectionCause::may_have_cause(status) || reports_limits && status == StatusCode::TOO_MANY_REQUESTS
     }
 
     /// Updates the learned provider limit from a response. `text` is the body of an error response.
     pub(in crate::server) fn learn<B>(
         &self,
         sender: Sender,
-        mark: Option<Mark>,
+        mark: Option<UsageSnapshot>,
         (response, text): (&Response<B>, &str),
-        asked: Claim,
+        claim: Claim,
     ) -> Option<Shortage> {
         let refusal = (response.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
         let caller = (!sender.is_only_caller).then_some(sender.id);
-        self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), asked)
+        self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), claim)
     }
 
     /// Returns how much longer the pause for all callers lasts.
@@ -92,13 +92,13 @@ impl Served {
         handle.paused_until().map(|until| until.since(handle.now()))
     }
 
-    pub(in crate::server) fn takes_stream_options(&self) -> bool {
-        self.takes_stream_options.load(Ordering::Relaxed)
+    pub(in crate::server) fn supports_stream_options(&self) -> bool {
+        self.supports_stream_options.load(Ordering::Relaxed)
     }
 
     /// Records that the upstream rejects `stream_options`, so that the proxy stops adding it.
-    pub(in crate::server) fn takes_no_stream_options(&self) {
-        if self.takes_stream_options.swap(false, Ordering::Relaxed) {
+    pub(in crate::server) fn disable_stream_options(&self) {
+        if self.supports_stream_options.swap(false, Ordering::Relaxed) {
             let deployment = &self.configured.id;
             tracing::warn!(
                 %deployment,

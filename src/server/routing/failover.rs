@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
-use super::backend::Served;
+use super::backend::Backend;
 use super::models::Models;
-use super::select::{self, Granted, Search};
+use super::select::{self, Granted, RouteSelector};
 use super::weighted::{Route, Routes};
 use crate::layer::Family;
 use crate::layer::parts::refusal::Refusal;
@@ -18,63 +18,63 @@ use crate::server::upstream::error::Failure;
 use crate::telemetry::Telemetry;
 
 /// Initial delay before a retry. It doubles each time, up to `MAX_BACKOFF`. A longer `retry-after` takes precedence.
-const FIRST_WAIT: Duration = Duration::from_millis(500);
-const LONGEST_WAIT: Duration = Duration::from_secs(8);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(8);
 
 /// Longest `retry-after` that a retry waits for, because the caller is waiting too.
-const LONGEST_ASKED: Duration = Duration::from_secs(60);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Classification of an attempt's result, which decides whether to fail over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::server) enum Fate {
+pub(in crate::server) enum AttemptOutcome {
     /// The response is final and goes to the caller.
-    Answered,
+    Final,
     /// The upstream rejected the request's content. A fallback model may accept it.
     Rejected,
     /// The upstream rejected the proxy's API key or does not know the model. The request was not executed.
-    NotHere,
+    Misconfigured,
     /// Only another deployment can serve the request, though this one is healthy. The request was not executed.
-    Elsewhere,
+    WrongDeployment,
     /// The upstream is rate limited or unreachable. The request was not executed.
-    NotNow,
+    Unavailable,
     /// The request failed, and may have been executed.
     Failed,
 }
 
-impl Fate {
+impl AttemptOutcome {
     /// Classifies a status or failure. `was_written` is whether any bytes of the request may have been sent.
     pub(in crate::server) fn of(sent: Result<StatusCode, &Failure>, was_written: bool) -> Self {
         let status = match sent {
             Ok(status) => status.as_u16(),
-            Err(Failure::Unprocessed) => return Self::NotNow,
-            Err(_) if !was_written => return Self::NotNow,
+            Err(Failure::Unprocessed) => return Self::Unavailable,
+            Err(_) if !was_written => return Self::Unavailable,
             Err(_) => return Self::Failed,
         };
         match status {
-            401..=404 => Self::NotHere,
-            429 => Self::NotNow,
+            401..=404 => Self::Misconfigured,
+            429 => Self::Unavailable,
             408 | 409 | 500..=599 => Self::Failed,
             400..=499 => Self::Rejected,
-            _ => Self::Answered,
+            _ => Self::Final,
         }
     }
 
     /// Returns whether the request was certainly not executed.
     pub(in crate::server) fn is_unexecuted(self) -> bool {
-        matches!(self, Self::NotHere | Self::Elsewhere | Self::NotNow)
+        matches!(self, Self::Misconfigured | Self::WrongDeployment | Self::Unavailable)
     }
 }
 
 /// The failover state of one request: the deployments, retries and fallbacks that are left to try.
-pub(in crate::server) struct Pursuit<'a> {
+pub(in crate::server) struct Failover<'a> {
     models: &'a Models,
     request: Request<'a>,
     telemetry: &'a Telemetry,
-    routes: &'a Routes<Served>,
-    search: Search<'a>,
+    routes: &'a Routes<Backend>,
+    search: RouteSelector<'a>,
     /// The selector for the requested model, saved while fallbacks are tried. If they all reject the request, the
     /// caller gets this model's rejection.
-    first: Option<(&'a Routes<Served>, Box<Search<'a>>)>,
+    first: Option<(&'a Routes<Backend>, Box<RouteSelector<'a>>)>,
     /// Number of retries so far for the current model.
     retried: u32,
     fallbacks: std::slice::Iter<'a, String>,
@@ -82,17 +82,17 @@ pub(in crate::server) struct Pursuit<'a> {
     model: &'a str,
 }
 
-impl<'a> Pursuit<'a> {
+impl<'a> Failover<'a> {
     pub(in crate::server) fn new(
         models: &'a Models,
-        routes: &'a Routes<Served>,
+        routes: &'a Routes<Backend>,
         fallbacks: &'a [String],
         request: Request<'a>,
         telemetry: &'a Telemetry,
     ) -> Self {
         let fallbacks = fallbacks.iter();
         let is_sole_option = fallbacks.len() == 0 && routes.all().nth(1).is_none();
-        let search = Search::new(routes.levels(), request, Some(telemetry)).sole_option(is_sole_option);
+        let search = RouteSelector::new(routes.levels(), request, Some(telemetry)).sole_option(is_sole_option);
         Self {
             models,
             request,
@@ -128,20 +128,20 @@ impl<'a> Pursuit<'a> {
 
     /// Reserves for the next attempt after a failure, or returns `None` if there is nothing left to try. `retries` is
     /// the number of retries allowed for this model, and `retry_after` is the backoff that the upstream requested.
-    pub(in crate::server) async fn go_on(
+    pub(in crate::server) async fn next_attempt(
         &mut self,
-        fate: Fate,
+        outcome: AttemptOutcome,
         retries: u32,
-        asked: Option<Duration>,
+        retry_after: Option<Duration>,
     ) -> Option<Granted<'a>> {
-        if fate.is_unexecuted()
+        if outcome.is_unexecuted()
             && let Some(granted) = self.search.next().await
         {
             return Some(granted);
         }
-        if matches!(fate, Fate::NotNow | Fate::Failed) && self.retried < retries {
+        if matches!(outcome, AttemptOutcome::Unavailable | AttemptOutcome::Failed) && self.retried < retries {
             self.retried += 1;
-            if let Some(granted) = self.retry(asked).await {
+            if let Some(granted) = self.retry(retry_after).await {
                 return Some(granted);
             }
         }
@@ -149,13 +149,13 @@ impl<'a> Pursuit<'a> {
     }
 
     /// Reserves again at the same deployment.
-    pub(in crate::server) async fn again(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
+    pub(in crate::server) async fn again(&mut self, route: &'a Route<Backend>) -> Option<Granted<'a>> {
         self.search.again(route).await
     }
 
     /// Reserves again after the window ended before sending, or after the upstream rejected a field that the proxy
     /// added. Tries the same deployment, then the others, and then waits like a new request.
-    pub(in crate::server) async fn once_more(&mut self, route: &'a Route<Served>) -> Option<Granted<'a>> {
+    pub(in crate::server) async fn reserve_again_or_wait(&mut self, route: &'a Route<Backend>) -> Option<Granted<'a>> {
         if let Some(granted) = self.search.again(route).await {
             return Some(granted);
         }
@@ -167,13 +167,18 @@ impl<'a> Pursuit<'a> {
 
     /// Reserves at a deployment that has not been tried yet. If there is none, backs off and starts over with all of
     /// them.
-    async fn retry(&mut self, asked: Option<Duration>) -> Option<Granted<'a>> {
+    async fn retry(&mut self, retry_after: Option<Duration>) -> Option<Granted<'a>> {
         if let Some(granted) = self.search.next().await {
             return Some(granted);
         }
-        let wait = (FIRST_WAIT * (1 << (self.retried - 1).min(4))).min(LONGEST_WAIT);
-        tokio::time::sleep(asked.filter(|asked| *asked <= LONGEST_ASKED).map_or(wait, |asked| asked.max(wait))).await;
-        self.search = Search::new(self.routes.levels(), self.request, Some(self.telemetry));
+        let wait = (INITIAL_BACKOFF * (1 << (self.retried - 1).min(4))).min(MAX_BACKOFF);
+        tokio::time::sleep(
+            retry_after
+                .filter(|retry_after| *retry_after <= MAX_RETRY_AFTER)
+                .map_or(wait, |retry_after| retry_after.max(wait)),
+        )
+        .await;
+        self.search = RouteSelector::new(self.routes.levels(), self.request, Some(self.telemetry));
         self.search.next().await
     }
 
@@ -182,7 +187,7 @@ impl<'a> Pursuit<'a> {
         loop {
             let model = self.fallbacks.next()?;
             let Some(routes) = self.models.get(model) else { continue };
-            let search = Search::new(routes.levels(), self.request, Some(self.telemetry));
+            let search = RouteSelector::new(routes.levels(), self.request, Some(self.telemetry));
             let before = std::mem::replace(&mut self.search, search);
             self.first.get_or_insert((self.routes, Box::new(before)));
             (self.routes, self.retried, self.model) = (routes, 0, model);
@@ -206,7 +211,7 @@ impl<'a> Pursuit<'a> {
     /// rejection.
     pub(in crate::server) fn refusal(&mut self, family: Family) -> Option<Refusal> {
         let refusal =
-            |search: &mut Search<'a>| select::refusal(search, &self.request.call.model, family, self.telemetry);
+            |search: &mut RouteSelector<'a>| select::refusal(search, &self.request.call.model, family, self.telemetry);
         self.first.as_mut().and_then(|(_, search)| refusal(search)).or_else(|| refusal(&mut self.search))
     }
 }
@@ -217,21 +222,24 @@ mod tests {
 
     #[test]
     fn outcomes_distinguish_executed_from_unexecuted() {
-        let of = |status: u16| Fate::of(Ok(StatusCode::from_u16(status).unwrap()), true);
+        let of = |status: u16| AttemptOutcome::of(Ok(StatusCode::from_u16(status).unwrap()), true);
         let fates =
             [200, 307, 400, 413, 401, 402, 403, 404, 429, 408, 409, 500, 503, 529].map(|status| (status, of(status)));
-        for (status, fate) in fates {
+        for (status, outcome) in fates {
             let expected = match status {
-                200 | 307 => Fate::Answered,
-                400 | 413 => Fate::Rejected,
-                401..=404 => Fate::NotHere,
-                429 => Fate::NotNow,
-                _ => Fate::Failed,
+                200 | 307 => AttemptOutcome::Final,
+                400 | 413 => AttemptOutcome::Rejected,
+                401..=404 => AttemptOutcome::Misconfigured,
+                429 => AttemptOutcome::Unavailable,
+                _ => AttemptOutcome::Failed,
             };
-            assert_eq!(fate, expected, "{status}");
+            assert_eq!(outcome, expected, "{status}");
         }
         let broken = Failure::Broken("x".into());
-        assert_eq!([true, false].map(|written| Fate::of(Err(&broken), written)), [Fate::Failed, Fate::NotNow]);
-        assert_eq!(Fate::of(Err(&Failure::Unprocessed), true), Fate::NotNow);
+        assert_eq!(
+            [true, false].map(|written| AttemptOutcome::of(Err(&broken), written)),
+            [AttemptOutcome::Failed, AttemptOutcome::Unavailable]
+        );
+        assert_eq!(AttemptOutcome::of(Err(&Failure::Unprocessed), true), AttemptOutcome::Unavailable);
     }
 }

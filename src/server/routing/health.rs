@@ -14,10 +14,10 @@ use crate::pod::selector::Availability;
 
 /// The time until the first probe: 20% of the usual connect timeout, and long enough for a proxy in front of the
 /// upstream to restart.
-const FIRST: Duration = Duration::from_secs(1);
+const INITIAL_PROBE_DELAY: Duration = Duration::from_secs(1);
 
 /// The longest time between probes, so that a recovered upstream is noticed within half a minute.
-const LONGEST: Duration = Duration::from_secs(30);
+const MAX_PROBE_DELAY: Duration = Duration::from_secs(30);
 
 /// Maximum number of failing callers that are tracked. When full, the record that expires first is evicted.
 const MAX_CALLERS: usize = 1_024;
@@ -123,7 +123,7 @@ impl Health {
     pub(in crate::server) fn unreachable(&self) {
         let mut state = self.create();
         if !state.connections.is_open() {
-            let delay = (FIRST * (1 << state.connections.probes)).min(LONGEST);
+            let delay = (INITIAL_PROBE_DELAY * (1 << state.connections.probes)).min(MAX_PROBE_DELAY);
             state.connections.open(Instant::now(), delay);
         }
     }
@@ -162,7 +162,7 @@ impl Health {
         }
         if left(state.next_sweep, now).is_none() {
             state.callers.retain(|_, record| record.expires > now);
-            state.next_sweep = Some(now + LONGEST);
+            state.next_sweep = Some(now + MAX_PROBE_DELAY);
         }
         if state.callers.is_empty() && state.tally.counts.is_empty() && !state.connections.is_open() {
             self.has_state.store(false, Ordering::Relaxed);
@@ -188,7 +188,7 @@ impl Health {
             && record.tally.add(caller, rule, now) > rule.allowed
         {
             record.tally = Tally::default();
-            record.breaker.open(now, rule.cooldown.unwrap_or(FIRST));
+            record.breaker.open(now, rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY));
         }
         let ends = [record.paused_until, record.breaker.next_probe, record.tally.until];
         record.expires = ends.into_iter().flatten().fold(now, Instant::max) + RETENTION;
@@ -234,8 +234,8 @@ impl State {
     /// blocked, while the upstream has served other callers.
     fn is_evidence(&self, caller: u64, now: Instant) -> bool {
         self.callers.get(&caller).is_some_and(|record| {
-            let is_kept_away = record.breaker.is_open() || left(record.paused_until, now).is_some();
-            !record.streak.is_some_and(|(first, last)| first <= self.worked_after && (last > first || is_kept_away))
+            let is_blocked = record.breaker.is_open() || left(record.paused_until, now).is_some();
+            !record.streak.is_some_and(|(first, last)| first <= self.worked_after && (last > first || is_blocked))
         })
     }
 
@@ -245,13 +245,13 @@ impl State {
         tally.add(caller, rule, now);
         tally.counts.retain(|caller, _| self.is_evidence(*caller, now));
         let (total, worst) = (tally.total(), tally.counts.values().copied().max().unwrap_or(0));
-        let cooldown = rule.cooldown.unwrap_or(FIRST);
+        let cooldown = rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY);
         if total <= rule.allowed || total == worst {
             self.tally = tally;
         } else if worst > 1 && total - worst == 1 {
             // The second caller's single failure may be a coincidence, so open only briefly and let a probe decide.
             if !self.shared.is_open() {
-                self.shared.open(now, cooldown.min(FIRST));
+                self.shared.open(now, cooldown.min(INITIAL_PROBE_DELAY));
             }
             self.tally = tally;
         } else {
@@ -276,7 +276,7 @@ impl Breaker {
     fn probe(&mut self, now: Instant) {
         if self.is_open() {
             self.probes = (self.probes + 1).min(16);
-            self.next_probe = Some(now + (FIRST * (1 << self.probes)).min(LONGEST));
+            self.next_probe = Some(now + (INITIAL_PROBE_DELAY * (1 << self.probes)).min(MAX_PROBE_DELAY));
         }
     }
 }

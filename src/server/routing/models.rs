@@ -6,30 +6,30 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::backend::Served;
-use super::weighted::{Place, Routes};
+use super::backend::Backend;
+use super::weighted::{Priority, Routes};
 use crate::config::pattern::{self, Wildcard};
 
 /// The routing table. A reload builds a new one, and requests in flight keep the one they started with.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Models {
-    named: BTreeMap<String, Routes<Served>>,
+    named: BTreeMap<String, Routes<Backend>>,
     /// Wildcard patterns, most specific first.
-    patterns: Vec<(Wildcard, Routes<Served>)>,
+    patterns: Vec<(Wildcard, Routes<Backend>)>,
 }
 
 impl Models {
-    pub(in crate::server) fn new(deployments: impl IntoIterator<Item = (Box<Served>, Place)>) -> Self {
+    pub(in crate::server) fn new(deployments: impl IntoIterator<Item = (Box<Backend>, Priority)>) -> Self {
         let mut named: BTreeMap<String, Vec<_>> = BTreeMap::new();
         let mut patterns: Vec<(Wildcard, Vec<_>)> = Vec::new();
-        for (served, place) in deployments {
-            let Some(wildcard) = served.configured.access.wildcard.clone() else {
-                named.entry(served.configured.model.clone()).or_default().push((served, place));
+        for (backend, priority) in deployments {
+            let Some(wildcard) = backend.configured.access.wildcard.clone() else {
+                named.entry(backend.configured.model.clone()).or_default().push((backend, priority));
                 continue;
             };
-            match patterns.iter_mut().find(|(other, _)| other.is_beside(&wildcard)) {
-                Some((_, same)) => same.push((served, place)),
-                None => patterns.push((wildcard, vec![(served, place)])),
+            match patterns.iter_mut().find(|(other, _)| other.matches_same_names(&wildcard)) {
+                Some((_, same)) => same.push((backend, priority)),
+                None => patterns.push((wildcard, vec![(backend, priority)])),
             }
         }
         patterns.sort_by_key(|(wildcard, _)| Reverse(wildcard.specificity()));
@@ -40,16 +40,16 @@ impl Models {
     }
 
     /// Returns the deployments of a model.
-    pub(in crate::server) fn get(&self, name: &str) -> Option<&Routes<Served>> {
+    pub(in crate::server) fn get(&self, name: &str) -> Option<&Routes<Backend>> {
         self.named.get(name).or_else(|| pattern::find(&self.patterns, name).map(|(_, routes)| routes))
     }
 
-    pub(in crate::server) fn all(&self) -> impl Iterator<Item = &Served> {
+    pub(in crate::server) fn all(&self) -> impl Iterator<Item = &Backend> {
         self.named.values().chain(self.patterns.iter().map(|(_, routes)| routes)).flat_map(Routes::all)
     }
 
     /// Returns the names and patterns that callers may use.
     pub(in crate::server) fn names(&self) -> BTreeSet<&str> {
-        self.all().map(|served| served.configured.model.as_str()).collect()
+        self.all().map(|backend| backend.configured.model.as_str()).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! The proxy's side of deployment selection (`pod::selector`): upstream health, and rejections as HTTP responses.
 
-use super::backend::Served;
-use super::weighted::{InTurn, Level, Route};
+use super::backend::Backend;
+use super::weighted::{Level, RoundRobin, Route};
 use crate::config::ClassFrom;
 use crate::layer::Family;
 use crate::layer::parts::refusal::{self, Refusal};
@@ -10,13 +10,13 @@ use crate::pod::selector::{self, Availability, Candidate, Rejection, Request, Se
 use crate::telemetry::Telemetry;
 
 /// The selector over the deployments of one model.
-pub(in crate::server) type Search<'a> =
-    Selector<'a, Route<Served>, std::slice::Iter<'a, Level<Served>>, InTurn<'a, Served>>;
+pub(in crate::server) type RouteSelector<'a> =
+    Selector<'a, Route<Backend>, std::slice::Iter<'a, Level<Backend>>, RoundRobin<'a, Backend>>;
 
 /// A reservation, and the route on which it was made.
-pub(in crate::server) type Granted<'a> = selector::Granted<'a, Route<Served>>;
+pub(in crate::server) type Granted<'a> = selector::Granted<'a, Route<Backend>>;
 
-impl Candidate for Route<Served> {
+impl Candidate for Route<Backend> {
     fn deployment(&self) -> &Deployment {
         &self.to.limits
     }
@@ -38,7 +38,7 @@ impl Candidate for Route<Served> {
 }
 
 /// Returns the longer of the fleet's pause and the sender's own.
-fn pause(route: &Route<Served>, request: &Request<'_>) -> Option<Availability> {
+fn pause(route: &Route<Backend>, request: &Request<'_>) -> Option<Availability> {
     let left = route.to.pause().max(route.health.pause_of(request.sender));
     // Providers rate-limit token counting separately, so pauses do not apply to it.
     left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
@@ -46,7 +46,7 @@ fn pause(route: &Route<Served>, request: &Request<'_>) -> Option<Availability> {
 
 /// Returns the response for a request that no deployment admits, and counts it. `None` if none has rejected it.
 pub(in crate::server) fn refusal(
-    search: &mut Search<'_>,
+    search: &mut RouteSelector<'_>,
     model: &str,
     family: Family,
     telemetry: &Telemetry,
@@ -59,11 +59,11 @@ pub(in crate::server) fn refusal(
         }
         Rejection::Paused(left) => {
             telemetry.refused(id, "upstream_paused");
-            refusal::cooling(model, id, left)
+            refusal::upstream_backoff(model, id, left)
         }
         Rejection::Unreachable(left) => {
             telemetry.refused(id, "upstream_unreachable");
-            refusal::down(model, id, left)
+            refusal::upstream_unreachable(model, id, left)
         }
     };
     refusal::set_standings(&mut refusal.headers, &route.to.limits.handle.standings(), family);

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::health::Health;
 
 /// Maximum length of the round-robin schedule. Weights that would need a longer one are rounded.
-const MAX_TURNS: i64 = 1_000;
+const MAX_SCHEDULE_LEN: i64 = 1_000;
 
 /// The order and the weight of a deployment among those of its model.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::server) struct Place {
+pub(in crate::server) struct Priority {
     /// Deployments with a lower value are tried first.
     pub(in crate::server) order: i32,
     /// Relative frequency of being tried first within the same order. With 0, the deployment only gets requests that
@@ -53,7 +53,7 @@ impl<T> Routes<T> {
     }
 
     /// Returns the routes to these deployments.
-    pub(in crate::server) fn new(deployments: impl IntoIterator<Item = (Box<T>, Place)>) -> Self {
+    pub(in crate::server) fn new(deployments: impl IntoIterator<Item = (Box<T>, Priority)>) -> Self {
         let mut levels: BTreeMap<i32, Vec<(Box<T>, u32)>> = BTreeMap::new();
         for (to, place) in deployments {
             levels.entry(place.order).or_default().push((to, place.weight));
@@ -80,32 +80,32 @@ impl<T> Level<T> {
 
 impl<'a, T> IntoIterator for &'a Level<T> {
     type Item = &'a Route<T>;
-    type IntoIter = InTurn<'a, T>;
+    type IntoIter = RoundRobin<'a, T>;
 
     /// Returns the deployments in the order for the next request, and advances the round robin.
-    fn into_iter(self) -> InTurn<'a, T> {
+    fn into_iter(self) -> RoundRobin<'a, T> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.turns.len().max(1);
-        InTurn { level: self, first: self.turns.get(turn).copied().unwrap_or(0), seen: 0 }
+        RoundRobin { level: self, first: self.turns.get(turn).copied().unwrap_or(0), seen: 0 }
     }
 }
 
 /// Iterator over a level's deployments in the order that one request tries them.
 #[derive(Debug)]
-pub(in crate::server) struct InTurn<'a, T> {
+pub(in crate::server) struct RoundRobin<'a, T> {
     level: &'a Level<T>,
     first: usize,
     seen: usize,
 }
 
-impl<'a, T> Iterator for InTurn<'a, T> {
+impl<'a, T> Iterator for RoundRobin<'a, T> {
     type Item = &'a Route<T>;
 
     fn next(&mut self) -> Option<&'a Route<T>> {
-        let place = self.seen;
+        let index = self.seen;
         let weighted = self.level.weighted;
         self.seen += 1;
-        let place = if place < weighted { (self.first + place) % weighted } else { place };
-        self.level.all.get(place)
+        let index = if index < weighted { (self.first + index) % weighted } else { index };
+        self.level.all.get(index)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -114,18 +114,18 @@ impl<'a, T> Iterator for InTurn<'a, T> {
     }
 }
 
-impl<T> ExactSizeIterator for InTurn<'_, T> {}
+impl<T> ExactSizeIterator for RoundRobin<'_, T> {}
 
 /// Builds the schedule with nginx's smooth weighted round robin: each index appears in proportion to its weight, spread
 /// as evenly as possible.
 fn turns(weights: &[u32]) -> Vec<usize> {
     let mut weights: Vec<i64> = weights.iter().map(|weight| i64::from(*weight)).collect();
     let total: i64 = weights.iter().sum();
-    if total > MAX_TURNS {
-        weights.iter_mut().for_each(|weight| *weight = (*weight * MAX_TURNS / total).max(1));
+    if total > MAX_SCHEDULE_LEN {
+        weights.iter_mut().for_each(|weight| *weight = (*weight * MAX_SCHEDULE_LEN / total).max(1));
     }
     // Dividing by the GCD shortens the schedule: weights 200 and 100 need only three entries.
-    let common = weights.iter().copied().fold(0, greatest_divisor).max(1);
+    let common = weights.iter().copied().fold(0, gcd).max(1);
     let weights: Vec<i64> = weights.iter().map(|weight| weight / common).collect();
     if weights.iter().all(|weight| *weight == 1) {
         return (0..weights.len()).collect();
@@ -145,8 +145,8 @@ fn turns(weights: &[u32]) -> Vec<usize> {
     turns
 }
 
-fn greatest_divisor(a: i64, b: i64) -> i64 {
-    if b == 0 { a } else { greatest_divisor(b, a % b) }
+fn gcd(a: i64, b: i64) -> i64 {
+    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 #[cfg(test)]
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     fn routes<const N: usize>(places: [(char, u32); N]) -> Routes<char> {
-        Routes::new(places.map(|(to, weight)| (Box::new(to), Place { order: 1, weight })))
+        Routes::new(places.map(|(to, weight)| (Box::new(to), Priority { order: 1, weight })))
     }
 
     fn order(routes: &Routes<char>) -> String {
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn order_takes_precedence_over_weight() {
-        let route = |to, order, weight| (Box::new(to), Place { order, weight });
+        let route = |to, order, weight| (Box::new(to), Priority { order, weight });
         let routes = Routes::new([route('c', 7, 9), route('a', 1, 0), route('b', 2, 5), route('d', 7, 9)]);
         assert_eq!([order(&routes), order(&routes)], ["abcd", "abdc"]);
     }

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 
 use axum::extract::ConnectInfo;
 
-async fn get(bench: &Bench, path: &str) -> Answer {
-    Answer::of(bench.admin.clone().oneshot(request("GET", path, &[], "")).await.unwrap()).await
+async fn get(bench: &Bench, path: &str) -> TestResponse {
+    TestResponse::of(bench.admin.clone().oneshot(request("GET", path, &[], "")).await.unwrap()).await
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn status_and_metrics_show_quota_usage() {
 async fn metrics_format_follows_accept_header() {
     let bench = Bench::new().await;
     let ask = async |accept: &[(&str, &str)]| {
-        Answer::of(bench.admin.clone().oneshot(request("GET", "/metrics", accept, "")).await.unwrap()).await
+        TestResponse::of(bench.admin.clone().oneshot(request("GET", "/metrics", accept, "")).await.unwrap()).await
     };
     // The `accept` header that Prometheus 2.42 sends.
     let prometheus = "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,\
@@ -109,7 +109,7 @@ async fn discovery_fallback_is_shown_with_time_and_reason() {
     use crate::cluster::discovery::kube::{Kube, KubeConfig};
     use crate::cluster::{Cluster, ClusterConfig, Seeds, UdpNet};
 
-    let limiter = Limiter::builder().clock(Still).build().unwrap();
+    let limiter = Limiter::builder().clock(FixedClock).build().unwrap();
     let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let api = KubeConfig {
         api: format!("http://{nobody}"),
@@ -124,7 +124,8 @@ async fn discovery_fallback_is_shown_with_time_and_reason() {
     let cluster = Arc::new(Cluster::join(&limiter, config, UdpNet).await.unwrap());
     let credentials = Arc::new(Credentials::new(&[]));
     let admin = Admin::new(limiter, Some(Arc::clone(&cluster)), credentials, Arc::new(Telemetry::new())).router();
-    let get = async |path: &str| Answer::of(admin.clone().oneshot(request("GET", path, &[], "")).await.unwrap()).await;
+    let get =
+        async |path: &str| TestResponse::of(admin.clone().oneshot(request("GET", path, &[], "")).await.unwrap()).await;
     while cluster.fallback().is_none() {
         tokio::task::yield_now().await;
     }
@@ -171,7 +172,7 @@ async fn forget_requires_loopback_or_api_key() {
     for (from, headers) in
         [(far, &[("x-api-key", "right")][..]), ("127.0.0.1:5000", &[]), ("[::ffff:127.0.0.1]:5000", &[])]
     {
-        let answer = Answer::of(forget(from, headers).await.unwrap()).await;
+        let answer = TestResponse::of(forget(from, headers).await.unwrap()).await;
         assert_eq!(answer.status, StatusCode::NOT_FOUND);
         assert!(answer.error()["message"].as_str().unwrap().contains("not on this replica's roster"));
     }

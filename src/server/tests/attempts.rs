@@ -71,7 +71,7 @@ async fn other_routes_charge_both_or_neither() {
     ] {
         let rig = Rig::with("", "model: m, order: 2", PLENTY).await;
         let sent = request(method, path, &[ALICE, ("x-a", "404"), ("x-b", "404")], hello().to_string());
-        assert_eq!(Answer::of(rig.bench.send(sent).await).await.status, 404, "{path}");
+        assert_eq!(TestResponse::of(rig.bench.send(sent).await).await.status, 404, "{path}");
         assert_eq!(charged(&rig), [[requests, 0]; 2], "{path}");
     }
 }

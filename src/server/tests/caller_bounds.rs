@@ -60,7 +60,7 @@ impl Tenants {
     /// Sends requests one at a time until one is rejected, and returns how many were admitted.
     async fn in_turn(&self, key: &str, body: &Value, usage: (u64, u64)) -> u64 {
         let mut admitted = 0;
-        while Answer::of(self.start(key, body, usage).await).await.status == StatusCode::OK {
+        while TestResponse::of(self.start(key, body, usage).await).await.status == StatusCode::OK {
             admitted += 1;
         }
         admitted
@@ -73,7 +73,7 @@ impl Tenants {
             responses.push(self.start("alice", body, usage).await);
         }
         for response in responses {
-            admitted += u64::from(Answer::of(response).await.status == StatusCode::OK);
+            admitted += u64::from(TestResponse::of(response).await.status == StatusCode::OK);
         }
         admitted
     }
@@ -107,7 +107,7 @@ async fn caller_is_charged_max_tokens_if_the_provider_counts_it() {
     let cases = [("provider: openai", 9_000..=9_000), ("provider: azure", 9_001..=9_025), ("provider: groq", 15..=15)];
     for (fields, charged) in cases {
         let tenants = Tenants::new(LIMIT, fields).await;
-        assert_eq!(Answer::of(tenants.start("alice", &ask(10, Some(9_000)), (10, 5)).await).await.status, 200);
+        assert_eq!(TestResponse::of(tenants.start("alice", &ask(10, Some(9_000)), (10, 5)).await).await.status, 200);
         assert!(charged.contains(&tenants.charged()), "{fields}: {}", tenants.charged());
     }
 }
@@ -143,24 +143,24 @@ async fn second_oversized_request_is_told_to_retry_soon() {
     // The first request holds Alice's slot for oversized requests. A reload does not free it, and Bob has his own.
     tenants.load(LIMIT);
     assert_eq!(tenants.start("bob", &body, (10, 100)).await.status(), StatusCode::OK);
-    let second = Answer::of(tenants.start("alice", &body, (10, 100)).await).await;
+    let second = TestResponse::of(tenants.start("alice", &body, (10, 100)).await).await;
     assert_eq!((second.status.as_u16(), second.header("retry-after")), (429, Some("1")));
     assert!(second.text.contains("in flight") && !second.text.contains("too large"), "{}", second.text);
-    assert_eq!(Answer::of(first).await.status, StatusCode::OK);
+    assert_eq!(TestResponse::of(first).await.status, StatusCode::OK);
     let third = tenants.start("alice", &body, (10, 100)).await;
     assert_eq!(third.status(), StatusCode::OK);
     // A request from the previous window does not keep the slot.
     tenants.clock.0.fetch_add(60_000, Ordering::Relaxed);
     assert_eq!(tenants.start("alice", &body, (10, 100)).await.status(), StatusCode::OK);
     // That request disconnected and was charged in full, which exhausted the window.
-    let last = Answer::of(tenants.start("alice", &body, (10, 100)).await).await;
+    let last = TestResponse::of(tenants.start("alice", &body, (10, 100)).await).await;
     assert_eq!((last.status.as_u16(), last.header("retry-after")), (429, Some("59")));
 }
 
 #[tokio::test]
 async fn a_request_is_too_large_only_if_it_cannot_fit_alone() {
     for (fields, body) in [("reserve: bound", ask(10, Some(32_000))), ("", ask(100_000, Some(10)))] {
-        let response = Answer::of(Tenants::new(LIMIT, fields).await.start("alice", &body, (1, 1)).await).await;
+        let response = TestResponse::of(Tenants::new(LIMIT, fields).await.start("alice", &body, (1, 1)).await).await;
         assert_eq!((response.status.as_u16(), response.header("retry-after")), (429, None));
         assert!(response.text.contains("too large"), "{}", response.text);
         assert_eq!(response.text.contains("reserve: bound"), !fields.is_empty());

@@ -16,8 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::server::downstream::connection::Door;
-use crate::server::downstream::connection::converse;
+use crate::server::downstream::connection::ListenerConfig;
+use crate::server::downstream::connection::serve_http;
 use crate::server::downstream::listener;
 
 /// Buffer size of a pipe in each direction.
@@ -29,13 +29,13 @@ impl Bench {
         let (ours, theirs) = tokio::io::duplex(pipe);
         let (stop, stopped) = watch::channel(false);
         let from = ([127, 0, 0, 1], 1).into();
-        tokio::spawn(converse(theirs, from, self.router.clone().into(), Arc::new(self.door()), stopped));
+        tokio::spawn(serve_http(theirs, from, self.router.clone().into(), Arc::new(self.listener_config()), stopped));
         (ours, stop)
     }
 
     /// Returns the listener settings of this proxy.
-    fn door(&self) -> Door {
-        Door::new(None, self.bounds, self.telemetry.clone())
+    fn listener_config(&self) -> ListenerConfig {
+        ListenerConfig::new(None, self.bounds, self.telemetry.clone())
     }
 
     /// Sends raw bytes on a new connection and returns everything received until it closes.
@@ -48,21 +48,21 @@ impl Bench {
 }
 
 pub(super) async fn rest(io: &mut DuplexStream) -> String {
-    let mut came = Vec::new();
-    io.read_to_end(&mut came).await.unwrap();
-    String::from_utf8(came).unwrap()
+    let mut received = Vec::new();
+    io.read_to_end(&mut received).await.unwrap();
+    String::from_utf8(received).unwrap()
 }
 
 /// Reads one response: its headers, then as many bytes as its `content-length`.
-async fn answer(io: &mut DuplexStream) -> String {
-    let mut came = Vec::new();
+async fn read_response(io: &mut DuplexStream) -> String {
+    let mut received = Vec::new();
     loop {
-        came.push(io.read_u8().await.unwrap());
-        if came.ends_with(b"\r\n\r\n") {
+        received.push(io.read_u8().await.unwrap());
+        if received.ends_with(b"\r\n\r\n") {
             break;
         }
     }
-    let head = String::from_utf8(came).unwrap();
+    let head = String::from_utf8(received).unwrap();
     let length = head.split("content-length: ").nth(1).and_then(|rest| rest.split("\r\n").next());
     let mut body = vec![0; length.unwrap().parse().unwrap()];
     io.read_exact(&mut body).await.unwrap();
@@ -81,8 +81,8 @@ async fn half_closed_connection_still_gets_a_ready_response() {
     let (mut io, _stop) = bench.connect(PIPE);
     io.write_all(MODELS.as_bytes()).await.unwrap();
     io.shutdown().await.unwrap();
-    let came = rest(&mut io).await;
-    assert!(came.starts_with("HTTP/1.1 200") && came.ends_with('}'), "{came}");
+    let received = rest(&mut io).await;
+    assert!(received.starts_with("HTTP/1.1 200") && received.ends_with('}'), "{received}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -91,10 +91,10 @@ async fn chunks_are_flushed_before_a_body_error() {
     let broken = async || Body::from_stream(tokio_stream::iter([Ok("piece"), Err("broken")]));
     let ((mut io, theirs), (_stop, stopped)) = (tokio::io::duplex(PIPE), watch::channel(false));
     let endpoints = axum::Router::new().fallback(broken).into();
-    tokio::spawn(converse(theirs, ([127, 0, 0, 1], 1).into(), endpoints, Arc::new(bench.door()), stopped));
+    tokio::spawn(serve_http(theirs, ([127, 0, 0, 1], 1).into(), endpoints, Arc::new(bench.listener_config()), stopped));
     io.write_all(MODELS.as_bytes()).await.unwrap();
-    let came = rest(&mut io).await;
-    assert!(came.ends_with("\r\npiece\r\n"), "{came}");
+    let received = rest(&mut io).await;
+    assert!(received.ends_with("\r\npiece\r\n"), "{received}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +126,7 @@ async fn slow_headers_get_a_408() {
         let (mut io, _stop) = bench.connect(PIPE);
         io.write_all(first.as_bytes()).await.unwrap();
         if !first.is_empty() {
-            answer(&mut io).await;
+            read_response(&mut io).await;
             // The header timeout does not apply between requests.
             tokio::time::sleep(Duration::from_secs(60)).await;
         }
@@ -138,10 +138,13 @@ async fn slow_headers_get_a_408() {
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let told = rest(&mut io).await;
-        assert!(told.starts_with("HTTP/1.1 408 ") && told.contains(r#""code":"request_timeout""#), "{told}");
-        let (head, body) = told.split_once("\r\n\r\n").unwrap();
-        assert!(head.contains(&format!("content-length: {}", body.len())), "{told}");
+        let response = rest(&mut io).await;
+        assert!(
+            response.starts_with("HTTP/1.1 408 ") && response.contains(r#""code":"request_timeout""#),
+            "{response}"
+        );
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(head.contains(&format!("content-length: {}", body.len())), "{response}");
         serde_json::from_str::<Value>(body).unwrap();
         assert!(seconds(begun) <= 7, "{}", seconds(begun));
     }
@@ -153,7 +156,7 @@ async fn idle_connection_stays_open_until_the_idle_timeout() {
     let (mut io, _stop) = bench.connect(PIPE);
     for _ in 0..3 {
         io.write_all(MODELS.as_bytes()).await.unwrap();
-        assert!(answer(&mut io).await.starts_with("HTTP/1.1 200"));
+        assert!(read_response(&mut io).await.starts_with("HTTP/1.1 200"));
         tokio::time::sleep(Duration::from_secs(74)).await;
     }
     let begun = Instant::now();
@@ -183,13 +186,13 @@ async fn slow_body_gets_a_408_in_the_apis_format() {
             }
         });
         let begun = Instant::now();
-        let mut told = Vec::new();
-        reading.read_to_end(&mut told).await.unwrap();
-        let told = String::from_utf8(told).unwrap();
+        let mut response = Vec::new();
+        reading.read_to_end(&mut response).await.unwrap();
+        let response = String::from_utf8(response).unwrap();
         sending.abort();
         assert!(within.contains(&seconds(begun)), "{path}: {}", seconds(begun));
-        assert!(told.starts_with("HTTP/1.1 408 "), "{told}");
-        let error: Value = serde_json::from_str(told.split_once("\r\n\r\n").unwrap().1).unwrap();
+        assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
+        let error: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
         match path {
             "/v1/messages" => assert_eq!(error["error"]["type"], "invalid_request_error"),
             _ => assert_eq!(error["error"]["code"], "request_timeout"),
@@ -217,13 +220,13 @@ async fn caller_that_reads_slowly_stays_connected() {
     let bench = Bench::new().await;
     let (mut io, _stop) = bench.connect(64);
     io.write_all(MODELS.as_bytes()).await.unwrap();
-    let mut came = Vec::new();
-    while !came.ends_with(b"\"list\"}") {
+    let mut received = Vec::new();
+    while !received.ends_with(b"\"list\"}") {
         tokio::time::sleep(Duration::from_secs(100)).await;
         let mut some = [0; 32];
         let read = io.read(&mut some).await.unwrap();
-        assert_ne!(read, 0, "closed after {}", String::from_utf8_lossy(&came));
-        came.extend_from_slice(&some[..read]);
+        assert_ne!(read, 0, "closed after {}", String::from_utf8_lossy(&received));
+        received.extend_from_slice(&some[..read]);
     }
 }
 
@@ -251,15 +254,15 @@ async fn connection_over_the_limit_is_rejected_until_another_closes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(listener::serve(listener, bench.router.clone(), bench.door(), stopped));
+    let serving = tokio::spawn(listener::serve(listener, bench.router.clone(), bench.listener_config(), stopped));
     let mut first = TcpStream::connect(at).await.unwrap();
     first.write_all(MODELS.as_bytes()).await.unwrap();
     first.read_u8().await.unwrap();
-    let mut told = String::new();
-    TcpStream::connect(at).await.unwrap().read_to_string(&mut told).await.unwrap();
-    assert!(told.starts_with("HTTP/1.1 503 ") && told.contains("retry-after: 1"), "{told}");
-    let (head, body) = told.split_once("\r\n\r\n").unwrap();
-    assert!(head.contains(&format!("content-length: {}", body.len())), "{told}");
+    let mut response = String::new();
+    TcpStream::connect(at).await.unwrap().read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("retry-after: 1"), "{response}");
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains(&format!("content-length: {}", body.len())), "{response}");
     assert_eq!(serde_json::from_str::<Value>(body).unwrap()["error"]["code"], "too_many_connections");
     let refused = r#"quotum_callers_turned_away_total{reason="connections"} 1"#;
     assert!(bench.metrics().await.contains(refused));
@@ -269,8 +272,8 @@ async fn connection_over_the_limit_is_rejected_until_another_closes() {
     loop {
         let mut next = TcpStream::connect(at).await.unwrap();
         let _ = next.write_all(MODELS.as_bytes()).await;
-        let mut came = [0; 12];
-        if next.read_exact(&mut came).await.is_ok() && came == *b"HTTP/1.1 200" {
+        let mut received = [0; 12];
+        if next.read_exact(&mut received).await.is_ok() && received == *b"HTTP/1.1 200" {
             break;
         }
     }
@@ -303,7 +306,7 @@ async fn unread_response_applies_backpressure_to_the_upstream() {
         "POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
     );
     io.write_all(sent.as_bytes()).await.unwrap();
-    let mut came = 1;
+    let mut received = 1;
     io.read_u8().await.unwrap();
     // From here on the clock advances only when all tasks are idle.
     tokio::time::pause();
@@ -317,10 +320,10 @@ async fn unread_response_applies_backpressure_to_the_upstream() {
     loop {
         match io.read(&mut some).await.unwrap() {
             0 => break,
-            read => came += read,
+            read => received += read,
         }
     }
-    assert!(came > PIECE * PIECES, "{came}");
+    assert!(received > PIECE * PIECES, "{received}");
 }
 
 #[tokio::test]

@@ -1,26 +1,26 @@
 //! Charging of unusual requests and responses, such as token counting and very large bodies.
 
-use super::forwarding::{fine, saying};
+use super::forwarding::{ok_response, raw_upstream};
 use super::routing::TEN_TOKENS;
 use super::*;
 
 const MB: usize = 1 << 20;
 
-async fn before(answer: String, deployment: &str) -> Bench {
-    let (base, _) = saying(answer).await;
+async fn bench_with_response(answer: String, deployment: &str) -> Bench {
+    let (base, _) = raw_upstream(answer).await;
     Bench::with(Extra { upstream: Some(&base), deployment, ..Extra::default() }).await
 }
 
 #[tokio::test]
 async fn counting_tokens_costs_nothing() {
-    let bench = before(fine("", r#"{"input_tokens":11}"#), "reserve: auto").await;
+    let bench = bench_with_response(ok_response("", r#"{"input_tokens":11}"#), "reserve: auto").await;
     let spend = json!({"model": "m", "max_tokens": 50, "messages": [{"role": "user", "content": "0123456789"}]});
     while bench.chat(spend.clone(), &[]).await.status == StatusCode::OK {}
     let (tokens, requests) = (bench.tokens(), bench.requests());
     for path in ["/v1/messages/count_tokens", "/v1/responses/input_tokens"] {
         let text = "x".repeat(5_000);
         let body = json!({"model": "m", "messages": [{"role": "user", "content": text}], "input": text});
-        let answer = Answer::of(bench.send(request("POST", path, &[], body.to_string())).await).await;
+        let answer = TestResponse::of(bench.send(request("POST", path, &[], body.to_string())).await).await;
         assert_eq!((answer.status, &*answer.text), (StatusCode::OK, r#"{"input_tokens":11}"#), "{path}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (tokens, requests));
@@ -41,9 +41,10 @@ async fn usage_is_read_from_responses_of_any_size() {
         ("/v1/images/generations", "text/event-stream", event),
         ("/v1/responses", "text/event-stream", response),
     ] {
-        let bench = before(fine(&format!("content-type: {kind}\r\n"), &body), "reserve: auto").await;
+        let bench =
+            bench_with_response(ok_response(&format!("content-type: {kind}\r\n"), &body), "reserve: auto").await;
         let asked = r#"{"model":"m","prompt":"x","input":"x","stream":true}"#;
-        let answer = Answer::of(bench.send(request("POST", path, &[], asked)).await).await;
+        let answer = TestResponse::of(bench.send(request("POST", path, &[], asked)).await).await;
         assert!(answer.text == body, "{path}: {} bytes", answer.text.len());
         assert_eq!((bench.tokens(), bench.requests()), (298, 1), "{path}, {kind}");
     }
@@ -57,7 +58,8 @@ async fn coding_agent_request_fits_the_readme_limit_and_a_small_output_limit() {
         for stream in [false, true] {
             let user = json!([{"role": "user", "content": "x".repeat(43_000)}]);
             let body = json!({"model": "m", "max_tokens": 32_000, "stream": stream, "messages": user});
-            let answer = Answer::of(bench.send(request("POST", "/v1/messages", &[TEN_TOKENS], body.to_string())).await);
+            let answer =
+                TestResponse::of(bench.send(request("POST", "/v1/messages", &[TEN_TOKENS], body.to_string())).await);
             let answer = answer.await;
             assert_eq!(answer.status, StatusCode::OK, "{limit}: {}", answer.text);
         }
@@ -78,7 +80,7 @@ async fn small_limit_admits_many_concurrent_requests() {
     }
     assert!(bench.tokens() <= 1_000);
     for response in open {
-        Answer::of(response).await;
+        TestResponse::of(response).await;
     }
     assert_eq!(bench.tokens(), 400);
 }
@@ -91,9 +93,10 @@ async fn background_response_is_charged_its_maximum_output() {
         for unreported in ["reserved", "counted"] {
             for (asked, output) in [(r#","max_output_tokens":300"#, 300), ("", 200)] {
                 let deployment = format!("reserve: auto, default_max_tokens: 200, unreported: {unreported}");
-                let bench = before(fine(&format!("content-type: {kind}\r\n"), answer), &deployment).await;
+                let bench =
+                    bench_with_response(ok_response(&format!("content-type: {kind}\r\n"), answer), &deployment).await;
                 let body = format!(r#"{{"model":"m","input":"x"{asked}}}"#);
-                Answer::of(bench.send(request("POST", "/v1/responses", &[], body)).await).await;
+                TestResponse::of(bench.send(request("POST", "/v1/responses", &[], body)).await).await;
                 assert!((output..output + 30).contains(&bench.tokens()), "{kind}, {unreported}: {}", bench.tokens());
             }
         }
@@ -114,15 +117,16 @@ async fn token_counting_ignores_exhausted_limits_and_pauses() {
     };
     assert_eq!(count("?refused").await, StatusCode::TOO_MANY_REQUESTS);
     assert_eq!((bench.chat(hello(), &[]).await.status, bench.tokens()), (StatusCode::OK, 2_000));
-    bench.limiter.handle("a").unwrap().pause(Still.now().plus(std::time::Duration::from_secs(10)));
+    bench.limiter.handle("a").unwrap().pause(FixedClock.now().plus(std::time::Duration::from_secs(10)));
     assert_eq!(count("").await, StatusCode::OK);
 }
 
 #[tokio::test]
 async fn response_without_tokens_is_charged_only_its_prompt() {
-    let bench = before(fine("content-type: audio/mpeg\r\n", &"x".repeat(20_000)), "").await;
+    let bench = bench_with_response(ok_response("content-type: audio/mpeg\r\n", &"x".repeat(20_000)), "").await;
     for path in ["/v1/audio/speech", "/v1/moderations", "/v1/rerank"] {
-        let answer = Answer::of(bench.send(request("POST", path, &[], r#"{"model":"m","input":"hello"}"#)).await).await;
+        let answer =
+            TestResponse::of(bench.send(request("POST", path, &[], r#"{"model":"m","input":"hello"}"#)).await).await;
         assert_eq!(answer.status, StatusCode::OK, "{path}");
     }
     assert_eq!(bench.tokens(), 3 * "mhello".len() as u64);
@@ -132,7 +136,7 @@ async fn response_without_tokens_is_charged_only_its_prompt() {
 async fn stream_is_metered_without_an_event_stream_content_type() {
     let events = "data: {\"choices\":[],\"usage\":{\"total_tokens\":20}}\n\ndata: [DONE]\n\n";
     for kind in ["", "content-type: text/plain\r\n"] {
-        let bench = before(fine(kind, events), "").await;
+        let bench = bench_with_response(ok_response(kind, events), "").await;
         assert_eq!((&*bench.chat(streaming(), &[]).await.text, bench.tokens()), ("data: [DONE]\n\n", 20), "{kind}");
     }
 }

@@ -24,7 +24,7 @@ async fn bench(class_from: &str) -> Bench {
 
 /// Returns how many requests each class has made.
 async fn requests(bench: &Bench) -> BTreeMap<String, u64> {
-    let status = Answer::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await;
+    let status = TestResponse::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await;
     let classes = status.json()["limits"][0]["classes"].take();
     let used = classes.as_array().unwrap().iter().map(|class| {
         let quotas = class["quotas"].as_array().unwrap();

@@ -14,11 +14,11 @@ async fn every_path_prefix_reaches_the_same_endpoint() {
         let sent = request("POST", &path, &[("api-key", "right"), TEN_TOKENS], hello().to_string());
         assert_eq!(bench.send(sent).await.status(), StatusCode::OK, "{path}");
         let listed = bench.send(request("GET", &format!("{base}/models"), &[("api-key", "right")], "")).await;
-        assert_eq!(Answer::of(listed).await.json()["data"][0]["id"], "m", "{base}");
+        assert_eq!(TestResponse::of(listed).await.json()["data"][0]["id"], "m", "{base}");
     }
     let slashed =
         request("POST", "/v1/chat/completions/", &[("api-key", "right"), TEN_TOKENS], streaming().to_string());
-    Answer::of(bench.send(slashed).await).await;
+    TestResponse::of(bench.send(slashed).await).await;
     assert_eq!((bench.requests(), bench.tokens()), (6, 5 * (PROMPT + 100) + 20), "only the last response was read");
 }
 
@@ -27,7 +27,7 @@ async fn azures_clients_name_the_model_in_the_path() {
     let bench = Bench::new().await;
     for body in [json!({"max_tokens": 5, "messages": [{}]}), json!({"model": "x", "max_tokens": 5, "messages": [{}]})] {
         let path = "/openai/deployments/m/chat/completions?api-version=2024-10-21";
-        let answer = Answer::of(bench.send(request("POST", path, &[TEN_TOKENS], body.to_string())).await).await;
+        let answer = TestResponse::of(bench.send(request("POST", path, &[TEN_TOKENS], body.to_string())).await).await;
         assert_eq!((answer.status, &answer.json()["model"]), (StatusCode::OK, &json!("m")), "{}", answer.text);
     }
     let marked = "\u{feff}".to_owned() + r#"{"max_tokens":5,"messages":[{}]}"#;
@@ -36,7 +36,7 @@ async fn azures_clients_name_the_model_in_the_path() {
         StatusCode::OK
     );
     let none = request("POST", "/openai/deployments/x/chat/completions", &[], r#"{"messages":[{}]}"#);
-    assert_eq!(Answer::of(bench.send(none).await).await.error()["code"], "model_not_found");
+    assert_eq!(TestResponse::of(bench.send(none).await).await.error()["code"], "model_not_found");
 }
 
 /// Starts an upstream that echoes the path, query and headers of each request.
@@ -52,7 +52,7 @@ async fn upstream_gets_via_header_and_no_api_version() {
     let base = format!("{}/v1", echo().await);
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     let sent = request("POST", "/v1/chat/completions?api-version=1&a=b", &[("via", "1.1 edge")], hello().to_string());
-    let text = Answer::of(bench.send(sent).await).await.text;
+    let text = TestResponse::of(bench.send(sent).await).await.text;
     assert!(text.contains("/v1/chat/completions?a=b "), "{text}");
     assert!(text.contains("1.1 edge") && text.contains("1.1 quotum"), "{text}");
 }
@@ -66,7 +66,7 @@ async fn claude_on_vertex_uses_vertex_paths() {
         json!({"model": "m", "max_tokens": 5, "messages": [{"role": "user", "content": "hi"}], "stream": true});
     for verb in ["streamRawPredict", "rawPredict"] {
         let sent = request("POST", "/v1/messages?beta=true", &[], body.to_string());
-        let text = Answer::of(bench.send(sent).await).await.text;
+        let text = TestResponse::of(bench.send(sent).await).await.text;
         assert!(text.contains(&format!("/anthropic/models/claude-x@1:{verb} ")), "{text}");
         body["stream"] = json!(false);
     }
@@ -92,7 +92,8 @@ async fn missing_model_uses_the_default_or_names_it_in_the_error() {
     let more =
         format!("  - {{ id: b, model: omni-moderation-latest, upstream: '{base}', {limits}, {upstream_model} }}\n");
     let bench = Bench::with(Extra { more: &more, ..Extra::default() }).await;
-    let ask = async |path: &str| Answer::of(bench.send(request("POST", path, &[], r#"{"input":"x"}"#)).await).await;
+    let ask =
+        async |path: &str| TestResponse::of(bench.send(request("POST", path, &[], r#"{"input":"x"}"#)).await).await;
     assert_eq!(ask("/v1/moderations").await.status, StatusCode::OK);
     let images = ask("/v1/images/generations").await;
     assert!(
@@ -108,7 +109,7 @@ async fn cors_allows_configured_origins_and_explains_rejections() {
     let preflight =
         || request("OPTIONS", "/v1/chat/completions", &[origin, ("access-control-request-method", "POST")], "");
     let closed = Bench::with(Extra { credentials: &["right"], ..Extra::default() }).await;
-    let refused = Answer::of(closed.send(preflight()).await).await;
+    let refused = TestResponse::of(closed.send(preflight()).await).await;
     assert_eq!((refused.status, &refused.error()["code"]), (StatusCode::FORBIDDEN, &json!("cors_not_allowed")));
     assert!(refused.text.contains("proxy.cors_origins"), "{}", refused.text);
     for origins in ["['http://localhost:3000']", "['*']"] {
@@ -128,7 +129,7 @@ async fn cors_allows_configured_origins_and_explains_rejections() {
     let other = open.chat(hello(), &[("origin", "http://evil.invalid"), TEN_TOKENS]).await;
     assert_eq!(other.header("access-control-allow-origin"), None);
     let asks = [("origin", "http://evil.invalid"), ("access-control-request-method", "POST")];
-    let refused = Answer::of(open.send(request("OPTIONS", "/v1/chat/completions", &asks, "")).await).await;
+    let refused = TestResponse::of(open.send(request("OPTIONS", "/v1/chat/completions", &asks, "")).await).await;
     assert_eq!(refused.error()["code"], "cors_not_allowed");
 }
 
@@ -152,7 +153,7 @@ async fn azure_responses_api_uses_the_account_level_url() {
         let upstream = format!("{echo}/openai/deployments/east?api-version={version}");
         let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
         let sent = request("POST", "/openai/responses", &[], r#"{"model":"m","input":"x","max_output_tokens":5}"#);
-        let text = Answer::of(bench.send(sent).await).await.text;
+        let text = TestResponse::of(bench.send(sent).await).await.text;
         assert!(text.starts_with(base) && text.contains(r#""model":"east""#), "{text}");
         assert!(bench.chat(hello(), &[]).await.text.starts_with("/openai/deployments/east/chat/completions?"));
     }
@@ -162,7 +163,8 @@ async fn azure_responses_api_uses_the_account_level_url() {
 async fn json_with_a_byte_order_mark_or_half_of_an_emoji_is_served() {
     let bench = Bench::new().await;
     for body in [format!("\u{feff}{}", hello()), hello().to_string().replace("789", r"\ud83d")] {
-        let answer = Answer::of(bench.send(request("POST", "/v1/chat/completions", &[TEN_TOKENS], body)).await).await;
+        let answer =
+            TestResponse::of(bench.send(request("POST", "/v1/chat/completions", &[TEN_TOKENS], body)).await).await;
         assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
     }
 }

@@ -68,13 +68,13 @@ async fn rate_limit_error_is_preferred_to_an_upstream_401() {
 }
 
 /// Starts a server that reads once from each connection, writes these bytes and closes.
-async fn saying(said: &'static [u8]) -> String {
+async fn raw_server(reply: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut io, _)) = listener.accept().await {
             let _ = io.read(&mut [0; 1 << 12]).await;
-            let _ = io.write_all(said).await;
+            let _ = io.write_all(reply).await;
         }
     });
     at.to_string()
@@ -82,7 +82,7 @@ async fn saying(said: &'static [u8]) -> String {
 
 #[tokio::test]
 async fn cause_of_unreachable_upstream_is_shown_only_to_operators() {
-    let plain = format!("https://{}/v1", saying(b"HTTP/1.1 400 Bad Request\r\n\r\n").await);
+    let plain = format!("https://{}/v1", raw_server(b"HTTP/1.1 400 Bad Request\r\n\r\n").await);
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mute = format!("https://{}/v1", silent.local_addr().unwrap());
     for (upstream, why) in [
@@ -97,9 +97,10 @@ async fn cause_of_unreachable_upstream_is_shown_only_to_operators() {
         let bench = Bench::with(extra).await;
         let answer = bench.chat(hello(), &[]).await;
         assert_eq!(answer.error()["message"], "The upstream cannot be reached.");
-        let status = Answer::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await;
+        let status =
+            TestResponse::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await;
         let failing = status.json()["upstreams"][0].take();
-        assert!(failing["why"].as_str().is_some_and(|said| said.starts_with(why)), "{why}: {failing}");
+        assert!(failing["why"].as_str().is_some_and(|reply| reply.starts_with(why)), "{why}: {failing}");
         assert_eq!(failing["outcome"], "unreachable");
         assert_eq!((bench.tokens(), bench.requests()), (0, 0), "{why}");
     }

@@ -61,7 +61,7 @@ impl SlowNetwork {
     }
 
     /// Starts requests, and returns once each has reserved and waits for its connection.
-    async fn start(&mut self, count: usize) -> Vec<JoinHandle<Answer>> {
+    async fn start(&mut self, count: usize) -> Vec<JoinHandle<TestResponse>> {
         let mut requests = Vec::new();
         for _ in 0..count {
             let bench = self.bench.clone();
@@ -76,7 +76,7 @@ impl SlowNetwork {
     }
 
     /// Lets the connections open, and returns the responses.
-    async fn finish(&self, requests: Vec<JoinHandle<Answer>>) -> Vec<Answer> {
+    async fn finish(&self, requests: Vec<JoinHandle<TestResponse>>) -> Vec<TestResponse> {
         self.gate.add_permits(1);
         let mut responses = Vec::new();
         for request in requests {
@@ -90,7 +90,7 @@ impl SlowNetwork {
     }
 }
 
-fn statuses(responses: &[Answer]) -> Vec<u16> {
+fn statuses(responses: &[TestResponse]) -> Vec<u16> {
     responses.iter().map(|response| response.status.as_u16()).collect()
 }
 

@@ -27,8 +27,8 @@ fn streams() -> Vec<(&'static str, Value)> {
 }
 
 impl Bench {
-    async fn post(&self, path: &str, body: &Value, headers: &[(&str, &str)]) -> Answer {
-        Answer::of(self.send(request("POST", path, headers, body.to_string())).await).await
+    async fn post(&self, path: &str, body: &Value, headers: &[(&str, &str)]) -> TestResponse {
+        TestResponse::of(self.send(request("POST", path, headers, body.to_string())).await).await
     }
 }
 
@@ -195,7 +195,7 @@ async fn anthropic_endpoint_returns_errors_in_anthropic_format() {
         (sent("POST", &[right], &with(&|body| body["max_tokens"] = json!(5000))).await, 429, "rate_limit_error"),
         (sent("POST", &[right, ("x-stub-fault", "redirect")], &all).await, 502, "api_error"),
     ] {
-        let answer = Answer::of(answer).await;
+        let answer = TestResponse::of(answer).await;
         assert_eq!(answer.status.as_u16(), status, "{}", answer.text);
         let error = answer.json();
         assert_eq!((&error["type"], &error["error"]["type"]), (&json!("error"), &json!(kind)), "{error}");
@@ -244,10 +244,10 @@ async fn wrong_content_type_is_rejected_without_charge() {
 async fn anthropics_models_are_listed_for_anthropics_callers() {
     let bench = Bench::new().await;
     let version = [("anthropic-version", "2023-06-01")];
-    let listed = Answer::of(bench.send(request("GET", "/v1/models", &version, "")).await).await.json();
+    let listed = TestResponse::of(bench.send(request("GET", "/v1/models", &version, "")).await).await.json();
     assert_eq!((&listed["data"][0]["type"], &listed["has_more"]), (&json!("model"), &json!(false)));
-    let one = Answer::of(bench.send(request("GET", "/v1/models/m", &[], "")).await).await;
+    let one = TestResponse::of(bench.send(request("GET", "/v1/models/m", &[], "")).await).await;
     assert_eq!(one.json()["object"], "model");
-    let none = Answer::of(bench.send(request("GET", "/v1/models/a/b", &[], "")).await).await;
+    let none = TestResponse::of(bench.send(request("GET", "/v1/models/a/b", &[], "")).await).await;
     assert_eq!((none.status, &none.error()["code"]), (StatusCode::NOT_FOUND, &json!("model_not_found")));
 }

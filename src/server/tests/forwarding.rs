@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 /// Starts an upstream that replies to every request with these bytes and closes. Returns its base URL and a channel
 /// with the headers of each request.
-pub(super) async fn saying(
+pub(super) async fn raw_upstream(
     answer: impl AsRef<[u8]> + Send + Sync + 'static,
 ) -> (String, mpsc::UnboundedReceiver<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -36,9 +36,9 @@ pub(super) async fn saying(
 async fn raw(bench: &Bench, sent: &[u8]) -> Vec<u8> {
     let (mut io, _stop) = bench.connect(1 << 16);
     io.write_all(sent).await.unwrap();
-    let mut came = Vec::new();
-    io.read_to_end(&mut came).await.unwrap();
-    came
+    let mut received = Vec::new();
+    io.read_to_end(&mut received).await.unwrap();
+    received
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -47,13 +47,13 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 
 const USED_TWELVE: &str = r#"{"usage":{"prompt_tokens":10,"completion_tokens":2,"total_tokens":12}}"#;
 
-pub(super) fn fine(headers: &str, body: &str) -> String {
+pub(super) fn ok_response(headers: &str, body: &str) -> String {
     format!("HTTP/1.1 200 OK\r\n{headers}content-length: {}\r\n\r\n{body}", body.len())
 }
 
 #[tokio::test]
 async fn path_and_query_reach_the_upstream_byte_for_byte() {
-    let (base, mut seen) = saying(fine("", USED_TWELVE)).await;
+    let (base, mut seen) = raw_upstream(ok_response("", USED_TWELVE)).await;
     let body = r#"{"model":"m"}"#;
     let target = "/v1/a%2Fb//c%20d;e,f/G~h?x=%zz&&y=a+b%20c&=&v=1?2/..";
     for upstream in [base.clone(), format!("{base}/?key=of-the-base")] {
@@ -74,7 +74,7 @@ async fn path_and_query_reach_the_upstream_byte_for_byte() {
 
 #[tokio::test]
 async fn the_trace_context_of_a_caller_reaches_the_upstream() {
-    let (base, mut seen) = saying(fine("", USED_TWELVE)).await;
+    let (base, mut seen) = raw_upstream(ok_response("", USED_TWELVE)).await;
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     let context = [
         ("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
@@ -90,12 +90,12 @@ async fn the_trace_context_of_a_caller_reaches_the_upstream() {
 
 #[tokio::test]
 async fn upstream_cookies_and_hsts_are_not_forwarded() {
-    let answer = fine(
+    let answer = ok_response(
         "Set-Cookie: __cf_bm=secret; path=/; domain=.upstream.invalid\r\nset-cookie: second=1\r\n\
          Strict-Transport-Security: max-age=31536000; includeSubDomains\r\nX-Request-Id: 7\r\n",
         USED_TWELVE,
     );
-    let (upstream, _seen) = saying(answer).await;
+    let (upstream, _seen) = raw_upstream(answer).await;
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     let told = bench.chat(hello(), &[]).await;
     // A cookie is useless because the proxy never forwards it, and it could let one caller be mistaken for another.
@@ -107,7 +107,7 @@ async fn upstream_cookies_and_hsts_are_not_forwarded() {
 
 #[tokio::test]
 async fn caller_cannot_choose_the_api_key_or_billed_account() {
-    let (base, mut seen) = saying(fine("", USED_TWELVE)).await;
+    let (base, mut seen) = raw_upstream(ok_response("", USED_TWELVE)).await;
     let with_key = Extra { upstream: Some(&base), deployment: "api_key: ours", ..Extra::default() };
     for extra in [Extra { upstream: Some(&base), ..Extra::default() }, with_key] {
         let bench = Bench::with(extra).await;
@@ -141,12 +141,12 @@ async fn caller_cannot_choose_the_api_key_or_billed_account() {
 
 #[tokio::test]
 async fn hop_by_hop_headers_are_removed_and_others_forwarded_unchanged() {
-    let answer = fine(
+    let answer = ok_response(
         "Connection: X-Theirs, Close\r\nX-Theirs: 1\r\nAlt-Svc: h3=\":443\"\r\nTrailer: x-late\r\nKeep-Alive: timeout=5\r\n\
          X-Bytes: BYTES\r\nServer: theirs\r\nX-Twice: 1\r\nX-Twice: 2\r\n",
         USED_TWELVE,
     );
-    let (upstream, mut seen) = saying(answer.replace("BYTES", "\u{e9}")).await;
+    let (upstream, mut seen) = raw_upstream(answer.replace("BYTES", "\u{e9}")).await;
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     let body = hello().to_string();
     let mut sent = format!(
@@ -159,7 +159,7 @@ async fn hop_by_hop_headers_are_removed_and_others_forwarded_unchanged() {
     .into_bytes();
     sent.extend_from_slice(b"\xff\xfe\x80\r\n\r\n");
     sent.extend_from_slice(body.as_bytes());
-    let came = raw(&bench, &sent).await;
+    let received = raw(&bench, &sent).await;
     let head = seen.recv().await.unwrap();
     for gone in ["x-mine", "te: ", "upgrade", "proxy-authorization", "keep-alive", "caller.invalid", "close"] {
         assert!(!contains(&head, gone.as_bytes()), "{gone} in {}", String::from_utf8_lossy(&head));
@@ -168,18 +168,18 @@ async fn hop_by_hop_headers_are_removed_and_others_forwarded_unchanged() {
     assert!(contains(&head, b"x-twice: 1\r\n") && contains(&head, b"x-twice: 2\r\n"));
     assert!(contains(&head, &[b'l'; 30_000]));
     for gone in ["x-theirs", "alt-svc", "trailer", "timeout=5"] {
-        assert!(!contains(&came, gone.as_bytes()), "{gone} in {}", String::from_utf8_lossy(&came));
+        assert!(!contains(&received, gone.as_bytes()), "{gone} in {}", String::from_utf8_lossy(&received));
     }
-    assert!(contains(&came, "x-bytes: \u{e9}\r\n".as_bytes()) && contains(&came, b"server: theirs\r\n"));
-    assert!(contains(&came, b"x-twice: 1\r\n") && contains(&came, b"x-twice: 2\r\n"));
-    assert!(came.ends_with(USED_TWELVE.as_bytes()));
+    assert!(contains(&received, "x-bytes: \u{e9}\r\n".as_bytes()) && contains(&received, b"server: theirs\r\n"));
+    assert!(contains(&received, b"x-twice: 1\r\n") && contains(&received, b"x-twice: 2\r\n"));
+    assert!(received.ends_with(USED_TWELVE.as_bytes()));
     assert_eq!((bench.tokens(), bench.requests()), (12, 1));
 }
 
 #[tokio::test]
 async fn malformed_upstream_responses_get_the_right_status_and_charge() {
     let all = PROMPT + 100;
-    let early = format!("HTTP/1.1 103 Early Hints\r\nlink: </x>\r\n\r\n{}", fine("", USED_TWELVE));
+    let early = format!("HTTP/1.1 103 Early Hints\r\nlink: </x>\r\n\r\n{}", ok_response("", USED_TWELVE));
     for (answer, status, code, tokens) in [
         ("hello\r\n\r\n".to_owned(), 502, "upstream_cut", PROMPT),
         (String::new(), 502, "upstream_cut", PROMPT),
@@ -194,16 +194,16 @@ async fn malformed_upstream_responses_get_the_right_status_and_charge() {
         ("HTTP/1.1 302 Found\r\nlocation: /x\r\ncontent-length: 0\r\n\r\n".into(), 502, "upstream_redirect", PROMPT),
         (early, 200, "", 12),
         // Without valid usage, the whole reservation is charged.
-        (fine("", ""), 200, "", all),
-        (fine("content-type: application/json\r\n", "[[[["), 200, "", all),
-        (fine("content-type: application/json\r\n", r#"{"usage":{"total_tokens":-5}}"#), 200, "", all),
-        (fine("content-type: application/json\r\n", r#"{"usage":"many"}"#), 200, "", all),
+        (ok_response("", ""), 200, "", all),
+        (ok_response("content-type: application/json\r\n", "[[[["), 200, "", all),
+        (ok_response("content-type: application/json\r\n", r#"{"usage":{"total_tokens":-5}}"#), 200, "", all),
+        (ok_response("content-type: application/json\r\n", r#"{"usage":"many"}"#), 200, "", all),
     ] {
-        let (upstream, _seen) = saying(answer.clone()).await;
+        let (upstream, _seen) = raw_upstream(answer.clone()).await;
         for (path, is_openai) in [("/v1/chat/completions", true), ("/v1/messages", false)] {
             let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
             let sent = request("POST", path, &[], hello().to_string());
-            let told = Answer::of(bench.send(sent).await).await;
+            let told = TestResponse::of(bench.send(sent).await).await;
             assert_eq!(told.status.as_u16(), status, "{answer:?}: {}", told.text);
             assert_eq!(told.header("upgrade"), None);
             match (code, is_openai) {
@@ -229,7 +229,7 @@ async fn garbage_stream_is_forwarded_and_charged_its_reservation() {
         "data: {\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":-1,\"total_tokens\":0}}\n\n",
         "data: {\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":99999999999999999999999}}\n\n",
     ] {
-        let (upstream, _seen) = saying(fine(stream, garbage)).await;
+        let (upstream, _seen) = raw_upstream(ok_response(stream, garbage)).await;
         let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
         let mut body = streaming();
         body["stream_options"] = json!({"include_usage": true});
@@ -244,7 +244,7 @@ async fn garbage_stream_is_forwarded_and_charged_its_reservation() {
         (b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-length: 99\r\n\r\ndata: \xff\n\n", true),
         (b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n", true),
     ] {
-        let (upstream, _seen) = saying(answer).await;
+        let (upstream, _seen) = raw_upstream(answer).await;
         let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
         let response = bench.send(chat(streaming(), &[])).await;
         let body = response.into_body().collect().await;
@@ -276,13 +276,13 @@ async fn response_without_a_body_is_settled_normally() {
     ] {
         // On a real connection, hyper never polls the body of a response whose length is 0.
         for length in ["content-length: 0\r\n\r\n", "transfer-encoding: chunked\r\n\r\n0\r\n\r\n"] {
-            let (upstream, _seen) = saying(format!("HTTP/1.1 {head}\r\n{length}")).await;
+            let (upstream, _seen) = raw_upstream(format!("HTTP/1.1 {head}\r\n{length}")).await;
             let deployment = format!("unreported: {unreported}");
             let extra = Extra { upstream: Some(&upstream), deployment: &deployment, ..Extra::default() };
             let bench = Bench::with(extra).await;
             let sent = over_a_connection("/v1/chat/completions", &hello().to_string());
-            let came = raw(&bench, sent.as_bytes()).await;
-            assert!(came.starts_with(format!("HTTP/1.1 {}", &head[..3]).as_bytes()), "{head}");
+            let received = raw(&bench, sent.as_bytes()).await;
+            assert!(received.starts_with(format!("HTTP/1.1 {}", &head[..3]).as_bytes()), "{head}");
             assert_eq!((bench.tokens(), bench.requests()), (tokens, 1), "{head} {unreported} {length}");
         }
     }
@@ -297,7 +297,7 @@ async fn long_error_response_is_forwarded_intact() {
         format!("content-length: {length}\r\n\r\n{text}"),
         format!("transfer-encoding: chunked\r\n\r\n{length:x}\r\n{text}\r\n0\r\n\r\n"),
     ] {
-        let (upstream, _seen) = saying(format!("HTTP/1.1 429 Too Many Requests\r\n{framed}")).await;
+        let (upstream, _seen) = raw_upstream(format!("HTTP/1.1 429 Too Many Requests\r\n{framed}")).await;
         let extra = Extra { upstream: Some(&upstream), deployment: "provider: openai", ..Extra::default() };
         let answer = Bench::with(extra).await.chat(hello(), &[]).await;
         assert_eq!((answer.status, answer.text.len()), (StatusCode::TOO_MANY_REQUESTS, length));
@@ -317,10 +317,10 @@ async fn content_length_matches_the_forwarded_body() {
         (format!("content-length: {length}, {length}\r\n{plain}"), Some(length)),
         (format!("content-length: {length}\r\ncontent-length: {length}\r\n{plain}"), Some(length)),
     ] {
-        let (upstream, _seen) = saying(format!("HTTP/1.1 200 OK\r\n{answer}")).await;
+        let (upstream, _seen) = raw_upstream(format!("HTTP/1.1 200 OK\r\n{answer}")).await;
         let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
-        let came = bench.raw(over_a_connection("/v1/chat/completions", &hello().to_string())).await;
-        let (head, body) = came.split_once("\r\n\r\n").unwrap();
+        let received = bench.raw(over_a_connection("/v1/chat/completions", &hello().to_string())).await;
+        let (head, body) = received.split_once("\r\n\r\n").unwrap();
         let said: Vec<_> = head.lines().filter(|line| line.starts_with("content-length")).collect();
         let expected: Vec<_> = told.iter().map(|length| format!("content-length: {length}")).collect();
         assert_eq!(said, expected, "{answer}");
@@ -332,18 +332,18 @@ async fn content_length_matches_the_forwarded_body() {
 
 #[tokio::test]
 async fn uri_too_long_for_the_upstream_gets_a_414() {
-    let (upstream, _seen) = saying(fine("", USED_TWELVE)).await;
+    let (upstream, _seen) = raw_upstream(ok_response("", USED_TWELVE)).await;
     let upstream = format!("{upstream}/{}?api-version=1", "b".repeat(500));
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     // Up to the maximum that a request can have: 65,534 bytes of path and query.
     for (path, query) in [(65_100, 0), (65_529, 0), (10, 65_400), (40_000, 25_500)] {
         let path = format!("/v1/{}?{}", "p".repeat(path), "q".repeat(query));
-        let came = bench.raw(over_a_connection(&path, r#"{"model":"m","max_tokens":5}"#)).await;
-        assert!(came.starts_with("HTTP/1.1 414 ") && came.contains(r#""code":"uri_too_long""#), "{came}");
+        let received = bench.raw(over_a_connection(&path, r#"{"model":"m","max_tokens":5}"#)).await;
+        assert!(received.starts_with("HTTP/1.1 414 ") && received.contains(r#""code":"uri_too_long""#), "{received}");
         assert_eq!((bench.tokens(), bench.requests()), (0, 0));
     }
     let path = format!("/v1/{}", "p".repeat(64_900));
-    let came = bench.raw(over_a_connection(&path, r#"{"model":"m","max_tokens":5}"#)).await;
-    assert!(came.starts_with("HTTP/1.1 200 "), "{came}");
+    let received = bench.raw(over_a_connection(&path, r#"{"model":"m","max_tokens":5}"#)).await;
+    assert!(received.starts_with("HTTP/1.1 200 "), "{received}");
     assert_eq!((bench.tokens(), bench.requests()), (12, 1));
 }

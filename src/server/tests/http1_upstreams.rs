@@ -41,7 +41,7 @@ impl Ends {
     }
 
     /// Sends a request that must open a new connection, and writes this response on it.
-    async fn anew(&mut self, answer: &str) -> (DuplexStream, ResponseBody) {
+    async fn send_on_new_connection(&mut self, answer: &str) -> (DuplexStream, ResponseBody) {
         let sent = self.send("http://a/v1");
         let mut upstream = soon(self.accepted.recv()).await.unwrap();
         reply(&mut upstream, answer).await;
@@ -74,7 +74,7 @@ async fn connection_is_reused_after_a_complete_response() {
     let empty = "HTTP/1.1 204 No Content\r\n\r\n";
     for (answer, read) in [(WHOLE, Some(2)), (WHOLE, None), (&many, Some(1_002)), (empty, None)] {
         let mut ends = Ends::new();
-        let (mut upstream, body) = ends.anew(answer).await;
+        let (mut upstream, body) = ends.send_on_new_connection(answer).await;
         match read {
             Some(length) => assert_eq!(text(body).await.len(), length),
             None => drop(body),
@@ -89,7 +89,7 @@ async fn connection_is_reused_after_a_complete_response() {
 async fn caller_disconnect_closes_the_connection_immediately() {
     let mut ends = Ends::new();
     let begun = Instant::now();
-    let (mut upstream, mut body) = ends.anew(BEGUN).await;
+    let (mut upstream, mut body) = ends.send_on_new_connection(BEGUN).await;
     body.frame().await.unwrap().unwrap();
     drop(body);
     assert!(soon(upstream.read_u8()).await.is_err());
@@ -106,13 +106,13 @@ async fn caller_disconnect_closes_the_connection_immediately() {
 async fn idle_connection_closed_or_written_to_by_the_upstream_is_not_reused() {
     for words in [None, Some("HTTP/1.1 408 Request Timeout\r\ncontent-length: 0\r\n\r\n")] {
         let mut ends = Ends::new();
-        let (mut upstream, body) = ends.anew(WHOLE).await;
+        let (mut upstream, body) = ends.send_on_new_connection(WHOLE).await;
         text(body).await;
         match words {
             Some(words) => upstream.write_all(words.as_bytes()).await.unwrap(),
             None => upstream.shutdown().await.unwrap(),
         }
-        assert_eq!(text(ends.anew(WHOLE).await.1).await, "hi");
+        assert_eq!(text(ends.send_on_new_connection(WHOLE).await.1).await, "hi");
         assert!(soon(upstream.read_u8()).await.is_err(), "no request was written to the old connection");
     }
 }
@@ -120,7 +120,7 @@ async fn idle_connection_closed_or_written_to_by_the_upstream_is_not_reused() {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_was_written_is_not_sent_again() {
     let mut ends = Ends::new();
-    let (mut upstream, body) = ends.anew(WHOLE).await;
+    let (mut upstream, body) = ends.send_on_new_connection(WHOLE).await;
     text(body).await;
     let sent = ends.send("http://a/v1");
     reply(&mut upstream, "").await;
@@ -139,7 +139,8 @@ async fn an_idle_connection_is_closed_before_the_server_would_close_it() {
         ("keep-alive: timeout=soon\r\n", 4),
     ] {
         let mut ends = Ends::new();
-        let (mut upstream, body) = ends.anew(&WHOLE.replacen("content", &format!("{header}content"), 1)).await;
+        let (mut upstream, body) =
+            ends.send_on_new_connection(&WHOLE.replacen("content", &format!("{header}content"), 1)).await;
         text(body).await;
         let idle = Instant::now();
         assert!(soon(upstream.read_u8()).await.is_err());
@@ -150,16 +151,17 @@ async fn an_idle_connection_is_closed_before_the_server_would_close_it() {
 #[tokio::test(start_paused = true)]
 async fn a_request_avoids_a_connection_that_the_server_is_about_to_close() {
     let mut ends = Ends::new();
-    let (_open, body) = ends.anew("HTTP/1.1 200 OK\r\nkeep-alive: timeout=1\r\ncontent-length: 0\r\n\r\n").await;
+    let (_open, body) =
+        ends.send_on_new_connection("HTTP/1.1 200 OK\r\nkeep-alive: timeout=1\r\ncontent-length: 0\r\n\r\n").await;
     text(body).await;
     tokio::time::sleep(Duration::from_millis(900)).await;
-    assert_eq!(text(ends.anew(WHOLE).await.1).await, "hi");
+    assert_eq!(text(ends.send_on_new_connection(WHOLE).await.1).await, "hi");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_busy_connection_is_replaced_at_its_maximum_age() {
     let mut ends = Ends::new();
-    let (mut upstream, body) = ends.anew(WHOLE).await;
+    let (mut upstream, body) = ends.send_on_new_connection(WHOLE).await;
     text(body).await;
     for _ in 1..MAX_AGE.as_secs() {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -168,7 +170,7 @@ async fn a_busy_connection_is_replaced_at_its_maximum_age() {
         text(sent.await.unwrap().unwrap().into_body()).await;
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(text(ends.anew(WHOLE).await.1).await, "hi");
+    assert_eq!(text(ends.send_on_new_connection(WHOLE).await.1).await, "hi");
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,7 +195,7 @@ async fn a_request_whose_connection_closed_before_the_write_is_reported_as_unwri
 
 #[tokio::test(start_paused = true)]
 async fn whitespace_after_a_header_name_is_accepted() {
-    let (_open, body) = Ends::new().anew("HTTP/1.1 200 OK\r\ncontent-length : 2\r\n\r\nhi").await;
+    let (_open, body) = Ends::new().send_on_new_connection("HTTP/1.1 200 OK\r\ncontent-length : 2\r\n\r\nhi").await;
     assert_eq!(text(body).await, "hi");
 }
 
@@ -213,9 +215,9 @@ async fn each_host_has_its_own_connections_and_is_named_in_the_request() {
 }
 
 /// A response as the client parsed it: the status, the body, and whether the body was complete.
-type Heard = Option<(u16, String, bool)>;
+type ParsedResponse = Option<(u16, String, bool)>;
 
-async fn heard<B: HttpBody<Data = Bytes> + Unpin>(answer: Option<Response<B>>) -> Heard {
+async fn parse_response<B: HttpBody<Data = Bytes> + Unpin>(answer: Option<Response<B>>) -> ParsedResponse {
     let (head, mut body) = answer?.into_parts();
     let mut text = String::new();
     loop {
@@ -236,7 +238,7 @@ async fn connection_is_closed_if_response_framing_is_ambiguous() {
         "HTTP/1.1 101 Switching Protocols\r\n\r\n",
     ] {
         let (mut ends, begun) = (Ends::new(), Instant::now());
-        let (mut upstream, body) = ends.anew(answer).await;
+        let (mut upstream, body) = ends.send_on_new_connection(answer).await;
         text(body).await;
         assert!(soon(upstream.read_u8()).await.is_err() && begun.elapsed().is_zero(), "{answer}");
     }
@@ -251,7 +253,7 @@ async fn upstream_may_respond_before_reading_a_large_request() {
         let mut upstream = soon(ends.accepted.recv()).await.unwrap();
         upstream.write_all(b"HTTP/1.1 413 Too Large\r\ncontent-length: 2\r\n\r\nno").await.unwrap();
         let open = (!closes).then_some(upstream);
-        assert_eq!(heard(soon(sent).await.unwrap().ok()).await, Some((413, "no".into(), true)));
+        assert_eq!(parse_response(soon(sent).await.unwrap().ok()).await, Some((413, "no".into(), true)));
         if let Some(mut upstream) = open {
             assert!(soon(upstream.read_to_end(&mut Vec::new())).await.unwrap() < 200_000 && begun.elapsed().is_zero());
         }
@@ -261,7 +263,7 @@ async fn upstream_may_respond_before_reading_a_large_request() {
     let sent = ends.ask(large());
     let mut upstream = soon(ends.accepted.recv()).await.unwrap();
     upstream.write_all(BEGUN.as_bytes()).await.unwrap();
-    let answer = tokio::spawn(heard(soon(sent).await.unwrap().ok()));
+    let answer = tokio::spawn(parse_response(soon(sent).await.unwrap().ok()));
     assert!(reply(&mut upstream, "0\r\n\r\n").await.contains("content-length: 200002\r\n"));
     assert_eq!(answer.await.unwrap(), Some((200, "hi".into(), true)));
 }
@@ -279,7 +281,7 @@ async fn endless_headers_or_chunk_lines_are_rejected() {
     ] {
         let mut ends = Ends::new();
         let sent = ends.send("http://a/v1");
-        let answer = tokio::spawn(async { heard(sent.await.unwrap().ok()).await });
+        let answer = tokio::spawn(async { parse_response(sent.await.unwrap().ok()).await });
         let mut upstream = soon(ends.accepted.recv()).await.unwrap();
         reply(&mut upstream, &begun).await;
         assert!(upstream.write_all(line.as_bytes()).await.is_err());

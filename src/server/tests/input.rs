@@ -9,7 +9,7 @@ fn post(path: &str, headers: &str, body: &str) -> String {
 }
 
 /// Returns a response's status and error, and checks that the error has the format of `path`'s API.
-fn told(path: &str, answer: &str) -> (u16, Value) {
+fn parse_error(path: &str, answer: &str) -> (u16, Value) {
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect(answer);
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
     let body: Value = serde_json::from_str(body).unwrap_or_else(|error| panic!("{error} in {answer}"));
@@ -57,7 +57,7 @@ async fn invalid_body_is_rejected_by_every_api_without_charge() {
             ("content-encoding: identity\r\ncontent-encoding: gzip\r\n", "{}", 415),
         ] {
             let answer = bench.raw(post(path, headers, body)).await;
-            let (found, error) = told(path, &answer);
+            let (found, error) = parse_error(path, &answer);
             assert_eq!(found, status, "{path} {headers}{body}: {answer}");
             if let Some(encoding) = headers.strip_prefix("content-encoding: ") {
                 let encoding = encoding.split(['\r']).next().unwrap().trim_start_matches("identity, ");
@@ -80,11 +80,11 @@ async fn truncated_body_costs_nothing() {
         tokio::io::AsyncWriteExt::shutdown(&mut io).await.unwrap();
         let answer = callers::rest(&mut io).await;
         // A caller that has disconnected may get no response.
-        assert!(answer.is_empty() || told(CHAT, &answer).0 == 400, "{answer}");
+        assert!(answer.is_empty() || parse_error(CHAT, &answer).0 == 400, "{answer}");
     }
     let answer =
         bench.raw(format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n")).await;
-    assert_eq!(told(CHAT, &answer).0, 400, "{answer}");
+    assert_eq!(parse_error(CHAT, &answer).0, 400, "{answer}");
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
 
@@ -103,7 +103,7 @@ async fn invalid_max_tokens_is_rejected_and_the_largest_of_several_applies() {
         r#""max_tokens":5,"n":1.5"#,
     ] {
         let answer = bench.raw(post(CHAT, "", &with(cap))).await;
-        let (status, error) = told(CHAT, &answer);
+        let (status, error) = parse_error(CHAT, &answer);
         assert_eq!(status, 400, "{cap}: {answer}");
         // The error names the field, except for a duplicate one.
         assert!(error["param"].is_string() || cap.matches("max_tokens").count() == 2, "{cap}: {answer}");
@@ -125,7 +125,7 @@ async fn huge_prompts_exceed_the_limit_or_max_body() {
             let text = "x".repeat(length);
             let body = json!({"model": "m", "max_tokens": 5, "messages": [{"role": "user", "content": text}]});
             let answer = bench.raw(post(path, "", &body.to_string())).await;
-            assert_eq!(told(path, &answer).0, status, "{path} {length}");
+            assert_eq!(parse_error(path, &answer).0, status, "{path} {length}");
             assert!(!answer.contains("xxx") && !answer.contains("retry-after"), "{path} {length}");
         }
     }
@@ -140,7 +140,7 @@ async fn too_many_headers_get_a_431() {
     for path in [CHAT, MESSAGES, "/v1/models", "/v1/anything", "/nothing"] {
         for headers in [many(21), large(9_000)] {
             let answer = bench.raw(post(path, &headers, &hello().to_string())).await;
-            assert_eq!(told(path, &answer).0, 431, "{path}: {answer}");
+            assert_eq!(parse_error(path, &answer).0, 431, "{path}: {answer}");
         }
     }
     for headers in [many(100), large(40_000)] {
@@ -223,7 +223,7 @@ async fn path_traversal_and_odd_methods_reach_no_upstream() {
     ] {
         let sent = format!("{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
         let answer = bench.raw(sent).await;
-        assert_eq!(told("", &answer).0, status, "{line}: {answer}");
+        assert_eq!(parse_error("", &answer).0, status, "{line}: {answer}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
     assert_eq!(bench.sent().await, 0);

@@ -63,7 +63,7 @@ impl Rig {
             "deployments:\n  - {{ id: a, model: m, order: 1, {common}, {own}{first} }}\n  \
              - {{ id: b, upstream: '{at}/b', {common}, {second} }}"
         );
-        Self { bench: Bench::before(at, &text, extra), seen }
+        Self { bench: Bench::with_stub(at, &text, extra), seen }
     }
 
     /// Replaces the callers file.
@@ -84,7 +84,7 @@ impl Rig {
         let from = headers.iter().find(|(name, _)| *name == "x-from").map_or(1, |(_, from)| from.parse().unwrap());
         let mut request = chat(hello(), headers);
         request.extensions_mut().insert(ConnectInfo(SocketAddr::from(([127, 0, 0, from], 1))));
-        Answer::of(self.bench.send(request).await).await.status.as_u16()
+        TestResponse::of(self.bench.send(request).await).await.status.as_u16()
     }
 
     /// Returns the deployments that got requests since the last call, in order.

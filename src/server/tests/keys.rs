@@ -34,11 +34,11 @@ const AS_GATEWAY: (&str, &str) = ("authorization", "Bearer gateway");
 #[tokio::test]
 async fn each_key_has_its_own_limit_and_a_missing_key_is_rejected() {
     let bench = bench("callers: [{ each: key, limits: [{ unit: requests, amount: 2, window: 60s }] }]").await;
-    let mut said = Vec::new();
+    let mut statuses = Vec::new();
     for headers in [&[AS_ALICE][..], &[AS_ALICE], &[AS_ALICE], &[AS_BOB], &[]] {
-        said.push(status(&bench, headers).await);
+        statuses.push(status(&bench, headers).await);
     }
-    assert_eq!(said, [200, 200, 429, 200, 401]);
+    assert_eq!(statuses, [200, 200, 429, 200, 401]);
     // Rejected requests are not charged to the deployment.
     assert_eq!(bench.requests(), 3);
 }
@@ -67,7 +67,7 @@ litellm_settings: { model_alias_map: { finest: best } }
          keys: [{{ sha256: {ALICE} }}]"
     );
     for (file, models) in [(litellm, &litellm_models[..]), (own, &[&["best", "large"][..]])] {
-        let bench = Bench::before(stub().await, file, Extra { has_callers_file: true, ..Extra::default() });
+        let bench = Bench::with_stub(stub().await, file, Extra { has_callers_file: true, ..Extra::default() });
         let read = config::read_callers(Path::new("callers.yaml"), callers.as_bytes()).unwrap();
         bench.proxy.callers.replace(&read).unwrap();
         for (place, name) in models.iter().flat_map(|names| names.iter().enumerate()) {
@@ -102,7 +102,7 @@ async fn busiest_callers_are_shown_only_on_loopback() {
         let from: std::net::SocketAddr = from.parse().unwrap();
         request.extensions_mut().insert(axum::extract::ConnectInfo(from));
         let answer = tower::ServiceExt::oneshot(bench.admin.clone(), request).await.unwrap();
-        let keys = super::Answer::of(answer).await.json()["callers"][0].take();
+        let keys = super::TestResponse::of(answer).await.json()["callers"][0].take();
         assert_eq!((keys["busiest"].as_array().unwrap().len(), &keys["requests"]), (shown, &1.into()), "{from}");
     }
 }
@@ -132,7 +132,8 @@ async fn rejection_names_the_callers_limit_but_not_its_key() {
 async fn unused_tokens_are_refunded_to_the_caller() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: tokens, amount: 300, window: 60s }] }]").await;
     let answer = bench.chat(hello(), &[AS_ALICE]).await;
-    let remaining = |answer: &Answer| answer.header("x-ratelimit-remaining-tokens").unwrap().parse::<u64>().unwrap();
+    let remaining =
+        |answer: &TestResponse| answer.header("x-ratelimit-remaining-tokens").unwrap().parse::<u64>().unwrap();
     assert_eq!(answer.status, 200);
     let used = bench.tokens();
     let next = bench.chat(hello(), &[AS_ALICE]).await;
@@ -145,7 +146,7 @@ async fn unused_tokens_are_refunded_to_the_caller() {
 async fn user_header_is_trusted_only_from_a_gateway() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: requests, amount: 1, window: 60s }] }]").await;
     let named = |user| ("x-user", user);
-    let mut said = Vec::new();
+    let mut statuses = Vec::new();
     for headers in [
         [AS_GATEWAY, named("carol")],
         [AS_GATEWAY, named("carol")],
@@ -153,9 +154,9 @@ async fn user_header_is_trusted_only_from_a_gateway() {
         [AS_ALICE, named("erin")],
         [AS_ALICE, named("frank")],
     ] {
-        said.push(status(&bench, &headers).await);
+        statuses.push(status(&bench, &headers).await);
     }
-    assert_eq!(said, [200, 429, 200, 200, 429]);
+    assert_eq!(statuses, [200, 429, 200, 200, 429]);
     assert!(bench.metrics().await.contains("\nquotum_caller_names_ignored_total 2\n"));
 }
 
@@ -166,11 +167,11 @@ async fn callers_limits_are_reserved_all_or_nothing() {
          \x20 - { each: [team, model], limits: [{ unit: requests, amount: 2, window: 60s }] }",
     )
     .await;
-    let mut said = Vec::new();
+    let mut statuses = Vec::new();
     for who in [AS_ALICE, AS_BOB, AS_BOB, AS_ALICE] {
-        said.push(status(&bench, &[who]).await);
+        statuses.push(status(&bench, &[who]).await);
     }
-    assert_eq!(said, [200, 200, 429, 429], "the team's limit is two requests");
+    assert_eq!(statuses, [200, 200, 429, 429], "the team's limit is two requests");
     let read = config::callers::Callers::default();
     bench.proxy.callers.replace(&read).unwrap();
     assert_eq!(status(&bench, &[]).await, 401, "a callers file without keys rejects every request");

@@ -23,7 +23,7 @@ async fn reserves(bench: &Bench, (path, mut body): (&str, Value), used: u64) -> 
     let before = bench.tokens();
     let answer = bench.send(request("POST", path, &[("x-prompt", &used.to_string())], body.to_string())).await;
     let reserved = bench.tokens() - before;
-    let answer = Answer::of(answer).await;
+    let answer = TestResponse::of(answer).await;
     assert_eq!(answer.status, StatusCode::OK, "{path}: {}", answer.text);
     (reserved + 500) / 1_000
 }

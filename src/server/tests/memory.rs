@@ -115,7 +115,7 @@ async fn large_body_is_repaired_edited_and_sent_intact() {
         let text = format!("\u{feff}{}", body.to_string().replace("HALF", r"\ud83d"));
         let chunks: Vec<_> = text.as_bytes().chunks(7_000).map(|chunk| std::io::Result::Ok(chunk.to_vec())).collect();
         let chunked = request("POST", "/v1/chat/completions", &[], Body::from_stream(tokio_stream::iter(chunks)));
-        let echoed = Answer::of(bench.send(chunked).await).await.json();
+        let echoed = TestResponse::of(bench.send(chunked).await).await.json();
         (body["model"], body["messages"][0]["content"]) = (json!("x"), json!("\u{fffd}"));
         body["stream_options"] = json!({"include_usage": true});
         assert!(echoed == body, "{bytes}");

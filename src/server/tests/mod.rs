@@ -57,9 +57,9 @@ use crate::stub::{Behaviour, Stub};
 use crate::telemetry::Telemetry;
 
 /// A clock fixed in the middle of a minute, so that no window ends during a test.
-struct Still;
+struct FixedClock;
 
-impl Clock for Still {
+impl Clock for FixedClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_unix_ms(1_700_000_010_000)
     }
@@ -110,16 +110,16 @@ impl Bench {
             "proxy: {{ {} }}\ndeployments:\n  - {{ id: a, model: m, upstream: '{upstream}', {limits}, {reserve}{} }}\n{}",
             extra.proxy, extra.deployment, extra.more,
         );
-        Self::before(stub, &text, extra)
+        Self::with_stub(stub, &text, extra)
     }
 
     /// Returns a proxy with this configuration. `STUB` in the text is replaced with the stub's URL.
     async fn of(text: &str) -> Self {
-        Self::before(stub().await, text, Extra::default())
+        Self::with_stub(stub().await, text, Extra::default())
     }
 
-    fn before(stub: String, text: &str, extra: Extra<'_>) -> Self {
-        Self::with_clock(stub, text, extra, Still)
+    fn with_stub(stub: String, text: &str, extra: Extra<'_>) -> Self {
+        Self::with_clock(stub, text, extra, FixedClock)
     }
 
     fn with_clock(stub: String, text: &str, extra: Extra<'_>, clock: impl Clock + 'static) -> Self {
@@ -147,8 +147,8 @@ impl Bench {
     }
 
     /// Sends a chat request and reads the whole response.
-    async fn chat(&self, body: Value, headers: &[(&str, &str)]) -> Answer {
-        Answer::of(self.send(chat(body, headers)).await).await
+    async fn chat(&self, body: Value, headers: &[(&str, &str)]) -> TestResponse {
+        TestResponse::of(self.send(chat(body, headers)).await).await
     }
 
     /// Returns deployment `a`'s usage of one unit in the current window.
@@ -158,7 +158,7 @@ impl Bench {
     }
 
     async fn metrics(&self) -> String {
-        Answer::of(self.admin.clone().oneshot(request("GET", "/metrics", &[], "")).await.unwrap()).await.text
+        TestResponse::of(self.admin.clone().oneshot(request("GET", "/metrics", &[], "")).await.unwrap()).await.text
     }
 
     fn tokens(&self) -> u64 {
@@ -185,7 +185,7 @@ async fn ledger(stub: &str) -> Value {
     let (mut sender, connection) = http1::handshake(TokioIo::new(io)).await.unwrap();
     tokio::spawn(connection);
     let asked = request("GET", "/_ledger", &[("host", "stub")], "");
-    Answer::of(sender.send_request(asked).await.unwrap().map(Body::new)).await.json()
+    TestResponse::of(sender.send_request(asked).await.unwrap().map(Body::new)).await.json()
 }
 
 /// Serves a router as an upstream and returns its URL.
@@ -197,7 +197,7 @@ async fn upstream(router: Router) -> String {
 }
 
 /// A response that has been read to its end.
-struct Answer {
+struct TestResponse {
     status: StatusCode,
     headers: HeaderMap,
     /// The body, up to its end or its first error.
@@ -205,7 +205,7 @@ struct Answer {
     broke_off: bool,
 }
 
-impl Answer {
+impl TestResponse {
     async fn of(response: Response<Body>) -> Self {
         let (head, mut body) = response.into_parts();
         let (mut bytes, mut broke_off) = (Vec::new(), false);

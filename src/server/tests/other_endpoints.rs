@@ -34,7 +34,8 @@ async fn unknown_endpoint_is_forwarded_byte_for_byte() {
     let bench = bench().await;
     let body = "{ \"new\" : [1.50,  {\"x\":\"\\u0061\"}],\n \"model\":\"m\", \"stream\": true }\n";
     for method in ["POST", "PUT", "PATCH"] {
-        let answer = Answer::of(bench.send(request(method, "/v1/new/thing?a=b", &[("x-kept", "1")], body)).await).await;
+        let answer =
+            TestResponse::of(bench.send(request(method, "/v1/new/thing?a=b", &[("x-kept", "1")], body)).await).await;
         assert_eq!(answer.status, StatusCode::OK);
         assert_eq!(answer.text, body);
         let seen = answer.header("x-seen").unwrap();
@@ -60,7 +61,7 @@ async fn a_form_goes_to_the_model_it_names() {
     let bench = bench().await;
     let form = "--b\r\nContent-Disposition: form-data; name=\"model\"\r\n\r\nm\r\n--b\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a.mp3\"\r\n\r\n\u{1}\u{2}\r\n--b--\r\n";
     let typed = [("content-type", "multipart/form-data; boundary=b")];
-    let answer = Answer::of(bench.send(request("POST", "/v1/audio/transcriptions", &typed, form)).await).await;
+    let answer = TestResponse::of(bench.send(request("POST", "/v1/audio/transcriptions", &typed, form)).await).await;
     assert_eq!((answer.status, answer.text.as_str()), (StatusCode::OK, form));
     assert_eq!(bench.tokens(), form.len().div_ceil(20) as u64 + 50);
 }
@@ -78,13 +79,13 @@ async fn request_without_a_model_gets_a_404() {
         ("POST", "/v1/x/%2E%2e/admin", r#"{"model":"m"}"#),
         ("POST", "/v1/x/..%2fadmin", r#"{"model":"m"}"#),
     ] {
-        let answer = Answer::of(bench.send(request(method, path, &[], body)).await).await;
+        let answer = TestResponse::of(bench.send(request(method, path, &[], body)).await).await;
         assert_eq!((answer.status, &answer.error()["code"]), (StatusCode::NOT_FOUND, &json!("unknown_url")), "{path}");
     }
-    let unknown = Answer::of(bench.send(request("POST", "/v1/new", &[], r#"{"model":"x"}"#)).await).await;
+    let unknown = TestResponse::of(bench.send(request("POST", "/v1/new", &[], r#"{"model":"x"}"#)).await).await;
     assert_eq!((unknown.status, &unknown.error()["code"]), (StatusCode::NOT_FOUND, &json!("model_not_found")));
     for wrong in ["{", r#"{"model":"m","model":"x"}"#, r#"{"model":"m","max_tokens":-5}"#] {
-        let answer = Answer::of(bench.send(request("POST", "/v1/new", &[], wrong)).await).await;
+        let answer = TestResponse::of(bench.send(request("POST", "/v1/new", &[], wrong)).await).await;
         assert_eq!(answer.status, StatusCode::BAD_REQUEST, "{wrong}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
@@ -107,7 +108,7 @@ async fn api_key_header_depends_on_the_endpoint() {
             &[version, ("authorization", "Bearer sk-caller"), ("accept-encoding", "gzip")],
             body.to_string(),
         );
-        let answer = Answer::of(bench.send(sent).await).await;
+        let answer = TestResponse::of(bench.send(sent).await).await;
         let seen = answer.header("x-seen").unwrap();
         // Compare only the header name, because the `Sensitive` marker does not survive the wire.
         assert!(seen.contains(theirs.trim_start_matches('"').split('"').next().unwrap()), "{path}: {seen}");

@@ -31,7 +31,7 @@ async fn successes(bench: &Bench, requests: u64) -> u64 {
 }
 
 fn pause(bench: &Bench) -> Option<Duration> {
-    bench.limiter.handle("a").unwrap().paused_until().map(|until| until.since(Still.now()))
+    bench.limiter.handle("a").unwrap().paused_until().map(|until| until.since(FixedClock.now()))
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn groq_reserves_max_tokens_until_the_response_has_ended() {
     }
     let unread = bench.send(chat(body.clone(), &short)).await;
     assert_eq!(bench.chat(body.clone(), &short).await.header("x-quotum-refused-by"), Some("quotum"));
-    assert_eq!(Answer::of(unread).await.status, StatusCode::OK);
+    assert_eq!(TestResponse::of(unread).await.status, StatusCode::OK);
     assert_eq!(bench.chat(body, &short).await.status, StatusCode::OK);
 }
 

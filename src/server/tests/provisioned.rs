@@ -6,7 +6,7 @@ use crate::stub::Limit;
 #[tokio::test]
 async fn provisioned_throughput_overflows_without_upstream_429s() {
     let behaviour = Behaviour { bytes_per_token: 1, ..Behaviour::default() };
-    let bought = Stub::with_clock(behaviour, || Still.now().unix_ms());
+    let bought = Stub::with_clock(behaviour, || FixedClock.now().unix_ms());
     // The upstream provides only 60% of the provisioned throughput.
     bought.limit(Limit { provider: "azure-ptu", tokens: 1_000, stranger: 0.0, lowered: Some((0, 0.6)) });
     let at = upstream(Arc::clone(&bought).router()).await;
@@ -25,7 +25,7 @@ async fn provisioned_throughput_overflows_without_upstream_429s() {
     assert!((450.0..=600.0).contains(&counts.used), "{counts:?}");
     assert_eq!(bench.sent().await as u64 + counts.asked, 40);
     let status =
-        Answer::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await.json();
+        TestResponse::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await.json();
     assert_eq!(status["limits"][0]["learned"][0]["unit"], "tokens", "{status}");
     assert!(bench.metrics().await.contains("quotum_upstream_used_by_others{deployment=\"bought\",unit=\"tokens\"} "));
 }

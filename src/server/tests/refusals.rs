@@ -4,7 +4,7 @@ use super::*;
 
 /// Sends a request that must be rejected, and returns its error.
 async fn refused(bench: &Bench, request: Request<Body>, status: StatusCode) -> Value {
-    let answer = Answer::of(bench.send(request).await).await;
+    let answer = TestResponse::of(bench.send(request).await).await;
     assert_eq!(answer.status, status, "{}", answer.text);
     let error = answer.error();
     assert_eq!((bench.tokens(), bench.requests()), (0, 0), "a rejected request was charged");

@@ -25,7 +25,7 @@ impl Bench {
 }
 
 /// Returns a response's `retry-after` in seconds.
-fn left(refusal: &Answer) -> u64 {
+fn left(refusal: &TestResponse) -> u64 {
     refusal.header("retry-after").unwrap().parse().unwrap()
 }
 

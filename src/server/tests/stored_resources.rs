@@ -10,7 +10,7 @@ use axum::routing::any;
 const LIMITS: &str = "limits: [{ unit: requests, amount: 9, window: 60s }]";
 
 /// Starts an upstream that has only the resource with this id.
-async fn keeping(id: &'static str) -> String {
+async fn upstream_with_resource(id: &'static str) -> String {
     let one = async move |Path(path): Path<String>, sent: Sent| {
         let is_here = path.split('/').any(|part| part == id);
         let status = if is_here { StatusCode::OK } else { StatusCode::NOT_FOUND };
@@ -21,7 +21,7 @@ async fn keeping(id: &'static str) -> String {
 
 #[tokio::test]
 async fn stored_response_is_found_and_costs_nothing() {
-    let [first, second] = [keeping("resp_1").await, keeping("resp_2").await];
+    let [first, second] = [upstream_with_resource("resp_1").await, upstream_with_resource("resp_2").await];
     let more = format!(
         "  - {{ id: b, model: m, upstream: '{second}/v1', {LIMITS} }}\n  - {{ id: c, model: n, upstream: '{}', {LIMITS} }}\n",
         dead_upstream()
@@ -33,20 +33,20 @@ async fn stored_response_is_found_and_costs_nothing() {
         for id in ["resp_2", "resp_1", "resp_2"] {
             for (method, path) in [("GET", ""), ("GET", "/input_items?limit=5"), ("POST", "/cancel"), ("DELETE", "")] {
                 let path = format!("/v1/responses/{id}{path}");
-                let answer = Answer::of(bench.send(request(method, &path, &[], "")).await).await;
+                let answer = TestResponse::of(bench.send(request(method, &path, &[], "")).await).await;
                 assert_eq!(answer.json(), json!({"id": id, "asked": format!("{method} {path}")}), "{path}");
             }
         }
         assert_eq!((bench.tokens(), bench.requests()), (0, 0));
         // The resource may be at the unreachable upstream, so the error is not a 404.
-        let unknown = Answer::of(bench.send(request("GET", "/v1/responses/resp_3", &[], "")).await).await;
+        let unknown = TestResponse::of(bench.send(request("GET", "/v1/responses/resp_3", &[], "")).await).await;
         assert_eq!(unknown.error()["code"], "upstream_unreachable");
-        let listed = Answer::of(bench.send(request("GET", "/v1/responses", &[], "")).await).await;
+        let listed = TestResponse::of(bench.send(request("GET", "/v1/responses", &[], "")).await).await;
         assert_eq!(listed.status, StatusCode::METHOD_NOT_ALLOWED);
     }
     let alone = Bench::with(Extra { upstream: Some(&base), credentials: &["right"], ..Extra::default() }).await;
     let ask = async |headers: &[(&str, &str)]| {
-        Answer::of(alone.send(request("GET", "/v1/responses/resp_3", headers, "")).await).await
+        TestResponse::of(alone.send(request("GET", "/v1/responses/resp_3", headers, "")).await).await
     };
     assert_eq!(ask(&[]).await.status, StatusCode::UNAUTHORIZED);
     assert_eq!(ask(&[("x-api-key", "right")]).await.status, StatusCode::NOT_FOUND);
@@ -61,13 +61,13 @@ async fn stalled_resource_stream_is_aborted() {
     let base = format!("{}/v1", upstream(Router::new().fallback(stops)).await);
     let deployment = "timeouts: { idle: 50ms }";
     let bench = Bench::with(Extra { upstream: Some(&base), deployment, ..Extra::default() }).await;
-    let answer = Answer::of(bench.send(request("GET", "/v1/responses/resp_1?stream=true", &[], "")).await).await;
+    let answer = TestResponse::of(bench.send(request("GET", "/v1/responses/resp_1?stream=true", &[], "")).await).await;
     assert_eq!((answer.status, answer.broke_off), (StatusCode::OK, true));
 }
 
 #[tokio::test]
 async fn every_kind_of_stored_resource_is_found() {
-    let [first, second] = [keeping("x_1").await, keeping("x_2").await];
+    let [first, second] = [upstream_with_resource("x_1").await, upstream_with_resource("x_2").await];
     let more = format!("  - {{ id: b, model: m, upstream: '{second}/v1', {LIMITS} }}\n");
     let base = format!("{first}/v1");
     let bench = Bench::with(Extra { upstream: Some(&base), more: &more, ..Extra::default() }).await;
@@ -83,18 +83,19 @@ async fn every_kind_of_stored_resource_is_found() {
         ("GET", "/containers/x_2/files/f/content"),
         ("POST", "/vector_stores/x_2/search"),
     ] {
-        let answer = Answer::of(bench.send(request(method, &format!("/v1{path}"), &[], "{}")).await).await;
+        let answer = TestResponse::of(bench.send(request(method, &format!("/v1{path}"), &[], "{}")).await).await;
         assert_eq!(answer.json()["asked"], format!("{method} /v1{path}"), "{path}: {}", answer.text);
     }
-    let none = Answer::of(bench.send(request("GET", "/v1/files/x_3", &[], "")).await).await;
+    let none = TestResponse::of(bench.send(request("GET", "/v1/files/x_3", &[], "")).await).await;
     assert_eq!(none.status, StatusCode::NOT_FOUND);
     // Without a valid id, the upstream would list all resources.
     for path in ["/v1/files/", "/v1/files/%20", "/v1/files/;x", "/v1/files//x_2", "/v1/conversations/?limit=5"] {
-        let list = Answer::of(bench.send(request("GET", path, &[], "")).await).await;
+        let list = TestResponse::of(bench.send(request("GET", path, &[], "")).await).await;
         assert_eq!(list.error()["code"], "unknown_url", "{path}");
     }
     // A remix generates a new video, so it must name a model to charge.
-    let remix = Answer::of(bench.send(request("POST", "/v1/videos/x_2/remix", &[], r#"{"prompt":"x"}"#)).await).await;
+    let remix =
+        TestResponse::of(bench.send(request("POST", "/v1/videos/x_2/remix", &[], r#"{"prompt":"x"}"#)).await).await;
     assert_eq!(remix.error()["code"], "unknown_url");
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
@@ -107,9 +108,9 @@ async fn new_resource_goes_to_the_only_account() {
     let same = format!("  - {{ id: b, model: n, upstream: '{base}', {LIMITS} }}\n");
     let bench = Bench::with(Extra { upstream: Some(&base), more: &same, ..Extra::default() }).await;
     for path in NEW {
-        let made = Answer::of(bench.send(request("POST", path, &[], "{}")).await).await;
+        let made = TestResponse::of(bench.send(request("POST", path, &[], "{}")).await).await;
         assert!(made.status == StatusCode::OK && made.text.contains(path), "{}", made.text);
-        let listed = Answer::of(bench.send(request("GET", path, &[], "")).await).await;
+        let listed = TestResponse::of(bench.send(request("GET", path, &[], "")).await).await;
         assert_eq!(listed.error()["code"], "unknown_url", "a list would show other callers' resources");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
@@ -120,8 +121,9 @@ async fn new_resource_needs_a_model_if_there_are_several_accounts() {
     let base = format!("{}/v1", echo().await);
     let other = format!("  - {{ id: b, model: n, upstream: '{base}', api_key: another, {LIMITS} }}\n");
     let bench = Bench::with(Extra { upstream: Some(&base), more: &other, ..Extra::default() }).await;
-    let ask =
-        async |path: &str, body: &'static str| Answer::of(bench.send(request("POST", path, &[], body)).await).await;
+    let ask = async |path: &str, body: &'static str| {
+        TestResponse::of(bench.send(request("POST", path, &[], body)).await).await
+    };
     for path in NEW {
         let refused = ask(path, "{}").await;
         assert_eq!((refused.status, &refused.error()["code"]), (StatusCode::BAD_REQUEST, &json!("several_accounts")));
@@ -145,7 +147,7 @@ async fn new_file_goes_to_the_account_of_the_callers_api() {
     let text = format!("model_list:\n{}{}", entry("openai", &format!("{base}/v1")), entry("anthropic", &base));
     let bench = Bench::of(&text).await;
     for (headers, key) in [(&[][..], "of-openai"), (&[("anthropic-version", "2023-06-01")][..], "of-anthropic")] {
-        let made = Answer::of(bench.send(request("POST", "/v1/files", headers, "{}")).await).await;
+        let made = TestResponse::of(bench.send(request("POST", "/v1/files", headers, "{}")).await).await;
         assert!(made.text.contains("/v1/files") && made.text.contains(key), "{key}: {}", made.text);
     }
 }
@@ -163,7 +165,7 @@ async fn batches_require_proxy_uncharged() {
         ("POST", "/v1/messages/batches"),
         ("GET", "/v1/messages/batches/msgbatch_1/results"),
     ] {
-        let ask = async |bench: &Bench| Answer::of(bench.send(request(method, path, &[], "{}")).await).await;
+        let ask = async |bench: &Bench| TestResponse::of(bench.send(request(method, path, &[], "{}")).await).await;
         let refused = ask(&closed).await;
         assert!(refused.status == 404 && refused.text.contains("proxy.uncharged"), "{path}: {}", refused.text);
         let answer = ask(&open).await;
@@ -186,7 +188,7 @@ async fn unmeterable_endpoints_require_proxy_uncharged() {
             "/v1/fine_tuning/jobs",
             "/v1/deployments/m/evals/eval_1/runs",
         ] {
-            let answer = Answer::of(bench.send(request("POST", path, &[], r#"{"model":"m"}"#)).await).await;
+            let answer = TestResponse::of(bench.send(request("POST", path, &[], r#"{"model":"m"}"#)).await).await;
             assert_eq!(answer.status, status, "{path}: {}", answer.text);
             assert!(status == StatusCode::OK || answer.text.contains("proxy.uncharged"), "{}", answer.text);
         }
@@ -223,7 +225,7 @@ async fn follow_up_request_reaches_the_account_with_its_resource() {
         let bench = of_accounts([upstream(Router::new().fallback(other)).await, holder]).await;
         let ask = async |more: &str| {
             let body = format!(r#"{{"model":"m","input":"x",{more}}}"#);
-            Answer::of(bench.send(request("POST", "/v1/responses", &[], body)).await).await.text
+            TestResponse::of(bench.send(request("POST", "/v1/responses", &[], body)).await).await.text
         };
         for _ in 0..6 {
             assert_eq!(ask(goes_on).await, "holder", "{refusal}");
@@ -253,7 +255,11 @@ async fn errors_from_other_accounts_do_not_hide_the_owners_response() {
         let other = upstream(Router::new().fallback(async move || (status, text))).await;
         let bench = of_accounts([other, upstream(Router::new().fallback(holder)).await]).await;
         for (path, expected) in [("/v1/responses/resp_1", "kept"), ("/v1/responses/resp_1?again", "busy")] {
-            assert_eq!(Answer::of(bench.send(request("GET", path, &[], "")).await).await.text, expected, "{text}");
+            assert_eq!(
+                TestResponse::of(bench.send(request("GET", path, &[], "")).await).await.text,
+                expected,
+                "{text}"
+            );
         }
     }
 }

@@ -21,10 +21,10 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::super::towards;
+use super::super::xds_tls_config;
 use crate::config::{Config, ConfigError};
 use crate::pod::reread::Files;
-use crate::server::downstream::connection::Door;
+use crate::server::downstream::connection::ListenerConfig;
 use crate::server::downstream::listener;
 use crate::server::downstream::tls::{self, Tls};
 use crate::server::watched_files;
@@ -107,7 +107,7 @@ impl Port {
         let at = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
         let telemetry = Arc::new(Telemetry::new());
-        let door = Door::new(Some(tls), config.proxy.bounds, telemetry);
+        let door = ListenerConfig::new(Some(tls), config.proxy.bounds, telemetry);
         let serving = tokio::spawn(listener::serve(listener, router, door, stopped));
         Self { at, certificate, files, stop, serving, folder }
     }
@@ -118,7 +118,7 @@ impl Port {
         certificate: &CertificateDer<'static>,
         protocol: &str,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        let mut config = tls::mutual(std::slice::from_ref(certificate), None).unwrap();
+        let mut config = tls::client_config(std::slice::from_ref(certificate), None).unwrap();
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         let io = TcpStream::connect(self.at).await.unwrap();
         TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("localhost").unwrap(), io).await
@@ -272,7 +272,7 @@ async fn reloaded_certificate_applies_to_new_connections_unless_invalid() {
     let (chain, key, certificate) = made();
     port.folder.swap("second", &[("chain", &chain), ("key", &key)]);
     assert!(port.connect(&certificate, "h2").await.is_err(), "the files have not been reloaded yet");
-    port.files.look();
+    port.files.reload_blocking();
     assert!(port.connect(&certificate, "h2").await.is_ok());
     assert!(port.connect(&port.certificate, "h2").await.is_err());
     assert_eq!(old.send_request(asked(&hello(), &[])).await.unwrap().status(), StatusCode::OK);
@@ -287,7 +287,7 @@ async fn reloaded_certificate_applies_to_new_connections_unless_invalid() {
     .enumerate()
     {
         port.folder.swap(&format!("broken-{i}"), files);
-        port.files.look();
+        port.files.reload_blocking();
         assert!(port.connect(&certificate, "h2").await.is_ok(), "{i}");
     }
 }
@@ -309,15 +309,15 @@ async fn api_keys_reload_and_an_empty_file_is_rejected() {
     };
     assert!(accepts("one") && !accepts("two"));
     folder.swap("1", &[("credentials", "two\n")]);
-    files.look();
+    files.reload_blocking();
     assert!(accepts("two") && !accepts("one"));
     for (i, broken) in [&[("credentials", "")][..], &[("credentials", "\n# none\n")], &[]].iter().enumerate() {
         folder.swap(&format!("broken-{i}"), broken);
-        files.look();
+        files.reload_blocking();
         assert!(accepts("two") && !credentials.is_empty(), "{broken:?}");
     }
     folder.swap("2", &[("credentials", "three\r\n")]);
-    files.look();
+    files.reload_blocking();
     assert!(accepts("three") && !accepts("two") && accepts("fixed"));
 }
 
@@ -431,14 +431,14 @@ async fn rate_limit_service_and_control_plane_use_mutual_tls() {
         Some(text)
     };
     let rls = parse("rls: {}", "test.yaml", &variable, &Flags::default()).unwrap().rls.unwrap();
-    let (xds, secured) = (rls.xds.unwrap(), rls.secured.unwrap());
+    let (xds, secured) = (rls.xds.unwrap(), rls.grpc_tls.unwrap());
     assert_eq!((xds.server.to_string(), &*xds.node), ("https://envoy-gateway:18001/".into(), "envoy-ratelimit"));
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
-    let tls = Some(Arc::new(Tls::asking(secured.tls.certified, secured.authorities).unwrap()));
+    let tls = Some(Arc::new(Tls::with_client_auth(secured.tls.certified, secured.authorities).unwrap()));
     let (_stop, stopped) = watch::channel(false);
-    let door = Door::new(tls, crate::config::Bounds::default(), Arc::new(Telemetry::new()));
+    let door = ListenerConfig::new(tls, crate::config::Bounds::default(), Arc::new(Telemetry::new()));
     let router = Router::new().fallback(|| async { "answered" });
     tokio::spawn(listener::serve(listener, router, door, stopped));
     let ask = async |mut config: rustls::ClientConfig| {
@@ -454,10 +454,13 @@ async fn rate_limit_service_and_control_plane_use_mutual_tls() {
     let states = crate::telemetry::ReloadStates::default();
     let state = states.add();
     let missing = super::super::Xds { authority: Some(folder.path("missing.crt").into()), ..xds.clone() };
-    assert!(towards(&missing, &state).is_err());
+    assert!(xds_tls_config(&missing, &state).is_err());
     assert!(states.summary().unwrap().contains("missing.crt cannot be read"));
-    assert_eq!(ask(towards(&xds, &state).unwrap()).await.unwrap(), 200);
+    assert_eq!(ask(xds_tls_config(&xds, &state).unwrap()).await.unwrap(), 200);
     assert_eq!(states.summary(), None);
     let nobody = super::super::Xds { pair: None, ..xds };
-    assert!(ask(towards(&nobody, &state).unwrap()).await.is_err(), "a client without a certificate was accepted");
+    assert!(
+        ask(xds_tls_config(&nobody, &state).unwrap()).await.is_err(),
+        "a client without a certificate was accepted"
+    );
 }

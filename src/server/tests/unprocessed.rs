@@ -27,13 +27,13 @@ fn refused_stream(stream: [u8; 4]) -> Vec<u8> {
 }
 
 /// An HTTP/2 upstream that refuses every request without processing it.
-struct Unwilling {
+struct RefusingUpstream {
     base: String,
     asked: Arc<AtomicUsize>,
     folder: Folder,
 }
 
-impl Unwilling {
+impl RefusingUpstream {
     async fn new(refuse: fn([u8; 4]) -> Vec<u8>) -> Self {
         let (folder, config, _) = certified();
         let tls = Arc::new(Tls::new(config.proxy.tls.unwrap().certified).unwrap());
@@ -85,7 +85,7 @@ async fn refuse_all(
 #[tokio::test]
 async fn unprocessed_request_fails_over_without_charge() {
     for refuse in [refused_stream, |_| GOAWAY.to_vec()] {
-        let unwilling = Unwilling::new(refuse).await;
+        let unwilling = RefusingUpstream::new(refuse).await;
         let bench = unwilling.bench(&more(&[""])).await;
         for _ in 0..4 {
             let answer = bench.chat(hello(), &[]).await;
@@ -100,7 +100,7 @@ async fn unprocessed_request_fails_over_without_charge() {
 #[tokio::test]
 async fn sole_deployment_is_retried_once_before_failing() {
     for refuse in [refused_stream, |_| GOAWAY.to_vec()] {
-        let unwilling = Unwilling::new(refuse).await;
+        let unwilling = RefusingUpstream::new(refuse).await;
         let bench = unwilling.bench("").await;
         let answer = bench.chat(hello(), &[]).await;
         assert_eq!((answer.status, &answer.error()["code"]), (StatusCode::BAD_GATEWAY, &json!("upstream_cut")));

@@ -118,7 +118,7 @@ async fn full_deployment_overflows_to_the_next() {
 #[tokio::test]
 async fn model_list_matches_the_configuration() {
     let bench = Bench::new().await;
-    let answer = Answer::of(bench.send(request("GET", "/v1/models", &[], "")).await).await;
+    let answer = TestResponse::of(bench.send(request("GET", "/v1/models", &[], "")).await).await;
     assert_eq!(answer.json()["data"][0]["id"], "m");
     assert_eq!(answer.json()["object"], "list");
 }

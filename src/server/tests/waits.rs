@@ -24,8 +24,8 @@ async fn full(more: &str) -> (Bench, Response<Body>) {
 async fn request_waits_for_a_sufficient_refund() {
     let (bench, first) = full("").await;
     // `biased` polls in order, so the second request starts waiting before the first response is read.
-    let (second, first) = tokio::join!(biased; bench.send(capped(100)), Answer::of(first));
-    let second = Answer::of(second).await;
+    let (second, first) = tokio::join!(biased; bench.send(capped(100)), TestResponse::of(first));
+    let second = TestResponse::of(second).await;
     assert_eq!([first.status, second.status], [StatusCode::OK; 2]);
     assert!(second.header("x-quotum-wait-ms").is_some(), "{:?}", second.headers);
     assert_eq!(bench.tokens(), 2 * 20, "each request uses 10 prompt and 10 output tokens");
@@ -34,17 +34,17 @@ async fn request_waits_for_a_sufficient_refund() {
 #[tokio::test]
 async fn request_that_refunds_cannot_satisfy_is_rejected_immediately() {
     let (bench, first) = full("").await;
-    let refused = Answer::of(bench.send(capped(970)).await).await;
+    let refused = TestResponse::of(bench.send(capped(970)).await).await;
     assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS, "{}", refused.text);
-    assert_eq!((refused.header("x-quotum-wait-ms"), Answer::of(first).await.status), (None, StatusCode::OK));
+    assert_eq!((refused.header("x-quotum-wait-ms"), TestResponse::of(first).await.status), (None, StatusCode::OK));
 }
 
 #[tokio::test]
 async fn waiting_request_is_not_sent_if_a_pause_starts() {
     let (bench, first) = full("").await;
     let pauses = async {
-        bench.limiter.handle("a").unwrap().pause(Still.now().plus(std::time::Duration::from_secs(10)));
-        Answer::of(first).await
+        bench.limiter.handle("a").unwrap().pause(FixedClock.now().plus(std::time::Duration::from_secs(10)));
+        TestResponse::of(first).await
     };
     let (second, _) = tokio::join!(biased; bench.send(capped(700)), pauses);
     assert!(second.headers().contains_key("x-quotum-wait-ms"));
@@ -56,7 +56,7 @@ async fn token_counting_bypasses_the_wait_queue() {
     let (bench, first) = full("").await;
     let counts = async {
         assert!(bench.limiter.handle("a").unwrap().try_acquire(Claim::NOTHING).is_ok());
-        Answer::of(first).await
+        TestResponse::of(first).await
     };
     let (second, _) = tokio::join!(biased; bench.send(capped(700)), counts);
     assert_eq!(second.status(), StatusCode::OK);
@@ -67,7 +67,7 @@ async fn request_waits_only_if_no_other_deployment_admits_it() {
     let other =
         "  - { id: b, model: m, order: 2, upstream: 'STUB/v1', limits: [{ unit: tokens, amount: 1000, window: 60s }] }";
     let (bench, _first) = full(other).await;
-    let second = Answer::of(bench.send(capped(100)).await).await;
+    let second = TestResponse::of(bench.send(capped(100)).await).await;
     assert_eq!((second.status, second.header("x-quotum-wait-ms")), (StatusCode::OK, None));
     assert_eq!(bench.limiter.handle("b").unwrap().standings()[0].used, 20);
 }
@@ -80,17 +80,17 @@ async fn request_waits_at_the_deployment_that_will_have_capacity() {
         bench.limiter.with_ledger(|ledger, _| ledger.drive());
         bench.limiter.handle(used_up).unwrap().try_acquire(Claim::tokens(1_000)).unwrap().start();
         let first = bench.send(capped(900)).await;
-        let (second, _) = tokio::join!(biased; bench.send(capped(700)), Answer::of(first));
+        let (second, _) = tokio::join!(biased; bench.send(capped(700)), TestResponse::of(first));
         assert_eq!(second.status(), StatusCode::OK, "{used_up}");
     }
 }
 
 #[derive(Clone, Default)]
-struct Hand(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
-        Timestamp::from_unix_ms(Still.now().unix_ms() + self.0.load(Ordering::Relaxed))
+        Timestamp::from_unix_ms(FixedClock.now().unix_ms() + self.0.load(Ordering::Relaxed))
     }
 }
 
@@ -102,7 +102,7 @@ fn small_clock_ahead_makes_a_new_window_usable_earlier() {
     for (variable, fits) in [(None, false), (Some("0s"), true), (Some("10ms"), true), (Some("20ms"), false)] {
         let env = |name: &str| (name == "QUOTUM_CLOCK_AHEAD").then(|| variable.map(str::to_owned)).flatten();
         let config = parse(text, "test.yaml", &env, &Flags::default()).unwrap();
-        let clock = Hand::default();
+        let clock = ManualClock::default();
         let limiter = crate::server::limits(&config).clock(clock.clone()).build().unwrap();
         let handle = limiter.handle("a").unwrap();
         handle.try_acquire(Claim::tokens(100)).unwrap().start();
@@ -113,7 +113,7 @@ fn small_clock_ahead_makes_a_new_window_usable_earlier() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_standalone_pod_still_counts_uncovered_usage() {
-    let clock = Hand::default();
+    let clock = ManualClock::default();
     let limits = Limiter::builder().deployment("a", [crate::Quota::tokens(100).per_minute()]);
     let limiter = limits.clock(clock.clone()).build().unwrap();
     limiter.handle("a").unwrap().try_acquire(Claim::tokens(10)).unwrap().settle(130);

@@ -33,9 +33,9 @@ async fn a_name_is_served_by_the_most_specific_pattern() {
         assert_eq!(asked(&bench, model).await, (200, Some(upstream.to_owned())), "{model}");
     }
     assert_eq!(asked(&bench, "unheard").await.0, 404);
-    let found = Answer::of(bench.send(request("GET", "/v1/models/openai/o3", &[], "")).await).await;
+    let found = TestResponse::of(bench.send(request("GET", "/v1/models/openai/o3", &[], "")).await).await;
     assert_eq!(found.json()["id"], "openai/o3");
-    let listed = Answer::of(bench.send(request("GET", "/v1/models", &[], "")).await).await.text;
+    let listed = TestResponse::of(bench.send(request("GET", "/v1/models", &[], "")).await).await.text;
     assert!(listed.contains("openai/*") && listed.contains("openai/one"), "{listed}");
 }
 

@@ -94,19 +94,19 @@ impl Upstream {
     }
 
     /// Returns whether both upstreams use the same provider account at the same URL.
-    pub(crate) fn is_as(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_account(&self, other: &Self) -> bool {
         // Compare the account-level URLs, because one account may also have a separate base URL for each model.
-        let own = self.base(OF_ACCOUNTS[0]);
-        let others = other.base(OF_ACCOUNTS[0]);
+        let own = self.base(ACCOUNT_LEVEL_PATHS[0]);
+        let others = other.base(ACCOUNT_LEVEL_PATHS[0]);
         (own, &self.api_key) == (others, &other.api_key)
             && self.configured.access.has_same_identity(&other.configured.access)
     }
 
     /// Returns the upstream's API family, inferred from its configured provider or host.
     pub(crate) fn family(&self) -> Family {
-        let is_said = self.configured.access.provider.as_deref() == Some("anthropic");
-        let is_there = self.configured.upstream.host().is_some_and(|host| host.ends_with("anthropic.com"));
-        if is_said || is_there { Family::Anthropic } else { Family::OpenAi }
+        let is_configured = self.configured.access.provider.as_deref() == Some("anthropic");
+        let is_anthropic_host = self.configured.upstream.host().is_some_and(|host| host.ends_with("anthropic.com"));
+        if is_configured || is_anthropic_host { Family::Anthropic } else { Family::OpenAi }
     }
 
     /// Returns the idle timeout for response bodies.
@@ -119,12 +119,12 @@ impl Upstream {
     /// # Errors
     /// Why the request cannot be sent. Nothing was written.
     pub(super) async fn prepare(&self, to: Target<'_>, headers: &HeaderMap, body: Bytes) -> Result<Prepared, Failure> {
-        let body = self.beside_deployment(to.path, self.configured.access.completed(to.path, body));
+        let body = self.with_azure_deployment(to.path, self.configured.access.with_defaults(to.path, body));
         let (path, query, body) = match self.on_vertex(to.path, &body) {
             Some((path, body)) => (Cow::from(path), None, body),
             None => (Cow::from(to.path), to.query, body),
         };
-        let body = Payload::from(to.bulk.pieces(body));
+        let body = Payload::from(to.bulk.chunks(body));
         let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
         *request.uri_mut() =
@@ -177,14 +177,14 @@ impl Upstream {
     /// Rewrites the path and body for Claude on Vertex AI, which has its own format. Returns `None` for other
     /// upstreams.
     fn on_vertex(&self, path: &str, body: &Bytes) -> Option<(String, Bytes)> {
-        let is_there = self.configured.upstream.path().ends_with(CLAUDE_ON_VERTEX);
-        is_there.then(|| vertex::adapted(path, body)).flatten()
+        let is_vertex = self.configured.upstream.path().ends_with(CLAUDE_ON_VERTEX);
+        is_vertex.then(|| vertex::adapted(path, body)).flatten()
     }
 
     /// Sets the body's `model` to the Azure deployment name for account-level endpoints, whose URL does not contain
     /// that name.
-    fn beside_deployment(&self, path: &str, body: Bytes) -> Bytes {
-        let name = self.configured.access.deployment.as_ref().filter(|_| is_of_account(path));
+    fn with_azure_deployment(&self, path: &str, body: Bytes) -> Bytes {
+        let name = self.configured.access.deployment.as_ref().filter(|_| is_account_level(path));
         let name = name.filter(|_| field(&body, "model").is_some());
         name.and_then(|name| with_model(&body, name)).unwrap_or(body)
     }
@@ -198,7 +198,12 @@ impl Upstream {
 
     /// Returns the base URL for a path. Azure has a separate one for account-level endpoints such as `/responses`.
     fn base(&self, path: &str) -> &Uri {
-        self.configured.access.responses.as_ref().filter(|_| is_of_account(path)).unwrap_or(&self.configured.upstream)
+        self.configured
+            .access
+            .responses
+            .as_ref()
+            .filter(|_| is_account_level(path))
+            .unwrap_or(&self.configured.upstream)
     }
 
     fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
@@ -269,11 +274,11 @@ fn without_version(query: &str) -> Cow<'_, str> {
 }
 
 /// Azure endpoints that belong to the account rather than to one deployment.
-const OF_ACCOUNTS: [&str; 8] =
+const ACCOUNT_LEVEL_PATHS: [&str; 8] =
     ["/responses", "/batches", "/containers", "/conversations", "/files", "/uploads", "/vector_stores", "/videos"];
 
-fn is_of_account(path: &str) -> bool {
-    let mut rests = OF_ACCOUNTS.iter().filter_map(|kept| path.strip_prefix(kept));
+fn is_account_level(path: &str) -> bool {
+    let mut rests = ACCOUNT_LEVEL_PATHS.iter().filter_map(|kept| path.strip_prefix(kept));
     rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 

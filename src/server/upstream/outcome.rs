@@ -21,10 +21,10 @@ use crate::config::Deployment;
 use crate::telemetry::{FailingUpstream, Telemetry};
 
 /// Number of consecutive failures after which a deployment counts as failing. Any upstream has one or two occasionally.
-const IN_A_ROW: u32 = 5;
+const FAILURE_THRESHOLD: u32 = 5;
 
 /// Minimum interval between two log messages that a deployment is failing.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The outcome of an upstream request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl Outcome {
         match self {
             // A request's content cannot cause these, so one is enough.
             Self::Unreachable | Self::Denied => 1,
-            _ => IN_A_ROW,
+            _ => FAILURE_THRESHOLD,
         }
     }
 }
@@ -110,36 +110,36 @@ impl From<&Failure> for Outcome {
 
 /// Tracks one deployment's consecutive failures.
 #[derive(Debug, Default)]
-struct Trouble {
+struct FailureStreak {
     in_a_row: u32,
     /// When the deployment was marked as failing.
     failing: Option<Instant>,
     /// When the deployment was last logged as failing.
-    said: Option<Instant>,
+    last_logged: Option<Instant>,
 }
 
 /// A change in a deployment's health that should be logged.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
+enum HealthChange {
     /// It is failing, after this many consecutive failures.
-    Fails(u32),
+    Failing(u32),
     /// It has recovered, after failing for this long.
-    Works(Duration),
+    Recovered(Duration),
 }
 
-impl Trouble {
-    fn note(&mut self, is_bad: bool, enough: u32, now: Instant) -> Option<News> {
+impl FailureStreak {
+    fn record(&mut self, is_bad: bool, enough: u32, now: Instant) -> Option<HealthChange> {
         if !is_bad {
             self.in_a_row = 0;
-            return self.failing.take().map(|since| News::Works(now.duration_since(since)));
+            return self.failing.take().map(|since| HealthChange::Recovered(now.duration_since(since)));
         }
         self.in_a_row = self.in_a_row.saturating_add(1);
-        let quiet = self.said.is_some_and(|said| now.duration_since(said) < QUIET);
+        let quiet = self.last_logged.is_some_and(|said| now.duration_since(said) < LOG_INTERVAL);
         if self.in_a_row < enough || self.failing.is_some() || quiet {
             return None;
         }
-        (self.failing, self.said) = (Some(now), Some(now));
-        Some(News::Fails(self.in_a_row))
+        (self.failing, self.last_logged) = (Some(now), Some(now));
+        Some(HealthChange::Failing(self.in_a_row))
     }
 }
 
@@ -155,7 +155,7 @@ pub(in crate::server) struct Outcomes {
 struct Record {
     /// The cached success counter, because looking it up by its labels is slow.
     successes: Option<Counter>,
-    trouble: Trouble,
+    streak: FailureStreak,
 }
 
 impl Outcomes {
@@ -164,8 +164,8 @@ impl Outcomes {
     }
 
     /// Counts a request if it failed. A successful one is counted when its [body](Self::watched) ends.
-    pub(in crate::server) fn begun<B>(&self, deployment: &str, sent: &Result<Response<B>, Failure>) {
-        let outcome = sent.as_ref().map_or_else(Outcome::from, |answer| Outcome::of(answer.status()));
+    pub(in crate::server) fn record_start<B>(&self, deployment: &str, sent: &Result<Response<B>, Failure>) {
+        let outcome = sent.as_ref().map_or_else(Outcome::from, |response| Outcome::of(response.status()));
         if outcome == Outcome::Ok {
             return;
         }
@@ -174,44 +174,44 @@ impl Outcomes {
             Err(Failure::Slow) => Some("timeout: no response in time"),
             _ => None,
         };
-        self.note(deployment, outcome, sent.as_ref().ok().map(|answer| answer.status().as_u16()), why);
+        self.record(deployment, outcome, sent.as_ref().ok().map(|response| response.status().as_u16()), why);
     }
 
     /// Wraps a successful response so that its outcome is counted when its body ends. Others are returned unchanged.
     pub(in crate::server) fn watched<B>(
         self: &Arc<Self>,
         deployment: &Arc<Deployment>,
-        answer: Response<B>,
+        response: Response<B>,
     ) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin + Send + 'static,
     {
-        if !answer.status().is_success() {
-            return answer.map(Body::new);
+        if !response.status().is_success() {
+            return response.map(Body::new);
         }
         let outcomes = self.clone();
         let deployment = Arc::clone(deployment);
-        answer.map(|body| Body::new(Watched { body, deployment, outcomes, outcome: Outcome::Ok }))
+        response.map(|body| Body::new(Watched { body, deployment, outcomes, outcome: Outcome::Ok }))
     }
 
-    fn note(&self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
+    fn record(&self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
         if outcome != Outcome::Ok {
             self.telemetry.answered(deployment, outcome.name());
         }
         let Some(is_bad) = outcome.is_bad() else { return };
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
-        let Record { successes, trouble } = match records.get_mut(deployment) {
+        let Record { successes, streak } = match records.get_mut(deployment) {
             Some(record) => record,
             None => records.entry(deployment.to_owned()).or_default(),
         };
         if !is_bad {
-            successes.get_or_insert_with(|| self.telemetry.answers(deployment, outcome.name())).inc();
-            if trouble.in_a_row == 0 {
+            successes.get_or_insert_with(|| self.telemetry.response_counter(deployment, outcome.name())).inc();
+            if streak.in_a_row == 0 {
                 return;
             }
         }
-        let news = trouble.note(is_bad, outcome.in_a_row(), Instant::now());
-        let in_a_row = trouble.in_a_row;
+        let change = streak.record(is_bad, outcome.in_a_row(), Instant::now());
+        let in_a_row = streak.in_a_row;
         drop(records);
         if is_bad {
             self.telemetry.failing().insert(FailingUpstream {
@@ -225,8 +225,8 @@ impl Outcomes {
         } else {
             self.telemetry.failing().remove(deployment);
         }
-        match news {
-            Some(News::Fails(in_a_row)) => {
+        match change {
+            Some(HealthChange::Failing(in_a_row)) => {
                 let outcome = outcome.name();
                 let reason = why.map(|why| format!(": {why}")).unwrap_or_default();
                 tracing::warn!(
@@ -240,7 +240,7 @@ impl Outcomes {
                      {outcome}{reason}"
                 );
             }
-            Some(News::Works(after)) => {
+            Some(HealthChange::Recovered(after)) => {
                 let seconds = after.as_secs();
                 tracing::info!(
                     event = "upstream_works",
@@ -290,7 +290,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Watched<B> {
 
 impl<B> Drop for Watched<B> {
     fn drop(&mut self) {
-        self.outcomes.note(&self.deployment.id, self.outcome, None, None);
+        self.outcomes.record(&self.deployment.id, self.outcome, None, None);
     }
 }
 
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn failing_is_logged_after_five_failures_at_most_once_a_minute() {
-        let (mut trouble, start) = (Trouble::default(), Instant::now());
+        let (mut streak, start) = (FailureStreak::default(), Instant::now());
         let mut said = Vec::new();
         // Four failures and a success, then five failures and a success every second for two minutes.
         let outcomes =
@@ -332,10 +332,13 @@ mod tests {
         for (i, is_bad) in outcomes.enumerate() {
             let ms = i as u64 * 1_000 / 6;
             said.extend(
-                trouble.note(is_bad, IN_A_ROW, start + Duration::from_millis(ms)).map(|news| (ms / 1_000, news)),
+                streak
+                    .record(is_bad, FAILURE_THRESHOLD, start + Duration::from_millis(ms))
+                    .map(|change| (ms / 1_000, change)),
             );
         }
-        let said: Vec<_> = said.iter().map(|(second, news)| (*second, matches!(news, News::Fails(5)))).collect();
+        let said: Vec<_> =
+            said.iter().map(|(second, change)| (*second, matches!(change, HealthChange::Failing(5)))).collect();
         assert_eq!(said, [(1, true), (1, false), (61, true), (61, false)]);
     }
 }

@@ -28,93 +28,93 @@ const OF_ANOTHER_ACCOUNT: [&str; 5] = [
 
 /// A recognised cause of an upstream error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::server) enum Why {
+pub(in crate::server) enum RejectionCause {
     /// The upstream may not support `stream_options`.
     StreamOptions,
     /// The request refers to a resource that is stored in another account.
-    KeptElsewhere,
+    InOtherAccount,
     /// The request is larger than the upstream's whole rate limit. Groq reports this with 413.
-    OverItsLimit,
+    ExceedsUpstreamLimit,
 }
 
-impl Why {
+impl RejectionCause {
     /// Returns whether an error body with this status may contain a recognised cause.
-    pub(in crate::server) fn may_be_told(status: StatusCode) -> bool {
+    pub(in crate::server) fn may_have_cause(status: StatusCode) -> bool {
         matches!(status.as_u16(), 400 | 404 | 413 | 422)
     }
 
     /// Finds the cause in an error body. `path` is the request's path without its prefix.
     pub(in crate::server) fn of(status: StatusCode, text: &str, path: &str, call: &Call) -> Option<Self> {
-        let says = |words: &[&str]| words.iter().any(|word| text.contains(word));
+        let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
         let continues = || call.has("previous_response_id") || call.has("conversation");
         // In other requests the caller added the field itself, so an error about it reveals nothing about the upstream.
         let needs_options = || path.ends_with("/completions") && call.streams() && call.asks_only_for_usage();
         match status.as_u16() {
-            400 | 404 if path.starts_with("/responses") && says(&OF_ANOTHER_ACCOUNT) => Some(Self::KeptElsewhere),
-            404 if continues() => Some(Self::KeptElsewhere),
-            400 | 422 if says(&["stream_options", "include_usage"]) && needs_options() => Some(Self::StreamOptions),
-            413 if says(&["rate_limit_exceeded"]) => Some(Self::OverItsLimit),
+            400 | 404 if path.starts_with("/responses") && mentions(&OF_ANOTHER_ACCOUNT) => Some(Self::InOtherAccount),
+            404 if continues() => Some(Self::InOtherAccount),
+            400 | 422 if mentions(&["stream_options", "include_usage"]) && needs_options() => Some(Self::StreamOptions),
+            413 if mentions(&["rate_limit_exceeded"]) => Some(Self::ExceedsUpstreamLimit),
             _ => None,
         }
     }
 }
 
 /// An upstream response body whose first bytes may have been buffered for inspection.
-pub(in crate::server) struct Seen {
-    begun: Option<Bytes>,
+pub(in crate::server) struct PeekedBody {
+    prefix: Option<Bytes>,
     rest: ResponseBody,
 }
 
-impl HttpBody for Seen {
+impl HttpBody for PeekedBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match self.begun.take() {
-            Some(begun) => Poll::Ready(Some(Ok(Frame::data(begun)))),
+        match self.prefix.take() {
+            Some(prefix) => Poll::Ready(Some(Ok(Frame::data(prefix)))),
             None => Pin::new(&mut self.rest).poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.begun.is_none() && self.rest.is_end_stream()
+        self.prefix.is_none() && self.rest.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         let rest = self.rest.size_hint();
-        let begun = self.begun.as_ref().map_or(0, |begun| begun.len() as u64);
-        rest.exact().map_or_else(SizeHint::new, |rest| SizeHint::with_exact(begun + rest))
+        let prefix = self.prefix.as_ref().map_or(0, |prefix| prefix.len() as u64);
+        rest.exact().map_or_else(SizeHint::new, |rest| SizeHint::with_exact(prefix + rest))
     }
 }
 
 /// Approximate maximum number of bytes of an error body that are inspected.
-const MAX_REFUSAL: usize = 256 << 10;
+const MAX_INSPECTED: usize = 256 << 10;
 
 /// Wraps a response without buffering any of its body.
-pub(in crate::server) fn unread(answer: Response<ResponseBody>) -> Response<Seen> {
-    answer.map(|rest| Seen { begun: None, rest })
+pub(in crate::server) fn unread(response: Response<ResponseBody>) -> Response<PeekedBody> {
+    response.map(|rest| PeekedBody { prefix: None, rest })
 }
 
 /// Buffers an error body, or the start of a long one. Returns the intact response and the buffered text.
 pub(in crate::server) async fn read(
-    answer: Response<ResponseBody>,
+    response: Response<ResponseBody>,
     within: Duration,
-) -> (Result<Response<Seen>, Failure>, String) {
-    let (head, mut rest) = answer.into_parts();
-    let mut begun = BytesMut::new();
+) -> (Result<Response<PeekedBody>, Failure>, String) {
+    let (head, mut rest) = response.into_parts();
+    let mut prefix = BytesMut::new();
     let reading = async {
-        while begun.len() < MAX_REFUSAL
+        while prefix.len() < MAX_INSPECTED
             && let Some(frame) = rest.frame().await
         {
-            begun.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            prefix.extend_from_slice(&frame?.into_data().unwrap_or_default());
         }
         Ok::<_, BoxError>(())
     };
     match tokio::time::timeout(within, reading).await {
         Ok(Ok(())) => {
-            let text = String::from_utf8_lossy(&begun).into_owned();
-            let begun = Some(begun.freeze()).filter(|begun| !begun.is_empty());
-            (Ok(Response::from_parts(head, Seen { begun, rest })), text)
+            let text = String::from_utf8_lossy(&prefix).into_owned();
+            let prefix = Some(prefix.freeze()).filter(|prefix| !prefix.is_empty());
+            (Ok(Response::from_parts(head, PeekedBody { prefix, rest })), text)
         }
         _ => (Err(Failure::Broken("the error response was cut short".into())), String::new()),
     }

@@ -23,14 +23,14 @@ const PREFIXES: [&str; 2] = ["x-ratelimit-", "anthropic-ratelimit-"];
 ///
 /// Uses `retry-after-ms` or `retry-after`, or else the reset time of the exhausted limits. Without any of these there
 /// is no pause, because the upstream may have rejected just one request for its size.
-pub(in crate::server) fn of<B>(answer: &Response<B>) -> Option<Duration> {
+pub(in crate::server) fn of<B>(response: &Response<B>) -> Option<Duration> {
     // 529 is Anthropic's "overloaded".
-    let refuses = matches!(answer.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
-        || answer.status().as_u16() == 529;
-    if !refuses {
+    let is_overloaded = matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+        || response.status().as_u16() == 529;
+    if !is_overloaded {
         return None;
     }
-    let headers = answer.headers();
+    let headers = response.headers();
     let now = now(headers);
     let pause = retry_after(headers, now).or_else(|| reset(headers, now));
     pause.filter(|pause| !pause.is_zero())

@@ -61,16 +61,17 @@ pub(in crate::server) fn sign_for<B>(
     let query = query.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&");
     let path = utf8_percent_encode(uri.path(), PATH);
     let content = hex(body_digest);
-    let whole = format!("{}\n{path}\n{query}\n{lines}\n{names}\n{content}", request.method());
-    let whole = hex(digest::digest(&digest::SHA256, whole.as_bytes()).as_ref());
+    let canonical_request = format!("{}\n{path}\n{query}\n{lines}\n{names}\n{content}", request.method());
+    let canonical_request = hex(digest::digest(&digest::SHA256, canonical_request.as_bytes()).as_ref());
     let mut key = format!("AWS4{}", keys.secret.reveal()).into_bytes();
     for part in scope.split('/') {
         key = mac(&key, part);
     }
-    let signature = hex(&mac(&key, &format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{whole}")));
+    let signature = hex(&mac(&key, &format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{canonical_request}")));
     let id = &keys.id;
-    let said = format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
-    let mut authorization = HeaderValue::from_str(&said).ok()?;
+    let header_value =
+        format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
+    let mut authorization = HeaderValue::from_str(&header_value).ok()?;
     authorization.set_sensitive(true);
     let session = keys.session.as_ref().map(|session| HeaderValue::from_str(session.reveal())).transpose().ok()?;
     let headers = request.headers_mut();

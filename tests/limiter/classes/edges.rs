@@ -9,7 +9,7 @@ use std::time::Duration;
 use quotum::ledger::Zone;
 use quotum::{Claim, Denied, Limiter, Permit, Quota};
 
-use super::load::{Load, START, fleet, known, take};
+use super::load::{Load, START, fleet, take, with_prior_demand};
 use crate::fleet::{DEPLOYMENT, WakeCount, poll};
 
 const MINUTE: u64 = 60_000;
@@ -21,7 +21,7 @@ fn pass(load: &mut Load, seconds: u64) {
 
 #[test]
 fn class_share_decays_only_with_time_when_usage_is_unknown() {
-    let mut load = known(3, 90_000);
+    let mut load = with_prior_demand(3, 90_000);
     let pods = 0..load.fleet.pods.len();
     load.fleet.cut.extend(pods.clone().flat_map(|one| pods.clone().map(move |other| (one, other))));
     // Class `b` sends all its traffic to the first pod, and the other pods never learn of it.
@@ -39,14 +39,14 @@ fn class_share_decays_only_with_time_when_usage_is_unknown() {
 
 #[test]
 fn large_request_gathers_its_class_share_from_more_than_16_pods() {
-    let mut load = known(20, 20_000);
+    let mut load = with_prior_demand(20, 20_000);
     for pod in 0..20 {
         take(&load, pod, "a", 10);
     }
     let b = load.fleet.pods[0].handle.class("b").expect("configured");
     let wakes = Arc::new(WakeCount::default());
     // Each pod holds 500 tokens for class `b`.
-    let mut large = b.acquire(Claim::tokens(9_000)).at_last();
+    let mut large = b.acquire(Claim::tokens(9_000)).wait_for_refunds();
     let mut trips = 0;
     while poll(&mut large, &wakes).is_pending() {
         assert!(trips < 8, "the 19 peers hold enough rights, but did not transfer them in time");
@@ -60,23 +60,24 @@ fn large_request_gathers_its_class_share_from_more_than_16_pods() {
     println!("{trips} round trips");
 }
 
-type Asking = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
+type PendingAcquire = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
 
 /// Creates `count` requests of 100 tokens each for a class at the first pod.
-fn requests(load: &Load, class: &str, count: usize) -> Vec<Asking> {
+fn requests(load: &Load, class: &str, count: usize) -> Vec<PendingAcquire> {
     let handle = load.fleet.pods[0].handle.class(class).expect("configured");
-    let ask = |_| {
+    let request = |_| {
         let handle = handle.clone();
-        let asking = async move { handle.acquire(Claim::tokens(100)).at_last().await.map(Permit::into_owned) };
-        Box::pin(asking) as Asking
+        let pending =
+            async move { handle.acquire(Claim::tokens(100)).wait_for_refunds().await.map(Permit::into_owned) };
+        Box::pin(pending) as PendingAcquire
     };
-    (0..count).map(ask).collect()
+    (0..count).map(request).collect()
 }
 
 /// Polls the requests and returns how many were admitted, were rejected, and are still waiting.
-fn look(asking: &mut Vec<Asking>, wakes: &Arc<WakeCount>) -> [usize; 3] {
+fn poll_all(pending: &mut Vec<PendingAcquire>, wakes: &Arc<WakeCount>) -> [usize; 3] {
     let mut seen = [0; 3];
-    asking.retain_mut(|asking| match poll(asking, wakes) {
+    pending.retain_mut(|pending| match poll(pending, wakes) {
         Poll::Ready(Ok(mut permit)) => {
             permit.start();
             seen[0] += 1;
@@ -100,11 +101,11 @@ fn a_window_that_starts_with_full_queues_serves_both_classes() {
     pass(&mut load, 58);
     let wakes = Arc::new(WakeCount::default());
     let [mut a, mut b] = [requests(&load, "a", 40), requests(&load, "b", 40)];
-    let [first, second] = [look(&mut a, &wakes), look(&mut b, &wakes)];
+    let [first, second] = [poll_all(&mut a, &wakes), poll_all(&mut b, &wakes)];
     assert_eq!([first[0], second[0]], [0, 0], "the window is used up");
     assert!(first[2] >= 4 && second[2] >= 4, "{first:?} {second:?}: requests should wait for the next window");
     pass(&mut load, 3);
-    let [first, second] = [look(&mut a, &wakes), look(&mut b, &wakes)];
+    let [first, second] = [poll_all(&mut a, &wakes), poll_all(&mut b, &wakes)];
     println!("admitted, rejected, waiting: {first:?} {second:?}");
     assert!((4..=6).contains(&first[0]) && (4..=6).contains(&second[0]), "{first:?} {second:?}");
 }
@@ -115,10 +116,10 @@ fn request_waits_for_the_next_window_only_if_its_deadline_is_after_the_start() {
         let mut load = waiting(Duration::from_millis(wait_ms));
         pass(&mut load, 58);
         let wakes = Arc::new(WakeCount::default());
-        let mut asking = requests(&load, "a", 1);
-        assert_eq!(look(&mut asking, &wakes), [0, 1 - waits, waits], "wait of {wait_ms} ms");
+        let mut pending = requests(&load, "a", 1);
+        assert_eq!(poll_all(&mut pending, &wakes), [0, 1 - waits, waits], "wait of {wait_ms} ms");
         pass(&mut load, 2);
-        assert_eq!(look(&mut asking, &wakes), [waits, 0, 0]);
+        assert_eq!(poll_all(&mut pending, &wakes), [waits, 0, 0]);
     }
 }
 

@@ -55,7 +55,7 @@ fn drain_all(load: &mut Load, class: &str) -> u64 {
 }
 
 /// A limiter without peers.
-struct Alone {
+struct Standalone {
     limiter: Limiter,
     clock: ManualClock,
 }
@@ -64,7 +64,7 @@ fn builder(quota: Quota) -> Builder {
     Limiter::builder().deployment(DEPLOYMENT, [quota]).classes(DEPLOYMENT, [("a", 1), ("b", 9), ("c", 9)])
 }
 
-impl Alone {
+impl Standalone {
     fn new(builder: Builder) -> Self {
         let clock = ManualClock::default();
         clock.set(START);
@@ -76,12 +76,12 @@ impl Alone {
     }
 
     /// Takes up to `max` tokens for a class, `second` seconds after the start.
-    fn take(&self, second: u64, class: &str, most: u64) -> u64 {
+    fn take(&self, second: u64, class: &str, max: u64) -> u64 {
         self.clock.set(START + 1_000 * second + 300);
         let all = self.limiter.handle(DEPLOYMENT).unwrap();
         let handle = all.class(class).unwrap_or(all);
         let admitted = |_: &u64| handle.try_acquire(Claim::tokens(10)).map(|mut permit| permit.start()).is_ok();
-        (0..most / 10).take_while(admitted).count() as u64 * 10
+        (0..max / 10).take_while(admitted).count() as u64 * 10
     }
 
     fn drain(&self, second: u64, class: &str) -> u64 {
@@ -96,7 +96,7 @@ fn per_minute() -> Quota {
 #[test]
 fn guarantee_holds_in_the_first_window_late_in_a_window_and_after_idling() {
     for other in ["b", "default"] {
-        let alone = Alone::with_half(per_minute());
+        let alone = Standalone::with_half(per_minute());
         for start in [0, 60, 7_200] {
             assert_eq!(alone.drain(start, other) + alone.drain(start + 58, other), HALF, "{other} at {start}");
             assert_eq!(alone.drain(start + 59, "a"), HALF, "{other} at {start}");
@@ -106,12 +106,12 @@ fn guarantee_holds_in_the_first_window_late_in_a_window_and_after_idling() {
 
 #[test]
 fn the_class_can_use_more_than_its_guarantee() {
-    assert_eq!(Alone::with_half(per_minute()).drain(0, "a"), LIMIT);
+    assert_eq!(Standalone::with_half(per_minute()).drain(0, "a"), LIMIT);
 }
 
 #[test]
 fn the_other_classes_split_the_rest_by_weight() {
-    let alone = Alone::with_half(per_minute());
+    let alone = Standalone::with_half(per_minute());
     let _demand = ["b", "c"].map(|class| alone.take(0, class, 1_500));
     assert_eq!(["b", "c", "a"].map(|class| alone.drain(60, class)), [1_500, 1_500, HALF]);
 }
@@ -119,14 +119,14 @@ fn the_other_classes_split_the_rest_by_weight() {
 #[test]
 fn guarantees_may_fill_the_limit() {
     let all = builder(per_minute()).guarantee(DEPLOYMENT, "a", 70.0).guarantee(DEPLOYMENT, "default", 30.0);
-    let alone = Alone::new(all);
+    let alone = Standalone::new(all);
     assert_eq!(["b", "default", "a"].map(|class| alone.drain(0, class)), [0, 1_800, 4_200]);
     assert_eq!(alone.limiter.guaranteed(DEPLOYMENT, "a"), [4_200]);
 }
 
 #[test]
 fn reload_changes_the_guarantee_for_the_rest_of_the_window() {
-    let alone = Alone::new(builder(per_minute()));
+    let alone = Standalone::new(builder(per_minute()));
     let reload = |builder| alone.limiter.reconfigure(builder).map(drop).unwrap();
     assert_eq!(alone.take(0, "b", 1_000), 1_000);
     reload(builder(per_minute()).guarantee(DEPLOYMENT, "a", 50.0));
@@ -139,7 +139,7 @@ fn reload_changes_the_guarantee_for_the_rest_of_the_window() {
 
 #[test]
 fn a_reload_can_add_classes_and_a_guarantee_together() {
-    let alone = Alone::new(Limiter::builder().deployment(DEPLOYMENT, [per_minute()]));
+    let alone = Standalone::new(Limiter::builder().deployment(DEPLOYMENT, [per_minute()]));
     assert_eq!(alone.take(0, "default", 1_000), 1_000);
     alone.limiter.reconfigure(builder(per_minute()).guarantee(DEPLOYMENT, "a", 50.0)).unwrap();
     assert_eq!([alone.drain(1, "default"), alone.drain(59, "a")], [2_000, HALF]);
@@ -147,7 +147,7 @@ fn a_reload_can_add_classes_and_a_guarantee_together() {
 
 #[test]
 fn guarantee_accumulates_over_a_gradually_released_day() {
-    let alone = Alone::with_half(Quota::tokens(19_200).per_day(Zone::UTC));
+    let alone = Standalone::with_half(Quota::tokens(19_200).per_day(Zone::UTC));
     // The day is first used at 16:40, and ends 26,400 s later.
     let others: u64 = (0..44).map(|step| alone.drain(600 * step, "b")).sum();
     assert_eq!([others, alone.drain(26_390, "a")], [9_600, 9_600]);
@@ -155,7 +155,7 @@ fn guarantee_accumulates_over_a_gradually_released_day() {
 
 #[test]
 fn guarantee_holds_in_each_slice_of_a_sliding_window() {
-    let alone = Alone::with_half(per_minute().of_kind(WindowKind::Sliding { parts: 5 }).unwrap());
+    let alone = Standalone::with_half(per_minute().of_kind(WindowKind::Sliding { parts: 5 }).unwrap());
     for start in [0, 12, 24] {
         assert_eq!([alone.drain(start, "b"), alone.drain(start + 11, "a")], [500, 500]);
     }
@@ -167,7 +167,7 @@ fn bucket() -> Quota {
 
 #[test]
 fn bucket_guarantee_covers_half_of_the_burst_and_half_of_the_rate() {
-    let alone = Alone::with_half(bucket());
+    let alone = Standalone::with_half(bucket());
     let half_of_burst = alone.limiter.guaranteed(DEPLOYMENT, "a")[0];
     assert!(half_of_burst > 2_400, "{half_of_burst}");
     let others = |seconds: std::ops::Range<u64>| seconds.map(|second| alone.drain(second, "b")).sum::<u64>();
@@ -247,7 +247,7 @@ fn guarantee_survives_a_rolling_update_while_other_classes_wait() {
     load.fleet.run(150);
     // These requests wait for the next window at the pod that receives the rights.
     let (b, wakes) = (load.fleet.pods[1].handle.class("b").unwrap(), Arc::new(WakeCount::default()));
-    let mut waiting: Vec<_> = (0..10).map(|_| b.acquire(Claim::tokens(STEP)).at_last()).collect();
+    let mut waiting: Vec<_> = (0..10).map(|_| b.acquire(Claim::tokens(STEP)).wait_for_refunds()).collect();
     assert!(waiting.iter_mut().all(|request| poll(request, &wakes).is_pending()));
     load.leave(0, &[]);
     assert!(waiting.iter_mut().all(|request| poll(request, &wakes).is_pending()));

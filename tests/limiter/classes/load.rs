@@ -13,7 +13,7 @@ use std::time::Duration;
 use quotum::ledger::{Directory, Message, RosterSettings};
 use quotum::{Claim, Denied, Permit, Quota};
 
-use crate::fleet::{Fleet, Letter, WakeCount, address, poll};
+use crate::fleet::{Fleet, Packet, WakeCount, address, poll};
 
 const MINUTE: u64 = 60_000;
 pub(crate) const START: u64 = 1_000 * MINUTE;
@@ -39,7 +39,7 @@ struct Request {
     since_ms: u64,
 }
 
-type Asking = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
+type PendingAcquire = Pin<Box<dyn Future<Output = Result<Permit<'static>, Denied>>>>;
 
 /// The traffic that the callers of a class send.
 #[derive(Clone, Copy)]
@@ -64,35 +64,35 @@ impl Demand {
 
 /// Outcomes of one class's requests in one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Got {
+pub(crate) struct ClassStats {
     pub(crate) served: u64,
     pub(crate) used: u64,
     /// Tokens currently charged: reservations of in-flight requests plus the usage of finished ones.
     pub(crate) charged: i64,
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     /// Requests rejected before a quarter of the limit was charged.
-    pub(crate) refused_early: u64,
+    pub(crate) rejected_early: u64,
     /// Requests that waited longer than `FETCH_MS`. The next field counts those that were then rejected.
     pub(crate) waited: u64,
-    pub(crate) in_vain: u64,
+    pub(crate) rejected_after_wait: u64,
 }
 
 /// A planted bug. It must make the results worse, which shows that the tests can detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mistake {
+pub(crate) enum PlantedBug {
     /// Drops all class updates between pods, so each pod lends out class shares based on its local usage only.
-    Unheard,
+    DropClassUpdates,
     /// A leaving pod hands off its rights without their class shares, so any class can spend them.
-    LeavesNoParts,
+    HandoffWithoutShares,
 }
 
-impl Mistake {
-    fn lets_through(self, letter: &mut Letter) -> bool {
+impl PlantedBug {
+    fn should_deliver(self, letter: &mut Packet) -> bool {
         let Some(Message::Shares(shares)) = &mut letter.message else { return true };
         if shares.share.is_some_and(|share| share > 0) {
             shares.share = None;
         }
-        self == Self::LeavesNoParts
+        self == Self::HandoffWithoutShares
     }
 }
 
@@ -100,15 +100,15 @@ impl Mistake {
 pub(crate) struct Load {
     pub(crate) fleet: Fleet,
     random: u64,
-    asking: Vec<(Request, Asking)>,
+    pending: Vec<(Request, PendingAcquire)>,
     running: BTreeMap<(u64, u64), (Request, Permit<'static>)>,
     number: u64,
     /// The pods that have left.
     pub(crate) left: Vec<usize>,
-    pub(crate) mistake: Option<Mistake>,
-    pub(crate) got: BTreeMap<(u64, &'static str), Got>,
+    pub(crate) planted_bug: Option<PlantedBug>,
+    pub(crate) got: BTreeMap<(u64, &'static str), ClassStats>,
     /// Tokens admitted and requested in the last minute, keyed by `Demand::callers`.
-    pub(crate) of_callers: BTreeMap<u64, (u64, u64)>,
+    pub(crate) by_caller_count: BTreeMap<u64, (u64, u64)>,
     wakes: Arc<WakeCount>,
 }
 
@@ -138,17 +138,17 @@ impl Load {
     pub(crate) fn after_start(mut fleet: Fleet) -> Self {
         fleet.run_until(START);
         let wakes = Arc::new(WakeCount::default());
-        let (asking, running, got) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let (pending, running, got) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         Self {
             fleet,
             random: 7,
-            asking,
+            pending,
             running,
             number: 0,
             left: Vec::new(),
-            mistake: None,
+            planted_bug: None,
             got,
-            of_callers: BTreeMap::new(),
+            by_caller_count: BTreeMap::new(),
             wakes,
         }
     }
@@ -171,7 +171,7 @@ impl Load {
         let until = self.fleet.now_ms + seconds * 1_000;
         while self.fleet.now_ms < until {
             if self.fleet.now_ms.is_multiple_of(MINUTE) {
-                self.of_callers.clear();
+                self.by_caller_count.clear();
             }
             let second = self.fleet.now_ms % MINUTE / 1_000;
             for demand in demands.iter().filter(|demand| (demand.from_s..demand.until_s).contains(&second)) {
@@ -180,7 +180,7 @@ impl Load {
                 let mut requests = demand.load * self.limit() as f64 / mean * STEP_MS as f64 / length_ms;
                 while requests > 0.0 {
                     if self.draw() < requests {
-                        self.ask(demand);
+                        self.send_request(demand);
                     }
                     requests -= 1.0;
                 }
@@ -190,7 +190,7 @@ impl Load {
     }
 
     /// Sends a request with a prompt of 100 to 1,100 tokens and `max_tokens` of 1,024, of which it uses 25% to 75%.
-    fn ask(&mut self, demand: &Demand) {
+    fn send_request(&mut self, demand: &Demand) {
         let prompt = 100 + (self.draw() * 1_000.0) as u64;
         let output = 256 + (self.draw() * 512.0) as u64;
         let serving: Vec<usize> = (0..self.fleet.pods.len()).filter(|pod| !self.left.contains(pod)).collect();
@@ -204,8 +204,8 @@ impl Load {
         let caller = (demand.callers, (self.draw() * demand.callers as f64) as u64);
         let name = [caller.0.to_le_bytes(), caller.1.to_le_bytes()].concat();
         let handle = handle.for_caller(name, claim).clone();
-        let asking = Box::pin(async move { handle.acquire(claim).at_last().await.map(Permit::into_owned) });
-        self.asking.push((
+        let pending = Box::pin(async move { handle.acquire(claim).wait_for_refunds().await.map(Permit::into_owned) });
+        self.pending.push((
             Request {
                 class: demand.class,
                 callers: demand.callers,
@@ -214,30 +214,30 @@ impl Load {
                 hold_ms,
                 since_ms: self.fleet.now_ms,
             },
-            asking,
+            pending,
         ));
-        self.look();
+        self.poll_pending();
     }
 
     /// Polls all waiting requests.
-    fn look(&mut self) {
+    fn poll_pending(&mut self) {
         let mut waiting = Vec::new();
-        for (request, mut asking) in std::mem::take(&mut self.asking) {
+        for (request, mut pending) in std::mem::take(&mut self.pending) {
             let got = self.got.entry((self.fleet.now_ms / MINUTE, request.class)).or_default();
             let has_waited = u64::from(self.fleet.now_ms - request.since_ms > FETCH_MS);
-            let polled = poll(&mut asking, &self.wakes);
-            if let Poll::Ready(answer) = &polled {
-                let (got, asked) = self.of_callers.entry(request.callers).or_default();
-                *got += if answer.is_ok() { request.used } else { 0 };
-                *asked += request.used;
+            let polled = poll(&mut pending, &self.wakes);
+            if let Poll::Ready(result) = &polled {
+                let (got, requested) = self.by_caller_count.entry(request.callers).or_default();
+                *got += if result.is_ok() { request.used } else { 0 };
+                *requested += request.used;
             }
             match polled {
-                Poll::Pending => waiting.push((request, asking)),
+                Poll::Pending => waiting.push((request, pending)),
                 Poll::Ready(Err(_)) => {
-                    got.refused += 1;
+                    got.rejected += 1;
                     got.waited += has_waited;
-                    got.in_vain += has_waited;
-                    got.refused_early += u64::from(got.charged < (LIMIT / 4) as i64 - LARGEST);
+                    got.rejected_after_wait += has_waited;
+                    got.rejected_early += u64::from(got.charged < (LIMIT / 4) as i64 - LARGEST);
                 }
                 Poll::Ready(Ok(mut permit)) => {
                     permit.start();
@@ -250,18 +250,18 @@ impl Load {
                 }
             }
         }
-        self.asking = waiting;
+        self.pending = waiting;
     }
 
     /// Advances time by one step, delivering messages and settling finished responses.
     fn step(&mut self) {
         for _ in 0..STEP_MS / ONE_WAY_MS {
             let mut letters = self.fleet.collect();
-            letters.retain_mut(|letter| self.mistake.is_none_or(|mistake| mistake.lets_through(letter)));
+            letters.retain_mut(|letter| self.planted_bug.is_none_or(|planted_bug| planted_bug.should_deliver(letter)));
             letters.iter().for_each(|letter| self.fleet.deliver(letter));
             self.fleet.sent.clear();
         }
-        self.look();
+        self.poll_pending();
         self.fleet.pass(STEP_MS);
         let later = self.running.split_off(&(self.fleet.now_ms, 0));
         for (request, permit) in std::mem::replace(&mut self.running, later).into_values() {
@@ -290,7 +290,7 @@ impl Load {
         self.got(class).used as f64 / self.limit() as f64
     }
 
-    pub(crate) fn got(&self, class: &'static str) -> Got {
+    pub(crate) fn got(&self, class: &'static str) -> ClassStats {
         let minute = self.fleet.now_ms / MINUTE - 1;
         self.got.get(&(minute, class)).copied().unwrap_or_default()
     }
@@ -315,7 +315,7 @@ const MEAN_USED: u32 = 600 + 512;
 
 /// Returns a fleet at the start of a window. In the previous window, classes `a` and `b` each requested at least half
 /// of the limit.
-pub(crate) fn known(pods: usize, limit: u64) -> Load {
+pub(crate) fn with_prior_demand(pods: usize, limit: u64) -> Load {
     let mut load = Load::on(fleet(&[("a", 1), ("b", 1)], limit), pods);
     for class in ["a", "b"] {
         for pod in 0..pods {

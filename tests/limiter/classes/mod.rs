@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use load::{BOTH, Demand, Got, LIMIT, Load, Mistake, PODS, START, fleet, known, take};
+use load::{BOTH, ClassStats, Demand, LIMIT, Load, PODS, PlantedBug, START, fleet, take, with_prior_demand};
 use quotum::ledger::{
     ClassId, ClassShare, Directory, Key, LimitId, Message, RosterSettings, Shares, Timestamp, WindowId, WindowKind,
 };
@@ -64,7 +64,7 @@ fn class_that_returns_mid_window_gets_half_of_its_share() {
     load.run(1, &[Demand::steady("a", 2.4), Demand { from_s: 30, ..Demand::steady("b", 0.6) }]);
     println!("a {:.3} b {:.3} {:?}", load.part("a"), load.part("b"), load.got("b"));
     assert!(load.part("b") >= 0.25, "{}", load.part("b"));
-    assert_eq!(load.got("b").refused_early, 0);
+    assert_eq!(load.got("b").rejected_early, 0);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn heavy_hitter_does_not_starve_its_class() {
     let mut load = Load::new(&[("a", 1)]);
     let light = Demand { callers: 100, ..Demand::steady("a", 0.6) };
     load.run(3, &[light, Demand { callers: 1, ..Demand::steady("a", 2.4) }]);
-    let (got, asked) = load.of_callers[&100];
+    let (got, asked) = load.by_caller_count[&100];
     println!("light callers got {:.3} of what they requested", got as f64 / asked as f64);
     assert!(got as f64 >= 0.9 * asked as f64, "{got} of {asked}");
     assert!(load.part("a") >= 0.93, "{}", load.part("a"));
@@ -86,9 +86,10 @@ fn few_requests_are_rejected_after_waiting() {
     load.run(3, &[Demand::steady("prod", 0.5), Demand::steady("dev", 1.0), Demand::steady("batch", 1.5)]);
     let got = weights.map(|(class, _)| load.got(class));
     println!("prod {:.3} dev {:.3} batch {:.3} {got:?}", load.part("prod"), load.part("dev"), load.part("batch"));
-    let [waited, in_vain] = [|got: &Got| got.waited, |got: &Got| got.in_vain].map(|of| got.iter().map(of).sum::<u64>());
+    let [waited, in_vain] = [|got: &ClassStats| got.waited, |got: &ClassStats| got.rejected_after_wait]
+        .map(|of| got.iter().map(of).sum::<u64>());
     assert!(in_vain * 10 <= waited * 3, "{in_vain} of {waited}");
-    assert_eq!(got[0].in_vain, 0, "prod requests less than its share");
+    assert_eq!(got[0].rejected_after_wait, 0, "prod requests less than its share");
 }
 
 #[test]
@@ -107,9 +108,9 @@ fn returning_class_gets_its_share_on_both_sides_of_a_partition() {
 #[test]
 #[ignore = "study: statistics over long simulated load"]
 fn returning_class_gets_its_share_after_a_scale_down() {
-    let [found, without] = [None, Some(Mistake::LeavesNoParts)].map(|mistake| {
+    let [found, without] = [None, Some(PlantedBug::HandoffWithoutShares)].map(|planted_bug| {
         let mut load = Load::new(&[("a", 1), ("b", 1)]);
-        load.mistake = mistake;
+        load.planted_bug = planted_bug;
         load.run(2, &BOTH);
         load.run_for(20, &[BOTH[0]]);
         for pod in 1..4 {
@@ -160,7 +161,7 @@ fn class_gets_its_share_in_every_mode_and_window_kind() {
 #[ignore = "study: statistics over long simulated load"]
 fn classes_share_the_quota_that_runs_out_first() {
     let mut fleet = fleet(&[("a", 1), ("b", 1)], 3 * LIMIT);
-    fleet.also = Some(Quota::requests(600).per_minute());
+    fleet.second_quota = Some(Quota::requests(600).per_minute());
     let mut load = Load::on(fleet, PODS);
     load.run(3, &BOTH);
     let [a, b] = ["a", "b"].map(|class| load.got(class).served);
@@ -194,9 +195,9 @@ fn class_gets_its_share_after_a_crashed_pod_is_replaced() {
 #[ignore = "study: statistics over long simulated load"]
 fn class_gets_less_without_class_updates_between_pods() {
     let at_one_pod = [BOTH[0], Demand { at_one_pod: true, ..BOTH[1] }];
-    let [heard, unheard] = [None, Some(Mistake::Unheard)].map(|mistake| {
+    let [heard, unheard] = [None, Some(PlantedBug::DropClassUpdates)].map(|planted_bug| {
         let mut load = Load::new(&[("a", 1), ("b", 1)]);
-        load.mistake = mistake;
+        load.planted_bug = planted_bug;
         load.run(3, &at_one_pod);
         load.part("b")
     });
@@ -252,7 +253,7 @@ fn unused_class_share_goes_to_other_classes() {
     load.run(3, &[Demand::steady("a", 2.4), Demand { callers: 7, ..Demand::steady("b", 0.1) }]);
     println!("a {:.3} b {:.3}", load.part("a"), load.part("b"));
     assert!(load.part("a") + load.part("b") >= 0.93);
-    let (got, asked) = load.of_callers[&7];
+    let (got, asked) = load.by_caller_count[&7];
     assert!(got * 10 >= asked * 9, "{got} of {asked}");
 }
 
@@ -280,13 +281,13 @@ fn invalid_classes_are_rejected() {
         builder.classes(deployment, classes.iter().copied()).build().map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(build(&[("a", 1), ("default", 3)], DEPLOYMENT), Ok(()));
-    for (classes, deployment, says) in [
+    for (classes, deployment, expected) in [
         (&[("a", 1), ("a", 2)][..], DEPLOYMENT, "twice"),
         (&[("", 1)], DEPLOYMENT, "no name"),
         (&[("a", 1)], "other", "no deployment"),
         (&["1", "2", "3", "4", "5", "6", "7", "8", "9"].map(|name| (name, 1)), DEPLOYMENT, "may have 8"),
     ] {
-        assert!(build(classes, deployment).is_err_and(|error| error.contains(says)), "{says}");
+        assert!(build(classes, deployment).is_err_and(|error| error.contains(expected)), "{expected}");
     }
 }
 
@@ -299,7 +300,7 @@ fn bogus_class_updates_cannot_exceed_the_limit() {
         fleet.list(at, &[0, 1, 2].map(address));
     }
     fleet.run_until(START + 1_000);
-    let said = |version, number: u64, taken| {
+    let class_update = |version, number: u64, taken| {
         let share = |class| ClassShare {
             class: ClassId::of(class),
             used: number,
@@ -315,7 +316,7 @@ fn bogus_class_updates_cannot_exceed_the_limit() {
     };
     let from = fleet.pods[1].id;
     for (version, number, taken) in [(900, u64::MAX, i64::MIN), (901, 0, i64::MAX), (u64::MAX, u64::MAX, i64::MAX)] {
-        let message = said(version, number, taken);
+        let message = class_update(version, number, taken);
         fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_message(from, message, now));
         fleet.run(2);
         for class in ["a", "b"] {
@@ -330,13 +331,13 @@ fn bogus_class_updates_cannot_exceed_the_limit() {
 
 #[test]
 fn class_share_held_by_peers_arrives_within_two_round_trips() {
-    let mut load = known(10, 100_000);
+    let mut load = with_prior_demand(10, 100_000);
     let taken: u64 = (0..10).map(|pod| take(&load, pod, "a", 100)).sum();
     assert!((45_000..=55_000).contains(&taken), "{taken}");
     let b = load.fleet.pods[0].handle.class("b").expect("configured");
     let wakes = Arc::new(WakeCount::default());
     // Each pod holds 5,000 tokens for class `b`.
-    let mut large = b.acquire(Claim::tokens(30_000)).at_last();
+    let mut large = b.acquire(Claim::tokens(30_000)).wait_for_refunds();
     assert!(poll(&mut large, &wakes).is_pending());
     for _ in 0..4 {
         let letters = load.fleet.collect();
@@ -347,7 +348,7 @@ fn class_share_held_by_peers_arrives_within_two_round_trips() {
 
 #[test]
 fn debt_is_paid_from_free_rights_before_class_shares() {
-    let load = known(1, 1_000);
+    let load = with_prior_demand(1, 1_000);
     let a = load.fleet.pods[0].handle.class("a").expect("configured");
     a.try_acquire(Claim::tokens(100)).expect("it fits in the class's own share").settle(800);
     assert_eq!(take(&load, 0, "a", 10), 0);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use quotum::ledger::Outlook;
+use quotum::ledger::UsageEstimate;
 use quotum::{Claim, Denied, Handle, Permit};
 
 use super::load::{Load, fleet, take};
@@ -32,9 +32,9 @@ fn waiting(handle: &Handle, count: usize, in_burst: bool) -> Vec<Request> {
         let handle = handle.clone();
         Box::pin(async move {
             let claim = Claim::tokens(1);
-            let outlook = move || Outlook { claim, likely: claim, back: Claim::tokens(1_000_000) };
-            let acquire = handle.acquire(claim).at_last();
-            let acquire = if in_burst { acquire.in_bursts(Duration::from_secs(50), &outlook) } else { acquire };
+            let outlook = move || UsageEstimate { claim, likely: claim, back: Claim::tokens(1_000_000) };
+            let acquire = handle.acquire(claim).wait_for_refunds();
+            let acquire = if in_burst { acquire.wait_in_burst(Duration::from_secs(50), &outlook) } else { acquire };
             acquire.await.map(Permit::into_owned)
         }) as Request
     });
@@ -89,7 +89,7 @@ fn the_overload_of_one_class_does_not_end_the_bursts_of_another() {
         for _ in 0..21 {
             load.fleet.run(10);
             if !has_queue {
-                let mut request = a.acquire(Claim::tokens(900_000)).at_last();
+                let mut request = a.acquire(Claim::tokens(900_000)).wait_for_refunds();
                 assert!(matches!(poll(&mut request, &Arc::default()), Poll::Ready(Err(_))));
             }
         }

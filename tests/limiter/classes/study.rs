@@ -8,15 +8,15 @@ fn ideal(wants: &[(u32, f64)]) -> Vec<f64> {
     let mut parts = vec![0.0; wants.len()];
     let mut left = 1.0;
     for is_last in [false, true] {
-        let mut open: Vec<usize> = (0..wants.len()).filter(|place| (wants[*place].0 == 0) == is_last).collect();
+        let mut open: Vec<usize> = (0..wants.len()).filter(|index| (wants[*index].0 == 0) == is_last).collect();
         while !open.is_empty() && left > 1e-9 {
-            let weight = |place: &usize| f64::from(wants[*place].0.max(1));
+            let weight = |index: &usize| f64::from(wants[*index].0.max(1));
             let all: f64 = open.iter().map(weight).sum();
-            let missing = |place: &usize| (wants[*place].1 - parts[*place]) / weight(place);
+            let missing = |index: &usize| (wants[*index].1 - parts[*index]) / weight(index);
             let step = open.iter().map(missing).fold(left / all, f64::min);
-            open.iter().for_each(|place| parts[*place] += step * weight(place));
+            open.iter().for_each(|index| parts[*index] += step * weight(index));
             left -= step * all;
-            open.retain(|place| wants[*place].1 - parts[*place] > 1e-9);
+            open.retain(|index| wants[*index].1 - parts[*index] > 1e-9);
         }
     }
     parts
@@ -58,8 +58,8 @@ fn table() {
                 load.run(4, demands);
                 let got: Vec<f64> = classes.iter().map(|(class, _)| load.part(class)).collect();
                 let used: f64 = got.iter().sum();
-                let rightly: f64 = got.iter().zip(&ideal).map(|(got, ideal)| got.min(ideal * used)).sum();
-                (rightly / used, used)
+                let fair: f64 = got.iter().zip(&ideal).map(|(got, ideal)| got.min(ideal * used)).sum();
+                (fair / used, used)
             });
             println!("| {name} | {limit} | {:.2} | {:.2} | {:.2} | {:.2} |", without.0, with.0, without.1, with.1);
         }

@@ -25,7 +25,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, Keep, Ledger, Message, PART, ReplicaId, RosterSettings, Slot, Target, Timestamp, Transmit,
+    Contact, Directory, Ledger, Message, PART, ReplicaId, RosterSettings, Slot, StateStore, Target, Timestamp, Transmit,
 };
 use quotum::{Claim, Clock, Handle, Limiter, Mode, Policy, Quota, Unit};
 
@@ -50,9 +50,9 @@ impl Clock for ManualClock {
 
 /// A state store that discards all writes.
 #[derive(Debug)]
-struct Nowhere;
+struct NullStore;
 
-impl Keep for Nowhere {
+impl StateStore for NullStore {
     fn write(&mut self, _: usize, _: &[u8; PART]) -> bool {
         true
     }
@@ -68,7 +68,7 @@ pub struct Pod {
     pub addr: SocketAddr,
     pub alive: bool,
     /// The latest send time that this pod has received from each peer.
-    heard: BTreeMap<usize, Timestamp>,
+    last_received: BTreeMap<usize, Timestamp>,
 }
 
 impl Pod {
@@ -107,7 +107,7 @@ impl Pod {
 
 /// A message in transit.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct Packet {
     pub from: usize,
     pub to: usize,
     pub contact: Contact,
@@ -121,7 +121,7 @@ pub struct Fleet {
     pub pods: Vec<Pod>,
     pub quota: Quota,
     /// A second quota of the same deployment.
-    pub also: Option<Quota>,
+    pub second_quota: Option<Quota>,
     pub policy: Policy,
     /// The deployment that newly started pods are configured with.
     pub deployment: &'static str,
@@ -132,7 +132,7 @@ pub struct Fleet {
     /// Directed links `(from, to)` that drop every message.
     pub cut: BTreeSet<(usize, usize)>,
     /// Every message sent so far, so that tests can replay them.
-    pub sent: Vec<Letter>,
+    pub sent: Vec<Packet>,
     /// Clock offset of each slot, in milliseconds.
     pub offsets: BTreeMap<usize, i64>,
     /// If set, each slot persists its state in a subdirectory of this path.
@@ -147,7 +147,7 @@ impl Fleet {
             now_ms: start_ms,
             pods: Vec::new(),
             quota,
-            also: None,
+            second_quota: None,
             policy,
             deployment: DEPLOYMENT,
             classes: Vec::new(),
@@ -188,7 +188,7 @@ impl Fleet {
         clock.set(started);
         self.seed += 1;
         let builder = Limiter::builder()
-            .deployment_with(self.deployment, std::iter::once(self.quota).chain(self.also), self.policy.clone())
+            .deployment_with(self.deployment, std::iter::once(self.quota).chain(self.second_quota), self.policy.clone())
             .clock(clock.clone())
             .seed(self.seed);
         let builder = match self.classes.is_empty() {
@@ -211,7 +211,7 @@ impl Fleet {
             .attach(id, slot, RosterSettings { directory, ..settings }, Duration::from_millis(100))
             .expect("it joins once");
         let handle = limiter.handle(self.deployment).expect("configured above");
-        self.pods.push(Pod { limiter, handle, clock, id, addr, alive: true, heard: BTreeMap::new() });
+        self.pods.push(Pod { limiter, handle, clock, id, addr, alive: true, last_received: BTreeMap::new() });
         self.pods.len() - 1
     }
 
@@ -246,7 +246,7 @@ impl Fleet {
         self.pods[pod].alive = false;
         if self.state.is_some() {
             // Release the state file without writing to it, so that a restarted process can open it.
-            let gone = |ledger: &mut Ledger, now| ledger.keep(None, [0; 16], Box::new(Nowhere), now);
+            let gone = |ledger: &mut Ledger, now| ledger.keep(None, [0; 16], Box::new(NullStore), now);
             self.pods[pod].limiter.with_ledger(gone);
         }
     }
@@ -288,8 +288,8 @@ impl Fleet {
             if self.pods[from].alive {
                 let peers = self.pods[from].limiter.with_ledger(|ledger, _| ledger.peers());
                 for (_, addr) in peers {
-                    for letter in self.letters(from, addr, None) {
-                        self.deliver(&letter);
+                    for packet in self.packets(from, addr, None) {
+                        self.deliver(&packet);
                     }
                 }
             }
@@ -299,20 +299,20 @@ impl Fleet {
     /// Delivers messages until no pod has any left to send.
     pub fn settle(&mut self) {
         for _ in 0..64 {
-            let letters = self.collect();
-            if letters.is_empty() {
+            let packets = self.collect();
+            if packets.is_empty() {
                 return;
             }
-            for letter in letters {
-                self.deliver(&letter);
+            for packet in packets {
+                self.deliver(&packet);
             }
         }
         panic!("pods are still sending messages after 64 rounds");
     }
 
     /// Takes all pending outgoing messages from the pods.
-    pub fn collect(&mut self) -> Vec<Letter> {
-        let mut letters = Vec::new();
+    pub fn collect(&mut self) -> Vec<Packet> {
+        let mut packets = Vec::new();
         for from in 0..self.pods.len() {
             if !self.pods[from].alive {
                 continue;
@@ -331,34 +331,34 @@ impl Fleet {
                     Target::Address(addr) => vec![addr],
                 };
                 for addr in addresses {
-                    letters.extend(self.letters(from, addr, Some(message.clone())));
+                    packets.extend(self.packets(from, addr, Some(message.clone())));
                 }
             }
         }
-        self.sent.extend(letters.iter().cloned());
-        letters
+        self.sent.extend(packets.iter().cloned());
+        packets
     }
 
     /// Delivers a packet if the link is up and the receiver is alive.
-    pub fn deliver(&mut self, letter: &Letter) {
-        if self.cut.contains(&(letter.from, letter.to)) {
+    pub fn deliver(&mut self, packet: &Packet) {
+        if self.cut.contains(&(packet.from, packet.to)) {
             return;
         }
-        self.force(letter);
+        self.force(packet);
     }
 
     /// Delivers a packet even if the link is cut, since a delayed message may arrive at any time.
-    pub fn force(&mut self, letter: &Letter) {
-        let receiver = &mut self.pods[letter.to];
+    pub fn force(&mut self, packet: &Packet) {
+        let receiver = &mut self.pods[packet.to];
         if !receiver.alive {
             return;
         }
-        let heard = receiver.heard.entry(letter.from).or_default();
-        *heard = (*heard).max(letter.contact.sent_at);
+        let heard = receiver.last_received.entry(packet.from).or_default();
+        *heard = (*heard).max(packet.contact.sent_at);
         receiver.limiter.with_ledger(|ledger, now| {
-            ledger.handle_contact(letter.contact, now);
-            if let Some(message) = letter.message.clone() {
-                ledger.handle_message(letter.contact.from, message, now);
+            ledger.handle_contact(packet.contact, now);
+            if let Some(message) = packet.message.clone() {
+                ledger.handle_message(packet.contact.from, message, now);
             }
         });
     }
@@ -369,16 +369,16 @@ impl Fleet {
     }
 
     /// Builds the packet for the replica that is running at `addr`. The result is empty if there is none.
-    fn letters(&self, from: usize, addr: SocketAddr, message: Option<Message>) -> Vec<Letter> {
+    fn packets(&self, from: usize, addr: SocketAddr, message: Option<Message>) -> Vec<Packet> {
         let to = self.pods.iter().rposition(|pod| pod.addr == addr && pod.alive);
         let contact = |to: usize| Contact {
             from: self.pods[from].id,
             sent_at: Timestamp::from_unix_ms(self.local_ms(slot_of(self.pods[from].addr))),
-            echo: self.pods[from].heard.get(&to).copied(),
+            echo: self.pods[from].last_received.get(&to).copied(),
         };
         to.into_iter()
             .filter(|to| *to != from)
-            .map(|to| Letter { from, to, contact: contact(to), message: message.clone() })
+            .map(|to| Packet { from, to, contact: contact(to), message: message.clone() })
             .collect()
     }
 

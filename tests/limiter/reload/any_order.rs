@@ -49,18 +49,18 @@ proptest! {
         let mut fleet = Fleet::joined(quotas[0], START + 1_000, 3);
         let mut largest = std::collections::BTreeMap::new();
         // Each pod's last configured amount. `/status` does not show pending changes of a removed limit.
-        let mut told = [quotas[0].amount(); 3];
+        let mut configured = [quotas[0].amount(); 3];
         for step in steps {
             match step {
                 Step::Run(ticks) => {
                     for _ in 0..ticks {
                         fleet.run(1);
-                        note_largest(&fleet, &told, &mut largest);
+                        note_largest(&fleet, &configured, &mut largest);
                     }
                 }
                 Step::Reload(pod, quota) => {
                     fleet.deploy(pod, DEPLOYMENT, quotas[quota]);
-                    told[pod] = quotas[quota].amount();
+                    configured[pod] = quotas[quota].amount();
                 }
                 Step::Remove(pod) => fleet.remove(pod),
                 Step::Forget(pod) => fleet.deploy(pod, "another", quotas[0]),
@@ -68,12 +68,12 @@ proptest! {
                 Step::Cut(from, to) => { fleet.cut.insert((from, to)); }
                 Step::Heal => fleet.cut.clear(),
             }
-            note_largest(&fleet, &told, &mut largest);
+            note_largest(&fleet, &configured, &mut largest);
             let window = fleet.now_ms - fleet.now_ms % SECONDS;
             for start in [window.saturating_sub(SECONDS), window] {
-                let most = largest.get(&start).copied().unwrap_or(u64::MAX);
-                prop_assert!(fleet.used(start) <= most, "{} of {most} at {start}", fleet.used(start));
-                prop_assert!(fleet.rights(start) <= most, "{} of {most} at {start}", fleet.rights(start));
+                let max = largest.get(&start).copied().unwrap_or(u64::MAX);
+                prop_assert!(fleet.used(start) <= max, "{} of {max} at {start}", fleet.used(start));
+                prop_assert!(fleet.rights(start) <= max, "{} of {max} at {start}", fleet.rights(start));
             }
         }
     }
@@ -110,18 +110,18 @@ proptest! {
     ) {
         let sets = sets();
         let mut fleet = Fleet::joined(sets[0][0], START + 1_000, 3);
-        let mut told = [0; 3];
+        let mut configured = [0; 3];
         for step in steps {
             match step {
                 Step::Run(ticks) => {
                     for _ in 0..ticks {
                         fleet.run(1);
-                        some_limit_everywhere(&fleet, &sets, told)?;
+                        some_limit_everywhere(&fleet, &sets, configured)?;
                     }
                 }
                 Step::Reload(pod, set) => {
                     fleet.reload(pod, sets[set].iter().copied());
-                    told[pod] = set;
+                    configured[pod] = set;
                 }
                 Step::Take(pod, tokens) => {
                     for _ in 0..3 {
@@ -133,7 +133,7 @@ proptest! {
                 Step::Heal => fleet.cut.clear(),
                 Step::Remove(_) | Step::Forget(_) => unreachable!("this test does not generate these steps"),
             }
-            some_limit_everywhere(&fleet, &sets, told)?;
+            some_limit_everywhere(&fleet, &sets, configured)?;
             for quota in sets.iter().flatten() {
                 let mut used = std::collections::BTreeMap::<_, u64>::new();
                 for pod in &fleet.pods {
@@ -160,14 +160,14 @@ proptest! {
 
 /// Checks that every replica rejects an oversized request, and that its last configured quotas are in effect or
 /// scheduled.
-fn some_limit_everywhere(fleet: &Fleet, sets: &[Vec<Quota>; 6], told: [usize; 3]) -> Result<(), TestCaseError> {
-    for (pod, told) in fleet.pods.iter().zip(told) {
+fn some_limit_everywhere(fleet: &Fleet, sets: &[Vec<Quota>; 6], configured: [usize; 3]) -> Result<(), TestCaseError> {
+    for (pod, configured) in fleet.pods.iter().zip(configured) {
         let in_force: Vec<Quota> = pod.handle.quotas().collect();
         prop_assert!(!in_force.is_empty(), "no limit at {}", pod.id);
         let refused = pod.handle.try_acquire(Claim::prompt_and_output(10_000, 10_000).with(Unit::Requests, 100));
         prop_assert!(refused.is_err(), "admitted by {in_force:?}");
         let coming: Vec<Quota> = pod.limiter.status().limits[0].switches.iter().map(|switch| switch.to).collect();
-        for quota in &sets[told] {
+        for quota in &sets[configured] {
             prop_assert!(
                 in_force.contains(quota) || coming.contains(quota),
                 "{quota} is neither in effect nor scheduled"
@@ -179,20 +179,21 @@ fn some_limit_everywhere(fleet: &Fleet, sets: &[Vec<Quota>; 6], told: [usize; 3]
 
 /// Records the largest limit that any replica enforces in the current window, and in the next window once its shares
 /// may be fixed.
-fn note_largest(fleet: &Fleet, told: &[u64; 3], largest: &mut std::collections::BTreeMap<u64, u64>) {
-    for (pod, told) in fleet.pods.iter().zip(told).filter(|(pod, _)| pod.handle.deployment() == DEPLOYMENT) {
+fn note_largest(fleet: &Fleet, configured: &[u64; 3], largest: &mut std::collections::BTreeMap<u64, u64>) {
+    for (pod, configured) in fleet.pods.iter().zip(configured).filter(|(pod, _)| pod.handle.deployment() == DEPLOYMENT)
+    {
         for standing in pod.handle.standings() {
             let start = standing.window_start.unix_ms();
             let mut note = |start, amount| {
-                let most = largest.entry(start).or_insert(amount);
-                *most = amount.max(*most);
+                let max = largest.entry(start).or_insert(amount);
+                *max = amount.max(*max);
             };
             note(start, standing.quota.amount());
             let next = start + SECONDS;
             if fleet.now_ms + 2_000 >= next {
                 let limits = pod.limiter.status().limits;
                 let switch = limits.iter().flat_map(|limit| &limit.switches).find(|switch| switch.at.unix_ms() == next);
-                let unless = if limits.is_empty() { *told } else { standing.quota.amount() };
+                let unless = if limits.is_empty() { *configured } else { standing.quota.amount() };
                 note(next, switch.map_or(unless, |switch| switch.to.amount()));
             }
         }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use quotum::{Claim, Quota, Unit};
 
-use super::{LIMIT, MINUTE, START, fleet, knowing, minute, spend_alone};
+use super::{LIMIT, MINUTE, START, fleet, minute, partly_configured, spend_alone};
 use crate::fleet::{DEPLOYMENT, Fleet};
 
 #[test]
 fn pod_without_the_deployment_transfers_its_share() {
-    let mut fleet = knowing(1, minute(LIMIT));
+    let mut fleet = partly_configured(1, minute(LIMIT));
     for window in 0..3 {
         fleet.run_until(START + window * MINUTE + 1_000);
         assert_eq!(
@@ -42,7 +42,7 @@ fn pod_that_removed_the_deployment_transfers_its_share() {
 
 #[test]
 fn unconfigured_pod_holds_one_of_two_versions() {
-    let mut fleet = knowing(2, minute(LIMIT));
+    let mut fleet = partly_configured(2, minute(LIMIT));
     fleet.reload(1, [minute(2 * LIMIT)]);
     for window in 1..4 {
         fleet.run_until(START + window * MINUTE + 1_000);
@@ -61,7 +61,7 @@ fn unconfigured_pod_holds_one_of_two_versions() {
 
 #[test]
 fn two_window_lengths_are_not_held_for_the_same_period() {
-    let mut fleet = knowing(2, minute(LIMIT));
+    let mut fleet = partly_configured(2, minute(LIMIT));
     fleet.reload(1, [Quota::tokens(LIMIT).per(Duration::from_secs(20))]);
     fleet.run_until(START + 21_000);
     fleet.pods[0].try_take(1);
@@ -83,7 +83,7 @@ fn two_window_lengths_are_not_held_for_the_same_period() {
 
 #[test]
 fn configuring_a_held_limit_switches_at_the_next_window() {
-    let mut fleet = knowing(1, minute(LIMIT));
+    let mut fleet = partly_configured(1, minute(LIMIT));
     fleet.pods[0].try_take(1);
     fleet.run(2);
     fleet.deploy(2, DEPLOYMENT, minute(2 * LIMIT));
@@ -97,7 +97,7 @@ fn configuring_a_held_limit_switches_at_the_next_window() {
 #[test]
 fn held_bucket_is_not_allocated_twice_when_its_amount_changes() {
     let (old, new) = (minute(60_000).bucket(60_000), minute(60_600).bucket(60_600));
-    let mut fleet = knowing(1, old);
+    let mut fleet = partly_configured(1, old);
     fleet.run_until(START + 90_000);
     fleet.reload(0, [new]);
     let at = fleet.pods[0].limiter.status().limits[0].switches[0].at.unix_ms();
@@ -109,12 +109,12 @@ fn held_bucket_is_not_allocated_twice_when_its_amount_changes() {
         let (handle, wakes) = (fleet.pods[0].handle.clone(), Arc::default());
         for _ in 0..20 {
             let mut waiting = handle.acquire(Claim::tokens(2_000));
-            let mut answer = fleet::poll(&mut waiting, &wakes);
-            if answer.is_pending() {
+            let mut result = fleet::poll(&mut waiting, &wakes);
+            if result.is_pending() {
                 fleet.settle();
-                answer = fleet::poll(&mut waiting, &wakes);
+                result = fleet::poll(&mut waiting, &wakes);
             }
-            let Poll::Ready(Ok(mut permit)) = answer else { break };
+            let Poll::Ready(Ok(mut permit)) = result else { break };
             permit.start();
             sum += 2_000;
         }
@@ -132,7 +132,7 @@ fn held_bucket_is_not_allocated_twice_when_its_amount_changes() {
 
 /// Returns a fleet in which pods 1 and 2 hold the first minute of a limit for pod 0, which is then killed.
 fn holding_for_a_dead_pod() -> Fleet {
-    let mut fleet = knowing(1, minute(LIMIT));
+    let mut fleet = partly_configured(1, minute(LIMIT));
     fleet.pods[0].try_take(1);
     fleet.run(2);
     fleet.kill(0);

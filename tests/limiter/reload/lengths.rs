@@ -7,7 +7,7 @@ use std::time::Duration;
 use quotum::ledger::{Directory, RosterSettings, WindowKind, WindowLength};
 use quotum::{Claim, Quota};
 
-use super::{LIMIT, MINUTE, START, knowing, minute, switches};
+use super::{LIMIT, MINUTE, START, minute, partly_configured, switches};
 use crate::fleet::{self, Fleet};
 
 fn seconds(amount: u64, seconds: u64) -> Quota {
@@ -20,12 +20,12 @@ fn greedy(fleet: &mut Fleet, pod: usize) -> u64 {
     for tokens in [3_000, 1_000, 100, 1].into_iter().flat_map(|tokens| [tokens; 2]) {
         let (handle, wakes) = (fleet.pods[pod].handle.clone(), Arc::default());
         let mut waiting = handle.acquire(Claim::tokens(tokens));
-        let mut answer = fleet::poll(&mut waiting, &wakes);
-        if answer.is_pending() {
+        let mut result = fleet::poll(&mut waiting, &wakes);
+        if result.is_pending() {
             fleet.settle();
-            answer = fleet::poll(&mut waiting, &wakes);
+            result = fleet::poll(&mut waiting, &wakes);
         }
-        if let Poll::Ready(Ok(mut permit)) = answer {
+        if let Poll::Ready(Ok(mut permit)) = result {
             permit.start();
             taken += tokens;
         }
@@ -49,43 +49,43 @@ fn collect(fleet: &mut Fleet, pod: usize, tokens: u64) {
 ///
 /// Only the first `configured_pods` have the limit, and each reloads at its second in `reload_at`. Returns the highest
 /// usage in any 60 s window and in any 20 s window.
-fn worst(knowing_it: usize, quotas: [Quota; 2], told_at: [Option<u64>; 3]) -> (u64, u64) {
-    let mut fleet = knowing(knowing_it, quotas[0]);
+fn worst(configured_pods: usize, quotas: [Quota; 2], reload_at: [Option<u64>; 3]) -> (u64, u64) {
+    let mut fleet = partly_configured(configured_pods, quotas[0]);
     let mut taken = std::collections::BTreeMap::<u64, u64>::new();
     for second in (2..180).filter(|second| [1, 5, 10, 18].contains(&(second % 20))) {
-        for (pod, told_at) in told_at.iter().enumerate().take(knowing_it) {
-            if *told_at == Some(second) {
+        for (pod, reload_at) in reload_at.iter().enumerate().take(configured_pods) {
+            if *reload_at == Some(second) {
                 fleet.reload(pod, [quotas[1]]);
             }
         }
         fleet.run_until(START + second * 1_000);
         // Rotate the order, because the pod that goes first gets the most.
-        for pod in (0..knowing_it).map(|pod| (pod + second as usize) % knowing_it) {
+        for pod in (0..configured_pods).map(|pod| (pod + second as usize) % configured_pods) {
             *taken.entry(second).or_default() += greedy(&mut fleet, pod);
         }
     }
-    let most = |length: u64| {
+    let max = |length: u64| {
         let windows = (0..180 / length).map(|window| taken.range(window * length..(window + 1) * length));
         windows.map(|window| window.map(|(_, sum)| sum).sum()).max().unwrap_or(0)
     };
-    (most(60), most(20))
+    (max(60), max(20))
 }
 
 #[test]
 fn length_change_admits_at_most_the_larger_limit() {
-    for (knowing_it, told_at) in [(3, [Some(5), Some(70), None]), (2, [Some(30), None, None])] {
-        let (in_a_minute, in_20_s) = worst(knowing_it, [minute(LIMIT), seconds(LIMIT, 20)], told_at);
-        assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s, {knowing_it} pods configured");
+    for (configured_pods, reload_at) in [(3, [Some(5), Some(70), None]), (2, [Some(30), None, None])] {
+        let (in_a_minute, in_20_s) = worst(configured_pods, [minute(LIMIT), seconds(LIMIT, 20)], reload_at);
+        assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s, {configured_pods} pods configured");
         assert!(in_a_minute <= 3 * LIMIT, "{in_a_minute} in a minute");
-        let (in_a_minute, in_20_s) = worst(knowing_it, [seconds(LIMIT / 3, 20), minute(LIMIT)], told_at);
-        assert!(in_a_minute <= LIMIT, "{in_a_minute} in a minute, {knowing_it} pods configured");
+        let (in_a_minute, in_20_s) = worst(configured_pods, [seconds(LIMIT / 3, 20), minute(LIMIT)], reload_at);
+        assert!(in_a_minute <= LIMIT, "{in_a_minute} in a minute, {configured_pods} pods configured");
         assert!(in_20_s <= LIMIT, "{in_20_s} in 20 s");
     }
 }
 
 #[test]
 fn rights_transferred_before_a_change_are_not_allocated_again() {
-    let mut fleet = knowing(3, minute(LIMIT));
+    let mut fleet = partly_configured(3, minute(LIMIT));
     for pod in [0, 1] {
         fleet.reload(pod, [seconds(LIMIT, 20)]);
     }
@@ -150,7 +150,7 @@ fn transfers_during_an_overlap_count_in_both_windows() {
 
 /// Returns the highest usage in any 60 s interval while `new` replaces `old`. Rights are spent as early as possible,
 /// except that the old limit's last fixed window is spent in its last second.
-fn most_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
+fn max_in_any_minute(pods: usize, old: Quota, new: Quota) -> u64 {
     let mut fleet = Fleet::joined(old, START + 1_000, pods);
     fleet.run_until(START + 5_000);
     (0..pods).for_each(|pod| fleet.reload(pod, [new]));
@@ -172,9 +172,9 @@ fn change_to_or_from_sliding_or_bucket_admits_at_most_the_larger_limit() {
     let others = [minute(LIMIT).sliding(), minute(LIMIT * 3 / 4).bucket(LIMIT / 4)];
     for (pods, other) in [1, 3].into_iter().flat_map(|pods| others.map(|other| (pods, other))) {
         for (old, new) in [(other, fixed), (fixed, other), (others[0], others[1]), (others[1], others[0])] {
-            let most = most_in_any_minute(pods, old, new);
+            let max = max_in_any_minute(pods, old, new);
             // Two adjacent fixed windows of `LIMIT / 2` also admit this much around their boundary.
-            assert!(most <= LIMIT, "{most} in a minute, {pods} pods change from {old} to {new}");
+            assert!(max <= LIMIT, "{max} in a minute, {pods} pods change from {old} to {new}");
         }
     }
 }

@@ -64,7 +64,7 @@ fn switches(fleet: &Fleet, pod: usize) -> Vec<(u64, u64)> {
 }
 
 /// Returns three pods, of which only the first `pods` have the deployment configured.
-fn knowing(pods: usize, quota: Quota) -> Fleet {
+fn partly_configured(pods: usize, quota: Quota) -> Fleet {
     let mut fleet = Fleet::new(quota, START + 1_000);
     let list: Vec<_> = (0..3).map(fleet::address).collect();
     for pod in 0..3 {
@@ -81,12 +81,12 @@ fn take_with_peers(fleet: &mut Fleet, pod: usize, tokens: u64) -> bool {
     let handle = fleet.pods[pod].handle.clone();
     let wakes = Arc::default();
     let mut waiting = handle.acquire(Claim::tokens(tokens));
-    let mut answer = fleet::poll(&mut waiting, &wakes);
-    if answer.is_pending() {
+    let mut result = fleet::poll(&mut waiting, &wakes);
+    if result.is_pending() {
         fleet.settle();
-        answer = fleet::poll(&mut waiting, &wakes);
+        result = fleet::poll(&mut waiting, &wakes);
     }
-    match answer {
+    match result {
         Poll::Ready(Ok(mut permit)) => permit.start(),
         Poll::Ready(Err(_)) | Poll::Pending => return false,
     }
@@ -380,7 +380,7 @@ fn deployments_that_share_a_limit_change_together() {
 
 #[test]
 fn a_new_deployment_is_limited_at_once() {
-    let mut fleet = knowing(0, minute(LIMIT));
+    let mut fleet = partly_configured(0, minute(LIMIT));
     fleet.run_until(START + MINUTE + 1_000);
     for pod in 0..3 {
         fleet.deploy(pod, DEPLOYMENT, minute(LIMIT));
@@ -392,7 +392,7 @@ fn a_new_deployment_is_limited_at_once() {
 #[test]
 #[ignore = "study: fills the table of limits"]
 fn limits_held_for_peers_are_capped() {
-    let mut fleet = knowing(0, minute(LIMIT));
+    let mut fleet = partly_configured(0, minute(LIMIT));
     let row = |number: u64, replica| Row {
         replica,
         key: Key { limit: LimitId::from_bits(number), quota: minute(LIMIT) },

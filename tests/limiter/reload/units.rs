@@ -182,8 +182,8 @@ fn restored_unit_with_open_windows_starts_at_a_boundary() {
     let requests = Quota::requests(6).per_minute();
     spend(&mut fleet);
     (0..2).for_each(|pod| fleet.reload(pod, [requests]));
-    for (told_at, begins) in [(MINUTE + 30_000, 2 * MINUTE), (4 * MINUTE - 1_000, 4 * MINUTE)] {
-        fleet.run_until(START + told_at);
+    for (reload_at, begins) in [(MINUTE + 30_000, 2 * MINUTE), (4 * MINUTE - 1_000, 4 * MINUTE)] {
+        fleet.run_until(START + reload_at);
         assert_eq!(admitted(&fleet, 0, 1_000), 3, "of 6 requests");
         fleet.reload(0, [minute(LIMIT)]);
         assert_eq!(announced(&fleet, 0), [(Some(requests), minute(LIMIT), START + begins)]);

@@ -9,7 +9,7 @@ use crate::fleet::{Fleet, address};
 
 /// Returns three pods behind a headless Service, one minute after their start. Their rosters also list `left` departed
 /// replicas.
-fn named(left: u128) -> Fleet {
+fn behind_service(left: u128) -> Fleet {
     let mut fleet = Fleet::new(quota(), START + 1_000);
     for pod in 0..3 {
         fleet.start(pod, Directory::Name, RosterSettings { absent_for: Duration::from_secs(120), ..settings() });
@@ -39,11 +39,14 @@ fn named(left: u128) -> Fleet {
         for pod in &fleet.pods {
             assert_eq!(pod.limiter.status().peers.len(), left as usize + 2, "every pod knows the departed replicas");
         }
-        let told = fleet.sent.iter().filter_map(|letter| match &letter.message {
+        let roster_sizes = fleet.sent.iter().filter_map(|letter| match &letter.message {
             Some(Message::Roster(roster)) => Some(roster.members.len()),
             _ => None,
         });
-        assert!(told.max().is_some_and(|most| most <= 66), "the roster is sent in chunks that fit in a few datagrams");
+        assert!(
+            roster_sizes.max().is_some_and(|most| most <= 66),
+            "the roster is sent in chunks that fit in a few datagrams"
+        );
     }
     fleet.run_until(START + MINUTE);
     fleet
@@ -74,7 +77,7 @@ fn windows(fleet: &mut Fleet, windows: usize, listed: &[usize]) -> Vec<u64> {
 
 #[test]
 fn replica_that_cannot_send_takes_no_share_once_declared_dead() {
-    let mut fleet = named(0);
+    let mut fleet = behind_service(0);
     // Pod 0 still receives from its peers, but they only echo frames that it sent before the cut.
     fleet.cut.extend([(0, 1), (0, 2)]);
     let used = windows(&mut fleet, 6, &[1, 2]);
@@ -85,7 +88,7 @@ fn replica_that_cannot_send_takes_no_share_once_declared_dead() {
 #[test]
 fn replica_declared_dead_in_a_partition_finds_out_before_spending() {
     for (left, listed) in [(0, &[1, 2][..]), (0, &[0, 1, 2]), (300, &[0, 1, 2])] {
-        let mut fleet = named(left);
+        let mut fleet = behind_service(left);
         fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
         let cut = windows(&mut fleet, 4, &[1, 2]);
         fleet.cut.clear();
@@ -99,7 +102,7 @@ fn replica_declared_dead_in_a_partition_finds_out_before_spending() {
 
 #[test]
 fn roster_of_a_thousand_reaches_a_newcomer() {
-    let mut fleet = named(1_000);
+    let mut fleet = behind_service(1_000);
     let newcomer = fleet.start(3, Directory::Name, settings());
     let all = [address(0), address(1), address(2), address(3)];
     (0..4).for_each(|pod| fleet.list(pod, &all));
@@ -111,7 +114,7 @@ fn roster_of_a_thousand_reaches_a_newcomer() {
 
 #[test]
 fn dns_alone_does_not_revive_a_replica_that_may_be_declared_dead() {
-    let mut fleet = named(0);
+    let mut fleet = behind_service(0);
     fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
     windows(&mut fleet, 4, &[1, 2]);
     // DNS lists pod 0 again while it is still partitioned from its peers.
@@ -121,7 +124,7 @@ fn dns_alone_does_not_revive_a_replica_that_may_be_declared_dead() {
 
 #[test]
 fn replica_pruned_during_a_long_partition_does_not_return() {
-    let mut fleet = named(0);
+    let mut fleet = behind_service(0);
     fleet.cut.extend([(0, 1), (0, 2), (1, 0), (2, 0)]);
     let list = [address(1), address(2)];
     while fleet.now_ms < START + 75 * MINUTE {
@@ -139,7 +142,7 @@ fn replica_pruned_during_a_long_partition_does_not_return() {
 
 #[test]
 fn fully_partitioned_fleet_resumes_after_healing() {
-    let mut fleet = named(0);
+    let mut fleet = behind_service(0);
     let all = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
     fleet.cut.extend(all);
     // DNS is down too, so no pod is confirmed dead.

@@ -179,7 +179,7 @@ fn version_1_file_stays_readable() {
 
 /// Three pods join, spend, crash together and restart in their slots with `first_window: admit`. Returns the window's
 /// usage before the crash and in total.
-fn killed_whole(keeps_state: bool) -> (u64, u64) {
+fn crash_whole_fleet(keeps_state: bool) -> (u64, u64) {
     let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
     let folder = Folder::new();
     let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START + 1_000);
@@ -209,11 +209,11 @@ fn killed_whole(keeps_state: bool) -> (u64, u64) {
 
 #[test]
 fn restarted_fleet_resumes_without_a_second_share() {
-    let (before, used) = killed_whole(true);
+    let (before, used) = crash_whole_fleet(true);
     assert_eq!(before, 9 * 600);
     assert!(used <= LIMIT, "{used}");
     assert!(used >= LIMIT - (LIMIT - before) / 8, "a crash costs an eighth of what was left at most: {used}");
-    let (before, used) = killed_whole(false);
+    let (before, used) = crash_whole_fleet(false);
     assert_eq!(used, before + LIMIT, "without persisted state, `admit` allocates every share again");
 }
 
@@ -302,12 +302,12 @@ fn no_window_is_spent_twice_whichever_replica_dies_and_when() {
                     let handle = fleet.pods[pods[slot]].handle.clone();
                     let wakes = Arc::default();
                     let mut waiting = handle.acquire(Claim::tokens(1 + below(900)));
-                    let mut answer = fleet::poll(&mut waiting, &wakes);
-                    if answer.is_pending() {
+                    let mut result = fleet::poll(&mut waiting, &wakes);
+                    if result.is_pending() {
                         fleet.settle();
-                        answer = fleet::poll(&mut waiting, &wakes);
+                        result = fleet::poll(&mut waiting, &wakes);
                     }
-                    if let Poll::Ready(Ok(mut permit)) = answer {
+                    if let Poll::Ready(Ok(mut permit)) = result {
                         permit.start();
                     }
                 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use super::{Folder, ask, signal, until};
+use super::{Folder, http_request, signal, until};
 
 /// The token limit per window. The window is long enough to outlast any test.
 pub const LIMIT: u64 = 6_000;
@@ -47,7 +47,7 @@ impl Running {
     }
 
     /// Waits for the process to exit and returns its exit code.
-    pub fn ended(&mut self) -> Option<i32> {
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
 
@@ -55,7 +55,7 @@ impl Running {
     pub fn chat(&self, headers: &str) -> String {
         let body = json!({"model": "m", "messages": [{"role": "user", "content": "hello"}], "max_tokens": 20});
         let used = "x-stub-prompt-tokens: 10\r\nx-stub-completion-tokens: 20\r\n";
-        ask(self.addr("proxy"), "POST", "/v1/chat/completions", &format!("{used}{headers}"), &body.to_string())
+        http_request(self.addr("proxy"), "POST", "/v1/chat/completions", &format!("{used}{headers}"), &body.to_string())
     }
 
     pub fn serves(&self) -> bool {
@@ -63,14 +63,14 @@ impl Running {
     }
 
     pub fn status(&self) -> Value {
-        let answer = ask(self.addr("admin"), "GET", "/status", "", "");
-        serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+        let response = http_request(self.addr("admin"), "GET", "/status", "", "");
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
     }
 
     /// Returns the value of a metric series, or 0 if the series is absent.
     pub fn metric(&self, name_and_labels: &str) -> f64 {
-        let answer = ask(self.addr("admin"), "GET", "/metrics", "", "");
-        let value = answer.lines().find_map(|line| line.strip_prefix(name_and_labels)?.strip_prefix(' '));
+        let response = http_request(self.addr("admin"), "GET", "/metrics", "", "");
+        let value = response.lines().find_map(|line| line.strip_prefix(name_and_labels)?.strip_prefix(' '));
         value.map_or(0.0, |value| value.parse().unwrap())
     }
 
@@ -180,9 +180,9 @@ impl Fleet {
     }
 
     /// Returns the total token usage recorded by the stub upstream.
-    pub fn upstreams_count(&self) -> u64 {
-        let answer = ask(self.stub.addr("stub"), "GET", "/_ledger", "", "");
-        let records: Vec<Value> = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    pub fn upstream_tokens(&self) -> u64 {
+        let response = http_request(self.stub.addr("stub"), "GET", "/_ledger", "", "");
+        let records: Vec<Value> = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
         let tokens = |record: &Value, what: &str| record[what].as_u64().unwrap();
         records.iter().map(|record| tokens(record, "prompt_tokens") + tokens(record, "completion_tokens")).sum()
     }

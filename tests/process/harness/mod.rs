@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// Generous timeout that only keeps a failing test from hanging.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A temporary folder for one test. It is removed on drop.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub fn signal(child: &Child, name: &str) {
 /// Polls until `condition` is true, and panics after [`PATIENCE`]. Polling is needed because a pod's reaction to
 /// gossip, a file change or a signal is only visible in its responses.
 pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::yield_now();
@@ -68,15 +68,15 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Opens a connection and sends one request with `connection: close`.
 pub fn send(addr: &str, method: &str, path: &str, headers: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(addr).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n");
     stream.write_all(format!("{head}{headers}\r\n{body}").as_bytes()).unwrap();
     stream
 }
 
-pub fn ask(addr: &str, method: &str, path: &str, headers: &str, body: &str) -> String {
-    let mut answer = String::new();
-    send(addr, method, path, headers, body).read_to_string(&mut answer).unwrap();
-    answer
+pub fn http_request(addr: &str, method: &str, path: &str, headers: &str, body: &str) -> String {
+    let mut response = String::new();
+    send(addr, method, path, headers, body).read_to_string(&mut response).unwrap();
+    response
 }

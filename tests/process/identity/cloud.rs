@@ -15,7 +15,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 
 pub const GOOGLE_KEY: &str = include_str!("../../../src/server/tests/service_account.pem");
 
@@ -69,7 +69,7 @@ impl Cloud {
         let find =
             |state: &State| state.exchanges.iter().find(|one| one.get(name).is_some_and(|v| v == value)).cloned();
         let (state, _) =
-            self.shared.1.wait_timeout_while(self.state(), PATIENCE, |state| find(state).is_none()).unwrap();
+            self.shared.1.wait_timeout_while(self.state(), TIMEOUT, |state| find(state).is_none()).unwrap();
         find(&state).unwrap_or_else(|| panic!("no {name}={value} in {:?}", state.exchanges))
     }
 }

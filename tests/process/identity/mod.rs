@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use cloud::{Cloud, GOOGLE_KEY};
 use serde_json::{Value, json};
 
-use crate::harness::{self, Folder, ask, until};
+use crate::harness::{self, Folder, http_request, until};
 
 const HOUR: i64 = 3_600;
 const ROLE: &str = "arn:aws:iam::111:role/pod";
@@ -101,13 +101,14 @@ impl Pod {
     }
 
     fn get(&self, port: &str, path: &str) -> String {
-        ask(self.addresses[port].as_str().unwrap(), "GET", path, "", "")
+        http_request(self.addresses[port].as_str().unwrap(), "GET", path, "", "")
     }
 
     /// Sends a chat request. Returns the credential that the upstream accepted, or the HTTP status code on failure.
     fn chat(&self) -> String {
         let body = r#"{"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}"#;
-        let response = ask(self.addresses["proxy"].as_str().unwrap(), "POST", "/v1/chat/completions", "", body);
+        let response =
+            http_request(self.addresses["proxy"].as_str().unwrap(), "POST", "/v1/chat/completions", "", body);
         let credential = response.split_once("\"credential\":\"").and_then(|(_, rest)| rest.split('"').next());
         credential.unwrap_or(&response[9..12]).to_owned()
     }

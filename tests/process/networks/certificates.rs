@@ -29,7 +29,7 @@ fn every_way_to_name_a_private_ca_works() {
     folder.write("windows.pem", &format!("\u{feff}{}", ca.pem.replace('\n', "\r\n")));
     let base = base(Tls::new(ca.issue()));
     let own = config(&[("m", &base, "")]);
-    Pod::start(&folder, &own, &[]).is_unreachable(UNTRUSTED);
+    Pod::start(&folder, &own, &[]).assert_unreachable(UNTRUSTED);
     for (config, variable) in [
         (own.clone(), ("SSL_CERT_FILE", "ca.pem")),
         (own.clone(), ("SSL_CERT_DIR", "absent:certs")),
@@ -51,7 +51,7 @@ fn verification_cannot_be_turned_off() {
     let (folder, ca) = private_ca();
     let pod = Pod::start(&folder, &litellm(&base(Tls::new(ca.issue())), "ssl_verify: false", ""), &[]);
     assert_contains(&pod.log(), "litellm_params.ssl_verify is false, but quotum always verifies certificates.");
-    pod.is_unreachable(UNTRUSTED);
+    pod.assert_unreachable(UNTRUSTED);
 }
 
 #[test]
@@ -93,13 +93,13 @@ fn a_self_signed_certificate_must_be_the_configured_one_and_valid() {
     };
     let valid = Identity::self_signed(&["127.0.0.1"], 4000);
     start(valid.clone(), &valid).succeeds("m");
-    start(Identity::self_signed(&["127.0.0.1"], 4000), &valid).is_unreachable(UNTRUSTED);
+    start(Identity::self_signed(&["127.0.0.1"], 4000), &valid).assert_unreachable(UNTRUSTED);
     for (identity, reason) in [
         (Identity::self_signed(&["127.0.0.1"], 2001), "certificate: certificate expired"),
         (Identity::self_signed(&["other.test"], 4000), "certificate not valid for name"),
         (Identity::self_signed(&[], 4000), "-addext subjectAltName"),
     ] {
-        start(identity.clone(), &identity).is_unreachable(reason);
+        start(identity.clone(), &identity).assert_unreachable(reason);
     }
 }
 
@@ -113,7 +113,7 @@ fn missing_or_rejected_client_certificate_is_reported_and_not_charged() {
             ("tls: { ca: ca.pem }", "client certificate: the server requires one"),
             ("tls: { ca: ca.pem, certificate: foreign.pem }", "client certificate: the server rejected it"),
         ] {
-            Pod::start(&folder, &config(&[("m", &base, tls)]), &[]).is_unreachable(reason);
+            Pod::start(&folder, &config(&[("m", &base, tls)]), &[]).assert_unreachable(reason);
         }
     }
 }
@@ -140,7 +140,7 @@ fn deployments_at_one_host_keep_their_own_tls_settings() {
             assert_eq!(header(&pod.succeeds(model), "x-seen-client"), client);
         }
     }
-    pod.is_unreachable(UNTRUSTED);
+    pod.assert_unreachable(UNTRUSTED);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{self, Folder, ask, until};
+use crate::harness::{self, Folder, http_request, until};
 
 const HOST: &str = "upstream.test";
 
@@ -84,7 +84,7 @@ impl<'a> Pod<'a> {
     fn chat(&self, model: &str) -> String {
         let body =
             format!(r#"{{"model": "{model}", "max_tokens": 1, "messages": [{{"role": "user", "content": "a"}}]}}"#);
-        ask(self.addresses["proxy"].as_str().unwrap(), "POST", "/v1/chat/completions", "", &body)
+        http_request(self.addresses["proxy"].as_str().unwrap(), "POST", "/v1/chat/completions", "", &body)
     }
 
     #[track_caller]
@@ -96,7 +96,7 @@ impl<'a> Pod<'a> {
 
     /// Asserts that a request fails as unreachable for this reason, and that nothing has been charged.
     #[track_caller]
-    fn is_unreachable(&self, reason: &str) {
+    fn assert_unreachable(&self, reason: &str) {
         let response = self.chat("m");
         assert!(response.starts_with("HTTP/1.1 502"), "{response}");
         assert!(response.contains("upstream_unreachable"), "{response}\n{}", self.log());
@@ -105,7 +105,7 @@ impl<'a> Pod<'a> {
     }
 
     fn admin(&self, path: &str) -> String {
-        ask(self.addresses["admin"].as_str().unwrap(), "GET", path, "", "")
+        http_request(self.addresses["admin"].as_str().unwrap(), "GET", path, "", "")
     }
 
     fn log(&self) -> String {

@@ -79,7 +79,7 @@ fn an_https_proxy_is_verified_and_is_not_shown_the_client_certificate() {
     let url = format!("https://{}", proxy.address());
     let variables = [("ALL_PROXY", &*url)];
     let reason = format!("forward proxy {url} (ALL_PROXY): certificate: its issuer is not trusted");
-    Pod::start(&folder, &at("https"), &variables).is_unreachable(&reason);
+    Pod::start(&folder, &at("https"), &variables).assert_unreachable(&reason);
     let config = config(&[("m", &format!("https://{HOST}/v1"), "tls: { ca: ca.pem, certificate: client.pem }")]);
     let response = Pod::start(&folder, &config, &variables).succeeds("m");
     assert_eq!(header(&response, "x-seen-client"), client.fingerprint());
@@ -101,7 +101,7 @@ fn proxy_failure_is_reported_and_not_charged() {
         let timeouts = if status.is_empty() { "timeouts: { connect: 1s }" } else { "" };
         let config = config(&[("m", &format!("{scheme}://{HOST}/v1"), timeouts)]);
         let pod = Pod::start(&folder, &config, &[("ALL_PROXY", &url)]);
-        pod.is_unreachable(&format!("forward proxy http://{} (ALL_PROXY): {reason}", proxy.address()));
+        pod.assert_unreachable(&format!("forward proxy http://{} (ALL_PROXY): {reason}", proxy.address()));
         assert_no_password(&(pod.log() + &pod.admin("/status")));
     }
 }
@@ -113,7 +113,7 @@ fn unreachable_proxy_is_reported() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let url = format!("http://{}", socket.local_addr().unwrap());
     Pod::start(&Folder::new(), &at("http"), &[("HTTP_PROXY", &url)])
-        .is_unreachable(&format!("forward proxy {url} (HTTP_PROXY): connection refused"));
+        .assert_unreachable(&format!("forward proxy {url} (HTTP_PROXY): connection refused"));
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn an_unsupported_proxy_blocks_only_the_upstreams_that_need_it() {
     let config = config(&[("m", &format!("https://{HOST}/v1"), ""), ("sidecar", &sidecar, "")]);
     let url = format!("socks5://{CREDENTIALS}@proxy.test:1080");
     let pod = Pod::start(&folder, &config, &[("ALL_PROXY", &url)]);
-    pod.is_unreachable("forward proxy: ALL_PROXY names a SOCKS proxy");
+    pod.assert_unreachable("forward proxy: ALL_PROXY names a SOCKS proxy");
     pod.succeeds("sidecar");
     for text in [pod.log(), check(&folder, &config, &[("ALL_PROXY", &url)]).1] {
         assert_contains(&text, &format!("which is not supported, so requests to https://{HOST} fail."));

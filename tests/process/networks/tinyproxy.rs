@@ -46,7 +46,7 @@ fn requests_pass_through_tinyproxy() {
             assert_eq!(header(&response, "x-seen-proxy-credentials"), "false");
         }
         drop(pod);
-        start(base, "").is_unreachable("407 Proxy Authentication Required. Add a user and password");
+        start(base, "").assert_unreachable("407 Proxy Authentication Required. Add a user and password");
     }
-    start(&format!("https://{HOST}:{plain}/v1"), "user:secret@").is_unreachable("403 Forbidden for CONNECT");
+    start(&format!("https://{HOST}:{plain}/v1"), "user:secret@").assert_unreachable("403 Forbidden for CONNECT");
 }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::{Pod, SECRET, Variables};
-use crate::harness::{Folder, PATIENCE, until};
+use crate::harness::{Folder, TIMEOUT, until};
 
 type Error = Box<dyn std::error::Error>;
 
@@ -27,7 +27,7 @@ async fn with_control_plane(variables: Variables<'_>) -> (Pod, TcpListener) {
 
 /// Accepts the pod's xDS stream.
 async fn accept(listener: &TcpListener) -> (Request<h2::RecvStream>, h2::server::SendResponse<Bytes>) {
-    let (io, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (io, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     let mut connection = h2::server::handshake(io).await.unwrap();
     let stream = connection.accept().await.unwrap().unwrap();
     tokio::spawn(async move { while let Some(Ok(_)) = connection.accept().await {} });
@@ -81,7 +81,7 @@ async fn reconnects_follow_the_backoff_variables() {
     ] {
         let (pod, listener) = with_control_plane(&[intervals[0], intervals[1], more]).await;
         for _ in 0..5 {
-            drop(timeout(PATIENCE, listener.accept()).await.unwrap());
+            drop(timeout(TIMEOUT, listener.accept()).await.unwrap());
         }
         until("four delays are logged", || pod.log().matches("ms\"").count() >= 4);
         let log = pod.log();
@@ -128,10 +128,10 @@ async fn a_busy_connection_is_shut_down_at_its_maximum_age() {
             }
         }
     };
-    let error = timeout(PATIENCE, calls).await.unwrap();
+    let error = timeout(TIMEOUT, calls).await.unwrap();
     assert!(error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR), "{error}");
     // Without the grace period, this call would get a response when its body times out.
-    assert!(timeout(PATIENCE, unfinished).await.unwrap().is_err());
+    assert!(timeout(TIMEOUT, unfinished).await.unwrap().is_err());
 }
 
 #[tokio::test]
@@ -170,7 +170,7 @@ async fn only_clients_with_the_required_name_are_served() {
                 let client = connect(connector.connect("localhost".try_into()?, io).await?).await?;
                 Ok::<_, Error>(call(&client).await?)
             };
-            assert_eq!(timeout(PATIENCE, attempt).await.unwrap().is_ok(), is_served, "{name}");
+            assert_eq!(timeout(TIMEOUT, attempt).await.unwrap().is_ok(), is_served, "{name}");
         }
     }
     pod.await_log("not valid for name");

@@ -91,7 +91,7 @@ fn unknown_arguments_are_reported_without_their_values() {
         "{log}"
     );
     assert!(!log.contains(SECRET), "{log}");
-    let response = harness::ask(pod.addresses["rls"]["http"].as_str().unwrap(), "GET", "/healthcheck", "", "");
+    let response = harness::http_request(pod.addresses["rls"]["http"].as_str().unwrap(), "GET", "/healthcheck", "", "");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     assert!(!Pod::start(&[], &[]).log().contains("WARN"));
 }

@@ -41,7 +41,7 @@ type Arrival = (Vec<u8>, SocketAddr);
 #[derive(Debug)]
 struct Wires {
     clock: Virtual,
-    under_way: BTreeMap<u64, Vec<(SocketAddr, Arrival)>>,
+    in_flight: BTreeMap<u64, Vec<(SocketAddr, Arrival)>>,
     bound: HashMap<SocketAddr, mpsc::UnboundedSender<Arrival>>,
     random: u64,
     slowest_ms: u64,
@@ -62,7 +62,7 @@ impl SimulatedNet {
     pub(crate) fn new(clock: Virtual, slowest_ms: u64) -> Self {
         Self(Arc::new(Mutex::new(Wires {
             clock,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             bound: HashMap::new(),
             random: 1,
             slowest_ms,
@@ -88,8 +88,8 @@ impl SimulatedNet {
     /// Delivers the datagrams that are due. Returns a copy of each, with the number of the pod that got it.
     pub(crate) fn deliver(&self) -> Vec<(usize, Vec<u8>)> {
         let wires = &mut *self.0.lock().expect("the lock is not poisoned");
-        let later = wires.under_way.split_off(&(wires.clock.now_ms() + 1));
-        let due = std::mem::replace(&mut wires.under_way, later).into_values().flatten();
+        let later = wires.in_flight.split_off(&(wires.clock.now_ms() + 1));
+        let due = std::mem::replace(&mut wires.in_flight, later).into_values().flatten();
         let delivered = due.filter_map(|(to, (datagram, from))| {
             wires.bound.get(&to)?.send((datagram.clone(), from)).ok()?;
             let IpAddr::V4(ip) = to.ip() else { return None };
@@ -129,7 +129,7 @@ impl Datagrams for SimulatedSocket {
         let mut bits = (wires.random ^ (wires.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         let at = wires.clock.now_ms() + 1 + (bits >> 33) % wires.slowest_ms;
-        wires.under_way.entry(at).or_default().push((to, (datagram.to_vec(), self.own)));
+        wires.in_flight.entry(at).or_default().push((to, (datagram.to_vec(), self.own)));
         Ok(())
     }
 

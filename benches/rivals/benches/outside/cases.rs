@@ -18,19 +18,19 @@ pub(crate) struct Case {
     /// Whether `--quick` includes this case.
     pub(crate) quick: bool,
     /// Injects the faults. Called at the start of a window.
-    pub(crate) run: for<'a> fn(&'a mut Fleet) -> Doing<'a>,
-    pub(crate) does: &'static str,
+    pub(crate) run: for<'a> fn(&'a mut Fleet) -> CaseFuture<'a>,
+    pub(crate) description: &'static str,
 }
 
-pub(crate) type Doing<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
+pub(crate) type CaseFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
 /// The expected result of a case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expects {
     /// No window exceeds the limit, no request fails, and every window uses 98% of the limit.
-    Grace,
+    Graceful,
     /// No window exceeds the limit.
-    Nothing,
+    WithinLimit,
     /// The limit is exceeded. This control case shows that the check can detect it.
     Over,
 }
@@ -44,151 +44,151 @@ pub(crate) const CASES: [Case; 13] = [
         expects: Expects::Over,
         quick: true,
         run: |fleet| Box::pin(windows(fleet, 1.0)),
-        does: "control case: three pods that are not in one fleet must exceed the limit",
+        description: "control case: three pods that are not in one fleet must exceed the limit",
     },
     Case {
         name: "halves",
         kind: Kind { pods: 4, slots: 4, ..LISTED },
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(halves(fleet)),
-        does: "partition into two pairs for two windows, then healed for one",
+        description: "partition into two pairs for two windows, then healed for one",
     },
     Case {
         name: "one-way",
         kind: LISTED,
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(one_way(fleet)),
-        does: "all gossip sent by the first pod is lost for two windows, then healed for one",
+        description: "all gossip sent by the first pod is lost for two windows, then healed for one",
     },
     Case {
         name: "lossy",
         kind: Kind { loss: 30, ..LISTED },
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(windows(fleet, 2.0)),
-        does: "30% of all datagrams are lost for two windows",
+        description: "30% of all datagrams are lost for two windows",
     },
     Case {
         name: "paused",
         kind: LISTED,
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(paused(fleet)),
-        does: "SIGSTOP under load for 1.5 windows; requests are waiting when the pod resumes",
+        description: "SIGSTOP under load for 1.5 windows; requests are waiting when the pod resumes",
     },
     Case {
         name: "killed",
         kind: LISTED,
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(killed(fleet)),
-        does: "kill -9 during a stream; a new process takes the slot immediately",
+        description: "kill -9 during a stream; a new process takes the slot immediately",
     },
     Case {
         name: "rolling",
         kind: LISTED,
-        expects: Expects::Grace,
+        expects: Expects::Graceful,
         quick: true,
         run: |fleet| Box::pin(rolling(fleet)),
-        does: "each pod is stopped gracefully and restarted in its slot, and gets a share before the next one stops",
+        description: "each pod is stopped gracefully and restarted in its slot, and gets a share before the next one stops",
     },
     Case {
         name: "surging",
         kind: Kind { slots: 6, seeds: Seeds::Name, ..LISTED },
-        expects: Expects::Grace,
+        expects: Expects::Graceful,
         quick: false,
         run: |fleet| Box::pin(surging(fleet)),
-        does: "each pod is replaced at a new address; the new pod is ready before the old one gets SIGTERM",
+        description: "each pod is replaced at a new address; the new pod is ready before the old one gets SIGTERM",
     },
     Case {
         name: "scaled",
         kind: Kind { pods: 1, slots: 5, seeds: Seeds::Name, ..LISTED },
-        expects: Expects::Grace,
+        expects: Expects::Graceful,
         quick: true,
         run: |fleet| Box::pin(scaled(fleet)),
-        does: "scale from one pod to five in one step, and back to one",
+        description: "scale from one pod to five in one step, and back to one",
     },
     Case {
         name: "restarted",
         kind: Kind { first_window_waits: true, ..LISTED },
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(restarted(fleet, true)),
-        does: "kill -9 and restart of the whole fleet in mid-window, with `first_window: wait`",
+        description: "kill -9 and restart of the whole fleet in mid-window, with `first_window: wait`",
     },
     Case {
         name: "redeployed",
         kind: Kind { first_window_waits: true, ..LISTED },
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: false,
         run: |fleet| Box::pin(restarted(fleet, false)),
-        does: "SIGTERM to all pods together, then a restart, with `first_window: wait`",
+        description: "SIGTERM to all pods together, then a restart, with `first_window: wait`",
     },
     Case {
         name: "releases",
         kind: Kind { mixed: true, ..LISTED },
-        expects: Expects::Grace,
+        expects: Expects::Graceful,
         quick: false,
         run: |fleet| Box::pin(releases(fleet)),
-        does: "rolling downgrade to an earlier release, then a rolling upgrade",
+        description: "rolling downgrade to an earlier release, then a rolling upgrade",
     },
     Case {
         name: "told-twice",
         kind: Kind { pods: 2, slots: 2, ..LISTED },
-        expects: Expects::Nothing,
+        expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(told_twice(fleet)),
-        does: "two SIGTERMs during a stream: the pod exits immediately with code 143",
+        description: "two SIGTERMs during a stream: the pod exits immediately with code 143",
     },
 ];
 
 async fn windows(fleet: &Fleet, count: f64) -> Result<(), Failure> {
-    fleet.part(count).await;
+    fleet.sleep_windows(count).await;
     Ok(())
 }
 
 async fn halves(fleet: &mut Fleet) -> Result<(), Failure> {
-    fleet.part(0.2).await;
+    fleet.sleep_windows(0.2).await;
     for (one, other) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
         fleet.wires.cut(one, other)?;
         fleet.wires.cut(other, one)?;
     }
-    fleet.part(2.0).await;
+    fleet.sleep_windows(2.0).await;
     fleet.wires.heal()?;
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
 async fn one_way(fleet: &mut Fleet) -> Result<(), Failure> {
-    fleet.part(0.2).await;
+    fleet.sleep_windows(0.2).await;
     fleet.wires.cut(0, 1)?;
     fleet.wires.cut(0, 2)?;
-    fleet.part(2.0).await;
+    fleet.sleep_windows(2.0).await;
     fleet.wires.heal()?;
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
 async fn paused(fleet: &mut Fleet) -> Result<(), Failure> {
-    fleet.part(0.15).await;
+    fleet.sleep_windows(0.15).await;
     let pod = &fleet.pods[0];
     pod.signal(Signal::STOP)?;
     // Send it no more requests. One that waits this long could count in either window, so keep those to the ones in
     // flight.
     pod.withdraw();
-    fleet.part(1.5).await;
-    pod.surprise(100);
-    fleet.part(0.02).await;
+    fleet.sleep_windows(1.5).await;
+    pod.send_burst(100);
+    fleet.sleep_windows(0.02).await;
     pod.signal(Signal::CONT)?;
     pod.restore()?;
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
 async fn killed(fleet: &mut Fleet) -> Result<(), Failure> {
-    fleet.part(0.15).await;
+    fleet.sleep_windows(0.15).await;
     // Kill the busiest pod during a long stream.
     let stream = fleet.pods[0].begin(60_000).await?;
     fleet.pods[0].signal(Signal::KILL)?;
@@ -198,7 +198,7 @@ async fn killed(fleet: &mut Fleet) -> Result<(), Failure> {
     drop(stream);
     fleet.run(slot).await?;
     fleet.until_ready(&fleet.pods[2]).await?;
-    fleet.part(2.0).await;
+    fleet.sleep_windows(2.0).await;
     Ok(())
 }
 
@@ -212,7 +212,7 @@ async fn rolling(fleet: &mut Fleet) -> Result<(), Failure> {
         // the same time, one window would have no members.
         fleet.until_all_share().await?;
     }
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
@@ -232,7 +232,7 @@ async fn surging(fleet: &mut Fleet) -> Result<(), Failure> {
         fleet.until_ready(&fleet.pods[pods]).await?;
         fleet.terminate(0).await?;
     }
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
@@ -244,16 +244,16 @@ async fn scaled(fleet: &mut Fleet) -> Result<(), Failure> {
         fleet.run(slot).await?;
     }
     fleet.until_all_share().await?;
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     for _ in 0..4 {
         fleet.terminate(1).await?;
     }
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
 async fn restarted(fleet: &mut Fleet, killed: bool) -> Result<(), Failure> {
-    fleet.part(0.3).await;
+    fleet.sleep_windows(0.3).await;
     let slots: Vec<usize> = fleet.pods.iter().map(|pod| pod.slot).collect();
     for pod in &fleet.pods {
         pod.signal(if killed { Signal::KILL } else { Signal::TERM })?;
@@ -268,7 +268,7 @@ async fn restarted(fleet: &mut Fleet, killed: bool) -> Result<(), Failure> {
         fleet.run(slot).await?;
     }
     fleet.until_all_share().await?;
-    fleet.part(1.0).await;
+    fleet.sleep_windows(1.0).await;
     Ok(())
 }
 
@@ -277,7 +277,7 @@ async fn told_twice(fleet: &mut Fleet) -> Result<(), Failure> {
     let pod = &fleet.pods[0];
     let mut stream = super::fleet::until("a stream is admitted", async || {
         let begun = pod.begin(60_000).await?;
-        Ok((begun.answer.status() == 200).then_some(begun))
+        Ok((begun.response.status() == 200).then_some(begun))
     })
     .await?;
     let pod = fleet.pods.remove(0);
@@ -295,7 +295,7 @@ async fn told_twice(fleet: &mut Fleet) -> Result<(), Failure> {
     // The stream was due to last 60 s, so it must have been cut off.
     use http_body_util::BodyExt;
     loop {
-        match tokio::time::timeout(super::fleet::PATIENCE, stream.answer.body_mut().frame()).await {
+        match tokio::time::timeout(super::fleet::TIMEOUT, stream.response.body_mut().frame()).await {
             Ok(Some(Ok(_))) => {}
             Ok(Some(Err(_))) => return Ok(()),
             Ok(None) => return Err("the stream ended normally instead of being cut off".into()),

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::net::{Ground, Slot, Wires};
+use super::net::{HostNetwork, Slot, Wires};
 
 /// The limit, in tokens per window.
 pub(crate) const LIMIT: u64 = 24_000;
@@ -22,10 +22,10 @@ pub(crate) const LIMIT: u64 = 24_000;
 /// The prompt's bytes of content, its tokens (the same for the proxy and the stub), and `max_tokens`.
 const CONTENT: usize = 25;
 const PROMPT: u64 = CONTENT as u64 + 4 + 8 + 3;
-const CAP: u64 = 80;
+const MAX_TOKENS: u64 = 80;
 
 /// A response has 20 to 80 tokens, 50 on average.
-const LEAST: u64 = 20;
+const MIN_OUTPUT: u64 = 20;
 const MEAN: f64 = (PROMPT + 50) as f64;
 
 /// The offered load, as a multiple of the limit.
@@ -39,11 +39,11 @@ const BODY_MS: &str = "150";
 pub(crate) const EDGE_MS: u64 = 250;
 
 /// The timeout for every wait, far above the expected durations.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval and timeout of the balancer's readiness probes.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
-const PROBE_WAITS: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The configuration of a fleet.
 #[derive(Clone, Copy, Debug)]
@@ -69,9 +69,9 @@ pub(crate) enum Seeds {
 }
 
 /// The environment shared by all fleets.
-pub(crate) struct Site {
+pub(crate) struct Environment {
     pub(crate) folder: Folder,
-    pub(crate) ground: Ground,
+    pub(crate) ground: HostNetwork,
     pub(crate) quotum: PathBuf,
     /// The binary of the first release, if it was built.
     pub(crate) first_release: Option<PathBuf>,
@@ -98,18 +98,18 @@ pub(crate) struct Pod {
 
 /// The outcomes of the clients' requests.
 #[derive(Debug, Default)]
-pub(crate) struct Met {
-    pub(crate) answered: u64,
-    pub(crate) refused: u64,
+pub(crate) struct Outcomes {
+    pub(crate) served: u64,
+    pub(crate) rejected: u64,
     /// Requests that were not sent because no pod was ready.
-    pub(crate) turned_away: u64,
+    pub(crate) no_ready_pod: u64,
     pub(crate) failed: Vec<String>,
 }
 
 /// A stub upstream and the pods in front of it.
 pub(crate) struct Fleet {
     pub(crate) name: &'static str,
-    site: Arc<Site>,
+    site: Arc<Environment>,
     kind: Kind,
     pub(crate) pods: Vec<Pod>,
     pub(crate) wires: Wires,
@@ -124,7 +124,12 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     /// Starts the stub and pods, and waits until every one has its share.
-    pub(crate) async fn start(site: Arc<Site>, number: u8, name: &'static str, kind: Kind) -> Result<Self, Failure> {
+    pub(crate) async fn start(
+        site: Arc<Environment>,
+        number: u8,
+        name: &'static str,
+        kind: Kind,
+    ) -> Result<Self, Failure> {
         let wires = Wires::new(site.namespaces && kind.loss == 0, number, kind.slots).await?;
         if let Wires::Relay(relay) = &wires {
             relay.loss.store(kind.loss, Ordering::Relaxed);
@@ -190,7 +195,7 @@ impl Fleet {
             gone: AtomicBool::new(false),
             slowest_ms: AtomicU64::new(0),
         });
-        tokio::spawn(watch_over(Arc::clone(&member), admin));
+        tokio::spawn(probe_readiness(Arc::clone(&member), admin));
         self.members().push(Arc::clone(&member));
         self.pods.push(Pod { process, slot, admin: Callers::new(admin), member });
         Ok(())
@@ -247,8 +252,8 @@ impl Fleet {
     }
 
     /// Sends SIGTERM to a pod and waits until it has drained and exited.
-    pub(crate) async fn terminate(&mut self, place: usize) -> Result<(), Failure> {
-        let pod = self.pods.remove(place);
+    pub(crate) async fn terminate(&mut self, index: usize) -> Result<(), Failure> {
+        let pod = self.pods.remove(index);
         let slot = pod.slot;
         match pod.terminate().await? {
             Some(0) => self.unlist(slot),
@@ -265,7 +270,7 @@ impl Fleet {
     }
 
     /// Sleeps for this many windows.
-    pub(crate) async fn part(&self, windows: f64) {
+    pub(crate) async fn sleep_windows(&self, windows: f64) {
         tokio::time::sleep(self.site.window.mul_f64(windows)).await;
     }
 
@@ -283,16 +288,16 @@ impl Fleet {
     }
 
     /// Starts the load. It runs until a value is sent on the returned channel.
-    pub(crate) fn load(&self) -> (watch::Sender<bool>, JoinHandle<Met>) {
+    pub(crate) fn load(&self) -> (watch::Sender<bool>, JoinHandle<Outcomes>) {
         let (stop, mut stopped) = watch::channel(false);
         let members = Arc::clone(&self.members);
         let per_second = OVERLOAD * LIMIT as f64 / self.site.window.as_secs_f64() / MEAN;
         let loading = tokio::spawn(async move {
-            let met = Arc::new(Mutex::new(Met::default()));
+            let outcomes = Arc::new(Mutex::new(Outcomes::default()));
             let mut requests = tokio::task::JoinSet::new();
-            let send = |number| match chosen(&members, number) {
-                Some(member) => drop(requests.spawn(request(member, Arc::clone(&met), number))),
-                None => met.lock().unwrap_or_else(PoisonError::into_inner).turned_away += 1,
+            let send = |number| match pick_pod(&members, number) {
+                Some(member) => drop(requests.spawn(request(member, Arc::clone(&outcomes), number))),
+                None => outcomes.lock().unwrap_or_else(PoisonError::into_inner).no_ready_pod += 1,
             };
             tokio::select! {
                 biased;
@@ -300,7 +305,7 @@ impl Fleet {
                 () = open_loop(per_second, Duration::MAX, send) => {}
             }
             while requests.join_next().await.is_some() {}
-            std::mem::take(&mut *met.lock().unwrap_or_else(PoisonError::into_inner))
+            std::mem::take(&mut *outcomes.lock().unwrap_or_else(PoisonError::into_inner))
         });
         (stop, loading)
     }
@@ -333,7 +338,7 @@ impl Pod {
     }
 
     /// Sends the pod this many concurrent requests, even if it is not ready. Their outcomes are ignored.
-    pub(crate) fn surprise(&self, requests: u64) {
+    pub(crate) fn send_burst(&self, requests: u64) {
         for number in 0..requests {
             tokio::spawn(request(Arc::clone(&self.member), Arc::default(), number));
         }
@@ -342,13 +347,13 @@ impl Pod {
     /// Returns the pod to the balancer, which uses it again once it reports ready.
     pub(crate) fn restore(&self) -> Result<(), Failure> {
         self.member.gone.store(false, Ordering::Relaxed);
-        tokio::spawn(watch_over(Arc::clone(&self.member), self.process.addr("admin")?));
+        tokio::spawn(probe_readiness(Arc::clone(&self.member), self.process.addr("admin")?));
         Ok(())
     }
 
     /// Starts a stream that lasts `lasts_ms`, and returns when its headers arrive.
     pub(crate) async fn begin(&self, lasts_ms: u64) -> Result<quotum_bench::Begun, Failure> {
-        let mut ask = ask(true, LEAST);
+        let mut ask = ask(true, MIN_OUTPUT);
         ask.headers.push(("x-stub-body-ms", lasts_ms.to_string()));
         self.member.proxy.send(&ask).await
     }
@@ -365,7 +370,7 @@ impl Pod {
         let code = loop {
             match self.process.ended()? {
                 Some(code) => break code,
-                None if begun.elapsed() > PATIENCE => return Err("a pod did not exit in time".into()),
+                None if begun.elapsed() > TIMEOUT => return Err("a pod did not exit in time".into()),
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         };
@@ -381,17 +386,17 @@ impl Drop for Pod {
 }
 
 /// Picks a ready pod. The load is uneven: half goes to the first pod, and the rest is spread over all of them.
-fn chosen(members: &Mutex<Vec<Arc<Member>>>, number: u64) -> Option<Arc<Member>> {
+fn pick_pod(members: &Mutex<Vec<Arc<Member>>>, number: u64) -> Option<Arc<Member>> {
     let members = members.lock().unwrap_or_else(PoisonError::into_inner);
     let ready: Vec<_> = members.iter().filter(|member| member.ready.load(Ordering::Relaxed)).collect();
     let lot = mix(!number) as usize;
-    let place = if lot & 1 == 0 { 0 } else { (lot >> 1) % ready.len().max(1) };
-    ready.get(place).map(|member| Arc::clone(member))
+    let index = if lot & 1 == 0 { 0 } else { (lot >> 1) % ready.len().max(1) };
+    ready.get(index).map(|member| Arc::clone(member))
 }
 
 /// Starts a process, in a network namespace if one is given. Startup can be slow, so it runs on a blocking thread.
 async fn start(
-    site: &Arc<Site>,
+    site: &Arc<Environment>,
     program: &Path,
     name: String,
     namespace: Option<&str>,
@@ -413,13 +418,13 @@ async fn start(
 }
 
 /// Probes a pod's readiness until it is removed from the balancer.
-async fn watch_over(member: Arc<Member>, admin: SocketAddr) {
+async fn probe_readiness(member: Arc<Member>, admin: SocketAddr) {
     let admin = Callers::new(admin);
     let ask = Ask { path: "/readyz", headers: Vec::new(), body: Default::default() };
     while !member.gone.load(Ordering::Relaxed) {
         let begun = Instant::now();
-        let answer = tokio::time::timeout(PROBE_WAITS, admin.ask(&ask)).await;
-        let ready = matches!(&answer, Ok(Ok(answer)) if answer.status() == 200);
+        let response = tokio::time::timeout(PROBE_TIMEOUT, admin.ask(&ask)).await;
+        let ready = matches!(&response, Ok(Ok(response)) if response.status() == 200);
         if ready {
             member.slowest_ms.fetch_max(begun.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
@@ -430,27 +435,27 @@ async fn watch_over(member: Arc<Member>, admin: SocketAddr) {
     }
 }
 
-async fn request(member: Arc<Member>, met: Arc<Mutex<Met>>, number: u64) {
+async fn request(member: Arc<Member>, outcomes: Arc<Mutex<Outcomes>>, number: u64) {
     let lot = mix(number);
-    let ask = ask(lot & 1 == 1, LEAST + (lot >> 1) % (CAP - LEAST + 1));
-    let answer = tokio::time::timeout(PATIENCE, member.proxy.ask(&ask)).await;
-    let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
-    match answer {
-        Ok(Ok(answer)) if answer.status() == 200 => met.answered += 1,
-        Ok(Ok(answer)) if answer.headers().get("x-quotum-refused-by").is_some_and(|by| by == "quotum") => {
-            met.refused += 1;
+    let ask = ask(lot & 1 == 1, MIN_OUTPUT + (lot >> 1) % (MAX_TOKENS - MIN_OUTPUT + 1));
+    let response = tokio::time::timeout(TIMEOUT, member.proxy.ask(&ask)).await;
+    let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+    match response {
+        Ok(Ok(response)) if response.status() == 200 => outcomes.served += 1,
+        Ok(Ok(response)) if response.headers().get("x-quotum-refused-by").is_some_and(|by| by == "quotum") => {
+            outcomes.rejected += 1;
         }
-        Ok(Ok(answer)) => {
-            met.failed.push(format!("{}: {}", answer.status(), String::from_utf8_lossy(answer.body())));
+        Ok(Ok(response)) => {
+            outcomes.failed.push(format!("{}: {}", response.status(), String::from_utf8_lossy(response.body())));
         }
-        Ok(Err(error)) => met.failed.push(error.to_string()),
-        Err(_) => met.failed.push("no response".into()),
+        Ok(Err(error)) => outcomes.failed.push(error.to_string()),
+        Err(_) => outcomes.failed.push("no response".into()),
     }
 }
 
 fn ask(stream: bool, completion: u64) -> Ask {
     let messages = json!([{"role": "user", "content": "x".repeat(CONTENT)}]);
-    let body = json!({"model": "m", "messages": messages, "max_tokens": CAP, "stream": stream});
+    let body = json!({"model": "m", "messages": messages, "max_tokens": MAX_TOKENS, "stream": stream});
     let headers = vec![
         ("x-stub-id", unix_ms().to_string()),
         ("x-stub-prompt-tokens", PROMPT.to_string()),
@@ -460,8 +465,8 @@ fn ask(stream: bool, completion: u64) -> Ask {
 }
 
 async fn get(from: &Callers, path: &'static str) -> Result<Value, Failure> {
-    let answer = from.ask(&Ask { path, headers: Vec::new(), body: Default::default() }).await?;
-    Ok(serde_json::from_slice(answer.body())?)
+    let response = from.ask(&Ask { path, headers: Vec::new(), body: Default::default() }).await?;
+    Ok(serde_json::from_slice(response.body())?)
 }
 
 /// Polls `condition` until it returns a value or times out. Errors are retried, because a pod may still be starting.
@@ -474,7 +479,7 @@ pub(crate) async fn until<T>(
         let found = condition().await;
         match found {
             Ok(Some(found)) => return Ok(found),
-            _ if begun.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(50)).await,
+            _ if begun.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(50)).await,
             Ok(None) => return Err(format!("timed out waiting until {what}").into()),
             Err(error) => return Err(format!("timed out waiting until {what}: {error}").into()),
         }

@@ -32,8 +32,8 @@ use std::time::Duration;
 use quotum_bench::{Failure, Folder, quotum};
 
 use cases::{CASES, Case, Expects};
-use fleet::{EDGE_MS, Fleet, LIMIT, Met, Seeds, Site};
-use net::Ground;
+use fleet::{EDGE_MS, Environment, Fleet, LIMIT, Outcomes, Seeds};
+use net::HostNetwork;
 
 /// The window length in a full run and with `--quick`.
 const WINDOW: Duration = Duration::from_secs(8);
@@ -43,17 +43,17 @@ const QUICK: Duration = Duration::from_secs(5);
 const AT_A_TIME: usize = 5;
 
 /// The minimum utilization of each window in a graceful case.
-const FLOOR: f64 = 0.98;
+const MIN_UTILIZATION: f64 = 0.98;
 
 /// A readiness probe slower than this means that the machine stalled.
 const STALLED_MS: u64 = 250;
 
 /// A readiness probe slower than this (the pods' `linger`) means that the balancer may have noticed a shutdown too
 /// late.
-const DEAF_MS: u64 = 1_000;
+const LINGER_MS: u64 = 1_000;
 
 /// The command-line options.
-struct Asked {
+struct Options {
     quick: bool,
     relay: bool,
     names: Vec<String>,
@@ -63,13 +63,13 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let is = |flag: &str| arguments.iter().any(|argument| argument == flag);
     let names = arguments.iter().filter(|argument| !argument.starts_with('-')).cloned().collect();
-    let asked = Asked { quick: is("--quick"), relay: is("--relay"), names };
-    if let Some(unknown) = asked.names.iter().find(|name| !CASES.iter().any(|case| case.name == **name)) {
+    let options = Options { quick: is("--quick"), relay: is("--relay"), names };
+    if let Some(unknown) = options.names.iter().find(|name| !CASES.iter().any(|case| case.name == **name)) {
         let known: Vec<&str> = CASES.iter().map(|case| case.name).collect();
         eprintln!("outside: unknown case {unknown}. The cases are: {}", known.join(", "));
         return ExitCode::from(2);
     }
-    let confined = if asked.relay { Some("--relay".to_owned()) } else { net::enter() };
+    let confined = if options.relay { Some("--relay".to_owned()) } else { net::enter() };
     match &confined {
         None => println!("partition method: a network namespace for each pod"),
         Some(why) => println!("partition method: a datagram relay, because network namespaces are not used: {why}"),
@@ -77,7 +77,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let done = runtime.map_err(Failure::from).and_then(|runtime| {
         // The cases run concurrently on this thread. The tasks that they spawn run on the worker threads.
-        tokio::task::LocalSet::new().block_on(&runtime, run(&asked, confined.is_none()))
+        tokio::task::LocalSet::new().block_on(&runtime, run(&options, confined.is_none()))
     });
     match done {
         Ok(wrong) if wrong.is_empty() => ExitCode::SUCCESS,
@@ -93,22 +93,22 @@ fn main() -> ExitCode {
 }
 
 /// Runs the cases and returns their failures.
-async fn run(asked: &Asked, namespaces: bool) -> Result<Vec<String>, Failure> {
+async fn run(options: &Options, namespaces: bool) -> Result<Vec<String>, Failure> {
     let folder = Folder::new("outside")?;
     folder.write("key", &"5a".repeat(32))?;
-    let ground = Ground::new(&folder, namespaces)?;
-    let window = if asked.quick { QUICK } else { WINDOW };
+    let ground = HostNetwork::new(&folder, namespaces)?;
+    let window = if options.quick { QUICK } else { WINDOW };
     let first_release = std::env::var_os("QUOTUM_FIRST_RELEASE").map(Into::into);
-    let site = Arc::new(Site { folder, ground, quotum: quotum()?, first_release, namespaces, window });
+    let site = Arc::new(Environment { folder, ground, quotum: quotum()?, first_release, namespaces, window });
     println!(
         "{LIMIT} tokens per {window:?}, with twice that offered. Usage is the stub's count for each full window under load.\n\n\
          | case | partition method | over, tokens | used, % of the limit | lost, % \
          | served / rejected / no ready pod / failed | late, tokens | slowest probe, ms | |\n\
          |---|---|---:|---|---:|---:|---:|---:|---|"
     );
-    let chosen = |case: &&Case| match asked.names.is_empty() {
-        true => case.quick || !asked.quick,
-        false => asked.names.iter().any(|name| name == case.name),
+    let chosen = |case: &&Case| match options.names.is_empty() {
+        true => case.quick || !options.quick,
+        false => options.names.iter().any(|name| name == case.name),
     };
     let mut wrong = Vec::new();
     let mut running = tokio::task::JoinSet::new();
@@ -130,13 +130,13 @@ async fn run(asked: &Asked, namespaces: bool) -> Result<Vec<String>, Failure> {
         note(Some(judged), &mut wrong)?;
     }
     println!();
-    CASES.iter().filter(chosen).for_each(|case| println!("- {}: {}", case.name, case.does));
+    CASES.iter().filter(chosen).for_each(|case| println!("- {}: {}", case.name, case.description));
     Ok(wrong)
 }
 
-type Judged = Result<Result<(String, Vec<String>), Failure>, tokio::task::JoinError>;
+type CaseResult = Result<Result<(String, Vec<String>), Failure>, tokio::task::JoinError>;
 
-fn note(judged: Option<Judged>, wrong: &mut Vec<String>) -> Result<(), Failure> {
+fn note(judged: Option<CaseResult>, wrong: &mut Vec<String>) -> Result<(), Failure> {
     let Some(judged) = judged else { return Ok(()) };
     match judged? {
         Ok((row, found)) => {
@@ -149,12 +149,12 @@ fn note(judged: Option<Judged>, wrong: &mut Vec<String>) -> Result<(), Failure> 
 }
 
 /// Runs a case. Returns its table row and its failures.
-async fn judged(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(String, Vec<String>), Failure> {
-    let told = |error: Failure| Failure::from(format!("{}: {error}", case.name));
-    attempt(site, number, case).await.map_err(told)
+async fn judged(site: Arc<Environment>, number: u8, case: &'static Case) -> Result<(String, Vec<String>), Failure> {
+    let with_name = |error: Failure| Failure::from(format!("{}: {error}", case.name));
+    attempt(site, number, case).await.map_err(with_name)
 }
 
-async fn attempt(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(String, Vec<String>), Failure> {
+async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Result<(String, Vec<String>), Failure> {
     let mut fleet = Fleet::start(site, number, case.name, case.kind).await?;
     // Requests within `edge` of a window's end are also charged to the next window. Start the load at a window
     // boundary, one window before measuring, so that the start does not reduce a measured window's usage.
@@ -183,28 +183,28 @@ async fn attempt(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(St
         Expects::Over if !stalled && !used.iter().any(|used| *used > 1.0) => {
             wrong.push("the control case did not exceed the limit, so the check cannot be trusted".into())
         }
-        Expects::Grace | Expects::Nothing if over > 0 => wrong.push(format!("{over} tokens over the limit")),
+        Expects::Graceful | Expects::WithinLimit if over > 0 => wrong.push(format!("{over} tokens over the limit")),
         _ => {}
     }
-    if case.expects == Expects::Grace {
-        let heard = slowest <= DEAF_MS;
+    if case.expects == Expects::Graceful {
+        let probes_were_timely = slowest <= LINGER_MS;
         wrong.extend(
             met.failed
                 .iter()
-                .take(if heard { 3 } else { 0 })
+                .take(if probes_were_timely { 3 } else { 0 })
                 .map(|failed| format!("{} failed: {failed}", met.failed.len())),
         );
-        if least < FLOOR && !stalled {
+        if least < MIN_UTILIZATION && !stalled {
             wrong.push(format!(
                 "a window used only {:.2}% of the limit, expected at least {:.0}%",
                 least * 100.0,
-                FLOOR * 100.0
+                MIN_UTILIZATION * 100.0
             ));
         }
     }
-    let verdict = match (wrong.is_empty(), case.expects, least < FLOOR) {
+    let verdict = match (wrong.is_empty(), case.expects, least < MIN_UTILIZATION) {
         (false, ..) => "FAILED",
-        (true, Expects::Grace, true) => "not checked: the machine stalled",
+        (true, Expects::Graceful, true) => "not checked: the machine stalled",
         (true, Expects::Over, _) if over == 0 => "not checked: the machine stalled",
         (true, Expects::Over, _) => "over the limit, as expected",
         (true, ..) => "passed",
@@ -212,7 +212,7 @@ async fn attempt(site: Arc<Site>, number: u8, case: &'static Case) -> Result<(St
     let first = met.failed.first().map_or(String::new(), |failed| format!("; first failure: {failed}"));
     let shown: Vec<String> = used.iter().map(|used| format!("{:.1}", used * 100.0)).collect();
     let lost = (1.0 - least).max(0.0) * 100.0;
-    let Met { answered, refused, turned_away, failed } = &met;
+    let Outcomes { served: answered, rejected: refused, no_ready_pod: turned_away, failed } = &met;
     let row = format!(
         "| {} | {} | {over} ({:.2}%) | {} | {lost:.1} | {answered} / {refused} / {turned_away} / {} | {late} | {slowest} \
          | {verdict}{first} |",

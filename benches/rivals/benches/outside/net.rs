@@ -26,7 +26,7 @@ const BRIDGE: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 254);
 const PORT: u16 = 7_946;
 
 /// A MAC address that no interface has. Frames sent to it are dropped.
-const NOBODY: &str = "02:00:00:00:00:01";
+const BLACKHOLE_MAC: &str = "02:00:00:00:00:01";
 
 /// Re-executes this program in new network and mount namespaces. Returns `None` in the re-executed process, or the
 /// reason if namespaces are not available.
@@ -55,11 +55,11 @@ pub(crate) fn enter() -> Option<String> {
 }
 
 /// The host side of the network: a bridge and a private `/etc/hosts`, if namespaces are available.
-pub(crate) struct Ground {
+pub(crate) struct HostNetwork {
     hosts: Option<Mutex<File>>,
 }
 
-impl Ground {
+impl HostNetwork {
     /// Sets up the bridge and the hosts file. Without namespaces, everything uses loopback.
     pub(crate) fn new(folder: &Folder, namespaces: bool) -> Result<Self, Failure> {
         if !namespaces {
@@ -159,7 +159,7 @@ impl Wires {
         match self {
             Self::Namespaces { fleet, cut } => {
                 let (name, ip) = (namespace(*fleet, from), ip(*fleet, to));
-                run("ip", &format!("-n {name} neigh replace {ip} lladdr {NOBODY} nud permanent dev eth0"))?;
+                run("ip", &format!("-n {name} neigh replace {ip} lladdr {BLACKHOLE_MAC} nud permanent dev eth0"))?;
                 cut.lock().unwrap_or_else(PoisonError::into_inner).insert((from, to));
             }
             Self::Relay(relay) => {
@@ -234,6 +234,6 @@ impl Relay {
 
 fn run(program: &str, arguments: &str) -> Result<(), Failure> {
     let output = Command::new(program).args(arguments.split(' ')).stdin(Stdio::null()).output()?;
-    let said = || Error::other(format!("{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()));
-    if output.status.success() { Ok(()) } else { Err(said().into()) }
+    let error = || Error::other(format!("{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()));
+    if output.status.success() { Ok(()) } else { Err(error().into()) }
 }

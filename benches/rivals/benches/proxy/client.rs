@@ -54,7 +54,7 @@ async fn exchange(
 ) -> Result<Exchange, Failure> {
     let sent = Instant::now();
     let mut begun = callers.send(&request.ask).await?;
-    let (status, response) = (begun.answer.status(), begun.answer.body_mut());
+    let (status, response) = (begun.response.status(), begun.response.body_mut());
     let mut frame = response.frame().await;
     let latency = sent.elapsed();
     // Only the memory case waits for this signal.

@@ -23,7 +23,7 @@ const FIRST: usize = PODS - 1;
 
 /// The reservation of an admitted request.
 #[derive(Debug)]
-pub(crate) enum Held {
+pub(crate) enum Reservation {
     /// Admitted without a reservation, so there is nothing to refund.
     Nothing,
     /// Reserved in the window with this number.
@@ -103,7 +103,7 @@ impl Rival {
     }
 
     /// Admits or rejects a request at a pod. `window` is the number of the current window.
-    pub(crate) async fn admit(&self, pod: usize, window: u64, tokens: u64, keep: Duration) -> Option<Held> {
+    pub(crate) async fn admit(&self, pod: usize, window: u64, tokens: u64, keep: Duration) -> Option<Reservation> {
         match self {
             Self::Split { limit, pods } => {
                 let mut pod = pods[pod].lock().unwrap_or_else(PoisonError::into_inner);
@@ -112,45 +112,45 @@ impl Rival {
                 }
                 (pod.1 + tokens <= *limit).then(|| {
                     pod.1 += tokens;
-                    Held::Of(window)
+                    Reservation::Of(window)
                 })
             }
             Self::Limitador { namespace, pods } => {
-                let answer = pods[pod].reserve(namespace, &Context::default(), tokens, None).ok()?;
-                (!answer.limited).then_some(Held::Reserved(answer.reservation_id))
+                let result = pods[pod].reserve(namespace, &Context::default(), tokens, None).ok()?;
+                (!result.limited).then_some(Reservation::Reserved(result.reservation_id))
             }
             Self::Redis { pods, open, .. } => match pods[pod].reserve(window, LIMIT, tokens, keep).await {
-                Ok(fits) => fits.then_some(Held::Of(window)),
-                Err(_) => open.then_some(Held::Nothing),
+                Ok(fits) => fits.then_some(Reservation::Of(window)),
+                Err(_) => open.then_some(Reservation::Nothing),
             },
             Self::Quotum(fleet) => {
                 let permit = fleet.pods[pod].get()?.acquire(Claim::tokens(tokens)).await.ok()?;
-                Some(Held::Permit(permit.into_owned()))
+                Some(Reservation::Permit(permit.into_owned()))
             }
         }
     }
 
     /// Refunds the tokens that a request did not use.
-    pub(crate) fn settle(&self, pod: usize, held: Held, reserved: u64, used: u64) {
+    pub(crate) fn settle(&self, pod: usize, held: Reservation, reserved: u64, used: u64) {
         match (self, held) {
-            (Self::Split { pods, .. }, Held::Of(window)) => {
+            (Self::Split { pods, .. }, Reservation::Of(window)) => {
                 let mut pod = pods[pod].lock().unwrap_or_else(PoisonError::into_inner);
                 if pod.0 == window {
                     pod.1 -= reserved - used;
                 }
             }
-            (Self::Redis { pods, .. }, Held::Of(window)) => pods[pod].give_back(window, reserved - used),
-            (Self::Limitador { namespace, pods }, Held::Reserved(id)) => {
+            (Self::Redis { pods, .. }, Reservation::Of(window)) => pods[pod].refund(window, reserved - used),
+            (Self::Limitador { namespace, pods }, Reservation::Reserved(id)) => {
                 // This can fail only with remote storage.
                 let _ = pods[pod].commit_reservation(namespace, &Context::default(), id.as_ref(), used);
             }
-            (_, Held::Permit(permit)) => permit.settle(used),
-            (_, Held::Of(_) | Held::Nothing | Held::Reserved(_)) => {}
+            (_, Reservation::Permit(permit)) => permit.settle(used),
+            (_, Reservation::Of(_) | Reservation::Nothing | Reservation::Reserved(_)) => {}
         }
     }
 
     /// Runs the fleet's scheduled events during the load: Redis is killed and restarted, or the last quotum pod joins.
-    pub(crate) async fn live(&self, extent: Extent) -> Result<(), Failure> {
+    pub(crate) async fn run_events(&self, extent: Extent) -> Result<(), Failure> {
         match self {
             Self::Redis { at, server, dies: true, .. } => {
                 let away = f64::from(extent.windows) / 4.0;

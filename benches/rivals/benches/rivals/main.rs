@@ -101,7 +101,7 @@ async fn drive(rival: Rival, trace: &Arc<Vec<Arrival>>, extent: Extent) -> Resul
     tokio::time::sleep_until(begin.into()).await;
     let living = tokio::spawn({
         let rival = Arc::clone(&rival);
-        async move { rival.live(extent).await }
+        async move { rival.run_events(extent).await }
     });
     let mut requests = tokio::task::JoinSet::new();
     for arrival in trace.iter().copied() {

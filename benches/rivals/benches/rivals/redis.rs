@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
 /// The timeout for a Redis call, typical for a request path.
-const PATIENCE: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Pipelined commands, the number of replies to expect, and a channel for the first reply.
 struct Job {
@@ -41,25 +41,25 @@ impl Client {
     /// If the server does not reply in time.
     pub(crate) async fn reserve(&self, window: u64, limit: u64, tokens: u64, keep: Duration) -> Result<bool> {
         let commands = format!("INCRBY w{window} {tokens}\r\nPEXPIRE w{window} {}\r\n", keep.as_millis());
-        let used = self.ask(commands, 2).await?;
+        let used = self.call(commands, 2).await?;
         if used <= limit as i64 {
             return Ok(true);
         }
-        self.give_back(window, tokens);
+        self.refund(window, tokens);
         Ok(false)
     }
 
     /// Refunds tokens without waiting for the reply.
-    pub(crate) fn give_back(&self, window: u64, tokens: u64) {
+    pub(crate) fn refund(&self, window: u64, tokens: u64) {
         let (first, _) = oneshot::channel();
         let _ = self.0.send(Job { commands: format!("DECRBY w{window} {tokens}\r\n"), replies: 1, first });
     }
 
-    async fn ask(&self, commands: String, replies: usize) -> Result<i64> {
+    async fn call(&self, commands: String, replies: usize) -> Result<i64> {
         let (first, reply) = oneshot::channel();
         let _ = self.0.send(Job { commands, replies, first });
         let broken = |_| Error::from(ErrorKind::ConnectionReset);
-        tokio::time::timeout(PATIENCE, reply).await?.map_err(broken)
+        tokio::time::timeout(TIMEOUT, reply).await?.map_err(broken)
     }
 }
 

@@ -12,7 +12,7 @@ pub(crate) const LIMIT: u64 = 300_000;
 const OVERLOAD: f64 = 1.5;
 
 /// The `max_tokens` of a request. It reserves its prompt plus this, and uses less.
-const CAP: u64 = 300;
+const MAX_TOKENS: u64 = 300;
 const MEAN_USED: f64 = 250.0;
 
 /// The time from admission to settlement.
@@ -80,7 +80,7 @@ pub(crate) fn arrivals(extent: Extent, seed: u64) -> Vec<Arrival> {
         arrivals.push(Arrival {
             at: Duration::from_secs_f64(at),
             pod: pod.unwrap_or(0),
-            reserved: prompt + CAP,
+            reserved: prompt + MAX_TOKENS,
             used: prompt + 50 + random.next() % 201,
             held: HELD,
         });

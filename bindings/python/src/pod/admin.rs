@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 
 use quotum::Limiter;
 use quotum::cluster::Cluster;
-use quotum::pod::admin::{self, Shown};
+use quotum::pod::admin::{self, AdminPod};
 use quotum::telemetry::{PodStatus, Telemetry, Workers};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use super::book::Book;
-use super::{AGAIN, AGAIN_WRONG, Shared};
+use super::{ERROR_RETRY_DELAY, RETRY_DELAY, Shared};
 
 /// Failed attempts to bind the port before an error is logged. The previous owner may still be exiting.
 const TRIES: u32 = 40;
@@ -40,7 +40,7 @@ impl Owner {
     }
 }
 
-impl Shown for Owner {
+impl AdminPod for Owner {
     fn limiter(&self) -> Limiter {
         self.book.limiter()
     }
@@ -56,22 +56,22 @@ impl Shown for Owner {
     fn complete(&self, status: &mut PodStatus) {
         let workers = self.shared.workers.load(Ordering::Relaxed) + 1;
         let owner = std::process::id();
-        status.pod = Some(Workers { owner, workers, open: self.book.open(), late: self.book.late_ones() });
+        status.pod = Some(Workers { owner, workers, open: self.book.open(), late: self.book.late_count() });
     }
 }
 
 /// Serves the endpoints for as long as it is polled.
-pub(super) async fn serve(at: SocketAddr, owner: Owner) {
+pub(super) async fn serve(address: SocketAddr, owner: Owner) {
     let mut tries = 0;
     let listener = loop {
-        match TcpListener::bind(at).await {
+        match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) => {
                 tries += 1;
                 if tries == TRIES {
-                    eprintln!("quotum: QUOTUM_ADMIN_LISTEN: cannot listen at {at}: {error}. Retrying");
+                    eprintln!("quotum: QUOTUM_ADMIN_LISTEN: cannot listen at {address}: {error}. Retrying");
                 }
-                sleep(if tries < TRIES { AGAIN } else { AGAIN_WRONG }).await;
+                sleep(if tries < TRIES { RETRY_DELAY } else { ERROR_RETRY_DELAY }).await;
             }
         }
     };

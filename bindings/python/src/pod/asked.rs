@@ -27,7 +27,7 @@ impl selector::Candidate for Candidate<'_> {
 
 /// The deployment and request of a reservation, stored so that it can be renewed and settled.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
+pub(super) struct ReservationContext {
     pub(super) deployment: Arc<Deployment>,
     /// The handle of the caller's class.
     pub(super) handle: Handle,
@@ -38,7 +38,7 @@ pub(super) struct Asked {
     pub(super) caller: Option<u64>,
 }
 
-impl Asked {
+impl ReservationContext {
     pub(super) fn new(granted: &selector::Granted<'_, Candidate<'_>>, request: &Request) -> Self {
         let (deployment, handle) = (Arc::clone(&granted.candidate.deployment), granted.handle.clone());
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
@@ -60,12 +60,12 @@ impl Asked {
     }
 
     /// Reserves without waiting.
-    pub(super) fn now(&self, claim: Claim) -> Result<Permit<'static>, Denied> {
+    pub(super) fn try_reserve(&self, claim: Claim) -> Result<Permit<'static>, Denied> {
         self.handle.probe(claim).map(Permit::into_owned)
     }
 
     /// Reserves, waiting for rights from peers if needed.
-    pub(super) async fn soon(&self) -> Result<Permit<'static>, Denied> {
+    pub(super) async fn reserve(&self) -> Result<Permit<'static>, Denied> {
         self.handle.acquire(self.claim).tentative().await.map(Permit::into_owned)
     }
 

@@ -13,21 +13,21 @@ use std::time::{Duration, Instant};
 
 use quotum::layer::parts::{self, Charge, Demand, Slots};
 use quotum::layer::{Observer, Report, Usage};
-use quotum::ledger::{Mark, WindowLength};
+use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::pod::deployment::Deployment;
 use quotum::pod::selector::{Granted, Rejection, Selector};
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
 
-use super::OWN;
-use super::asked::{Asked, Candidate};
+use super::OWNER_WORKER;
+use super::asked::{Candidate, ReservationContext};
 use super::direct::{Limits, Permits};
 use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
 
 /// How long an unsettled reservation stays in the table. Longer than any request takes.
-const KEEP: Duration = Duration::from_secs(3_600);
+const RESERVATION_TTL: Duration = Duration::from_secs(3_600);
 
 /// The error for a request whose worker exited while it was queued.
-const GONE: &str = "the requesting worker has exited";
+const WORKER_EXITED: &str = "the requesting worker has exited";
 
 /// Reported token counts above this are treated as invalid, as in the library's usage parser.
 const MAX_TOKENS: u64 = 1 << 28;
@@ -40,10 +40,10 @@ pub(crate) struct Book {
     permits: Permits,
     /// Placeholder for all deployments without limits. It has a private limiter, so peers and metrics never see it.
     unlimited: Arc<Deployment>,
-    served: RwLock<Served>,
-    open: Mutex<AllOpen>,
+    configured: RwLock<Configured>,
+    open: Mutex<OpenReservations>,
     next: AtomicU64,
-    late: AtomicU64,
+    renew_late: AtomicU64,
     observer: Arc<dyn Observer>,
     slots: Arc<Slots>,
     /// Per-caller reservations are rejected until this time (Unix ms), because a dead owner may have spent the callers'
@@ -53,13 +53,13 @@ pub(crate) struct Book {
 
 /// The open reservations and the connected workers.
 #[derive(Debug, Default)]
-struct AllOpen {
+struct OpenReservations {
     reservations: BTreeMap<u64, Open>,
     workers: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
-struct Served {
+struct Configured {
     limiter: Limiter,
     deployments: BTreeMap<String, (Declared, Arc<Deployment>)>,
 }
@@ -68,9 +68,9 @@ struct Served {
 struct Open {
     charge: Charge,
     /// `None` for a reservation against per-caller limits.
-    asked: Option<Asked>,
+    context: Option<ReservationContext>,
     /// The fleet's usage at reservation time, if the provider's limit is to be learned from the response headers.
-    mark: Option<Mark>,
+    snapshot: Option<UsageSnapshot>,
     worker: u64,
     since: Instant,
 }
@@ -103,20 +103,20 @@ impl Book {
     }
 
     fn empty(limiter: Limiter, observer: Arc<dyn Observer>) -> Result<Self, String> {
-        let served = Served { limiter, deployments: BTreeMap::new() };
+        let served = Configured { limiter, deployments: BTreeMap::new() };
         // Start ids at a random value, so that an id issued by a previous owner matches no reservation here.
         let first = getrandom::u64().map_err(|error| error.to_string())? >> 12;
-        let all_open = AllOpen { workers: BTreeSet::from([OWN]), ..AllOpen::default() };
+        let all_open = OpenReservations { workers: BTreeSet::from([OWNER_WORKER]), ..OpenReservations::default() };
         let open = Mutex::new(all_open);
         let next = AtomicU64::new(first | 1);
         Ok(Self {
             id: first | 1,
             permits: Permits::new(first),
             unlimited: Arc::new(unlimited()?),
-            served: RwLock::new(served),
+            configured: RwLock::new(served),
             open,
             next,
-            late: AtomicU64::new(0),
+            renew_late: AtomicU64::new(0),
             observer,
             slots: Arc::default(),
             no_callers_before: AtomicU64::new(0),
@@ -133,7 +133,7 @@ impl Book {
 
     /// Applies the limits of a worker's `Limiter`.
     pub(super) fn declare_direct(&self, limits: Limits) -> Result<(), String> {
-        let mut served = self.served.write().unwrap_or_else(PoisonError::into_inner);
+        let mut served = self.configured.write().unwrap_or_else(PoisonError::into_inner);
         served.limiter = self.permits.declare(&served.limiter, limits)?;
         Ok(())
     }
@@ -144,15 +144,15 @@ impl Book {
     }
 
     pub(crate) fn limiter(&self) -> Limiter {
-        self.served.read().unwrap_or_else(PoisonError::into_inner).limiter.clone()
+        self.configured.read().unwrap_or_else(PoisonError::into_inner).limiter.clone()
     }
 
-    fn all_open(&self) -> MutexGuard<'_, AllOpen> {
+    fn all_open(&self) -> MutexGuard<'_, OpenReservations> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a connected worker, which allows it to reserve.
-    pub(crate) fn enter(&self, worker: u64) {
+    pub(crate) fn add_worker(&self, worker: u64) {
         self.all_open().workers.insert(worker);
     }
 
@@ -161,7 +161,7 @@ impl Book {
     /// # Errors
     /// If a deployment's limits are invalid. The message names the deployment, and nothing is changed.
     pub(crate) fn declare(&self, declared: &[Declared]) -> Result<(), String> {
-        let mut served = self.served.write().unwrap_or_else(PoisonError::into_inner);
+        let mut served = self.configured.write().unwrap_or_else(PoisonError::into_inner);
         let mut all: BTreeMap<&str, &Declared> =
             served.deployments.values().map(|(known, _)| (known.id.as_str(), known)).collect();
         all.extend(declared.iter().map(|one| (one.id.as_str(), one)));
@@ -174,13 +174,13 @@ impl Book {
                 declared.deployment(handle, served.deployments.get(id).map(|(_, previous)| &**previous))?;
             deployments.insert(id.to_owned(), (declared.clone(), Arc::new(deployment)));
         }
-        *served = Served { limiter, deployments };
+        *served = Configured { limiter, deployments };
         Ok(())
     }
 
     /// Returns the deployments that a request names, level by level.
     fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
-        let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
         let candidate = |id: &'a String| {
             let deployment = served.deployments.get(id).map_or(&self.unlimited, |(_, deployment)| deployment);
             Candidate { id, deployment: Arc::clone(deployment) }
@@ -191,9 +191,9 @@ impl Book {
     /// Charges all currently spendable quota, because the previous owner died without saving state and may have spent
     /// it.
     pub(crate) fn forfeit(&self) {
-        let served = self.served.read().unwrap_or_else(PoisonError::into_inner);
+        let served = self.configured.read().unwrap_or_else(PoisonError::into_inner);
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
-            while charge_what_stands(&handle) {}
+            while charge_spendable(&handle) {}
         }
         let running = WindowLength::MINUTE.window_at(served.limiter.now());
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);
@@ -220,26 +220,26 @@ impl Book {
         if Arc::ptr_eq(&granted.candidate.deployment, &self.unlimited) {
             return Reply::Granted { id: 0, deployment, until: f64::MAX };
         }
-        let asked = Asked::new(&granted, request);
+        let asked = ReservationContext::new(&granted, request);
         let until = asked.until(granted.permit.reserved_at());
-        match self.opened(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
+        match self.insert_reservation(asked.charge(granted.permit, &self.observer), Some(asked), worker) {
             Some(id) => Reply::Granted { id, deployment, until },
-            None => Reply::Wrong(GONE.to_owned()),
+            None => Reply::Wrong(WORKER_EXITED.to_owned()),
         }
     }
 
     /// Returns the rejection that all callers get after [`Book::forfeit`], until the minute ends.
-    pub(super) fn callers_barred(&self) -> Option<Refusal> {
+    pub(super) fn callers_blocked(&self) -> Option<Refusal> {
         let until = Some(self.no_callers_before.load(Ordering::Relaxed)).filter(|until| *until > 0)?;
         let barred = until.saturating_sub(self.limiter().now().unix_ms());
         let why = "caller usage for this minute is unknown, because the worker that ran this pod's limiter has died";
-        (barred > 0).then(|| Refusal::barred(why, Duration::from_millis(barred)))
+        (barred > 0).then(|| Refusal::blocked(why, Duration::from_millis(barred)))
     }
 
     /// Reserves in the caller's limits. The request's `levels` are all deployments that may serve it.
-    pub(crate) async fn pay(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
+    pub(crate) async fn reserve_for_callers(&self, mut request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
         let limiter = self.limiter();
-        if let Some(refusal) = self.callers_barred() {
+        if let Some(refusal) = self.callers_blocked() {
             return Reply::Refused(refusal);
         }
         let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
@@ -261,7 +261,8 @@ impl Book {
         match parts::reserve(&payers, &demand, &*self.observer).await {
             Ok(paid) => {
                 let charge = Charge::of_callers(paid, self.observer.clone(), (&call, &request.prompts));
-                self.opened(charge, None, worker).map_or_else(|| Reply::Wrong(GONE.to_owned()), |id| Reply::Paid { id })
+                self.insert_reservation(charge, None, worker)
+                    .map_or_else(|| Reply::Wrong(WORKER_EXITED.to_owned()), |id| Reply::Paid { id })
             }
             Err((rejected, _)) => {
                 let mut refusal = Refusal::of_caller(&rejected.denied);
@@ -272,7 +273,7 @@ impl Book {
     }
 
     /// Returns the deployments that would admit the request now. If there are none, rejects it unless it may be queued.
-    pub(crate) async fn room(&self, request: Request) -> Reply {
+    pub(crate) async fn with_capacity_for(&self, request: Request) -> Reply {
         let (levels, call) = (self.candidates(&request), request.call());
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None);
         let mut room = Vec::new();
@@ -290,7 +291,7 @@ impl Book {
 
     /// Stores a reservation until it is settled, and returns its id. If the worker exited while the request was queued,
     /// refunds the reservation and returns `None`.
-    fn opened(&self, charge: Charge, asked: Option<Asked>, worker: u64) -> Option<u64> {
+    fn insert_reservation(&self, charge: Charge, asked: Option<ReservationContext>, worker: u64) -> Option<u64> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mark = asked.as_ref().and_then(|asked| asked.deployment.profile.mark(&asked.handle));
         let mut open = self.all_open();
@@ -301,28 +302,28 @@ impl Book {
         let reservations = &mut open.reservations;
         let now = Instant::now();
         while let Some(oldest) =
-            reservations.first_entry().filter(|oldest| now.duration_since(oldest.get().since) > KEEP)
+            reservations.first_entry().filter(|oldest| now.duration_since(oldest.get().since) > RESERVATION_TTL)
         {
-            keep(oldest.remove().charge);
+            leave_charged(oldest.remove().charge);
         }
-        reservations.insert(id, Open { charge, asked, mark, worker, since: now });
+        reservations.insert(id, Open { charge, context: asked, snapshot: mark, worker, since: now });
         Some(id)
     }
 
     /// Moves a reservation to the current window, because its request is being sent after its deadline. The request
     /// cannot be stopped at this point. If the window is full, its usage is charged there at settlement, like any usage
     /// above a reservation.
-    pub(crate) async fn late(&self, id: u64) {
-        let found = self.all_open().reservations.get(&id).and_then(|open| open.asked.clone());
+    pub(crate) async fn renew_late(&self, id: u64) {
+        let found = self.all_open().reservations.get(&id).and_then(|open| open.context.clone());
         let Some(asked) = found else { return };
-        self.late.fetch_add(1, Ordering::Relaxed);
-        let permit = match asked.now(asked.claim) {
+        self.renew_late.fetch_add(1, Ordering::Relaxed);
+        let permit = match asked.try_reserve(asked.claim) {
             Ok(permit) => Ok(permit),
-            Err(_) => asked.soon().await,
+            Err(_) => asked.reserve().await,
         };
         // Fall back to a minimal claim, because an empty one would leave nothing to settle.
-        let least = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
-        let Ok(permit) = permit.or_else(|_| asked.now(least)) else { return };
+        let minimal = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
+        let Ok(permit) = permit.or_else(|_| asked.try_reserve(minimal)) else { return };
         let charge = asked.charge(permit, &self.observer);
         let mut open = self.all_open();
         // If the reservation was settled meanwhile, the new charge is dropped; otherwise the old one is. Dropping
@@ -333,8 +334,8 @@ impl Book {
     }
 
     /// Learns the provider's current limits from a response's rate limit headers.
-    pub(crate) fn told(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
-        let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.asked.clone()?, open.mark)));
+    pub(crate) fn learn_from_headers(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
+        let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.context.clone()?, open.snapshot)));
         let Some((asked, mark)) = found else { return };
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
         let headers = headers.collect();
@@ -354,13 +355,13 @@ impl Book {
         }
         match outcome {
             Outcome::Used { prompt, cached, completion, total } => {
-                let told = if [prompt, cached, completion, total].iter().all(|count| *count <= MAX_TOKENS) {
+                let report = if [prompt, cached, completion, total].iter().all(|count| *count <= MAX_TOKENS) {
                     let total = total.max(prompt + completion);
                     Report::from(Usage { prompt, cached: cached.min(prompt), completion, total })
                 } else {
                     Report::Lie
                 };
-                charge.told(told);
+                charge.told(report);
                 charge.settle();
             }
             Outcome::Unreported => charge.settle(),
@@ -370,7 +371,7 @@ impl Book {
             }
             Outcome::Rejected => charge.settle_rejected(),
             Outcome::Failed => charge.settle_failed(),
-            Outcome::Unsent => charge.settle_unanswered(),
+            Outcome::Unsent => charge.settle_without_response(),
             Outcome::Abandoned => drop(charge),
         }
     }
@@ -383,12 +384,12 @@ impl Book {
         let gone: Vec<u64> = of_worker.map(|(id, _)| *id).collect();
         let gone: Vec<Open> = gone.iter().filter_map(|id| open.reservations.remove(id)).collect();
         drop(open);
-        gone.into_iter().for_each(|open| keep(open.charge));
+        gone.into_iter().for_each(|open| leave_charged(open.charge));
     }
 
     /// Returns how many requests were sent after their reservation's deadline.
-    pub(crate) fn late_ones(&self) -> u64 {
-        self.late.load(Ordering::Relaxed)
+    pub(crate) fn late_count(&self) -> u64 {
+        self.renew_late.load(Ordering::Relaxed)
     }
 
     /// Returns how many reservations are open.
@@ -397,13 +398,13 @@ impl Book {
     }
 }
 
-fn keep(mut charge: Charge) {
+fn leave_charged(mut charge: Charge) {
     charge.start();
 }
 
 /// Charges each quota's spendable amount, and returns whether anything was charged. The reported amount can be too high
 /// near a window's end and too low before the window's first use, so call this until it returns false.
-fn charge_what_stands(handle: &Handle) -> bool {
+fn charge_spendable(handle: &Handle) -> bool {
     let mut charged = false;
     for standing in handle.standings() {
         let nothing = Claim::tokens(0).with(Unit::Requests, 0);
@@ -451,7 +452,7 @@ impl Payer {
         let quotas = written.map(|(unit, amount)| quotum::Quota::new(unit, amount, window));
         let quotas = quotas.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(&error))?;
         let callers = limiter.callers(&self.each, quotas.iter().copied()).map_err(|error| wrong(&error))?;
-        let shown = parts::Shown { each: self.each.as_str().into(), who: self.shown.as_str().into() };
+        let shown = parts::CallerLabels { each: self.each.as_str().into(), who: self.shown.as_str().into() };
         Ok(parts::Payer { caller: callers.with_fleet_figures().caller(&self.values), slots: Arc::clone(slots), shown })
     }
 }

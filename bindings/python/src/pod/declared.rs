@@ -22,7 +22,7 @@ impl Declared {
     pub(super) fn add_to(&self, builder: Builder) -> Result<Builder, String> {
         let (terms, classes) = (self.read_terms()?, self.classes()?);
         let quotas = self.quotas(&terms)?;
-        let policy = terms.policy(&quotas, EDGE).map_err(|problem| self.wrong(problem))?;
+        let policy = terms.policy(&quotas, EDGE).map_err(|problem| self.error_message(problem))?;
         let builder = builder.deployment_with(&self.id, quotas, policy);
         Ok(match classes.is_empty() {
             true => builder,
@@ -46,8 +46,9 @@ impl Declared {
     }
 
     pub(super) fn read_terms(&self) -> Result<Terms, String> {
-        Terms::read(&self.terms)
-            .map_err(|problems| self.wrong(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")))
+        Terms::read(&self.terms).map_err(|problems| {
+            self.error_message(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+        })
     }
 
     fn per_minute(&self) -> impl Iterator<Item = (&'static str, Unit, u64)> {
@@ -57,12 +58,13 @@ impl Declared {
 
     fn classes(&self) -> Result<Vec<(String, u32)>, String> {
         let limits: Vec<_> = self.per_minute().map(|(_, unit, amount)| (unit, amount)).collect();
-        class_weights(&self.priorities, &limits).map_err(|problem| self.wrong(problem))
+        class_weights(&self.priorities, &limits).map_err(|problem| self.error_message(problem))
     }
 
     pub(super) fn quotas(&self, terms: &Terms) -> Result<Vec<Quota>, String> {
-        let quota =
-            |(name, unit, amount)| terms.quota(unit, amount).map_err(|why| self.wrong(format!("{name}: {why}")));
+        let quota = |(name, unit, amount)| {
+            terms.quota(unit, amount).map_err(|why| self.error_message(format!("{name}: {why}")))
+        };
         let mut quotas = self.per_minute().map(quota).chain(self.daily()).collect::<Result<Vec<_>, String>>()?;
         if self.shares_paired_buckets || terms.pairs_buckets() {
             quotas.extend(Terms::paired_buckets(&quotas, self.longest_edge));
@@ -76,16 +78,16 @@ impl Declared {
         amounts.into_iter().filter_map(|(name, unit, amount)| Some((name, unit, amount?))).map(
             |(name, unit, amount)| {
                 // A day that begins at 08:00 UTC corresponds to the offset UTC-8.
-                let zone =
-                    Zone::offset(-self.day_begins).map_err(|error| self.wrong(format!("daily_reset_time: {error}")))?;
+                let zone = Zone::offset(-self.day_begins)
+                    .map_err(|error| self.error_message(format!("daily_reset_time: {error}")))?;
                 let quota = Quota::new(unit, amount, WindowLength::DAY.duration());
                 let daily = quota.and_then(|quota| quota.at_once().of_kind(WindowKind::Day { zone }));
-                daily.map_err(|error| self.wrong(format!("{name}: {error}")))
+                daily.map_err(|error| self.error_message(format!("{name}: {error}")))
             },
         )
     }
 
-    fn wrong(&self, why: impl std::fmt::Display) -> String {
+    fn error_message(&self, why: impl std::fmt::Display) -> String {
         format!("deployment {:?}: {why}", self.id)
     }
 }

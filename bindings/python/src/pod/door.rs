@@ -14,14 +14,14 @@ use tokio::task::JoinSet;
 
 use super::book::Book;
 use super::direct::Call;
-use super::message::{Ask, Numbered, Reply};
-use super::{AGAIN, Shared};
+use super::message::{Numbered, Reply, WorkerRequest};
+use super::{RETRY_DELAY, Shared};
 
 /// Maximum number of unwritten replies per worker. A full queue applies backpressure to its requests.
-const UNWRITTEN: usize = 1_024;
+const MAX_QUEUED_REPLIES: usize = 1_024;
 
 /// Returns whether a process of the same user is at the other end.
-pub(super) fn is_ours(stream: &UnixStream) -> bool {
+pub(super) fn is_same_user(stream: &UnixStream) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::getuid().as_raw())
 }
 
@@ -34,20 +34,20 @@ pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Ar
             match listener.accept().await {
                 Ok((stream, _)) => break stream,
                 // Probably out of file descriptors, which is temporary.
-                Err(_) => tokio::time::sleep(AGAIN).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
         while connections.try_join_next().is_some() {}
-        if is_ours(&stream) {
+        if is_same_user(&stream) {
             let (reader, writer) = stream.into_split();
-            let (replies, unwritten) = mpsc::channel(UNWRITTEN);
+            let (replies, unwritten) = mpsc::channel(MAX_QUEUED_REPLIES);
             connections.spawn(write(writer, unwritten));
-            connections.spawn(hear(reader, shared.clone(), book.clone(), worker, replies));
+            connections.spawn(read_requests(reader, shared.clone(), book.clone(), worker, replies));
         }
     }
 }
 
-async fn hear(
+async fn read_requests(
     reader: OwnedReadHalf,
     shared: Arc<Shared>,
     book: Arc<Book>,
@@ -55,35 +55,35 @@ async fn hear(
     replies: mpsc::Sender<Numbered<Reply>>,
 ) {
     shared.workers.fetch_add(1, Ordering::Relaxed);
-    book.enter(worker);
+    book.add_worker(worker);
     let mut lines = BufReader::new(reader).lines();
     let mut waiting = JoinSet::new();
     while let Ok(Some(line)) = lines.next_line().await {
         while waiting.try_join_next().is_some() {}
         // An unparsable message comes from another version. Disconnect, so that the worker does not assume it was
         // handled.
-        let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<Ask>>(&line) else { break };
+        let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<WorkerRequest>>(&line) else { break };
         let may_wait = matches!(
             body,
-            Ask::Reserve(_)
-                | Ask::Pay { .. }
-                | Ask::Room(_)
-                | Ask::Late { .. }
-                | Ask::Direct(Call::Reserve { waits: true, .. } | Call::Meter(_))
+            WorkerRequest::Reserve(_)
+                | WorkerRequest::Pay { .. }
+                | WorkerRequest::Room(_)
+                | WorkerRequest::Late { .. }
+                | WorkerRequest::Direct(Call::Reserve { waits: true, .. } | Call::Meter(_))
         );
         let shared = shared.clone();
         let book = book.clone();
         let replies = replies.clone();
-        let answer = async move {
-            let body = shared.answer(&book, body, worker).await;
+        let respond = async move {
+            let body = shared.handle_request(&book, body, worker).await;
             // Sending fails only if the worker has disconnected.
             let _ = replies.send(Numbered { number, body }).await;
         };
         if may_wait {
-            waiting.spawn(answer);
+            waiting.spawn(respond);
         } else {
             // Handle these in order, so that a declaration takes effect before the reservations sent after it.
-            answer.await;
+            respond.await;
         }
     }
     book.abandon(worker);

@@ -10,19 +10,19 @@ use quotum::Limiter;
 use quotum::ledger::LimitId;
 
 use super::direct::{Call, End, Limits, Target};
-use super::message::{Ask, Reply};
+use super::message::{Reply, WorkerRequest};
 use super::scratch::Server;
-use super::{Failure, Seat, Shared, fleet_identity};
+use super::{Failure, Role, Shared, fleet_identity};
 use crate::denied::denied;
 use crate::process::lock;
 use crate::quota::Standing;
 use crate::settings::Settings;
 
 /// How long a limiter that is dropped, or used in `with`, may take to leave.
-pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long `join()` waits for an owner, which may itself wait 30 s for the headless Service to resolve.
-const JOIN_WITHIN: Duration = Duration::from_secs(45);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// How many limiters this process has joined with each identity.
 static JOINED: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
@@ -81,7 +81,7 @@ impl Member {
     pub(crate) fn joined(&self) -> impl Future<Output = PyResult<()>> + use<> {
         let mut first = self.shared.first.subscribe();
         async move {
-            let outcome = tokio::time::timeout(JOIN_WITHIN, first.wait_for(Option::is_some)).await;
+            let outcome = tokio::time::timeout(JOIN_TIMEOUT, first.wait_for(Option::is_some)).await;
             match outcome.ok().and_then(Result::ok).and_then(|outcome| outcome.clone()) {
                 Some(Ok(())) => Ok(()),
                 Some(Err(Failure::Setting(why))) => Err(PyValueError::new_err(why)),
@@ -96,35 +96,35 @@ impl Member {
 
     /// Returns the limiter and a nonzero id of it, if this worker is the owner.
     pub(crate) fn owned(&self) -> Option<(Limiter, u64)> {
-        let Seat::Owner(book) = self.shared.seat() else { return None };
+        let Role::Owner(book) = self.shared.role() else { return None };
         // While callers are blocked after a forfeit, use the message path, which enforces the block.
-        book.callers_barred().is_none().then(|| (book.limiter(), book.id()))
+        book.callers_blocked().is_none().then(|| (book.limiter(), book.id()))
     }
 
     /// Replaces the limits that this worker declares.
     pub(crate) fn declare(&self, limits: Limits) {
         self.shared.direct.iter().for_each(|known| *lock(known) = limits.clone());
-        if let Seat::Guest(link) = self.shared.seat() {
-            link.tell(Ask::Direct(Call::Declare(limits)));
+        if let Role::Guest(link) = self.shared.role() {
+            link.send(WorkerRequest::Direct(Call::Declare(limits)));
         }
     }
 
     pub(crate) async fn reserve(self: Arc<Self>, call: Call) -> PyResult<Remote> {
-        match self.shared.ask(Ask::Direct(call)).await {
+        match self.shared.request(WorkerRequest::Direct(call)).await {
             Reply::Reserved { id, waited, until } => Ok(Remote { member: self, id, waited, until, end: End::Refund }),
             other => Err(not_reserved(other)),
         }
     }
 
     pub(crate) async fn standings(self: Arc<Self>, target: Target) -> PyResult<Vec<Standing>> {
-        match self.shared.ask(Ask::Direct(Call::Standings(target))).await {
+        match self.shared.request(WorkerRequest::Direct(Call::Standings(target))).await {
             Reply::Standings(standings) => Ok(standings),
             other => Err(unexpected(other)),
         }
     }
 
     pub(crate) async fn is_ready(self: Arc<Self>) -> bool {
-        matches!(self.shared.ask(Ask::Ready).await, Reply::Ready(true))
+        matches!(self.shared.request(WorkerRequest::Ready).await, Reply::Ready(true))
     }
 
     /// Starts to leave. The future returns whether the peers responded in time.
@@ -135,7 +135,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.shared.request_stop(LEAVE_WITHIN);
+        self.shared.request_stop(LEAVE_TIMEOUT);
     }
 }
 
@@ -161,11 +161,11 @@ impl Remote {
 impl Drop for Remote {
     fn drop(&mut self) {
         let (id, end) = (self.id, self.end);
-        match self.member.shared.seat() {
-            Seat::Owner(book) => book.permits().end(id, end),
-            Seat::Guest(link) => link.tell(Ask::Direct(Call::End { id, end })),
+        match self.member.shared.role() {
+            Role::Owner(book) => book.permits().end(id, end),
+            Role::Guest(link) => link.send(WorkerRequest::Direct(Call::End { id, end })),
             // The owner is gone, and the reservation stays charged.
-            Seat::Standing(_) => {}
+            Role::Disconnected(_) => {}
         }
     }
 }

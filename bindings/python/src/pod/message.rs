@@ -184,7 +184,7 @@ pub(crate) enum Outcome {
 /// A request from a worker to the owner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Ask {
+pub(crate) enum WorkerRequest {
     /// Adds or updates these deployments. Previously declared ones are kept.
     Declare(Vec<Declared>),
     Reserve(Request),
@@ -250,12 +250,12 @@ pub(crate) enum Reply {
 
 impl Reply {
     /// Returns the request that refunds this reply's reservation, if it has one.
-    pub(crate) fn undone(&self) -> Option<Ask> {
+    pub(crate) fn refund_request(&self) -> Option<WorkerRequest> {
         match *self {
             Self::Granted { id, .. } | Self::Paid { id } if id != 0 => {
-                Some(Ask::Settle { id, outcome: Outcome::Unsent })
+                Some(WorkerRequest::Settle { id, outcome: Outcome::Unsent })
             }
-            Self::Reserved { id, .. } => Some(Ask::Direct(Call::End { id, end: End::Refund })),
+            Self::Reserved { id, .. } => Some(WorkerRequest::Direct(Call::End { id, end: End::Refund })),
             _ => None,
         }
     }
@@ -294,12 +294,12 @@ impl Refusal {
     }
 
     /// A rejection for the duration `wait`, during which the remaining quota is unknown.
-    pub(crate) fn barred(why: &str, wait: Duration) -> Self {
-        Self { message: why.to_owned(), retry_after: Some(wait.as_secs_f64()), ..Self::unowned("") }
+    pub(crate) fn blocked(why: &str, wait: Duration) -> Self {
+        Self { message: why.to_owned(), retry_after: Some(wait.as_secs_f64()), ..Self::owner_unreachable("") }
     }
 
     /// A rejection because the owner is unreachable: the limiter fails closed.
-    pub(crate) fn unowned(why: &str) -> Self {
+    pub(crate) fn owner_unreachable(why: &str) -> Self {
         Self {
             deployment: String::new(),
             message: format!("this pod cannot check its limits ({why}). Try again in a second"),

@@ -10,7 +10,7 @@ use quotum::pod::deployment::{Deployment, Settings};
 use quotum::pod::selector::Selector;
 use serde::{Deserialize, Serialize};
 
-use super::asked::{Asked, Candidate};
+use super::asked::{Candidate, ReservationContext};
 use super::book::refusal;
 use super::direct::Held;
 use super::message::{Reply, Request};
@@ -49,7 +49,7 @@ impl Deployments {
         let (levels, call) = ([[Candidate { id: &id, deployment }]], request.call());
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(true);
         let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
-        let asked = Asked::new(&granted, &request);
+        let asked = ReservationContext::new(&granted, &request);
         let until = asked.until(granted.permit.reserved_at());
         Ok((Held::Request(Box::new(asked.charge(granted.permit, &observer))), until))
     }

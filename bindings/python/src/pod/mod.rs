@@ -46,46 +46,46 @@ use self::admin::Owner;
 use self::book::Book;
 use self::direct::{Call, Limits, Target};
 use self::link::Link;
-use self::message::{Ask, Declared};
+use self::message::{Declared, WorkerRequest};
 use self::scratch::{Scratch, Server};
 use crate::background;
 use crate::process::lock;
 use crate::settings::{self, Settings};
 
-pub(crate) use self::member::{LEAVE_WITHIN, Member, Membership, Remote, not_reserved};
+pub(crate) use self::member::{LEAVE_TIMEOUT, Member, Membership, Remote, not_reserved};
 pub(crate) use self::message::{Mode, Refusal, Reply, Request};
 pub(crate) use self::python::Pod;
 
 /// How long a request waits for an owner. A dead owner is replaced within this time.
-const OWNER_WITHIN: Duration = Duration::from_millis(1_500);
+const OWNER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Timeout for the owner's reply, on top of any time spent waiting for peers. It expires only if the owner is paused or
 /// the machine is out of memory.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a busy gossip port is attributed to the previous owner's exit rather than to another program.
-const PORT_WITHIN: Duration = Duration::from_secs(1);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Retry delay when a worker could neither become the owner nor connect to it.
-const AGAIN: Duration = Duration::from_millis(25);
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Retry delay after an error that may need an operator.
-const AGAIN_WRONG: Duration = Duration::from_secs(1);
+const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long leaving may delay the end of a process.
-const EXIT_WITHIN: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason for rejections after `leave()`.
 const LEFT: &str = "this worker has left its pod";
 
 /// The worker number of the owner's own requests.
-const OWN: u64 = 0;
+const OWNER_WORKER: u64 = 0;
 
 /// This worker's role in its pod.
 #[derive(Clone, Debug)]
-enum Seat {
+enum Role {
     /// Neither the owner nor connected to it, for this reason.
-    Standing(Arc<str>),
+    Disconnected(Arc<str>),
     Owner(Arc<Book>),
     Guest(Link),
 }
@@ -93,7 +93,7 @@ enum Seat {
 /// State shared between the pod's background task and its callers.
 #[derive(Debug)]
 struct Shared {
-    seat: watch::Sender<Seat>,
+    role: watch::Sender<Role>,
     declared: Mutex<Vec<Declared>>,
     /// The limits of a Python `Limiter`. If set, `declared` (LiteLLM's deployments) stays empty.
     direct: Option<Mutex<Limits>>,
@@ -120,14 +120,14 @@ static STARTED: Mutex<Vec<(u32, Weak<Shared>)>> = Mutex::new(Vec::new());
 pub(crate) fn leave_all(py: Python<'_>) -> PyResult<()> {
     let started = std::mem::take(&mut *lock(&STARTED));
     let ours = started.iter().filter(|(pid, _)| *pid == std::process::id());
-    let leaving: Vec<_> = ours.filter_map(|(_, shared)| Some(shared.upgrade()?.leave(EXIT_WITHIN))).collect();
+    let leaving: Vec<_> = ours.filter_map(|(_, shared)| Some(shared.upgrade()?.leave(EXIT_TIMEOUT))).collect();
     leaving.into_iter().try_for_each(|left| background::wait(py, left).map(drop))
 }
 
 impl Shared {
     fn new(settings: Settings, identity: &str, direct: Option<Limits>) -> Arc<Self> {
         Arc::new(Self {
-            seat: watch::Sender::new(Seat::Standing("the worker is still starting".into())),
+            role: watch::Sender::new(Role::Disconnected("the worker is still starting".into())),
             declared: Mutex::default(),
             direct: direct.map(Mutex::new),
             settings,
@@ -160,7 +160,7 @@ impl Shared {
         self.request_stop(within);
         let mut left = self.left.subscribe();
         async move {
-            let left = timeout(within.saturating_add(OWNER_WITHIN), left.wait_for(Option::is_some)).await;
+            let left = timeout(within.saturating_add(OWNER_TIMEOUT), left.wait_for(Option::is_some)).await;
             matches!(left, Ok(Ok(left)) if *left == Some(true))
         }
     }
@@ -175,8 +175,8 @@ impl Shared {
         }
     }
 
-    fn seat(&self) -> Seat {
-        self.seat.borrow().clone()
+    fn role(&self) -> Role {
+        self.role.borrow().clone()
     }
 
     fn declared(&self) -> Vec<Declared> {
@@ -189,44 +189,46 @@ impl Shared {
     }
 
     /// Sends a request to the owner, waiting briefly if there is no owner yet.
-    async fn ask(self: &Arc<Self>, ask: Ask) -> Reply {
-        let deadline = Instant::now() + OWNER_WITHIN;
-        let mut seats = self.seat.subscribe();
+    async fn request(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
+        let deadline = Instant::now() + OWNER_TIMEOUT;
+        let mut seats = self.role.subscribe();
         loop {
             let seat = seats.borrow_and_update().clone();
             let why = match seat {
-                Seat::Owner(book) => return self.known(self.answer(&book, ask, OWN).await),
-                Seat::Guest(link) => match timeout(self.patience(&ask), link.ask(ask.clone())).await {
-                    Ok(Some(reply)) => return self.known(reply),
+                Role::Owner(book) => return self.check_limited(self.handle_request(&book, ask, OWNER_WORKER).await),
+                Role::Guest(link) => match timeout(self.reply_timeout(&ask), link.request(ask.clone())).await {
+                    Ok(Some(reply)) => return self.check_limited(reply),
                     Ok(None) => "the worker that ran the limiter has exited".into(),
                     Err(_) => {
-                        return Reply::Refused(Refusal::unowned("the worker that runs the limiter is not responding"));
+                        return Reply::Refused(Refusal::owner_unreachable(
+                            "the worker that runs the limiter is not responding",
+                        ));
                     }
                 },
-                Seat::Standing(why) => why,
+                Role::Disconnected(why) => why,
             };
             if *why == *LEFT || !matches!(timeout_at(deadline, seats.changed()).await, Ok(Ok(()))) {
-                return Reply::Refused(Refusal::unowned(&why));
+                return Reply::Refused(Refusal::owner_unreachable(&why));
             }
         }
     }
 
     /// Returns the reply timeout for a request, allowing for a wait at each candidate deployment.
-    fn patience(&self, ask: &Ask) -> Duration {
+    fn reply_timeout(&self, ask: &WorkerRequest) -> Duration {
         if let Some(limits) = &self.direct {
-            return ANSWER_WITHIN.saturating_add(lock(limits).longest_wait());
+            return REPLY_TIMEOUT.saturating_add(lock(limits).longest_wait());
         }
-        let (Ask::Reserve(request) | Ask::Room(request)) = ask else { return ANSWER_WITHIN };
+        let (WorkerRequest::Reserve(request) | WorkerRequest::Room(request)) = ask else { return REPLY_TIMEOUT };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         let waits = declared.iter().map(|one| one.burst_wait);
         let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
         let fetches = STEP_WAIT * request.levels.iter().flatten().count() as u32;
-        (ANSWER_WITHIN + fetches).saturating_add(longest)
+        (REPLY_TIMEOUT + fetches).saturating_add(longest)
     }
 
     /// Turns an unlimited grant into an error if this worker has limits for the deployment. That happens when the owner
     /// rejected their declaration, and the request must not pass unlimited.
-    fn known(&self, reply: Reply) -> Reply {
+    fn check_limited(&self, reply: Reply) -> Reply {
         let Reply::Granted { id: 0, deployment, .. } = &reply else { return reply };
         let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         if !declared.iter().any(|one| one.id == *deployment) {
@@ -236,47 +238,47 @@ impl Shared {
     }
 
     /// Handles a request as the owner.
-    async fn answer(self: &Arc<Self>, book: &Arc<Book>, ask: Ask, worker: u64) -> Reply {
+    async fn handle_request(self: &Arc<Self>, book: &Arc<Book>, ask: WorkerRequest, worker: u64) -> Reply {
         match ask {
-            Ask::Reserve(request) => book.reserve(request, worker).await,
-            Ask::Pay { request, payers } => book.pay(request, payers, worker).await,
-            Ask::Room(request) => book.room(request).await,
-            Ask::Settle { id, outcome } => {
+            WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
+            WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
+            WorkerRequest::Room(request) => book.with_capacity_for(request).await,
+            WorkerRequest::Settle { id, outcome } => {
                 book.settle(id, outcome);
                 Reply::Done
             }
-            Ask::Told { id, headers, refusal } => {
-                book.told(id, &headers, refusal.as_deref());
+            WorkerRequest::Told { id, headers, refusal } => {
+                book.learn_from_headers(id, &headers, refusal.as_deref());
                 Reply::Done
             }
-            Ask::Late { id } => {
-                book.late(id).await;
+            WorkerRequest::Late { id } => {
+                book.renew_late(id).await;
                 Reply::Done
             }
-            Ask::Declare(declared) => match book.declare(&declared) {
+            WorkerRequest::Declare(declared) => match book.declare(&declared) {
                 Ok(()) => Reply::Done,
                 Err(why) => Reply::Wrong(why),
             },
-            Ask::Metrics => Reply::Text(Owner::new(self, book).metrics()),
-            Ask::Status => Reply::Text(Owner::new(self, book).status()),
-            Ask::Ready => Reply::Ready(book.limiter().status().ready),
-            Ask::Direct(Call::Declare(limits)) => {
+            WorkerRequest::Metrics => Reply::Text(Owner::new(self, book).metrics()),
+            WorkerRequest::Status => Reply::Text(Owner::new(self, book).status()),
+            WorkerRequest::Ready => Reply::Ready(book.limiter().status().ready),
+            WorkerRequest::Direct(Call::Declare(limits)) => {
                 book.declare_direct(limits).map_or_else(Reply::Wrong, |()| Reply::Done)
             }
-            Ask::Direct(Call::Reserve { target, claim, waits }) => {
-                match matches!(target, Target::Caller(..)).then(|| book.callers_barred()).flatten() {
+            WorkerRequest::Direct(Call::Reserve { target, claim, waits }) => {
+                match matches!(target, Target::Caller(..)).then(|| book.callers_blocked()).flatten() {
                     Some(refusal) => Reply::Refused(refusal),
                     None => book.permits().reserve(book.limiter(), target, claim.into(), waits, worker).await,
                 }
             }
-            Ask::Direct(Call::Meter(estimate)) => {
+            WorkerRequest::Direct(Call::Meter(estimate)) => {
                 book.permits().meter(book.limiter(), estimate, self.telemetry.clone(), worker).await
             }
-            Ask::Direct(Call::End { id, end }) => {
+            WorkerRequest::Direct(Call::End { id, end }) => {
                 book.permits().end(id, end);
                 Reply::Done
             }
-            Ask::Direct(Call::Standings(target)) => direct::standings(&book.limiter(), target),
+            WorkerRequest::Direct(Call::Standings(target)) => direct::standings(&book.limiter(), target),
         }
     }
 
@@ -284,12 +286,12 @@ impl Shared {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn stand(&self, why: &str) {
-        self.seat.send_replace(Seat::Standing(why.into()));
+    fn set_disconnected(&self, why: &str) {
+        self.role.send_replace(Role::Disconnected(why.into()));
     }
 
-    fn sit(&self, seat: Seat) {
-        self.seat.send_replace(seat);
+    fn set_role(&self, seat: Role) {
+        self.role.send_replace(seat);
         self.report_first(Ok(()));
     }
 
@@ -313,35 +315,35 @@ impl Shared {
         let mut in_time = true;
         while self.stop.borrow().is_none() {
             let outcome = match listen(&self.name()) {
-                Ok(listener) => self.own(listener, state_dir, &mut history).await.map(|left| in_time = left),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => self.visit(&mut history).await,
+                Ok(listener) => self.run_as_owner(listener, state_dir, &mut history).await.map(|left| in_time = left),
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => self.run_as_guest(&mut history).await,
                 Err(error) => {
-                    Err(Trouble::Lasting(Failure::System(format!("cannot bind the pod's local socket: {error}"))))
+                    Err(RoleError::Persistent(Failure::System(format!("cannot bind the pod's local socket: {error}"))))
                 }
             };
             let pause = match outcome {
                 Ok(()) => continue,
-                Err(Trouble::Passing(why)) => {
-                    self.stand(&why);
-                    AGAIN
+                Err(RoleError::Transient(why)) => {
+                    self.set_disconnected(&why);
+                    RETRY_DELAY
                 }
-                Err(Trouble::Lasting(failure)) => {
+                Err(RoleError::Persistent(failure)) => {
                     let why = failure.message().to_owned();
-                    self.stand(&why);
+                    self.set_disconnected(&why);
                     // `join()` raises the first failure, so it need not be logged.
                     let is_raised = self.report_first(Err(failure)) && self.direct.is_some();
                     if !is_raised && logged != why {
                         eprintln!("quotum: {why}");
                         logged = why;
                     }
-                    AGAIN_WRONG
+                    ERROR_RETRY_DELAY
                 }
             };
             self.until_stopped(sleep(pause)).await;
         }
         // A replica that has left its fleet rejects requests by itself, and can still report its quota status.
-        if self.settings.is_alone() || !matches!(self.seat(), Seat::Owner(_)) {
-            self.stand(LEFT);
+        if self.settings.is_alone() || !matches!(self.role(), Role::Owner(_)) {
+            self.set_disconnected(LEFT);
         }
         drop(scratch);
         self.left.send_replace(Some(in_time));
@@ -359,12 +361,12 @@ impl Shared {
     /// Owns the pod's rights until this worker leaves. Returns whether the peers responded in time.
     ///
     /// The listener holds the pod's name, so it is closed last: after the gossip port and the state directory.
-    async fn own(
+    async fn run_as_owner(
         self: &Arc<Self>,
         listener: UnixListener,
         state_dir: Option<&Path>,
         history: &mut History,
-    ) -> Result<bool, Trouble> {
+    ) -> Result<bool, RoleError> {
         let book = Arc::new(self.open_book(state_dir).map_err(|why| history.blocked(Failure::Setting(why)))?);
         // Without saved state, nothing here shows what the previous owner has spent.
         let is_unknown = history.was_guest && state_dir.is_none();
@@ -385,7 +387,7 @@ impl Shared {
                 let why = settings::explain(&error);
                 match error {
                     JoinError::Bind { .. } | JoinError::Randomness(_) => history.blocked(Failure::System(why)),
-                    _ => Trouble::Lasting(Failure::Setting(why)),
+                    _ => RoleError::Persistent(Failure::Setting(why)),
                 }
             })?;
         }
@@ -402,7 +404,7 @@ impl Shared {
 
     /// Serves this worker, the others and the admin endpoints, for as long as it is polled.
     async fn serve(self: &Arc<Self>, listener: &UnixListener, book: &Arc<Book>) {
-        self.sit(Seat::Owner(book.clone()));
+        self.set_role(Role::Owner(book.clone()));
         let admin = async {
             if let Some(at) = self.settings.admin {
                 admin::serve(at, Owner::new(self, book)).await;
@@ -417,7 +419,7 @@ impl Shared {
     }
 
     /// Reserves through the owner. Returns when it is gone, or this worker leaves.
-    async fn visit(self: &Arc<Self>, history: &mut History) -> Result<(), Trouble> {
+    async fn run_as_guest(self: &Arc<Self>, history: &mut History) -> Result<(), RoleError> {
         // Connecting to a local socket blocks only if the owner's accept queue is full.
         let stream = std_unix::SocketAddr::from_abstract_name(self.name()).and_then(|address| {
             let stream = std_unix::UnixStream::connect_addr(&address)?;
@@ -425,31 +427,33 @@ impl Shared {
             UnixStream::from_std(stream)
         });
         let stream = stream.map_err(|error| {
-            Trouble::Passing(format!("cannot connect to the worker that runs the limiter: {error}"))
+            RoleError::Transient(format!("cannot connect to the worker that runs the limiter: {error}"))
         })?;
-        if !door::is_ours(&stream) {
+        if !door::is_same_user(&stream) {
             let why =
                 "another user's process has bound this pod's local socket name. Stop that process, or set QUOTUM_NODE";
-            return Err(Trouble::Lasting(Failure::System(why.to_owned())));
+            return Err(RoleError::Persistent(Failure::System(why.to_owned())));
         }
         let (link, gone) = link::open(stream);
         let declare = match &self.direct {
-            Some(limits) => Ask::Direct(Call::Declare(lock(limits).clone())),
-            None => Ask::Declare(self.declared()),
+            Some(limits) => WorkerRequest::Direct(Call::Declare(lock(limits).clone())),
+            None => WorkerRequest::Declare(self.declared()),
         };
-        match self.until_stopped(timeout(OWNER_WITHIN * 4, link.ask(declare))).await {
+        match self.until_stopped(timeout(OWNER_TIMEOUT * 4, link.request(declare))).await {
             None => return Ok(()),
             Some(Ok(Some(Reply::Done))) => {}
-            Some(Ok(Some(Reply::Wrong(why)))) => return Err(Trouble::Lasting(Failure::Setting(why))),
-            Some(_) => return Err(Trouble::Passing("the worker that runs the limiter is not responding".to_owned())),
+            Some(Ok(Some(Reply::Wrong(why)))) => return Err(RoleError::Persistent(Failure::Setting(why))),
+            Some(_) => {
+                return Err(RoleError::Transient("the worker that runs the limiter is not responding".to_owned()));
+            }
         }
         *history = History { was_guest: true, blocked_since: None };
-        self.sit(Seat::Guest(link.clone()));
+        self.set_role(Role::Guest(link.clone()));
         if self.until_stopped(gone).await.is_none() {
             // Requests are handled in order, so the reply shows that all settlements have arrived.
-            let _ = timeout(PORT_WITHIN, link.ask(Ask::Ready)).await;
+            let _ = timeout(PORT_RELEASE_TIMEOUT, link.request(WorkerRequest::Ready)).await;
         }
-        self.stand("the worker that ran the limiter has exited");
+        self.set_disconnected("the worker that ran the limiter has exited");
         Ok(())
     }
 }
@@ -464,21 +468,21 @@ struct History {
 
 impl History {
     /// Treats a failure as transient while the kernel may still be closing the previous owner's files.
-    fn blocked(&mut self, failure: Failure) -> Trouble {
-        if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < PORT_WITHIN {
-            return Trouble::Passing(failure.message().to_owned());
+    fn blocked(&mut self, failure: Failure) -> RoleError {
+        if self.blocked_since.get_or_insert_with(Instant::now).elapsed() < PORT_RELEASE_TIMEOUT {
+            return RoleError::Transient(failure.message().to_owned());
         }
-        Trouble::Lasting(failure)
+        RoleError::Persistent(failure)
     }
 }
 
 /// The reason why a worker became neither the owner nor a guest.
 #[derive(Debug)]
-enum Trouble {
+enum RoleError {
     /// Expected to resolve by itself.
-    Passing(String),
+    Transient(String),
     /// It needs an operator.
-    Lasting(Failure),
+    Persistent(Failure),
 }
 
 #[derive(Clone, Debug)]

@@ -18,12 +18,12 @@ use quotum::layer::{
 };
 
 use super::book::Book;
-use super::message::{self, Ask, Outcome, Payer, Reply, Request};
-use super::{LEFT, Seat, Shared, fleet_identity};
+use super::message::{self, Outcome, Payer, Reply, Request, WorkerRequest};
+use super::{LEFT, Role, Shared, fleet_identity};
 use crate::background;
 use crate::denied::denied;
 use crate::process::lock;
-use crate::settings::{self, Passed, Settings};
+use crate::settings::{self, JoinArguments, Settings};
 
 /// This worker's handle to its pod's limiter.
 #[pyclass(name = "Pod", module = "quotum", frozen)]
@@ -39,7 +39,7 @@ impl Pod {
     /// Reads settings from the environment. Starts no background work.
     #[new]
     fn new() -> PyResult<Self> {
-        let settings = Settings::read(&Passed::default()).map_err(PyValueError::new_err)?;
+        let settings = Settings::read(&JoinArguments::default()).map_err(PyValueError::new_err)?;
         let identity = fleet_identity(&settings.config);
         Ok(Self { shared: Shared::new(settings, &identity, None), started: Mutex::default() })
     }
@@ -56,15 +56,15 @@ impl Pod {
         let mut started = lock(&self.started);
         let pid = std::process::id();
         match *started {
-            Some(of) if of == pid => match shared.seat() {
-                Seat::Owner(book) => return book.declare(&declared).map_err(PyValueError::new_err),
-                Seat::Guest(link) => {
+            Some(of) if of == pid => match shared.role() {
+                Role::Owner(book) => return book.declare(&declared).map_err(PyValueError::new_err),
+                Role::Guest(link) => {
                     // Validate locally, because the owner's reply is not awaited.
                     validate()?;
-                    link.tell(Ask::Declare(declared));
+                    link.send(WorkerRequest::Declare(declared));
                 }
                 // The deployments are sent once there is an owner.
-                Seat::Standing(_) => {}
+                Role::Disconnected(_) => {}
             },
             Some(of) => {
                 return Err(PyRuntimeError::new_err(format!(
@@ -103,8 +103,8 @@ impl Pod {
         caller: Option<String>,
         waits: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.asked(py, levels, api, body, move |request| {
-            Ask::Reserve(Request { class: priority, caller, waits, ..request })
+        self.submit(py, levels, api, body, move |request| {
+            WorkerRequest::Reserve(Request { class: priority, caller, waits, ..request })
         })
     }
 
@@ -121,7 +121,7 @@ impl Pod {
     ) -> PyResult<Bound<'py, PyAny>> {
         let payers: Vec<Payer> =
             serde_json::from_str(payers).map_err(|error| PyValueError::new_err(error.to_string()))?;
-        self.asked(py, Vec::from_iter(deployments), api, body, move |request| Ask::Pay { request, payers })
+        self.submit(py, Vec::from_iter(deployments), api, body, move |request| WorkerRequest::Pay { request, payers })
     }
 
     /// Returns an awaitable of the deployments that have capacity. Raises `Denied` if there are none, unless `waits` is
@@ -138,8 +138,8 @@ impl Pod {
         caller: Option<String>,
         waits: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.asked(py, levels, api, body, move |request| {
-            Ask::Room(Request { class: priority, caller, waits, ..request })
+        self.submit(py, levels, api, body, move |request| {
+            WorkerRequest::Room(Request { class: priority, caller, waits, ..request })
         })
     }
 
@@ -188,32 +188,32 @@ impl Pod {
     /// rate-limited the request.
     #[pyo3(signature = (id, headers, refusal = None))]
     fn told(&self, id: u64, headers: BTreeMap<String, String>, refusal: Option<String>) {
-        match self.shared.seat() {
-            Seat::Owner(book) => book.told(id, &headers, refusal.as_deref()),
-            Seat::Guest(link) => link.tell(Ask::Told { id, headers, refusal }),
-            Seat::Standing(_) => {}
+        match self.shared.role() {
+            Role::Owner(book) => book.learn_from_headers(id, &headers, refusal.as_deref()),
+            Role::Guest(link) => link.send(WorkerRequest::Told { id, headers, refusal }),
+            Role::Disconnected(_) => {}
         }
     }
 
     /// Moves a reservation to the current window, for a request that is being sent after `until` and cannot be stopped.
     fn late(&self, id: u64) -> PyResult<()> {
-        match self.shared.seat() {
-            Seat::Owner(book) => drop(background::runtime()?.spawn(async move { book.late(id).await })),
-            Seat::Guest(link) => link.tell(Ask::Late { id }),
+        match self.shared.role() {
+            Role::Owner(book) => drop(background::runtime()?.spawn(async move { book.renew_late(id).await })),
+            Role::Guest(link) => link.send(WorkerRequest::Late { id }),
             // The owner is gone, and the reservation stays charged.
-            Seat::Standing(_) => {}
+            Role::Disconnected(_) => {}
         }
         Ok(())
     }
 
     /// Returns the pod's status as JSON. Works in any worker.
     fn status(&self, py: Python<'_>) -> PyResult<String> {
-        self.text(py, Ask::Status)
+        self.text(py, WorkerRequest::Status)
     }
 
     /// Returns the pod's metrics as OpenMetrics text. Works in any worker.
     fn metrics(&self, py: Python<'_>) -> PyResult<String> {
-        self.text(py, Ask::Metrics)
+        self.text(py, WorkerRequest::Metrics)
     }
 
     /// Leaves the pod. If this worker is the owner, it transfers unused quota to peers.
@@ -221,7 +221,7 @@ impl Pod {
     fn leave(&self, py: Python<'_>, timeout: f64) -> PyResult<()> {
         if *lock(&self.started) == Some(std::process::id()) {
             background::wait(py, self.shared.leave(Duration::try_from_secs_f64(timeout).unwrap_or_default()))?;
-            self.shared.stand(LEFT);
+            self.shared.set_disconnected(LEFT);
         }
         Ok(())
     }
@@ -229,38 +229,38 @@ impl Pod {
     /// This worker's role in its pod: `owner`, `guest` or `standing` (not connected).
     #[getter]
     fn seat(&self) -> &'static str {
-        match self.shared.seat() {
-            Seat::Owner(_) => "owner",
-            Seat::Guest(_) => "guest",
-            Seat::Standing(_) => "standing",
+        match self.shared.role() {
+            Role::Owner(_) => "owner",
+            Role::Guest(_) => "guest",
+            Role::Disconnected(_) => "standing",
         }
     }
 }
 
 impl Pod {
-    fn asked<'py>(
+    fn submit<'py>(
         &self,
         py: Python<'py>,
         levels: Vec<Vec<String>>,
         api: &str,
         body: &str,
-        ask: impl FnOnce(Request) -> Ask + Send + 'static,
+        ask: impl FnOnce(Request) -> WorkerRequest + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
         let shared = self.shared.clone();
         let dialect = dialect(api);
         let body = bytes::Bytes::copy_from_slice(body.as_bytes());
-        let mut asking: Pin<Box<dyn Future<Output = PyResult<Answer>> + Send>> = Box::pin(async move {
+        let mut pending: Pin<Box<dyn Future<Output = PyResult<ReplyValue>> + Send>> = Box::pin(async move {
             let reply = match request(levels, &dialect, body, shared.tokenizers()).await {
-                Ok(request) => shared.ask(ask(request)).await,
+                Ok(request) => shared.request(ask(request)).await,
                 Err(why) => Reply::Wrong(why),
             };
-            answer(&shared, reply)
+            reply_value(&shared, reply)
         });
         let runtime = background::runtime()?;
         let _entered = runtime.enter();
-        match asking.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(answer) => background::ready(py, answer),
-            Poll::Pending => background::awaitable(py, asking),
+        match pending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(reply_value) => background::ready(py, reply_value),
+            Poll::Pending => background::awaitable(py, pending),
         }
     }
 
@@ -268,9 +268,9 @@ impl Pod {
         settle(&self.shared, id, outcome);
     }
 
-    fn text(&self, py: Python<'_>, ask: Ask) -> PyResult<String> {
+    fn text(&self, py: Python<'_>, ask: WorkerRequest) -> PyResult<String> {
         let shared = self.shared.clone();
-        match background::wait(py, async move { shared.ask(ask).await })? {
+        match background::wait(py, async move { shared.request(ask).await })? {
             Reply::Text(text) => Ok(text),
             Reply::Refused(refusal) => Err(PyRuntimeError::new_err(refusal.message)),
             other => Err(PyRuntimeError::new_err(format!(
@@ -281,17 +281,17 @@ impl Pod {
 }
 
 fn settle(shared: &Shared, id: u64, outcome: Outcome) {
-    match shared.seat() {
-        Seat::Owner(book) => book.settle(id, outcome),
-        Seat::Guest(link) => link.tell(Ask::Settle { id, outcome }),
+    match shared.role() {
+        Role::Owner(book) => book.settle(id, outcome),
+        Role::Guest(link) => link.send(WorkerRequest::Settle { id, outcome }),
         // The owner is gone, and the reservation stays charged.
-        Seat::Standing(_) => {}
+        Role::Disconnected(_) => {}
     }
 }
 
 /// A successful reply, converted for Python.
 #[derive(IntoPyObject)]
-enum Answer {
+enum ReplyValue {
     Granted(Granted),
     Paid(Paid),
     Room(Vec<String>),
@@ -342,16 +342,16 @@ impl<'py> IntoPyObject<'py> for Paid {
     }
 }
 
-fn answer(shared: &Arc<Shared>, reply: Reply) -> PyResult<Answer> {
+fn reply_value(shared: &Arc<Shared>, reply: Reply) -> PyResult<ReplyValue> {
     match reply {
         Reply::Granted { id, deployment, until } => {
-            Ok(Answer::Granted(Granted { shared: shared.clone(), id, deployment, until }))
+            Ok(ReplyValue::Granted(Granted { shared: shared.clone(), id, deployment, until }))
         }
         Reply::Paid { id } => {
             let granted = Granted { shared: shared.clone(), id, deployment: String::new(), until: f64::MAX };
-            Ok(Answer::Paid(Paid(granted)))
+            Ok(ReplyValue::Paid(Paid(granted)))
         }
-        Reply::Room(room) => Ok(Answer::Room(room)),
+        Reply::Room(room) => Ok(ReplyValue::Room(room)),
         Reply::Refused(refusal) => Err(denied(refusal)),
         Reply::Wrong(why) => Err(PyRuntimeError::new_err(why)),
         other => Err(PyRuntimeError::new_err(format!(

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quotum::Timestamp;
-use quotum::ledger::{CallerId, Message, ReplicaId, RosterMessage, Row, Say, Transmit, WindowId};
+use quotum::ledger::{CallerId, CallerOp, Message, ReplicaId, RosterMessage, Row, Transmit, WindowId};
 
 use crate::canary::Canary;
 use crate::fleet::world::World;
@@ -18,13 +18,13 @@ pub(in crate::fleet) struct Boundary {
     /// Running sums of transfers, by receiving replica, donor and window.
     added: BTreeMap<(usize, ReplicaId, WindowId), u64>,
     /// The same sums for transfers of a caller's rights.
-    told: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
+    caller_added: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
     numbers: u64,
 }
 
 impl Boundary {
     pub(in crate::fleet) const fn new(canary: Option<Canary>) -> Self {
-        Self { canary, added: BTreeMap::new(), told: BTreeMap::new(), numbers: 1 << 40 }
+        Self { canary, added: BTreeMap::new(), caller_added: BTreeMap::new(), numbers: 1 << 40 }
     }
 }
 
@@ -42,7 +42,7 @@ impl World {
         if canary == Canary::AnswersLost && self.replicas[replica].slot == 0 {
             transmits.retain(|transmit| !matches!(transmit.message, Message::Roster(_)));
         }
-        transmits.iter_mut().for_each(|transmit| misspeak(canary, me, &mut transmit.message));
+        transmits.iter_mut().for_each(|transmit| corrupt_outgoing(canary, me, &mut transmit.message));
         transmits
     }
 
@@ -63,20 +63,22 @@ impl World {
         }
         let first = self.replicas.iter().map(|other| other.id).find(|id| *id != me);
         if canary == Canary::CarriedAndKept {
-            let kept: Vec<Message> = messages.iter().filter_map(|message| self.boundary.kept(message, me)).collect();
-            messages.extend(kept);
+            let repeated_in_next_slice: Vec<Message> =
+                messages.iter().filter_map(|message| self.boundary.repeated_in_next_slice(message, me)).collect();
+            messages.extend(repeated_in_next_slice);
         }
         for message in &mut messages {
             match message {
-                Message::Row(row) => self.boundary.mishear_row(canary, replica, me, from, first, local, row),
+                Message::Row(row) => self.boundary.corrupt_incoming_row(canary, replica, me, from, first, local, row),
                 Message::Request(request) if canary == Canary::RequestAnsweredTwice => {
                     self.boundary.numbers += 1;
                     request.seq = self.boundary.numbers;
                 }
                 Message::Totals(totals) if canary == Canary::CallerGiftCountedAgain => {
-                    let told = self.boundary.told.entry((replica, from, totals.window, totals.caller)).or_default();
-                    *told += totals.given;
-                    totals.given = *told;
+                    let sum =
+                        self.boundary.caller_added.entry((replica, from, totals.window, totals.caller)).or_default();
+                    *sum += totals.given;
+                    totals.given = *sum;
                 }
                 _ => {}
             }
@@ -87,7 +89,7 @@ impl World {
 
 impl Boundary {
     /// Planted bug: returns an extra row that credits a received transfer again in the next slice.
-    fn kept(&self, message: &Message, me: ReplicaId) -> Option<Message> {
+    fn repeated_in_next_slice(&self, message: &Message, me: ReplicaId) -> Option<Message> {
         let Message::Row(row) = message else { return None };
         let grid = row.key.quota.grid();
         let next = grid.next(grid.window_of(row.window)?);
@@ -97,7 +99,7 @@ impl Boundary {
     }
 
     #[expect(clippy::too_many_arguments, reason = "each planted bug needs different context")]
-    fn mishear_row(
+    fn corrupt_incoming_row(
         &mut self,
         canary: Canary,
         replica: usize,
@@ -134,7 +136,7 @@ impl Boundary {
 }
 
 /// Alters an outgoing message as the planted bug requires.
-pub(in crate::fleet) fn misspeak(canary: Canary, me: ReplicaId, message: &mut Message) {
+pub(in crate::fleet) fn corrupt_outgoing(canary: Canary, me: ReplicaId, message: &mut Message) {
     match message {
         Message::Row(row) if row.replica == me => match canary {
             // The excess must be above 5%, the smallest allowance in the `elastic` scenario.
@@ -147,16 +149,16 @@ pub(in crate::fleet) fn misspeak(canary: Canary, me: ReplicaId, message: &mut Me
             totals.given += totals.given / 20 + 1;
         }
         Message::Totals(totals) if canary == Canary::CallersNotListed => match &mut totals.say {
-            Say::HandOver => totals.say = Say::Return { left: 0 },
-            Say::HandedOver { callers, .. } => *callers = 0,
+            CallerOp::HandOver => totals.say = CallerOp::Return { left: 0 },
+            CallerOp::HandedOver { callers, .. } => *callers = 0,
             _ => {}
         },
-        Message::Roster(roster) => falsify(canary, Arc::make_mut(roster)),
+        Message::Roster(roster) => corrupt_roster(canary, Arc::make_mut(roster)),
         _ => {}
     }
 }
 
-fn falsify(canary: Canary, roster: &mut RosterMessage) {
+fn corrupt_roster(canary: Canary, roster: &mut RosterMessage) {
     if canary == Canary::FragmentDropped {
         let half = roster.members.len() / 2;
         roster.members.truncate(half);

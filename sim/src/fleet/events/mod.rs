@@ -17,8 +17,8 @@ use quotum::cluster::outbox::{Outbox, Parcel};
 use quotum::cluster::wire;
 use quotum::ledger::{Contact, Ledger, Message, Note, Proof, ReplicaId, RosterNote, Target, Transmit};
 
-pub(super) use self::boundary::{Boundary, misspeak};
-use super::checks::Asked;
+pub(super) use self::boundary::{Boundary, corrupt_outgoing};
+use super::checks::RightsRequestId;
 use super::network::{Bytes, Datagram};
 use super::queue::Event;
 use super::replica::{Drive, Process};
@@ -28,7 +28,7 @@ use crate::canary::Canary;
 
 /// The state that the cluster loop holds in production.
 #[derive(Debug)]
-pub(super) struct Hand {
+pub(super) struct LoopState {
     frames: Frames,
     inbox: Inbox,
     assembler: Assembler,
@@ -38,10 +38,10 @@ pub(super) struct Hand {
     revision: u64,
     /// The peer list last given to the outbox, if the wire versions of all those peers were known. Used to skip
     /// updates.
-    settled: Vec<(ReplicaId, SocketAddr)>,
+    negotiated_peers: Vec<(ReplicaId, SocketAddr)>,
 }
 
-impl Hand {
+impl LoopState {
     pub(super) fn new(id: ReplicaId, wire: u8) -> Self {
         let frames = Frames::new(KeyRing::of(super::KEY), super::CLUSTER, id).up_to(wire);
         Self {
@@ -51,15 +51,15 @@ impl Hand {
             outbox: Outbox::new(id, wire),
             timeout_ms: u64::MAX,
             revision: 0,
-            settled: Vec::new(),
+            negotiated_peers: Vec::new(),
         }
     }
 }
 
 impl World {
-    fn hand(&mut self, replica: usize) -> Option<&mut Hand> {
+    fn loop_state(&mut self, replica: usize) -> Option<&mut LoopState> {
         match &mut self.replicas[replica].process {
-            Some(Process { drive: Drive::Hand(hand), .. }) => Some(hand),
+            Some(Process { drive: Drive::Simulated(loop_state), .. }) => Some(loop_state),
             _ => None,
         }
     }
@@ -76,22 +76,22 @@ impl World {
         }
         self.trace.note(&[4, replica as u64]);
         if self.options.canary == Some(Canary::ReclaimByTimeout) {
-            self.reclaim_silent(replica);
+            self.reclaim_unreachable(replica);
         }
         self.refresh_peers(replica);
         self.with(replica, Ledger::handle_tick);
         self.serve_callers(replica);
         self.flush(replica);
         let parcels = match &mut self.replicas[replica].process {
-            Some(Process { drive: Drive::Hand(hand), .. }) => hand.outbox.tick(),
+            Some(Process { drive: Drive::Simulated(loop_state), .. }) => loop_state.outbox.tick(),
             _ => return,
         };
         self.send(replica, parcels);
-        self.leave_at_last(replica);
+        self.finish_leaving(replica);
     }
 
     /// Planted bug: declares a peer dead only because it has been unreachable for 2 s.
-    fn reclaim_silent(&mut self, replica: usize) {
+    fn reclaim_unreachable(&mut self, replica: usize) {
         self.with(replica, |ledger, now| {
             for peer in ledger.status(now).peers {
                 if peer.gone.is_none() && peer.staleness.is_none_or(|silent| silent.as_secs() >= 2) {
@@ -103,11 +103,11 @@ impl World {
 
     /// Fires a ledger's timeout, unless it has been rescheduled.
     pub(super) fn timeout(&mut self, replica: usize, at_ms: u64) {
-        let Some(hand) = self.hand(replica) else { return };
-        if hand.timeout_ms != at_ms {
+        let Some(loop_state) = self.loop_state(replica) else { return };
+        if loop_state.timeout_ms != at_ms {
             return;
         }
-        hand.timeout_ms = u64::MAX;
+        loop_state.timeout_ms = u64::MAX;
         self.trace.note(&[5, replica as u64]);
         self.with(replica, Ledger::handle_timeout);
         self.flush(replica);
@@ -115,7 +115,7 @@ impl World {
 
     /// Passes the messages of one frame to a replica's ledger.
     pub(super) fn receive(&mut self, replica: usize, contact: Contact, messages: Vec<Message>, repeated: bool) {
-        let requests: Vec<Asked> = messages
+        let requests: Vec<RightsRequestId> = messages
             .iter()
             .filter_map(|message| match message {
                 Message::Request(request) => Some((request.seq, request.key, request.window)),
@@ -123,12 +123,12 @@ impl World {
             })
             .collect();
         let messages = self.incoming(replica, contact.from, messages);
-        let before = (!requests.is_empty()).then(|| self.gifts_of(replica));
+        let before = (!requests.is_empty()).then(|| self.transfers_of(replica));
         if repeated && before.is_some() {
             self.reach("replayed request");
         }
-        if let Some(hand) = self.hand(replica) {
-            hand.outbox.heard(contact.from, contact.sent_at);
+        if let Some(loop_state) = self.loop_state(replica) {
+            loop_state.outbox.heard(contact.from, contact.sent_at);
         }
         self.with(replica, |ledger, now| {
             ledger.handle_contact(contact, now);
@@ -137,7 +137,7 @@ impl World {
             }
         });
         if let Some(before) = before {
-            self.check_answers(replica, contact.from, requests, &before);
+            self.check_granted_once(replica, contact.from, requests, &before);
         }
         self.follow_roster(replica);
         self.flush(replica);
@@ -146,12 +146,13 @@ impl World {
     /// Updates the outbox's peer list if the roster has changed. Updating it on every frame would be too slow, because
     /// 1,000 replicas receive a million messages a second.
     fn follow_roster(&mut self, replica: usize) {
-        let Some(Process { limiter, drive: Drive::Hand(hand), .. }) = &mut self.replicas[replica].process else {
+        let Some(Process { limiter, drive: Drive::Simulated(loop_state), .. }) = &mut self.replicas[replica].process
+        else {
             return;
         };
         limiter.with_ledger(|ledger, _| {
-            if std::mem::replace(&mut hand.revision, ledger.roster_revision()) != ledger.roster_revision() {
-                hand.outbox.set_peers(&ledger.peers());
+            if std::mem::replace(&mut loop_state.revision, ledger.roster_revision()) != ledger.roster_revision() {
+                loop_state.outbox.set_peers(&ledger.peers());
             }
         });
     }
@@ -161,18 +162,18 @@ impl World {
     pub(super) fn refresh_peers(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let peers = process.limiter.with_ledger(|ledger, _| ledger.peers());
-        if matches!(&process.drive, Drive::Hand(hand) if hand.settled == peers) {
+        if matches!(&process.drive, Drive::Simulated(loop_state) if loop_state.negotiated_peers == peers) {
             return;
         }
         let known = peers.iter().filter_map(|(id, _)| Some((*id, &self.replicas[*self.by_id.get(id)?])));
-        let told = known.filter(|(_, peer)| peer.born + ANNOUNCED_AFTER <= self.at);
-        let versions: BTreeMap<ReplicaId, u8> = told.map(|(id, peer)| (id, peer.wire)).collect();
+        let announced = known.filter(|(_, peer)| peer.born + ANNOUNCED_AFTER <= self.at);
+        let versions: BTreeMap<ReplicaId, u8> = announced.map(|(id, peer)| (id, peer.wire)).collect();
         process.limiter.with_ledger(|ledger, _| ledger.handle_versions(self.replicas[replica].wire, &versions));
-        if let Some(hand) = self.hand(replica) {
-            hand.outbox.set_peers(&peers);
-            let have_all_said = versions.len() == peers.len();
-            hand.outbox.set_versions(versions);
-            hand.settled = if have_all_said { peers } else { Vec::new() };
+        if let Some(loop_state) = self.loop_state(replica) {
+            loop_state.outbox.set_peers(&peers);
+            let all_announced = versions.len() == peers.len();
+            loop_state.outbox.set_versions(versions);
+            loop_state.negotiated_peers = if all_announced { peers } else { Vec::new() };
         }
     }
 
@@ -192,9 +193,9 @@ impl World {
         self.schedule_timeout(replica, timeout);
         if !transmits.is_empty() {
             let transmits = self.outgoing(replica, transmits);
-            let Some(hand) = self.hand(replica) else { return };
-            addresses.into_iter().for_each(|(id, addr)| hand.outbox.set_address(id, || Some(addr)));
-            let parcels = hand.outbox.pack(transmits);
+            let Some(loop_state) = self.loop_state(replica) else { return };
+            addresses.into_iter().for_each(|(id, addr)| loop_state.outbox.set_address(id, || Some(addr)));
+            let parcels = loop_state.outbox.pack(transmits);
             self.send(replica, parcels);
         }
         for note in notes {
@@ -204,12 +205,12 @@ impl World {
 
     fn schedule_timeout(&mut self, replica: usize, timeout: Option<Timestamp>) {
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
-        let Some(hand) = self.hand(replica) else { return };
+        let Some(loop_state) = self.loop_state(replica) else { return };
         let at_ms = timeout.map_or(u64::MAX, Timestamp::unix_ms);
-        if at_ms == hand.timeout_ms {
+        if at_ms == loop_state.timeout_ms {
             return;
         }
-        hand.timeout_ms = at_ms;
+        loop_state.timeout_ms = at_ms;
         if at_ms != u64::MAX {
             let at = self.at + (at_ms.saturating_sub(local) * 1_000).max(100);
             self.queue.push(at, Event::Timeout { replica, at_ms });
@@ -221,7 +222,7 @@ impl World {
         match note {
             Note::Roster(RosterNote::Joined { .. }) => {
                 self.last_change = self.at;
-                self.note_lives();
+                self.note_membership_change();
                 self.reach("joined");
             }
             Note::Roster(RosterNote::GaveUp { silent }) => {
@@ -239,7 +240,7 @@ impl World {
                     });
                 }
                 self.last_change = self.at;
-                self.note_lives();
+                self.note_membership_change();
                 self.reach(match proof {
                     Proof::Told => "death reported by a peer",
                     Proof::SameSlot => "death confirmed by restart",
@@ -266,7 +267,7 @@ impl World {
             self.trace.note_bytes(&parcel.payload);
             let sent_at = Timestamp::from_unix_ms(local);
             let bytes = if self.plan.sealed {
-                let Some(frames) = self.hand(replica).map(|hand| hand.frames.clone()) else { return };
+                let Some(frames) = self.loop_state(replica).map(|loop_state| loop_state.frames.clone()) else { return };
                 let mut nonce = [0; 24];
                 nonce.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&self.network_rng.next().to_le_bytes()));
                 let frame = parcel.seal(&frames, sent_at, nonce);
@@ -278,12 +279,12 @@ impl World {
                 Bytes::Open { contact, receiver, version, payload }
             };
             let from_slot = self.replicas[replica].slot;
-            self.put_on_the_wire(Datagram { to: parcel.to, from_slot, bytes, repeated: false, delayed: false });
+            self.send_datagram(Datagram { to: parcel.to, from_slot, bytes, repeated: false, delayed: false });
         }
     }
 
     /// Decodes a datagram that has reached a replica, and processes its messages.
-    pub(super) fn hear(&mut self, replica: usize, datagram: Datagram) {
+    pub(super) fn receive_datagram(&mut self, replica: usize, datagram: Datagram) {
         let repeated = datagram.repeated;
         let local = Timestamp::from_unix_ms(self.set_clock(replica));
         let Some((contact, messages)) = self.open(replica, datagram, local) else { return };
@@ -298,10 +299,10 @@ impl World {
 
     fn open(&mut self, replica: usize, datagram: Datagram, now: Timestamp) -> Option<(Contact, Vec<Message>)> {
         let (me, newest) = (self.replicas[replica].id, self.replicas[replica].wire);
-        let hand = self.hand(replica)?;
+        let loop_state = self.loop_state(replica)?;
         match datagram.bytes {
             Bytes::Sealed(mut bytes) => {
-                let received = hand.inbox.receive(&mut bytes, now).ok()?;
+                let received = loop_state.inbox.receive(&mut bytes, now).ok()?;
                 match received.content {
                     Content::Messages(messages) => Some((received.contact, messages)),
                     Content::Nothing | Content::Chitchat(_) => Some((received.contact, Vec::new())),
@@ -316,7 +317,7 @@ impl World {
                 {
                     return None;
                 }
-                match hand.assembler.accept(contact.from, version, &payload, now).ok()? {
+                match loop_state.assembler.accept(contact.from, version, &payload, now).ok()? {
                     Assembled::Empty => Some((contact, Vec::new())),
                     Assembled::Partial => {
                         self.reached.insert("fragments");

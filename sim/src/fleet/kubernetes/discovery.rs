@@ -83,7 +83,7 @@ impl World {
     /// Records the end of a process. Its address stays listed as long as its pod exists.
     pub(in crate::fleet) fn container_ended(&mut self, replica: usize) {
         let ended = &self.replicas[replica];
-        let (slot, addr, is_killed) = (ended.slot, ended.addr, !ended.left_in_order);
+        let (slot, addr, is_killed) = (ended.slot, ended.addr, !ended.left_gracefully);
         let (at, started_by) = (self.at, Timestamp::from_unix_ms(self.true_ms()));
         let cluster = self.cluster();
         if is_killed {

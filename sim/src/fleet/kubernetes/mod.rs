@@ -186,7 +186,7 @@ impl World {
     /// Runs `quotum forget ID` on one pod for every process that was killed.
     fn forget_dead(&mut self) {
         let Some(&(_, replica)) = self.running_pods().first() else { return };
-        let killed = self.replicas.iter().filter(|dead| !dead.is_alive() && !dead.left_in_order);
+        let killed = self.replicas.iter().filter(|dead| !dead.is_alive() && !dead.left_gracefully);
         for id in killed.map(|dead| dead.id.to_string()).collect::<Vec<_>>() {
             self.with(replica, |ledger, now| _ = ledger.forget(&id, now));
         }

@@ -26,7 +26,7 @@ use quotum::{Builder, Limiter};
 use tokio::sync::mpsc;
 
 pub(super) use self::http::tenants::run as run_tenants;
-use self::http::{Site, Web};
+use self::http::{HttpWorld, ProxySettings};
 use self::net::{PodNet, Wire};
 use super::directory::PORT;
 use super::network::{Bytes, Datagram};
@@ -41,7 +41,7 @@ pub(super) struct Pods {
     sim: turmoil::Sim<'static>,
     wire: Wire,
     /// The HTTP clients and upstreams, if the pods run a proxy.
-    web: Option<Web>,
+    web: Option<HttpWorld>,
     /// The start parameters for the next process on each host.
     hosts: BTreeMap<IpAddr, Rc<RefCell<Option<Start>>>>,
 }
@@ -52,14 +52,14 @@ struct Start {
     config: ClusterConfig,
     net: PodNet,
     /// The proxy settings, if the process runs a proxy.
-    site: Option<Site>,
-    orders: mpsc::UnboundedReceiver<Order>,
-    seen: Rc<Seen>,
+    site: Option<ProxySettings>,
+    orders: mpsc::UnboundedReceiver<Command>,
+    seen: Rc<Observed>,
 }
 
 /// A shutdown command from the simulator to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum Command {
     /// Begin the handoff.
     HandOver,
     /// Leave the fleet and exit.
@@ -69,14 +69,14 @@ enum Order {
 /// The simulator's handle to a pod's process.
 #[derive(Debug)]
 pub(super) struct Pod {
-    orders: mpsc::UnboundedSender<Order>,
-    seen: Rc<Seen>,
-    told_to_leave: Cell<bool>,
+    orders: mpsc::UnboundedSender<Command>,
+    seen: Rc<Observed>,
+    leave_sent: Cell<bool>,
 }
 
 /// The state that a process exposes to the simulator.
 #[derive(Debug, Default)]
-struct Seen {
+struct Observed {
     /// Its id, once it has joined.
     me: Cell<Option<ReplicaId>>,
     /// Whether it has left gracefully.
@@ -88,7 +88,7 @@ struct Seen {
     /// How many of the plan's key rings it has been given.
     rings: Cell<usize>,
     /// The time since which its failure detector has been down.
-    unwell_since: Cell<Option<Micros>>,
+    unhealthy_since: Cell<Option<Micros>>,
 }
 
 impl Pod {
@@ -99,13 +99,13 @@ impl Pod {
 
     pub(super) fn hand_over(&self) {
         // Sending fails only if the process has already ended.
-        let _ = self.orders.send(Order::HandOver);
+        let _ = self.orders.send(Command::HandOver);
     }
 
     /// Sends the `Leave` command on the first call. Returns whether the process has left.
     pub(super) fn leave(&self) -> bool {
-        if !self.told_to_leave.replace(true) {
-            let _ = self.orders.send(Order::Leave);
+        if !self.leave_sent.replace(true) {
+            let _ = self.orders.send(Command::Leave);
         }
         self.seen.left.get()
     }
@@ -123,22 +123,22 @@ impl Pods {
             .max_message_latency(LATENCY.1)
             .tcp_capacity(TCP_CAPACITY)
             .build();
-        let web = Web::new(plan, canary, &mut sim);
+        let web = HttpWorld::new(plan, canary, &mut sim);
         Self { sim, wire: Wire::default(), web, hosts: BTreeMap::new() }
     }
 
     /// Returns a limiter builder from the configuration file, if the pods have one.
     pub(super) fn configured(&self) -> Option<Builder> {
-        self.web.as_ref().map(Web::builder)
+        self.web.as_ref().map(HttpWorld::builder)
     }
 
     /// Starts a process.
     pub(super) fn start(&mut self, replica: usize, limiter: Limiter, config: ClusterConfig) -> Pod {
         let ip = config.listen.ip();
         let (orders, received) = mpsc::unbounded_channel();
-        let seen = Rc::new(Seen::default());
+        let seen = Rc::new(Observed::default());
         let net = PodNet { wire: self.wire.clone(), ip, replica };
-        let site = self.web.as_ref().map(Web::site);
+        let site = self.web.as_ref().map(HttpWorld::proxy_settings);
         let start = Start { limiter, config, net, site, orders: received, seen: Rc::clone(&seen) };
         if let Some(next) = self.hosts.get(&ip) {
             *next.borrow_mut() = Some(start);
@@ -149,7 +149,7 @@ impl Pods {
             self.sim.host(ip, move || process(next.take()));
         }
         self.link_upstreams(ip);
-        Pod { orders, seen, told_to_leave: Cell::new(false) }
+        Pod { orders, seen, leave_sent: Cell::new(false) }
     }
 
     /// Kills the process at an address, if one runs there.
@@ -205,9 +205,9 @@ async fn process(start: Option<Start>) -> turmoil::Result {
     while let Some(order) = orders.recv().await {
         match order {
             // A process with a proxy hands off later, after it has drained its requests.
-            Order::HandOver if serving.is_some() => {}
-            Order::HandOver => cluster.hand_over().await,
-            Order::Leave => {
+            Command::HandOver if serving.is_some() => {}
+            Command::HandOver => cluster.hand_over().await,
+            Command::Leave => {
                 if let Some(serving) = serving.take() {
                     serving.leave().await;
                     seen.left.set(true);
@@ -272,7 +272,7 @@ impl World {
         if let Err(error) = pods.sim.step() {
             self.oracle.violated(self.at, "nothing panics", || error.to_string());
         }
-        let (sent, questions) = (pods.wire.take_sent(), pods.wire.take_questions());
+        let (sent, questions) = (pods.wire.take_sent(), pods.wire.take_lookups());
         if let Some(length) = pods.wire.take_oversized() {
             self.oracle
                 .violated(self.at, "datagrams fit the size limit", || format!("a pod tried to send {length} bytes"));
@@ -283,27 +283,27 @@ impl World {
             self.trace.note(&[14, from_slot as u64, self.at]);
             self.trace.note_bytes(&sent.bytes);
             let bytes = Bytes::Sealed(sent.bytes);
-            self.put_on_the_wire(Datagram { to: sent.to, from_slot, bytes, repeated: false, delayed: false });
+            self.send_datagram(Datagram { to: sent.to, from_slot, bytes, repeated: false, delayed: false });
         }
         for question in questions {
             let replica = question.replica;
-            let answer = self.directory_answer(replica).into_iter().map(|addr| addr.ip()).collect();
+            let answer = self.lookup_result(replica).into_iter().map(|addr| addr.ip()).collect();
             // The pod may have died since it started the lookup.
-            let _ = question.answer.send(answer);
+            let _ = question.reply.send(answer);
         }
-        self.listen_to_callers();
+        self.collect_outcomes();
         for replica in alive {
             self.serve_woken(replica);
             if self.at % (self.plan.interval.as_micros() as Micros) < step_of(&self.plan) {
                 self.serve_callers(replica);
             }
-            self.look_at(replica);
-            self.leave_at_last(replica);
+            self.record_id(replica);
+            self.finish_leaving(replica);
         }
     }
 
     /// Records a process's replica id once it has one, or reports that it failed to start.
-    fn look_at(&mut self, replica: usize) {
+    fn record_id(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
         if let Some(why) = pod.seen.failed.take() {

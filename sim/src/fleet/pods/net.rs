@@ -25,8 +25,8 @@ struct Shared {
     sent: Vec<Sent>,
     /// The task that waits in [`Wire::next_sent`].
     carrier: Option<Waker>,
-    sockets: BTreeMap<SocketAddr, Arrived>,
-    questions: Vec<Question>,
+    sockets: BTreeMap<SocketAddr, ReceiveQueue>,
+    lookups: Vec<PendingLookup>,
     /// Addresses whose sends are blocked, with the tasks waiting to send.
     stuck: BTreeMap<SocketAddr, Vec<Waker>>,
     /// The length of a datagram that exceeded the maximum frame size.
@@ -43,16 +43,16 @@ pub(super) struct Sent {
 
 /// A socket's receive queue.
 #[derive(Debug, Default)]
-struct Arrived {
+struct ReceiveQueue {
     datagrams: VecDeque<(SocketAddr, Vec<u8>)>,
     waiting: Option<Waker>,
 }
 
 /// A pending DNS lookup of the headless Service.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct PendingLookup {
     pub(super) replica: usize,
-    pub(super) answer: oneshot::Sender<Vec<IpAddr>>,
+    pub(super) reply: oneshot::Sender<Vec<IpAddr>>,
 }
 
 impl Wire {
@@ -75,8 +75,8 @@ impl Wire {
         .await
     }
 
-    pub(super) fn take_questions(&self) -> Vec<Question> {
-        std::mem::take(&mut self.lock().questions)
+    pub(super) fn take_lookups(&self) -> Vec<PendingLookup> {
+        std::mem::take(&mut self.lock().lookups)
     }
 
     pub(super) fn take_oversized(&self) -> Option<usize> {
@@ -124,14 +124,14 @@ impl Net for PodNet {
         if shared.sockets.contains_key(&addr) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        shared.sockets.insert(addr, Arrived::default());
+        shared.sockets.insert(addr, ReceiveQueue::default());
         drop(shared);
         Ok(PodSocket { wire: self.wire.clone(), addr })
     }
 
     async fn lookup(&self, _host: &str) -> io::Result<Vec<IpAddr>> {
         let (answer, answered) = oneshot::channel();
-        self.wire.lock().questions.push(Question { replica: self.replica, answer });
+        self.wire.lock().lookups.push(PendingLookup { replica: self.replica, reply: answer });
         answered.await.map_err(|_| io::ErrorKind::TimedOut.into())
     }
 

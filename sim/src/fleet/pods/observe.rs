@@ -37,7 +37,7 @@ impl World {
         }
         if joined || !news.is_empty() {
             self.last_change = self.at;
-            self.note_lives();
+            self.note_membership_change();
             self.line(Some(replica), || format!("joined {:?}, newly confirmed dead {news:?}", status.joined));
         }
         if !news.is_empty() {
@@ -45,8 +45,8 @@ impl World {
         }
         self.deaths.extend(news);
         self.rekey(replica);
-        self.check_parked(replica);
-        self.check_counts(replica);
+        self.check_queued(replica);
+        self.check_stats(replica);
     }
 
     /// Applies the next gossip key rotation that is due at a running pod. Pods get it one after another.
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Checks that no request stays queued past its deadline, which shows that the loop fires the ledger's timeouts.
-    fn check_parked(&mut self, replica: usize) {
+    fn check_queued(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         if self.replicas[replica].paused {
             return;
@@ -72,8 +72,8 @@ impl World {
         // A backward clock step delays deadlines.
         let steps = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
         let patience = self.plan.wait.as_micros() as Micros + if steps { 6 * SECOND } else { SECOND };
-        let since = process.parked.values().map(|waiting| waiting.since).min();
-        if let Some(since) = since.filter(|since| (*since).max(self.replicas[replica].free_since) + patience < self.at)
+        let since = process.queued.values().map(|waiting| waiting.since).min();
+        if let Some(since) = since.filter(|since| (*since).max(self.replicas[replica].resumed_at) + patience < self.at)
         {
             self.oracle.violated(self.at, "queued requests meet their deadline", || {
                 format!("replica {replica} has had a request queued since {:.3} s", since as f64 / 1e6)
@@ -82,23 +82,24 @@ impl World {
     }
 
     /// Checks that a pod's failure detector is running or restarts in time, and that the pod drops no valid frames.
-    fn check_counts(&mut self, replica: usize) {
+    fn check_stats(&mut self, replica: usize) {
         let Some(process) = &self.replicas[replica].process else { return };
         let Drive::Pod(pod) = &process.drive else { return };
         let Some(stats) = pod.seen.cluster.borrow().as_ref().map(|cluster| cluster.stats()) else { return };
         let (restarts, paused, has_left) =
             (stats.membership_restarts, self.replicas[replica].paused, pod.seen.left.get());
-        let unwell = (!stats.healthy && !paused && !has_left).then(|| pod.seen.unwell_since.get().unwrap_or(self.at));
-        pod.seen.unwell_since.set(unwell);
+        let unhealthy_since =
+            (!stats.healthy && !paused && !has_left).then(|| pod.seen.unhealthy_since.get().unwrap_or(self.at));
+        pod.seen.unhealthy_since.set(unhealthy_since);
         if restarts > 0 {
             self.reach("chitchat started again");
         }
-        if unwell.is_some() {
+        if unhealthy_since.is_some() {
             self.reach("a pod is unhealthy");
         }
-        if unwell.is_some_and(|since| since + UNWELL < self.at) {
+        if unhealthy_since.is_some_and(|since| since + MAX_CHITCHAT_DOWNTIME < self.at) {
             self.oracle.violated(self.at, "chitchat restarts", || {
-                format!("chitchat has been down on replica {replica} for {} s", UNWELL / SECOND)
+                format!("chitchat has been down on replica {replica} for {} s", MAX_CHITCHAT_DOWNTIME / SECOND)
             });
         }
         let forged = |fault: &Fault| matches!(fault, Fault::Garbage(_) | Fault::OtherVersions(_) | Fault::Crowd { .. });
@@ -137,11 +138,11 @@ impl World {
 
     /// Crashes a pod's chitchat by sending it a correctly encrypted digest with more replicas than it allows. The pod
     /// must restart it.
-    pub(in crate::fleet) fn crowd(&mut self, slot: usize) {
+    pub(in crate::fleet) fn overflow_chitchat(&mut self, slot: usize) {
         let (Some(to), Some(_)) = (self.slots.get(slot).copied(), &self.pods) else { return };
         let mut syn = vec![0x53, 0xb0, 0, 0]; // Magic number, version, SYN.
-        syn.extend(CROWD.to_le_bytes());
-        for number in 0..CROWD {
+        syn.extend(TOO_MANY_REPLICAS.to_le_bytes());
+        for number in 0..TOO_MANY_REPLICAS {
             syn.extend(0u16.to_le_bytes()); // No name.
             syn.extend(u64::from(number).to_le_bytes());
             syn.extend([4, 10, 9, (number >> 8) as u8, number as u8]);
@@ -156,7 +157,7 @@ impl World {
         let Some(pods) = &mut self.pods else { return };
         for (number, fragment) in (0u8..).zip(fragments) {
             let bytes = stranger.seal(OLDEST_WIRE_VERSION, None, now, None, [number; 24], &fragment);
-            pods.wire.deliver(address(STRANGER), to, bytes);
+            pods.wire.deliver(address(UNUSED_SLOT), to, bytes);
         }
     }
 }
@@ -176,12 +177,12 @@ const FILE_LAG: Micros = 700_000;
 const EXCUSED: [&str; 5] = ["receiver", "own", "old", "early", "fragment"];
 
 /// The maximum time that chitchat may be down. A pod restarts it after 1 s.
-const UNWELL: Micros = 3 * SECOND;
+const MAX_CHITCHAT_DOWNTIME: Micros = 3 * SECOND;
 
 /// A number of replicas above chitchat's limit of 900.
-const CROWD: u16 = 905;
+const TOO_MANY_REPLICAS: u16 = 905;
 
 /// A slot that no pod has.
-const STRANGER: usize = 60_000;
+const UNUSED_SLOT: usize = 60_000;
 
 const SECOND: Micros = 1_000_000;

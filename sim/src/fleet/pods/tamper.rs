@@ -11,7 +11,7 @@ use quotum::cluster::wire::{self, WIRE_VERSION};
 
 use super::net::Sent;
 use crate::canary::Canary;
-use crate::fleet::events::misspeak;
+use crate::fleet::events::corrupt_outgoing;
 use crate::fleet::world::World;
 use crate::fleet::{CLUSTER, KEY};
 
@@ -33,28 +33,28 @@ impl World {
         let (contact, addressee, version) = (opened.contact, opened.to, opened.version);
         // The wire version in which the buggy pod encodes the payload, and the version that it puts in the header.
         let is_ours = self.replicas[from].wire == WIRE_VERSION;
-        let (written, said_to_be) = match canary {
+        let (written, header_version) = match canary {
             Canary::NewestToAll if is_ours => (WIRE_VERSION, WIRE_VERSION),
             Canary::VersionNotSaid if is_ours => (WIRE_VERSION, version),
             _ => (version, version),
         };
-        let (kind, said) = opened.payload.split_first()?;
+        let (kind, body) = opened.payload.split_first()?;
         let mut payload = vec![*kind];
         if canary == Canary::PayloadDamaged {
-            payload.extend_from_slice(said);
+            payload.extend_from_slice(body);
             *payload.last_mut()? ^= u8::from(self.replicas[from].slot == 0);
         } else {
             if *kind != Kind::Messages as u8 {
                 return None;
             }
-            let mut messages = wire::decode(version, sender, said).ok()?;
-            messages.iter_mut().for_each(|message| misspeak(canary, sender, message));
-            let heard = self.incoming(to, contact.from, messages);
-            wire::encode(written, sender, &heard, &mut payload);
+            let mut messages = wire::decode(version, sender, body).ok()?;
+            messages.iter_mut().for_each(|message| corrupt_outgoing(canary, sender, message));
+            let received = self.incoming(to, contact.from, messages);
+            wire::encode(written, sender, &received, &mut payload);
         }
         let mut nonce = [0; 24];
         nonce.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&self.network_rng.next().to_le_bytes()));
         let fits = payload.len() <= MAX_PAYLOAD;
-        fits.then(|| frames(sender).seal(said_to_be, addressee, contact.sent_at, contact.echo, nonce, &payload))
+        fits.then(|| frames(sender).seal(header_version, addressee, contact.sent_at, contact.echo, nonce, &payload))
     }
 }

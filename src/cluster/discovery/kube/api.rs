@@ -28,11 +28,11 @@ use serde::Deserialize;
 use super::pods::{Event, Pod};
 
 /// Timeout for connecting, for response headers, and for reading the body of a list.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Duration after which the API server is asked to end a watch. This bounds how stale a pod's view can be. A replica
 /// stops taking new shares if it is not confirmed for half of `absent_for`, which is 30 s or more.
-pub(super) const WATCH: Duration = Duration::from_secs(20);
+pub(super) const WATCH_DURATION: Duration = Duration::from_secs(20);
 
 /// Maximum size of a list response: 4,096 pods of 16 kB each.
 const MAX_LIST: usize = 64 << 20;
@@ -66,14 +66,14 @@ pub(super) enum ApiError {
     Expired,
     /// The API server is unreachable or failing, or its response is invalid.
     #[error("the request to the API server failed: {0}")]
-    Away(String),
+    Unavailable(String),
 }
 
 /// Identifies quotum in the API server's audit log.
 const USER_AGENT: &str = concat!("quotum/", env!("CARGO_PKG_VERSION"));
 
-fn away(error: impl fmt::Display) -> ApiError {
-    ApiError::Away(error.to_string())
+fn unavailable(error: impl fmt::Display) -> ApiError {
+    ApiError::Unavailable(error.to_string())
 }
 
 /// HTTP client for one API server.
@@ -104,7 +104,7 @@ struct Line {
 
 impl Line {
     fn pod(&self) -> Result<Pod, ApiError> {
-        serde_json::from_str(self.object.get()).map_err(away)
+        serde_json::from_str(self.object.get()).map_err(unavailable)
     }
 }
 
@@ -130,7 +130,7 @@ impl Api {
         let tls = tls.map_err(|error| error.to_string())?.with_root_certificates(roots).with_no_client_auth();
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
-        connector.set_connect_timeout(Some(PATIENCE));
+        connector.set_connect_timeout(Some(REQUEST_TIMEOUT));
         let connector =
             HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(connector);
         let client = HyperClient::builder(TokioExecutor::new()).build(connector);
@@ -138,14 +138,14 @@ impl Api {
     }
 
     /// Returns the action that an operator should take for this error.
-    pub(super) fn resolve(&self, error: &ApiError) -> String {
+    pub(super) fn remedy(&self, error: &ApiError) -> String {
         let KubeConfig { api, namespace, .. } = &self.config;
         match error {
             ApiError::Refused { .. } => format!(
                 "allow this pod's service account to list and watch pods in the namespace {namespace}. See \
                  deploy/kubernetes/rbac.yaml for the Role and RoleBinding"
             ),
-            ApiError::Expired | ApiError::Away(_) => {
+            ApiError::Expired | ApiError::Unavailable(_) => {
                 format!(
                     "see whether the API server is up and this pod can reach {api}. The request is retried every 5 s"
                 )
@@ -161,25 +161,25 @@ impl Api {
     /// Sends a GET request for the fleet's pods. `query` is empty or starts with `&`.
     async fn get(&self, what: &'static str, query: &str) -> Result<http::Response<Incoming>, ApiError> {
         let KubeConfig { api, namespace, selector, token_file, .. } = &self.config;
-        let selector = escaped(selector);
+        let selector = percent_encode(selector);
         let url = format!("{api}/api/v1/namespaces/{namespace}/pods?labelSelector={selector}{query}");
         let mut request =
             Request::get(url).header(header::ACCEPT, "application/json").header(header::USER_AGENT, USER_AGENT);
         if let Some(path) = token_file {
             request = request.header(header::AUTHORIZATION, bearer(path).await?);
         }
-        let request = request.body(Empty::new()).map_err(away)?;
-        let answer = tokio::time::timeout(PATIENCE, self.client.request(request)).await;
-        let answer = answer.map_err(|_| away("no response within 5 s"))?.map_err(|error| {
+        let request = request.body(Empty::new()).map_err(unavailable)?;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.client.request(request)).await;
+        let response = response.map_err(|_| unavailable("no response within 5 s"))?.map_err(|error| {
             match std::error::Error::source(&error) {
-                Some(source) => away(format!("{error}: {source}")),
-                None => away(error),
+                Some(source) => unavailable(format!("{error}: {source}")),
+                None => unavailable(error),
             }
         })?;
-        match answer.status() {
-            status if status.is_success() => Ok(answer),
+        match response.status() {
+            status if status.is_success() => Ok(response),
             StatusCode::GONE => Err(ApiError::Expired),
-            status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Err(away(status)),
+            status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Err(unavailable(status)),
             status => Err(ApiError::Refused { what, status }),
         }
     }
@@ -187,22 +187,22 @@ impl Api {
     /// Lists all pods and returns them with the list's resource version. The request names no version, so the API
     /// server does a consistent read instead of serving from its cache.
     pub(super) async fn list(&self) -> Result<(Vec<Pod>, String), ApiError> {
-        let answer = self.get("list", "").await?;
-        let body = tokio::time::timeout(PATIENCE, Limited::new(answer.into_body(), MAX_LIST).collect()).await;
-        let body = body.map_err(|_| away("timed out reading the pod list"))?.map_err(away)?.to_bytes();
+        let response = self.get("list", "").await?;
+        let body = tokio::time::timeout(REQUEST_TIMEOUT, Limited::new(response.into_body(), MAX_LIST).collect()).await;
+        let body = body.map_err(|_| unavailable("timed out reading the pod list"))?.map_err(unavailable)?.to_bytes();
         read_list(&body)
     }
 
     /// Starts a watch from this resource version.
     pub(super) async fn watch(&self, version: &str) -> Result<Watch, ApiError> {
-        let version = escaped(version);
-        let seconds = WATCH.as_secs();
+        let version = percent_encode(version);
+        let seconds = WATCH_DURATION.as_secs();
         let query = format!("&watch=1&allowWatchBookmarks=true&timeoutSeconds={seconds}&resourceVersion={version}");
-        let answer = self.get("watch", &query).await?;
+        let response = self.get("watch", &query).await?;
         Ok(Watch {
-            body: answer.into_body(),
+            body: response.into_body(),
             buffer: Vec::new(),
-            deadline: tokio::time::Instant::now() + WATCH + PATIENCE,
+            deadline: tokio::time::Instant::now() + WATCH_DURATION + REQUEST_TIMEOUT,
         })
     }
 }
@@ -219,7 +219,7 @@ pub(super) struct Watch {
 
 /// One item of a watch stream.
 #[derive(Debug)]
-pub(super) enum Said {
+pub(super) enum WatchItem {
     /// A pod changed. Includes the resource version from which to resume.
     Event(Event, String),
     /// Nothing changed up to this resource version.
@@ -233,7 +233,7 @@ impl Watch {
     ///
     /// # Cancel safety
     /// If cancelled, no item is lost.
-    pub(super) async fn next(&mut self) -> Result<Said, ApiError> {
+    pub(super) async fn next(&mut self) -> Result<WatchItem, ApiError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
@@ -243,12 +243,14 @@ impl Watch {
                 return read(&line);
             }
             if self.buffer.len() > MAX_LINE {
-                return Err(away("a watch event is too long"));
+                return Err(unavailable("a watch event is too long"));
             }
             let frame = tokio::time::timeout_at(self.deadline, self.body.frame()).await;
-            match frame.map_err(|_| away("the watch did not end within its timeout"))? {
-                Some(frame) => self.buffer.extend_from_slice(&frame.map_err(away)?.into_data().unwrap_or_default()),
-                None => return Ok(Said::End),
+            match frame.map_err(|_| unavailable("the watch did not end within its timeout"))? {
+                Some(frame) => {
+                    self.buffer.extend_from_slice(&frame.map_err(unavailable)?.into_data().unwrap_or_default())
+                }
+                None => return Ok(WatchItem::End),
             }
         }
     }
@@ -256,24 +258,24 @@ impl Watch {
 
 /// Parses a list response into its pods and its resource version.
 pub(super) fn read_list(body: &[u8]) -> Result<(Vec<Pod>, String), ApiError> {
-    let list: List = serde_json::from_slice(body).map_err(away)?;
+    let list: List = serde_json::from_slice(body).map_err(unavailable)?;
     Ok((list.items, list.metadata.resource_version))
 }
 
 /// Parses one line of a watch stream.
-pub(super) fn read(line: &[u8]) -> Result<Said, ApiError> {
-    let line: Line = serde_json::from_slice(line).map_err(away)?;
+pub(super) fn read(line: &[u8]) -> Result<WatchItem, ApiError> {
+    let line: Line = serde_json::from_slice(line).map_err(unavailable)?;
     match line.r#type.as_str() {
         "ADDED" | "MODIFIED" => {
-            line.pod().map(|pod| Said::Event(Event::Is(pod.clone()), pod.metadata.resource_version))
+            line.pod().map(|pod| WatchItem::Event(Event::Applied(pod.clone()), pod.metadata.resource_version))
         }
-        "DELETED" => line.pod().map(|pod| Said::Event(Event::Was(pod.clone()), pod.metadata.resource_version)),
-        "BOOKMARK" => Ok(Said::Bookmark(line.pod()?.metadata.resource_version)),
+        "DELETED" => line.pod().map(|pod| WatchItem::Event(Event::Deleted(pod.clone()), pod.metadata.resource_version)),
+        "BOOKMARK" => Ok(WatchItem::Bookmark(line.pod()?.metadata.resource_version)),
         _ => {
-            let status: serde_json::Value = serde_json::from_str(line.object.get()).map_err(away)?;
+            let status: serde_json::Value = serde_json::from_str(line.object.get()).map_err(unavailable)?;
             match status["code"].as_u64() {
                 Some(410) => Err(ApiError::Expired),
-                _ => Err(away(status["message"].as_str().unwrap_or("an error without a message"))),
+                _ => Err(unavailable(status["message"].as_str().unwrap_or("an error without a message"))),
             }
         }
     }
@@ -281,15 +283,15 @@ pub(super) fn read(line: &[u8]) -> Result<Said, ApiError> {
 
 async fn bearer(path: &Path) -> Result<http::HeaderValue, ApiError> {
     let read = path.to_owned();
-    let token = tokio::task::spawn_blocking(move || std::fs::read_to_string(read)).await.map_err(away)?;
-    let token = token.map_err(|error| away(format!("{}: {error}", path.display())))?;
-    let mut value = http::HeaderValue::try_from(format!("Bearer {}", token.trim())).map_err(away)?;
+    let token = tokio::task::spawn_blocking(move || std::fs::read_to_string(read)).await.map_err(unavailable)?;
+    let token = token.map_err(|error| unavailable(format!("{}: {error}", path.display())))?;
+    let mut value = http::HeaderValue::try_from(format!("Bearer {}", token.trim())).map_err(unavailable)?;
     value.set_sensitive(true);
     Ok(value)
 }
 
 /// Percent-encodes text for use in a URL query.
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {
         match byte {

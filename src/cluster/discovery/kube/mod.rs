@@ -19,24 +19,24 @@ use tracing::{debug, info, warn};
 
 pub use self::api::KubeConfig;
 
-use self::api::{Api, ApiError, Said, Watch};
+use self::api::{Api, ApiError, Watch, WatchItem};
 use self::pods::Pods;
 use super::{Answer, Discovery, Dns, Fallback, LOOKUP_EVERY, LOOKUP_EVERY_JOINING, Unanswered};
 use crate::cluster::socket::Net;
 use crate::ledger::{Directory, Timestamp};
 
 /// Delay before the API server is retried after a failure.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Minimum interval between warnings that the API server is unavailable.
-const SAID_EVERY: Duration = Duration::from_secs(600);
+const WARN_EVERY: Duration = Duration::from_secs(600);
 
 /// The consequences of the DNS fallback, for the log and the status.
 const MEANWHILE: &str = "the headless name goes on alone (DNS-only discovery): new pods are found within seconds, \
     but a crashed pod is confirmed dead only after it has been missing from DNS for gossip.absent_for";
 
 /// How long to batch watch events before reporting them, because one pod update arrives as several events.
-const GATHER: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// Entry point for the fuzz target. Parses `bytes` as a pod list, or else as watch lines up to the first invalid one,
 /// and returns the resulting discovery result. `ask` uses the same parsers.
@@ -48,8 +48,8 @@ pub fn read(bytes: &[u8], port: u16) -> Answer {
     }
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
         match api::read(line) {
-            Ok(Said::Event(event, _)) => _ = pods.take(event),
-            Ok(Said::Bookmark(_) | Said::End) => {}
+            Ok(WatchItem::Event(event, _)) => _ = pods.apply(event),
+            Ok(WatchItem::Bookmark(_) | WatchItem::End) => {}
             Err(_) => break,
         }
     }
@@ -61,21 +61,21 @@ pub struct Kube<N> {
     api: Api,
     dns: Option<Dns<N>>,
     port: u16,
-    memory: Mutex<Memory>,
+    state: Mutex<WatchState>,
     /// Has its own lock, because a lookup in progress holds the other one for seconds.
     fallback: StdMutex<Option<Fallback>>,
 }
 
 /// State kept between lookups.
-struct Memory {
+struct WatchState {
     pods: Pods,
     /// The latest resource version. `None` means that the pods must be listed first.
     version: Option<String>,
     watch: Option<Watch>,
     opened: Option<Instant>,
     /// After a failure, the time at which the API server is retried.
-    away_until: Option<Instant>,
-    said: Option<Instant>,
+    retry_at: Option<Instant>,
+    warned_at: Option<Instant>,
     joined: bool,
 }
 
@@ -95,39 +95,46 @@ impl<N: Net> Kube<N> {
     /// Same as [`Kube::new`].
     pub fn by_labels(port: u16, config: KubeConfig) -> Result<Self, String> {
         let pods = Pods::new(port);
-        let memory =
-            Memory { pods, version: None, watch: None, opened: None, away_until: None, said: None, joined: false };
-        let memory = Mutex::new(memory);
+        let state = WatchState {
+            pods,
+            version: None,
+            watch: None,
+            opened: None,
+            retry_at: None,
+            warned_at: None,
+            joined: false,
+        };
+        let state = Mutex::new(state);
         let fallback = StdMutex::default();
-        Ok(Self { api: Api::new(config)?, dns: None, port, memory, fallback })
+        Ok(Self { api: Api::new(config)?, dns: None, port, state, fallback })
     }
 
     /// Waits for a relevant change, for at most the DNS lookup interval, and returns the current pods.
-    async fn watched(&self, memory: &mut Memory, now: Timestamp) -> Result<Answer, ApiError> {
-        let asked = Instant::now();
-        memory.pods.advance(now);
-        self.watch(memory).await?;
-        memory.pods.advance(now.plus(asked.elapsed()));
-        Ok(memory.pods.answer())
+    async fn wait_for_pods(&self, state: &mut WatchState, now: Timestamp) -> Result<Answer, ApiError> {
+        let started = Instant::now();
+        state.pods.advance(now);
+        self.watch(state).await?;
+        state.pods.advance(now.plus(started.elapsed()));
+        Ok(state.pods.answer())
     }
 
     /// Applies watch events until something relevant changes, a pod's deadline passes, or a lookup is due.
-    async fn watch(&self, memory: &mut Memory) -> Result<(), ApiError> {
-        let every = if memory.joined { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
-        let every = memory.pods.until_next_deadline().map_or(every, |deadline| deadline.min(every));
-        let Some(version) = memory.version.clone() else {
+    async fn watch(&self, state: &mut WatchState) -> Result<(), ApiError> {
+        let every = if state.joined { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
+        let every = state.pods.until_next_deadline().map_or(every, |deadline| deadline.min(every));
+        let Some(version) = state.version.clone() else {
             let (pods, version) = self.api.list().await?;
-            memory.pods.list(pods);
-            memory.version = Some(version);
+            state.pods.list(pods);
+            state.version = Some(version);
             return Ok(());
         };
         let mut until = Instant::now() + every;
-        if memory.watch.is_none() {
-            memory.watch = Some(self.api.watch(&version).await?);
-            memory.opened = Some(Instant::now());
+        if state.watch.is_none() {
+            state.watch = Some(self.api.watch(&version).await?);
+            state.opened = Some(Instant::now());
             // End the fallback only once a watch is open. A service account may be allowed to list but not to watch.
-            if let Some(Fallback { since, .. }) = self.fell_back().take() {
-                memory.said = None;
+            if let Some(Fallback { since, .. }) = self.lock_fallback().take() {
+                state.warned_at = None;
                 info!(
                     event = "discovery_restored",
                     since_unix_ms = since.unix_ms(),
@@ -135,30 +142,30 @@ impl<N: Net> Kube<N> {
                 );
             }
         }
-        let mut news = false;
+        let mut has_changed = false;
         loop {
-            let Some(watch) = &mut memory.watch else { return Ok(()) };
-            let Ok(said) = tokio::time::timeout_at(until, watch.next()).await else {
+            let Some(watch) = &mut state.watch else { return Ok(()) };
+            let Ok(item) = tokio::time::timeout_at(until, watch.next()).await else {
                 return Ok(());
             };
-            match said {
-                Ok(Said::Event(event, version)) => {
-                    memory.version = Some(version);
-                    if memory.pods.take(event) && !news {
-                        news = true;
-                        until = until.min(Instant::now() + GATHER);
+            match item {
+                Ok(WatchItem::Event(event, version)) => {
+                    state.version = Some(version);
+                    if state.pods.apply(event) && !has_changed {
+                        has_changed = true;
+                        until = until.min(Instant::now() + DEBOUNCE);
                     }
                 }
-                Ok(Said::Bookmark(version)) => memory.version = Some(version),
+                Ok(WatchItem::Bookmark(version)) => state.version = Some(version),
                 // The next lookup opens a new watch. If this one ended immediately, sleep first to avoid a busy loop.
-                Ok(Said::End) => {
-                    memory.watch = None;
-                    if memory.opened.is_some_and(|opened| opened.elapsed() < LOOKUP_EVERY_JOINING) {
+                Ok(WatchItem::End) => {
+                    state.watch = None;
+                    if state.opened.is_some_and(|opened| opened.elapsed() < LOOKUP_EVERY_JOINING) {
                         tokio::time::sleep(LOOKUP_EVERY_JOINING).await;
                     }
                 }
                 Err(error) => {
-                    memory.watch = None;
+                    state.watch = None;
                     return Err(error);
                 }
             }
@@ -166,23 +173,23 @@ impl<N: Net> Kube<N> {
     }
 
     /// Handles an API server failure: falls back to a DNS lookup, or returns the error if no DNS name is configured.
-    async fn alone(&self, memory: &mut Memory, error: &ApiError, now: Timestamp) -> Result<Answer, Unanswered> {
-        let resolve = self.api.resolve(error);
-        memory.watch = None;
-        memory.version = None;
-        memory.away_until = Some(Instant::now() + AGAIN);
+    async fn fall_back(&self, state: &mut WatchState, error: &ApiError, now: Timestamp) -> Result<Answer, Unanswered> {
+        let resolve = self.api.remedy(error);
+        state.watch = None;
+        state.version = None;
+        state.retry_at = Some(Instant::now() + RETRY_AFTER);
         let Some(dns) = &self.dns else {
             return Err(Unanswered { why: error.to_string(), resolve });
         };
         let since = {
-            let mut fallback = self.fell_back();
+            let mut fallback = self.lock_fallback();
             let since = fallback.as_ref().map_or(now, |fallback| fallback.since);
             *fallback =
                 Some(Fallback { since, why: error.to_string(), meanwhile: MEANWHILE.into(), resolve: resolve.clone() });
             since
         };
-        if memory.said.is_none_or(|said| said.elapsed() >= SAID_EVERY) {
-            memory.said = Some(Instant::now());
+        if state.warned_at.is_none_or(|said| said.elapsed() >= WARN_EVERY) {
+            state.warned_at = Some(Instant::now());
             let since_unix_ms = since.unix_ms();
             warn!(
                 event = "discovery_fell_back", %error, since_unix_ms, resolve,
@@ -192,7 +199,7 @@ impl<N: Net> Kube<N> {
         dns.ask(now).await
     }
 
-    fn fell_back(&self) -> MutexGuard<'_, Option<Fallback>> {
+    fn lock_fallback(&self) -> MutexGuard<'_, Option<Fallback>> {
         // The value is always replaced as a whole, so a poisoned lock is harmless.
         self.fallback.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -206,39 +213,39 @@ impl<N: Net> Discovery for Kube<N> {
 
     /// No delay is needed, because `ask` itself waits for a change.
     fn every(&self, settled: bool) -> Option<Duration> {
-        if settled && let Ok(mut memory) = self.memory.try_lock() {
-            memory.joined = true;
+        if settled && let Ok(mut state) = self.state.try_lock() {
+            state.joined = true;
         }
         Some(Duration::ZERO)
     }
 
     async fn ask(&self, now: Timestamp) -> Result<Answer, Unanswered> {
-        let memory = &mut *self.memory.lock().await;
-        if memory.away_until.is_some_and(|until| Instant::now() < until) {
+        let state = &mut *self.state.lock().await;
+        if state.retry_at.is_some_and(|until| Instant::now() < until) {
             tokio::time::sleep(LOOKUP_EVERY_JOINING).await;
             if let Some(dns) = &self.dns {
                 return dns.ask(now).await;
             }
         }
-        match self.watched(memory, now).await {
+        match self.wait_for_pods(state, now).await {
             Ok(answer) => Ok(answer),
             // Retry once: resume a broken watch, or list the pods again if the resource version has expired.
-            Err(error) if memory.version.is_some() && !matches!(error, ApiError::Refused { .. }) => {
+            Err(error) if state.version.is_some() && !matches!(error, ApiError::Refused { .. }) => {
                 debug!(%error, "the pod watch ended; retrying");
                 if matches!(error, ApiError::Expired) {
-                    memory.version = None;
+                    state.version = None;
                 }
-                match self.watched(memory, now).await {
+                match self.wait_for_pods(state, now).await {
                     Ok(answer) => Ok(answer),
-                    Err(error) => self.alone(memory, &error, now).await,
+                    Err(error) => self.fall_back(state, &error, now).await,
                 }
             }
-            Err(error) => self.alone(memory, &error, now).await,
+            Err(error) => self.fall_back(state, &error, now).await,
         }
     }
 
     fn fallback(&self) -> Option<Fallback> {
-        self.fell_back().clone()
+        self.lock_fallback().clone()
     }
 
     async fn towards(&self) -> io::Result<Option<SocketAddr>> {

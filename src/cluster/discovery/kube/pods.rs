@@ -19,7 +19,7 @@ const MAX_ENDED: usize = 1_024;
 
 /// The termination reason that the kubelet sets when it cannot find a container. The exit was not observed, so it is no
 /// proof.
-const NOT_SEEN: &str = "ContainerStatusUnknown";
+const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
 
 /// The fields of a Kubernetes Pod object that discovery uses.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -86,7 +86,7 @@ struct Terminated {
 impl Terminated {
     /// Returns the exit time, if the kubelet observed the exit.
     fn at(&self) -> Option<Timestamp> {
-        if self.reason.as_deref() == Some(NOT_SEEN) {
+        if self.reason.as_deref() == Some(STATUS_UNKNOWN) {
             return None;
         }
         timestamp(self.finished_at.as_deref()?)
@@ -113,7 +113,7 @@ impl Pod {
     }
 
     /// Returns the init and ephemeral containers, which can also run a process at the pod's address.
-    fn others(&self) -> impl Iterator<Item = &Container> {
+    fn auxiliary_containers(&self) -> impl Iterator<Item = &Container> {
         let Status { init_container_statuses, ephemeral_container_statuses, .. } = &self.status;
         [init_container_statuses, ephemeral_container_statuses].into_iter().flatten().flatten()
     }
@@ -124,7 +124,7 @@ impl Pod {
         if self.containers().is_empty() {
             return None;
         }
-        let ends = self.containers().iter().chain(self.others()).map(Container::ended);
+        let ends = self.containers().iter().chain(self.auxiliary_containers()).map(Container::ended);
         ends.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
@@ -140,7 +140,9 @@ impl Pod {
     /// several containers we cannot tell which one runs quotum, so all must have exited.
     fn ended_by(&self) -> Option<Timestamp> {
         self.ended().or_else(|| match self.containers() {
-            [only] if self.others().all(|other| other.ended().is_some()) => only.last_state.terminated.as_ref()?.at(),
+            [only] if self.auxiliary_containers().all(|other| other.ended().is_some()) => {
+                only.last_state.terminated.as_ref()?.at()
+            }
             _ => None,
         })
     }
@@ -150,9 +152,9 @@ impl Pod {
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     /// The pod was added or modified.
-    Is(Pod),
+    Applied(Pod),
     /// The pod object was deleted. Holds its last state.
-    Was(Pod),
+    Deleted(Pod),
 }
 
 /// The known state of the fleet's pods.
@@ -160,7 +162,7 @@ pub(super) enum Event {
 pub(super) struct Pods {
     port: u16,
     /// Existing pods, by uid.
-    there: BTreeMap<String, Pod>,
+    by_uid: BTreeMap<String, Pod>,
     /// Address and exit time of exited processes, by pod uid. Included in every result, because we may first learn of a
     /// replica after it has exited.
     ended: BTreeMap<String, (SocketAddr, Timestamp)>,
@@ -171,7 +173,7 @@ pub(super) struct Pods {
 impl Pods {
     /// Creates an empty set of pods that gossip on `port`.
     pub(super) fn new(port: u16) -> Self {
-        Self { port, there: BTreeMap::new(), ended: BTreeMap::new(), now: Timestamp::ZERO }
+        Self { port, by_uid: BTreeMap::new(), ended: BTreeMap::new(), now: Timestamp::ZERO }
     }
 
     /// Moves the clock forward.
@@ -181,34 +183,34 @@ impl Pods {
 
     /// Returns how long it is until the next pod passes its `deletionTimestamp`.
     pub(super) fn until_next_deadline(&self) -> Option<Duration> {
-        let deadlines = self.there.values().filter_map(Pod::deadline).filter(|at| *at > self.now);
+        let deadlines = self.by_uid.values().filter_map(Pod::deadline).filter(|at| *at > self.now);
         deadlines.min().map(|at| at.since(self.now))
     }
 
     /// Replaces all pods with a new list. A pod that is missing from it is not thereby confirmed dead.
     pub(super) fn list(&mut self, pods: Vec<Pod>) {
-        self.there.clear();
+        self.by_uid.clear();
         for pod in pods {
-            self.take(Event::Is(pod));
+            self.apply(Event::Applied(pod));
         }
     }
 
     /// Applies an event. Returns whether the discovery result changed.
-    pub(super) fn take(&mut self, event: Event) -> bool {
+    pub(super) fn apply(&mut self, event: Event) -> bool {
         let before = (self.listed(), self.ended.clone());
-        let (Event::Is(pod) | Event::Was(pod)) = &event;
+        let (Event::Applied(pod) | Event::Deleted(pod)) = &event;
         let uid = pod.metadata.uid.clone();
         if let (Some(ip), Some(by)) = (pod.ip(), pod.ended_by()) {
             let end = self.ended.entry(uid.clone()).or_insert((SocketAddr::new(ip, self.port), by));
             end.1 = end.1.max(by);
         }
         match event {
-            Event::Is(pod) => _ = self.there.insert(uid, pod),
-            Event::Was(_) => _ = self.there.remove(&uid),
+            Event::Applied(pod) => _ = self.by_uid.insert(uid, pod),
+            Event::Deleted(_) => _ = self.by_uid.remove(&uid),
         }
         while self.ended.len() > MAX_ENDED {
             let oldest =
-                self.ended.iter().filter(|(uid, _)| !self.there.contains_key(*uid)).min_by_key(|(_, end)| end.1);
+                self.ended.iter().filter(|(uid, _)| !self.by_uid.contains_key(*uid)).min_by_key(|(_, end)| end.1);
             let Some((oldest, _)) = oldest.or_else(|| self.ended.iter().next()) else { break };
             let oldest = oldest.clone();
             self.ended.remove(&oldest);
@@ -218,7 +220,7 @@ impl Pods {
 
     /// Returns the addresses of all pods that may have a running process.
     fn listed(&self) -> Vec<SocketAddr> {
-        let running = self.there.values().filter(|pod| pod.ended().is_none() && !pod.is_over());
+        let running = self.by_uid.values().filter(|pod| pod.ended().is_none() && !pod.is_over());
         let running = running.filter(|pod| pod.deadline().is_none_or(|at| at > self.now));
         running.filter_map(|pod| Some(SocketAddr::new(pod.ip()?, self.port))).collect()
     }
@@ -268,8 +270,8 @@ mod tests {
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", running()), pod("b", "", Value::Null), pod("c", "fd00::3", Value::Null)]);
         assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.1"), addr("fd00::3")]));
-        assert!(pods.take(Event::Is(pod("b", "10.0.0.2", Value::Null))), "the pod got an address");
-        assert!(!pods.take(Event::Is(pod("b", "10.0.0.2", running()))), "no relevant change");
+        assert!(pods.apply(Event::Applied(pod("b", "10.0.0.2", Value::Null))), "the pod got an address");
+        assert!(!pods.apply(Event::Applied(pod("b", "10.0.0.2", running()))), "no relevant change");
         assert_eq!(pods.answer().listed.unwrap().len(), 3);
     }
 
@@ -277,11 +279,11 @@ mod tests {
     fn observed_exit_is_a_lasting_proof_of_death() {
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", running()), pod("b", "10.0.0.2", running())]);
-        assert!(pods.take(Event::Is(pod("a", "10.0.0.1", terminated(AT, "Completed")))));
+        assert!(pods.apply(Event::Applied(pod("a", "10.0.0.1", terminated(AT, "Completed")))));
         let proof = Gone::Address { addr: addr("10.0.0.1"), started_by: at() };
         let expected = Answer { listed: Some(vec![addr("10.0.0.2")]), gone: vec![proof] };
         assert_eq!(pods.answer(), expected);
-        pods.take(Event::Was(pod("a", "10.0.0.1", terminated(AT, "Completed"))));
+        pods.apply(Event::Deleted(pod("a", "10.0.0.1", terminated(AT, "Completed"))));
         assert_eq!(pods.answer(), expected, "the proof must remain for replicas that become known later");
         pods.list(vec![pod("b", "10.0.0.2", running())]);
         assert_eq!(pods.answer(), expected);
@@ -292,7 +294,7 @@ mod tests {
         let mut pods = Pods::new(7946);
         pods.list(vec![pod("a", "10.0.0.1", running()), pod("b", "10.0.0.2", running())]);
         // Force-deleted: the process may keep running for as long as its node is partitioned.
-        assert!(pods.take(Event::Was(pod("a", "10.0.0.1", running()))));
+        assert!(pods.apply(Event::Deleted(pod("a", "10.0.0.1", running()))));
         assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.2")]));
         // Missing in a new list, after the watch broke.
         pods.list(vec![]);
@@ -314,13 +316,13 @@ mod tests {
             },
         });
         failed = serde_json::from_value(object).unwrap();
-        pods.take(Event::Is(failed));
+        pods.apply(Event::Applied(failed));
         assert_eq!(pods.answer(), Answer::listing([addr("10.0.0.1")]));
         // The kubelet came back and did not find the container.
-        pods.take(Event::Is(pod("a", "10.0.0.1", terminated(AT, NOT_SEEN))));
-        pods.take(Event::Was(pod("a", "10.0.0.1", json!([{"state": {"terminated": {"exitCode": 137}}}]))));
-        pods.take(Event::Was(pod("a", "10.0.0.1", terminated("a while ago", "Error"))));
-        pods.take(Event::Was(pod("a", "10.0.0.1", json!([]))));
+        pods.apply(Event::Applied(pod("a", "10.0.0.1", terminated(AT, STATUS_UNKNOWN))));
+        pods.apply(Event::Deleted(pod("a", "10.0.0.1", json!([{"state": {"terminated": {"exitCode": 137}}}]))));
+        pods.apply(Event::Deleted(pod("a", "10.0.0.1", terminated("a while ago", "Error"))));
+        pods.apply(Event::Deleted(pod("a", "10.0.0.1", json!([]))));
         assert_eq!(pods.answer().gone, []);
     }
 
@@ -343,7 +345,7 @@ mod tests {
         let mut pods = Pods::new(7946);
         // An evicted pod stays until it is deleted, and its kubelet usually has not observed the container's exit.
         for (phase, containers) in
-            [("Failed", terminated(AT, NOT_SEEN)), ("Failed", Value::Null), ("Succeeded", json!([]))]
+            [("Failed", terminated(AT, STATUS_UNKNOWN)), ("Failed", Value::Null), ("Succeeded", json!([]))]
         {
             let status = json!({"phase": phase, "podIP": "10.0.0.1", "containerStatuses": containers});
             let over = serde_json::from_value(json!({"metadata": {"uid": "a"}, "status": status})).unwrap();
@@ -387,7 +389,7 @@ mod tests {
                 assert!(!proves(&main, others, &running()), "{others}: still running");
                 assert!(!proves(&main, others, &json!([again])), "{others}: restarted");
                 assert!(!proves(&main, others, &waits), "{others}: may have started since");
-                assert!(!proves(&main, others, &terminated(AT, NOT_SEEN)), "{others}: exit not observed");
+                assert!(!proves(&main, others, &terminated(AT, STATUS_UNKNOWN)), "{others}: exit not observed");
                 assert!(proves(&main, others, &terminated(AT, "Completed")), "{others}: exited");
             }
             assert!(
@@ -403,7 +405,7 @@ mod tests {
         let mut pods = Pods::new(7946);
         for number in 0..=2 * MAX_ENDED {
             let ip = IpAddr::from(u32::try_from(number).unwrap().to_be_bytes()).to_string();
-            pods.take(Event::Was(pod(&format!("{number}"), &ip, terminated(AT, "Error"))));
+            pods.apply(Event::Deleted(pod(&format!("{number}"), &ip, terminated(AT, "Error"))));
         }
         assert_eq!(pods.answer().gone.len(), MAX_ENDED);
     }

@@ -1,22 +1,22 @@
 //! Tests for the messages added in wire version 3: golden bytes and forward compatibility.
 
 use super::*;
-use crate::ledger::{ClassShare, Counted, Say, Seat, Shares, Totals};
+use crate::ledger::{CallerOp, CallerUpdate, ClassShare, Counted, Seat, Shares};
 use crate::quota::CallerId;
 
-fn totals(say: Say) -> Totals {
-    Totals { key: key(), window: row().window, caller: CallerId::from_bits(5), given: 300, had: 7, owed: 0, say }
+fn totals(say: CallerOp) -> CallerUpdate {
+    CallerUpdate { key: key(), window: row().window, caller: CallerId::from_bits(5), given: 300, had: 7, owed: 0, say }
 }
 
 #[test]
 fn golden_totals() {
     let say = [
-        Say::Recall,
-        Say::Ask { need: 1, want: 2 },
-        Say::Give { left: 3, denied: 4, alone: true },
-        Say::Give { left: 3, denied: 0, alone: false },
-        Say::Return { left: 5 },
-        Say::Unplaced { total: 6, asked: 3 },
+        CallerOp::Recall,
+        CallerOp::Ask { need: 1, want: 2 },
+        CallerOp::Give { left: 3, denied: 4, alone: true },
+        CallerOp::Give { left: 3, denied: 0, alone: false },
+        CallerOp::Return { left: 5 },
+        CallerOp::Unplaced { total: 6, asked: 3 },
     ];
     let messages = say.map(|say| Message::Totals(totals(say)));
     let caller = "00000000000000000000000000000005";
@@ -33,7 +33,7 @@ fn golden_totals() {
     assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
     assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
     // `owed` comes last, and a later release may append more fields.
-    let owing = Message::Totals(Totals { owed: 9, ..totals(Say::Recall) });
+    let owing = Message::Totals(CallerUpdate { owed: 9, ..totals(CallerOp::Recall) });
     let mut more = encoded(3, [&owing]);
     assert_eq!(more.pop(), Some(9));
     more.extend([9, 7]);
@@ -47,7 +47,7 @@ fn golden_seats_and_heirs() {
     let others = vec![Counted { replica: id(6), from: Timestamp::ZERO, until: Timestamp::from_unix_ms(300) }];
     let seat =
         Seat { number: 1, replica: id(5), first: Timestamp::from_unix_ms(2), end: Timestamp::from_unix_ms(9), others };
-    let handed = [Say::HandOver, Say::HandedOver { callers: 3, seats: 2 }, Say::Received { callers: 3 }];
+    let handed = [CallerOp::HandOver, CallerOp::HandedOver { callers: 3, seats: 2 }, CallerOp::Received { callers: 3 }];
     let messages: Vec<Message> = [Message::Seat(Arc::new(seat)), Message::Heir(vec![id(5), id(6)])]
         .into_iter()
         .chain(handed.map(|say| Message::Totals(totals(say))))
@@ -70,7 +70,7 @@ fn golden_seats_and_heirs() {
 
 #[test]
 fn first_caller_update_omits_no_fields() {
-    let mut bytes = encoded(3, [&Message::Totals(totals(Say::Recall))]);
+    let mut bytes = encoded(3, [&Message::Totals(totals(CallerOp::Recall))]);
     bytes[2] |= SAME_LIMIT;
     assert_eq!(decode(3, SENDER, &bytes), Err(WireError::LeftOut(bytes[2])));
     // An operation code from a later release is skipped.

@@ -70,8 +70,8 @@ fn rate_limit_service_ports_match_manifests() {
     let container = &pod["spec"]["containers"][0];
     let command = container["command"][0].as_str().unwrap();
     assert!(read("Dockerfile").contains("ln -s /quotum /names/ratelimit") && command == "/bin/ratelimit");
-    let told = Cli::try_parse_from(crate::arguments(vec![command.into()])).unwrap().command;
-    let Command::Serve(told) = told else { panic!("the container does not run `quotum serve`") };
+    let parsed = Cli::try_parse_from(crate::arguments(vec![command.into()])).unwrap().command;
+    let Command::Serve(parsed) = parsed else { panic!("the container does not run `quotum serve`") };
     let env = |name: &str| {
         let entry = container["env"].as_array()?.iter().find(|entry| entry["name"] == name)?;
         let field = entry["valueFrom"]["fieldRef"]["fieldPath"].as_str();
@@ -81,7 +81,7 @@ fn rate_limit_service_ports_match_manifests() {
         };
         (name != "QUOTUM_GOSSIP_KEY_FILE").then(|| value.to_owned())
     };
-    let flags = Flags { is_ratelimit: told.is_ratelimit, ..Flags::default() };
+    let flags = Flags { is_ratelimit: parsed.is_ratelimit, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();
     assert!(
         keyless.starts_with("defaults: gossip.key_file: is required when gossip listens"),

@@ -6,7 +6,7 @@ use super::*;
 use crate::config::AwsKeys;
 
 /// Returns the entry's base URL and API key, or the reason why it is skipped.
-fn way_of(params: &str, rest: &str) -> Result<(String, Option<String>), String> {
+fn resolve(params: &str, rest: &str) -> Result<(String, Option<String>), String> {
     let text = format!("model_list:\n  - {{ model_name: m, litellm_params: {{ {params} }} }}\n{rest}");
     let config = read(&text).map_err(|error| error.to_string())?;
     let deployment = &config.deployments[0];
@@ -33,7 +33,7 @@ fn base_url_follows_litellm_precedence() {
             "sk-openai",
         ),
     ] {
-        assert_eq!(way_of(params, rest), Ok((base.to_owned(), Some(key.to_owned()))), "{params} {rest}");
+        assert_eq!(resolve(params, rest), Ok((base.to_owned(), Some(key.to_owned()))), "{params} {rest}");
     }
     let text = "model_list: [{ model_name: m, litellm_params: { model: openai/m } }]";
     let env = |name: &str| (name == "OPENAI_API_BASE").then(|| "http://e.invalid/v1".to_owned());
@@ -46,8 +46,8 @@ fn variable_value_is_hidden_when_provider_is_unknown() {
     let text = "model_list: [{ model_name: m, litellm_params: { model: os.environ/MODEL } }]";
     for held in ["secret-m", "secret/m"] {
         let env = |name: &str| (name == "MODEL").then(|| held.to_owned());
-        let said = parse(text, "litellm.yaml", &env, &Flags::default()).unwrap_err().to_string();
-        assert!(said.contains("MODEL names no known provider") && !said.contains("secret"), "{said}");
+        let output = parse(text, "litellm.yaml", &env, &Flags::default()).unwrap_err().to_string();
+        assert!(output.contains("MODEL names no known provider") && !output.contains("secret"), "{output}");
     }
 }
 
@@ -105,12 +105,14 @@ fn entry_with_unsupported_routing_is_skipped() {
             "Prefix the model with gemini/ and remove api_base",
         ),
     ] {
-        let told = way_of(params, "").expect_err(params);
-        assert!(told.contains("no entry can be served: model_list[0]") && told.contains(why), "{told}");
+        let message = resolve(params, "").expect_err(params);
+        assert!(message.contains("no entry can be served: model_list[0]") && message.contains(why), "{message}");
     }
     let all = "litellm_settings: { use_litellm_proxy: true }\n";
     assert!(
-        way_of("model: openai/m", all).unwrap_err().contains("`use_litellm_proxy` changes how its requests are routed")
+        resolve("model: openai/m", all)
+            .unwrap_err()
+            .contains("`use_litellm_proxy` changes how its requests are routed")
     );
     let env = |name: &str| (name == "AZURE_API_KEY").then(|| "k-other".to_owned());
     for (signs_in, key) in [("azure_ad_token: t", Some("t")), ("tenant_id: t", None)] {
@@ -121,7 +123,7 @@ fn entry_with_unsupported_routing_is_skipped() {
         assert_eq!(found.as_ref().map(Secret::reveal), key, "{signs_in}");
     }
     for harmless in ["use_litellm_proxy: false", "extra_headers: {}", "organization: null"] {
-        assert!(way_of(&format!("model: openai/m, {harmless}"), "").is_ok(), "{harmless}");
+        assert!(resolve(&format!("model: openai/m, {harmless}"), "").is_ok(), "{harmless}");
     }
 }
 
@@ -198,7 +200,7 @@ fn every_provider_uses_its_default_url() {
         // The model has no provider prefix, so the URL determines the provider.
         ("model: qwen/qwen3, api_base: 'https://api.groq.com/openai/v1'", "https://api.groq.com/openai/v1"),
     ] {
-        assert_eq!(way_of(params, "").unwrap().0, base, "{params}");
+        assert_eq!(resolve(params, "").unwrap().0, base, "{params}");
     }
 }
 
@@ -212,7 +214,7 @@ fn entry_headers_and_parameters_are_added_to_requests() {
     assert_eq!(headers, [("openai-organization", "org-1"), ("x-tenant", "sk-master")]);
     assert_eq!(deployment.default_max_tokens, 64);
     let sent = |path: &str, body: &'static str| {
-        let body = access.completed(path, axum::body::Bytes::from_static(body.as_bytes()));
+        let body = access.with_defaults(path, axum::body::Bytes::from_static(body.as_bytes()));
         serde_json::from_slice::<serde_json::Value>(&body).unwrap()
     };
     let expected =
@@ -260,8 +262,8 @@ fn bedrock_signs_requests_when_it_has_no_api_key() {
             "signs in to AWS with its `aws_role_name`",
         ),
     ] {
-        let said = read(params, &[]).unwrap_err();
-        assert!(said.contains(why), "{params}: {said}");
+        let output = read(params, &[]).unwrap_err();
+        assert!(output.contains(why), "{params}: {output}");
     }
 }
 
@@ -354,20 +356,20 @@ fn token_source_replaces_api_key() {
         assert_eq!((&*deployment.upstream.to_string(), &deployment.access.token), (base, &source), "{params}");
         assert_eq!(deployment.api_key.is_some(), source.is_none());
     }
-    for (wrong, told) in [
+    for (wrong, message) in [
         ("{ token: {} }", "quotum.token: is not a known setting. Use `without` or `tokens`"),
         ("{ tokens: { azure: /run/t } }", "quotum.tokens.azure: is not a token source. Write { command:"),
         ("{ tokens: { azure: { file: a, command: b } } }", "is not a token source"),
         ("{ tokens: { vertex: { file: a } } }", "quotum.tokens.vertex: is not a supported provider"),
     ] {
-        let said = problems(&format!("{}quotum: {wrong}\n", one("")));
-        assert!(said.contains(told), "{wrong}: {said}");
+        let output = problems(&format!("{}quotum: {wrong}\n", one("")));
+        assert!(output.contains(message), "{wrong}: {output}");
     }
 }
 
 #[test]
 fn unexpanded_placeholders_are_rejected() {
-    for (written, told) in [
+    for (written, message) in [
         (
             "api_base: 'https://h.invalid/accounts/${ACCOUNT}/v1'",
             "its api_base contains a variable reference, which is not expanded",
@@ -378,17 +380,17 @@ fn unexpanded_placeholders_are_rejected() {
         ("api_key: \"k\\u0007\"", "its api_key is empty or contains characters"),
     ] {
         let wrong = one(&format!("      {written}\n"));
-        assert!(problems(&wrong).contains(told), "{}", problems(&wrong));
+        assert!(problems(&wrong).contains(message), "{}", problems(&wrong));
         // The other entries are still served.
         let both = format!("{wrong}  - {{ model_name: other, litellm_params: {{ model: openai/gpt }} }}\n");
         let config = read(&both).unwrap();
         assert_eq!(config.deployments.len(), 1);
-        assert!(config.remarks[0].contains(&format!("model_list[0] (m: {}", told.split("write").next().unwrap())));
+        assert!(config.remarks[0].contains(&format!("model_list[0] (m: {}", message.split("write").next().unwrap())));
     }
     let azure = "model: azure/<your-deployment>, api_base: 'https://h.invalid', api_key: k";
-    assert!(way_of(azure, "").unwrap_err().contains("`azure/<your-deployment>` is a placeholder"));
+    assert!(resolve(azure, "").unwrap_err().contains("`azure/<your-deployment>` is a placeholder"));
     let spaced = "model: openai/m, api_base: 'https://h.invalid/v1 ', api_key: \"k\\n\"";
-    assert_eq!(way_of(spaced, ""), Ok(("https://h.invalid/v1".to_owned(), Some("k".to_owned()))));
+    assert_eq!(resolve(spaced, ""), Ok(("https://h.invalid/v1".to_owned(), Some("k".to_owned()))));
     for key in [
         "${OPENAI_API_KEY}",
         "$OPENAI_API_KEY",
@@ -397,8 +399,8 @@ fn unexpanded_placeholders_are_rejected() {
         "os.getenv(\"OPENAI_API_KEY\")",
         "os.envrion/OPENAI_API_KEY",
     ] {
-        let told = problems(&one(&format!("      api_key: '{key}'\n")));
-        assert!(told.contains("write os.environ/OPENAI_API_KEY"), "{told}");
+        let message = problems(&one(&format!("      api_key: '{key}'\n")));
+        assert!(message.contains("write os.environ/OPENAI_API_KEY"), "{message}");
     }
 }
 
@@ -452,7 +454,7 @@ fn wildcards_resolve_to_their_providers() {
         ("azure/*", "model: 'azure/*', api_key: k, api_base: 'https://h.invalid'", "its URL contains the model name"),
         ("mine-*", "model: 'mine-*'", "names no provider"),
     ] {
-        let told = served(name, params).unwrap_err();
-        assert!(told.contains(why), "{name} {params}: {told}");
+        let message = served(name, params).unwrap_err();
+        assert!(message.contains(why), "{name} {params}: {message}");
     }
 }

@@ -200,10 +200,10 @@ fn daily_limits_reset_at_daily_reset_time() {
         days(with_others),
         [(Unit::Tokens, 100, WindowKind::SLIDING), (Unit::Tokens, 1_000, later), (Unit::Requests, 50, later)]
     );
-    let told = problems(&one("      rpd: 50\n      daily_reset_time: noon\n"));
+    let message = problems(&one("      rpd: 50\n      daily_reset_time: noon\n"));
     assert!(
-        told.contains("litellm_params.daily_reset_time: `noon` is not a time in UTC. Write it like '08:00'"),
-        "{told}"
+        message.contains("litellm_params.daily_reset_time: `noon` is not a time in UTC. Write it like '08:00'"),
+        "{message}"
     );
 }
 
@@ -259,10 +259,10 @@ fn ids_are_unique_and_independent_of_secrets() {
     assert_eq!(both, [both[0].clone(), format!("{}-2", both[0])]);
     assert_eq!(ids(format!("model_list:\n{}", entry("k3"))), both[..1]);
     let named = "  - { model_name: m, litellm_params: { model: gpt-4 }, model_info: { id: 7 } }\n";
-    let told = problems(&format!("model_list:\n{named}{named}"));
+    let message = problems(&format!("model_list:\n{named}{named}"));
     assert!(
-        told.contains("litellm.yaml:3:") && told.contains("model_list[1].model_info.id: `7` is already used"),
-        "{told}"
+        message.contains("litellm.yaml:3:") && message.contains("model_list[1].model_info.id: `7` is already used"),
+        "{message}"
     );
 }
 
@@ -316,8 +316,8 @@ fn entry_with_unset_variable_is_skipped_and_others_are_served() {
         ("extra_body: { user: os.environ/NO_SUCH_KEY }", "extra_body"),
         ("temperature: os.environ/NO_SUCH_KEY", "temperature"),
     ] {
-        let told = problems(&one(&format!("      {written}\n")));
-        assert!(told.contains(&format!("its {name} is in the environment variable")), "{told}");
+        let message = problems(&one(&format!("      {written}\n")));
+        assert!(message.contains(&format!("its {name} is in the environment variable")), "{message}");
     }
     let guarded = format!("{}general_settings: {{ master_key: os.environ/NO_SUCH_KEY }}\n", one(""));
     assert!(
@@ -343,8 +343,8 @@ fn tag_filtering_serves_only_default_entries() {
 
 #[test]
 fn database_models_are_reported() {
-    let told = problems("model_list: []\ngeneral_settings: { store_model_in_db: true }\n");
-    assert!(told.contains("does not read models from LiteLLM's database, so list them in this file"), "{told}");
+    let message = problems("model_list: []\ngeneral_settings: { store_model_in_db: true }\n");
+    assert!(message.contains("does not read models from LiteLLM's database, so list them in this file"), "{message}");
     let config = read(&format!("{}general_settings: {{ store_model_in_db: true }}\n", one(""))).unwrap();
     let remark = config.remarks.last().unwrap();
     assert!(remark.contains("store_model_in_db (models in LiteLLM's database are not served)"), "{remark}");
@@ -352,7 +352,7 @@ fn database_models_are_reported() {
 
 #[test]
 fn errors_give_line_and_field() {
-    for (text, told) in [
+    for (text, message) in [
         (
             one("      rpm: many\n"),
             "litellm.yaml:5:12: model_list[0].litellm_params.rpm: `many` is not a number between 1",
@@ -377,7 +377,7 @@ fn errors_give_line_and_field() {
         let error = read(&text).expect_err(&text);
         assert_eq!(error.exit_code(), 64);
         let error = error.to_string();
-        assert!(error.contains(told) && !error.contains("sk-pass"), "{text}: {error}");
+        assert!(error.contains(message) && !error.contains("sk-pass"), "{text}: {error}");
     }
 }
 
@@ -391,7 +391,7 @@ fn own_file_can_reference_a_litellm_file_and_add_deployments() {
         format!("litellm_config: {}\ndeployments: [{deployment}]\n", path.display())
     };
     let config = read(&own("ours")).unwrap();
-    let told = problems(&own("theirs"));
+    let message = problems(&own("theirs"));
     let broken = one("      rpm: many\n");
     std::fs::write(&path, broken).unwrap();
     let inside = problems(&own("ours"));
@@ -400,8 +400,8 @@ fn own_file_can_reference_a_litellm_file_and_add_deployments() {
     let ids: Vec<&str> = config.deployments.iter().map(|deployment| deployment.id.as_str()).collect();
     assert_eq!(ids, ["ours", "theirs"]);
     assert!(
-        told.contains("litellm.yaml:1:17: litellm_config: its deployment `theirs` is also listed in this file"),
-        "{told}"
+        message.contains("litellm.yaml:1:17: litellm_config: its deployment `theirs` is also listed in this file"),
+        "{message}"
     );
     assert!(inside.starts_with(&format!("{}:5:12: model_list[0].litellm_params.rpm", path.display())), "{inside}");
     assert!(gone.to_string().contains("cannot be read") && gone.exit_code() == 69, "{gone}");
@@ -459,9 +459,9 @@ fn protections_must_be_waived_explicitly() {
          general_settings: {{ custom_auth: a.b }}\n",
         one("")
     );
-    let told = problems(&guarded);
-    assert!(told.contains("guardrails: quotum does not run guardrails on prompts and responses"), "{told}");
-    assert!(told.contains("general_settings.custom_auth: quotum does not run custom authentication"), "{told}");
+    let message = problems(&guarded);
+    assert!(message.contains("guardrails: quotum does not run guardrails on prompts and responses"), "{message}");
+    assert!(message.contains("general_settings.custom_auth: quotum does not run custom authentication"), "{message}");
     assert!(read(&format!("{guarded}quotum: {{ without: [guardrails, custom_auth] }}\n")).is_ok());
     for (section, field) in [
         (
@@ -474,8 +474,8 @@ fn protections_must_be_waived_explicitly() {
             "general_settings.allowed_ips: quotum does not check callers' IP addresses",
         ),
     ] {
-        let told = problems(&format!("{}{section}\n", one("")));
-        assert!(told.contains(field), "{told}");
+        let message = problems(&format!("{}{section}\n", one("")));
+        assert!(message.contains(field), "{message}");
     }
     assert!(read(&format!("{}litellm_settings: {{ callbacks: [prometheus] }}\n", one(""))).is_ok());
 }
@@ -490,8 +490,11 @@ fn entries_that_share_a_limit_must_agree() {
     let two = |tpm: u32, terms: &str| format!("model_list:\n{}{}", entry("a", 5, ""), entry("b", tpm, terms));
     assert!(read(&two(5, "")).is_ok());
     for (text, field) in [(two(6, ""), "limits"), (two(5, ", mode: observe"), "mode")] {
-        let told = problems(&text);
-        assert!(told.starts_with("litellm.yaml:3:") && told.contains("shares the limit `s`"), "{field}: {told}");
+        let message = problems(&text);
+        assert!(
+            message.starts_with("litellm.yaml:3:") && message.contains("shares the limit `s`"),
+            "{field}: {message}"
+        );
     }
 }
 
@@ -504,11 +507,11 @@ fn includes_and_json_are_supported() {
     let text =
         "include: [models.yaml]\nlitellm_settings: { drop_params: true }\nlitellm_settings: { num_retries: 2 }\n";
     let included = |text: &str| parse(text, &root.display().to_string(), &env, &Flags::default());
-    let told = included(text).unwrap_err().to_string();
+    let message = included(text).unwrap_err().to_string();
     std::fs::write(folder.join("models.yaml"), one("")).unwrap();
     let config = included(text);
     std::fs::remove_dir_all(&folder).unwrap();
-    assert!(told.contains("models.yaml:5:12: model_list[0].litellm_params.rpm"), "{told}");
+    assert!(message.contains("models.yaml:5:12: model_list[0].litellm_params.rpm"), "{message}");
     assert_eq!(config.unwrap().deployments.len(), 1);
     assert!(
         included(text).unwrap_err().to_string().contains("config.yaml:1:11: include: "),
@@ -523,7 +526,7 @@ fn opt_in_guardrail_rejects_only_requests_that_ask_for_it() {
     let terms = |terms: &str| format!("guardrails: [{{ guardrail_name: pii, litellm_params: {{ {terms} }} }}]");
     let refuses = |section: &str| {
         let deployments = read(&format!("{}{section}\n", one(""))).ok()?.deployments;
-        Some(deployments[0].access.refuses_guardrails)
+        Some(deployments[0].access.rejects_guardrails)
     };
     for (section, expected) in [
         (terms("mode: pre_call"), Some(true)),
@@ -559,6 +562,6 @@ fn priority_reservations_become_classes() {
     let amounts = "prod: { type: rpm, value: 80 }, dev: { type: percent, value: 0.2 }";
     let all = format!("{{ priority_reservation: {{ {amounts} }}, {settings} }}");
     assert_eq!(weights(&all), "prod 800, dev 200, default 0");
-    let told = problems(&file("{ priority_reservation: { prod: most } }"));
-    assert!(told.contains("litellm_settings.priority_reservation.prod: `most` is not a number"), "{told}");
+    let message = problems(&file("{ priority_reservation: { prod: most } }"));
+    assert!(message.contains("litellm_settings.priority_reservation.prod: `most` is not a number"), "{message}");
 }

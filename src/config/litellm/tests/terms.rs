@@ -37,17 +37,17 @@ fn provider_setting_selects_the_counting_profile() {
     assert_eq!(deployment("provider: none"), deployment(""));
     assert!(problems(&entry("provider: acme")).contains("quotum.provider: `acme` is not one of: none, openai,"));
 
-    let told = |terms: &str| {
+    let message = |terms: &str| {
         let config = read(&entry(terms)).unwrap();
         profile::missing(config.deployments.iter().map(|deployment| &**deployment)).concat()
     };
-    assert!(told("").contains("set `model_info: { quotum: { provider: openai } }` on"), "{}", told(""));
-    assert_eq!(told("provider: openai"), "");
+    assert!(message("").contains("set `model_info: { quotum: { provider: openai } }` on"), "{}", message(""));
+    assert_eq!(message("provider: openai"), "");
 }
 
 #[test]
 fn invalid_settings_are_errors() {
-    for (terms, told) in [
+    for (terms, message) in [
         ("{ kinds: sliding }", "kinds: is no term"),
         ("{ mode: strict, beta: 0.1 }", "beta: belongs into its mode. Write mode: { elastic: { beta: 0.05 } }"),
         ("{ mode: elastic, beta: 0.1 }", "beta: belongs into its mode"),
@@ -63,8 +63,8 @@ fn invalid_settings_are_errors() {
         ("{ burst: 5 }", "burst"),
     ] {
         let text = one(&format!("      tpm: 5000\n    model_info: {{ quotum: {terms} }}\n"));
-        let said = problems(&text);
-        assert!(said.contains("model_list[0].model_info.quotum") && said.contains(told), "{terms}: {said}");
+        let output = problems(&text);
+        assert!(output.contains("model_list[0].model_info.quotum") && output.contains(message), "{terms}: {output}");
     }
     for nothing in ["", "{}", "{ kind: null }"] {
         assert!(read(&one(&format!("    model_info: {{ quotum: {nothing} }}\n"))).is_ok(), "{nothing}");

@@ -30,7 +30,7 @@ fn pass(dialect: &dyn Dialect, body: &Bytes, boundary: Option<&str>) -> Option<(
     let (mut call, prompt) = dialect.read_outline(outline, &bulk).ok()?;
     call.outline_asks_for_guardrails(&bulk);
     prompt.take_litellm_fields(&mut call.body, dialect.path());
-    let pieces = bulk.pieces(call.body_for(Some("other")));
+    let pieces = bulk.chunks(call.body_for(Some("other")));
     Some((call, pieces))
 }
 
@@ -86,7 +86,7 @@ fn an_outline_is_read_and_edited_like_the_whole_body() {
     );
     let body = Bytes::from(body);
     let (unedited, bulk) = outline(&body, None).unwrap();
-    assert_eq!(bulk.pieces(unedited.clone()), std::slice::from_ref(&body));
+    assert_eq!(bulk.chunks(unedited.clone()), std::slice::from_ref(&body));
     for dialect in dialects() {
         let (mut whole, prompt) = dialect.read(body.clone()).unwrap();
         let (call, outlined) = dialect.read_outline(unedited.clone(), &bulk).unwrap();
@@ -115,5 +115,5 @@ fn a_file_in_a_form_is_not_copied() {
 #[test]
 fn many_usage_iterations_take_little_memory() {
     let answer = format!(r#"{{"usage":{{"input_tokens":1,"iterations":[{}{{}}]}}}}"#, "{},".repeat(10_000));
-    assert!(measure(|| assert!(AnthropicMessages.report(answer.as_bytes()).is_told())).bytes_max < 32 << 10);
+    assert!(measure(|| assert!(AnthropicMessages.report(answer.as_bytes()).has_usage())).bytes_max < 32 << 10);
 }

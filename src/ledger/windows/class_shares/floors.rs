@@ -4,19 +4,19 @@
 //! It does not depend on demand, and it is never lent. It belongs to the whole class, so it is stored in the entry for
 //! the class's heavy hitters, which covers the other callers too.
 
-use super::{Stake, Stakes, WHOLE, number};
-use crate::ledger::peers::index::Actor;
+use super::{ClassShares, ClassState, ONE_MILLION, number};
+use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::ClassNo;
 
 /// The number of ticks in which the class of a transfer is resent. This is more often than the transfer itself is
 /// resent.
 const REPEATS: u8 = 5;
 
-impl Stakes {
+impl ClassShares {
     /// Sets the guaranteed fraction of each class number, in millionths.
     pub(crate) fn set_guarantees(&mut self, guarantees: &[u64]) {
         if guarantees.iter().any(|guaranteed| *guaranteed > 0) && self.classes.len() < guarantees.len() {
-            self.classes.resize(guarantees.len(), Stake::default());
+            self.classes.resize(guarantees.len(), ClassState::default());
         }
         for (stake, guaranteed) in self.classes.iter_mut().zip(guarantees) {
             let carried = i128::from(stake.carried) * i128::from(*guaranteed.min(&stake.guaranteed));
@@ -32,20 +32,20 @@ impl Stakes {
 
     /// Returns the unused guarantee of each class, by class index.
     pub(crate) fn floors(&self, used: &[i64]) -> Vec<u64> {
-        (0..self.classes.len() / 2).map(|place| self.floor(ClassNo::at(place), used)).collect()
+        (0..self.classes.len() / 2).map(|index| self.floor(ClassNo::from_index(index), used)).collect()
     }
 
     /// Starts each class's unused guarantee at its value in the `previous` release step, plus the guaranteed fraction
     /// of the share allocated since.
-    pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, dealt: Option<u64>, used: &[i64]) {
+    pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, allocated: Option<u64>, used: &[i64]) {
         // In `sum` mode, class shares already cover the whole window from its start.
-        let dealt = dealt.filter(|_| !self.is_common);
-        if !self.has_guarantees() || previous.is_none() && dealt.is_none() {
+        let allocated = allocated.filter(|_| !self.is_common);
+        if !self.has_guarantees() || previous.is_none() && allocated.is_none() {
             return;
         }
         let (floors, share) = (previous.map_or_else(Vec::new, |previous| previous.floors(used)), self.share);
         self.carry(&floors, |stake, floor| {
-            floor as i64 + stake.guaranteed_of(dealt.unwrap_or(0) as i64) - stake.guaranteed_of(share)
+            floor as i64 + stake.guaranteed_of(allocated.unwrap_or(0) as i64) - stake.guaranteed_of(share)
         });
     }
 
@@ -68,23 +68,23 @@ impl Stakes {
     /// `left` may include the `elastic` allowance. Guarantees must be covered by `rights`, because only rights can be
     /// transferred to peers.
     pub(crate) fn within_floors(&self, class: ClassNo, open: u64, (left, rights): (u64, u64), used: &[i64]) -> u64 {
-        let light = ClassNo::at(class.place());
+        let light = ClassNo::from_index(class.index());
         let own = self.floor(light, used);
         let others = self.floors(used).into_iter().fold(0, u64::saturating_add).saturating_sub(own);
-        let own = if class.is_heavy() { own.saturating_sub(self.kept(light, used)) } else { own };
+        let own = if class.is_heavy() { own.saturating_sub(self.reserved(light, used)) } else { own };
         open.min(if others > 0 { rights.saturating_sub(others) } else { left }).max(own.min(left))
     }
 
     /// Records a transfer to a peer. Its class is resent in case the message is lost, because the peer would otherwise
     /// let any class spend it.
-    pub(super) fn note_transfer(&mut self, peer: Actor) {
+    pub(super) fn record_transfer(&mut self, peer: ReplicaIndex) {
         if self.has_guarantees() {
             self.unconfirmed.insert(peer, REPEATS);
         }
     }
 
     /// Returns the peers to which a transfer is reported again in this tick.
-    pub(crate) fn take_repeats(&mut self) -> Vec<Actor> {
+    pub(crate) fn take_repeats(&mut self) -> Vec<ReplicaIndex> {
         let peers = self.unconfirmed.keys().copied().collect();
         self.unconfirmed.retain(|_, left| {
             *left -= 1;
@@ -96,14 +96,15 @@ impl Stakes {
     /// Returns the fraction of the limit that is split by weight, and the weights that split it. A class whose
     /// guarantee exceeds its weighted part gets the guarantee and takes no part in the split (water-filling).
     pub(super) fn split_by_weight(&self, mut weights: u64) -> (u64, u64) {
-        let weight = |stake: &Stake| if stake.has_turned_up { u64::from(stake.term.weight) } else { 0 };
-        let mut guaranteed: Vec<&Stake> = self.classes.iter().step_by(2).filter(|stake| stake.guaranteed > 0).collect();
-        let mut rest = WHOLE;
-        while let Some(place) = guaranteed
+        let weight = |stake: &ClassState| if stake.is_active { u64::from(stake.term.weight) } else { 0 };
+        let mut guaranteed: Vec<&ClassState> =
+            self.classes.iter().step_by(2).filter(|stake| stake.guaranteed > 0).collect();
+        let mut rest = ONE_MILLION;
+        while let Some(index) = guaranteed
             .iter()
             .position(|stake| (weight(stake) * rest).checked_div(weights).unwrap_or(0) < stake.guaranteed)
         {
-            let stake = guaranteed.swap_remove(place);
+            let stake = guaranteed.swap_remove(index);
             rest = rest.saturating_sub(stake.guaranteed);
             weights -= weight(stake);
         }
@@ -118,18 +119,18 @@ impl Stakes {
         })
     }
 
-    fn carry(&mut self, floors: &[u64], carried: impl Fn(&Stake, u64) -> i64) {
-        for (place, stake) in self.classes.iter_mut().enumerate() {
-            if number(place).is_heavy() && stake.guaranteed > 0 {
-                stake.carried = carried(stake, floors.get(number(place).place()).copied().unwrap_or(0));
+    fn carry(&mut self, floors: &[u64], carried: impl Fn(&ClassState, u64) -> i64) {
+        for (index, stake) in self.classes.iter_mut().enumerate() {
+            if number(index).is_heavy() && stake.guaranteed > 0 {
+                stake.carried = carried(stake, floors.get(number(index).index()).copied().unwrap_or(0));
             }
         }
     }
 }
 
-impl Stake {
+impl ClassState {
     /// Returns the guaranteed fraction of an amount. It is rounded up, so that the floors of all replicas cover it.
     pub(super) fn guaranteed_of(&self, amount: i64) -> i64 {
-        (amount.max(0) as u128 * u128::from(self.guaranteed)).div_ceil(WHOLE.into()) as i64
+        (amount.max(0) as u128 * u128::from(self.guaranteed)).div_ceil(ONE_MILLION.into()) as i64
     }
 }

@@ -10,11 +10,11 @@ mod floors;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::ledger::peers::index::Actor;
+use crate::ledger::peers::index::ReplicaIndex;
 use crate::quota::{ClassNo, Timestamp, Window};
 
 /// Fixed-point scale: fractions are stored in millionths.
-const WHOLE: u64 = 1_000_000;
+const ONE_MILLION: u64 = 1_000_000;
 
 /// The number of consecutive ticks in which a change is sent to peers.
 const SENDS: u8 = 2;
@@ -24,7 +24,7 @@ const SHORT_FOR: Duration = Duration::from_millis(500);
 
 /// The class shares of one window, or of the current release step if the window's quota is released gradually.
 #[derive(Debug)]
-pub(crate) struct Stakes {
+pub(crate) struct ClassShares {
     instalment: Window,
     /// The amount allocated to all replicas together for this period.
     amount: u64,
@@ -33,25 +33,25 @@ pub(crate) struct Stakes {
     /// Whether all replicas spend from one common balance, as in `sum` mode. Peers' usage then counts against the local
     /// class shares too.
     is_common: bool,
-    classes: Vec<Stake>,
-    said: BTreeMap<Actor, Said>,
+    classes: Vec<ClassState>,
+    reports: BTreeMap<ReplicaIndex, PeerReport>,
     /// The cumulative transfers to each peer in this window.
-    handed: BTreeMap<Actor, Handed>,
+    handed: BTreeMap<ReplicaIndex, ClassTransfer>,
     /// The class usage last sent to peers, and how many more times it is resent in case it was lost.
-    told: Vec<Use>,
+    last_sent: Vec<ClassUsage>,
     repeat: u8,
     /// How many more times the transfers to each peer are resent. Empty if no class has a guarantee.
-    unconfirmed: BTreeMap<Actor, u8>,
+    unconfirmed: BTreeMap<ReplicaIndex, u8>,
     /// Whether the unused guarantees of a token bucket's earlier slices have been carried over.
     is_refilled: bool,
 }
 
 /// Sort key for classes that compete for free quota. The smallest is served first.
-pub(crate) type Turn = (bool, u64, bool);
+pub(crate) type SortKey = (bool, u64, bool);
 
 /// A class's weight and recent demand, from which its share of a window is computed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Term {
+pub(crate) struct ClassDemand {
     pub(crate) weight: u32,
     /// Its peak demand per window over the last few minutes. Zero means that the class is unknown, so nothing is
     /// reserved for it.
@@ -59,11 +59,11 @@ pub(crate) struct Term {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Stake {
-    term: Term,
+struct ClassState {
+    term: ClassDemand,
     /// Whether the class has shown demand, so that its weight counts. This stays set even if all its usage is refunded,
     /// because the other classes' shares must not grow again.
-    has_turned_up: bool,
+    is_active: bool,
     /// Its fraction of the limit, and the fraction of that which is lent to other classes. Both are in millionths.
     part: u64,
     lent: u64,
@@ -83,7 +83,7 @@ struct Stake {
     /// Net rights transferred to peers for this class, which count as taken here instead of there.
     moved: i64,
     /// The total units of its requests that were rejected here.
-    refused: u64,
+    rejected: u64,
     /// The class's local usage at the last update, and when it last had a request here.
     seen: i64,
     asked_at: Timestamp,
@@ -92,17 +92,17 @@ struct Stake {
 
 /// A peer's latest report about its classes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Said {
+pub(crate) struct PeerReport {
     pub(crate) version: u64,
     pub(crate) at: Timestamp,
-    pub(crate) uses: BTreeMap<ClassNo, Use>,
+    pub(crate) uses: BTreeMap<ClassNo, ClassUsage>,
     /// The peer's cumulative transfers to this replica in this window.
-    pub(crate) handed: Handed,
+    pub(crate) handed: ClassTransfer,
 }
 
 /// A replica's report about one class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Use {
+pub(crate) struct ClassUsage {
     /// The class's usage on that replica in the current release step.
     pub(crate) used: u64,
     /// Its demand on that replica: used plus rejected.
@@ -118,25 +118,26 @@ pub(crate) struct Use {
 /// Rights requested for a class come without a share. They lower that class's taken amount at the receiver and raise it
 /// at the sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Handed {
+pub(crate) struct ClassTransfer {
     pub(crate) share: u64,
     pub(crate) taken: BTreeMap<ClassNo, i64>,
 }
 
-impl Stakes {
+impl ClassShares {
     /// Starts a release step in which this replica was allocated `share`. `used` is each class's local usage so far.
-    pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[Term], used: &[i64]) -> Self {
+    pub(crate) fn begin(instalment: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
         let classes = terms.iter().zip(used);
-        let classes = classes.map(|(term, before)| Stake { term: *term, before: *before, ..Stake::default() });
+        let classes =
+            classes.map(|(term, before)| ClassState { term: *term, before: *before, ..ClassState::default() });
         Self {
             instalment,
             amount: amount.max(1),
             share: share as i64,
             is_common: false,
             classes: classes.collect(),
-            said: BTreeMap::new(),
+            reports: BTreeMap::new(),
             handed: BTreeMap::new(),
-            told: Vec::new(),
+            last_sent: Vec::new(),
             repeat: 0,
             unconfirmed: BTreeMap::new(),
             is_refilled: false,
@@ -151,10 +152,10 @@ impl Stakes {
 
     /// Returns whether `uses` must be sent to peers, because it has changed or an earlier copy may have been lost.
     /// Records it as sent.
-    pub(crate) fn is_due(&mut self, uses: Vec<Use>) -> bool {
-        let is_new = self.told != uses;
+    pub(crate) fn is_due(&mut self, uses: Vec<ClassUsage>) -> bool {
+        let is_new = self.last_sent != uses;
         self.repeat = if is_new { SENDS } else { self.repeat.saturating_sub(1) };
-        self.told = uses;
+        self.last_sent = uses;
         self.repeat > 0
     }
 
@@ -165,27 +166,27 @@ impl Stakes {
 
     /// Records a local request of a class, and the amount that was rejected. If `is_short` is set, the class lacks
     /// quota and gets priority for whatever is free.
-    pub(crate) fn note_asked(&mut self, class: ClassNo, refused: u64, is_short: bool, now: Timestamp) {
+    pub(crate) fn record_demand(&mut self, class: ClassNo, rejected: u64, is_short: bool, now: Timestamp) {
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
-            stake.refused = stake.refused.saturating_add(refused);
+            stake.rejected = stake.rejected.saturating_add(rejected);
             stake.asked_at = now;
             stake.short_at = if is_short { Some(now) } else { stake.short_at };
         }
     }
 
     /// Applies a peer's report, which replaces its previous one. An outdated report is ignored.
-    pub(crate) fn hear(&mut self, peer: Actor, said: Said) {
-        let known = self.said.entry(peer).or_default();
-        if said.version <= known.version {
+    pub(crate) fn receive(&mut self, peer: ReplicaIndex, report: PeerReport) {
+        let known = self.reports.entry(peer).or_default();
+        if report.version <= known.version {
             return;
         }
-        let handed = if said.handed == Handed::default() { known.handed.clone() } else { said.handed };
-        let before = std::mem::replace(known, Said { handed: handed.clone(), ..said });
+        let handed = if report.handed == ClassTransfer::default() { known.handed.clone() } else { report.handed };
+        let before = std::mem::replace(known, PeerReport { handed: handed.clone(), ..report });
         // Maintain running sums, because the slow path reads them and a fleet may have hundreds of peers.
         self.share += handed.share as i64 - before.handed.share as i64;
-        for (place, stake) in self.classes.iter_mut().enumerate() {
-            let class = number(place);
-            let of = |handed: &Handed| handed.taken.get(&class).copied().unwrap_or(0);
+        for (index, stake) in self.classes.iter_mut().enumerate() {
+            let class = number(index);
+            let of = |handed: &ClassTransfer| handed.taken.get(&class).copied().unwrap_or(0);
             let [now, then] = [&known.uses, &before.uses].map(|uses| uses.get(&class).copied().unwrap_or_default());
             stake.moved += of(&handed) - of(&before.handed);
             stake.used_by_peers = stake.used_by_peers.saturating_sub(then.used).saturating_add(now.used);
@@ -196,39 +197,39 @@ impl Stakes {
 
     /// Returns what a class can take on a peer according to its latest report, or `None` if it has not reported on that
     /// class.
-    pub(crate) fn can_take_at(&self, peer: Actor, class: ClassNo) -> Option<u64> {
-        let uses = &self.said.get(&peer)?.uses;
-        uses.get(&class).or_else(|| uses.get(&ClassNo::at(class.place()))).map(|said| said.can)
+    pub(crate) fn can_take_at(&self, peer: ReplicaIndex, class: ClassNo) -> Option<u64> {
+        let uses = &self.reports.get(&peer)?.uses;
+        uses.get(&class).or_else(|| uses.get(&ClassNo::from_index(class.index()))).map(|usage| usage.can)
     }
 
     /// Updates the class shares as time passes. The share that a class has left unused so far is lent to the others,
     /// and all shares shrink if a previously unknown class has appeared.
     pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
         let mut weights = 0;
-        for place in (0..self.classes.len()).step_by(2) {
-            let asks = |place: usize| self.classes[place].term.asked > 0 || self.asked(number(place), used) > 0;
-            if self.classes[place].has_turned_up || asks(place) || asks(place + 1) {
-                self.classes[place].has_turned_up = true;
-                weights += u64::from(self.classes[place].term.weight);
+        for index in (0..self.classes.len()).step_by(2) {
+            let asks = |index: usize| self.classes[index].term.asked > 0 || self.asked(number(index), used) > 0;
+            if self.classes[index].is_active || asks(index) || asks(index + 1) {
+                self.classes[index].is_active = true;
+                weights += u64::from(self.classes[index].term.weight);
             }
         }
         let split = self.split_by_weight(weights);
         let length_ms = self.instalment.length().as_millis().max(1);
-        let passed = (now.since(self.instalment.start()).as_millis() * u128::from(WHOLE) / length_ms) as u64;
-        for place in 0..self.classes.len() {
+        let passed = (now.since(self.instalment.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
+        for index in 0..self.classes.len() {
             // The heavy hitters' entry covers their whole class. The other callers of the class have priority within
             // it.
-            let all = if number(place).is_heavy() { place - 1..=place } else { place..=place };
-            let used_by_all: u128 = all.clone().map(|place| u128::from(self.used(number(place), used))).sum();
-            let asked = all.map(|place| self.classes[place].term.asked).sum();
-            let part = self.part_for(asked, place, split);
-            let taken = self.taken(number(place), used);
-            let stake = &mut self.classes[place];
+            let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
+            let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
+            let asked = all.map(|index| self.classes[index].term.asked).sum();
+            let part = self.part_for(asked, index, split);
+            let taken = self.taken(number(index), used);
+            let stake = &mut self.classes[index];
             stake.part = part;
-            let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(WHOLE);
-            let in_time = (used_by_all * u128::from(WHOLE)).checked_div(whole).unwrap_or(0);
-            stake.lent = stake.lent.max(u128::from(passed).saturating_sub(in_time).min(u128::from(WHOLE)) as u64);
-            let used_here = used.get(place).copied().unwrap_or(0);
+            let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(ONE_MILLION);
+            let in_time = (used_by_all * u128::from(ONE_MILLION)).checked_div(whole).unwrap_or(0);
+            stake.lent = stake.lent.max(u128::from(passed).saturating_sub(in_time).min(u128::from(ONE_MILLION)) as u64);
+            let used_here = used.get(index).copied().unwrap_or(0);
             stake.asked_at = if used_here > stake.seen { now } else { stake.asked_at };
             stake.seen = used_here;
             if taken < 0 && stake.guaranteed == 0 && now.since(stake.asked_at).as_millis() >= length_ms / 6 {
@@ -239,40 +240,41 @@ impl Stakes {
 
     /// Returns the fraction of the limit for callers with this known demand: 125% of the demand, capped at the class's
     /// weighted share. A whole class gets at least its guarantee.
-    fn part_for(&self, asked: u64, place: usize, (rest, weights): (u64, u64)) -> u64 {
-        let Stake { term, guaranteed, .. } = self.classes[place];
+    fn part_for(&self, asked: u64, index: usize, (rest, weights): (u64, u64)) -> u64 {
+        let ClassState { term, guaranteed, .. } = self.classes[index];
         let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
-        let asked = u128::from(asked) * 5 / 4 * u128::from(WHOLE) / u128::from(self.amount);
-        let least = if number(place).is_heavy() { guaranteed } else { 0 };
-        by_weight.min(asked.min(u128::from(WHOLE)) as u64).max(least)
+        let asked = u128::from(asked) * 5 / 4 * u128::from(ONE_MILLION) / u128::from(self.amount);
+        let least = if number(index).is_heavy() { guaranteed } else { 0 };
+        by_weight.min(asked.min(u128::from(ONE_MILLION)) as u64).max(least)
     }
 
     /// Returns the amount of this replica's rights that is still reserved for a class.
-    pub(crate) fn kept(&self, class: ClassNo, used: &[i64]) -> u64 {
+    pub(crate) fn reserved(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
-        let whole = i128::from(WHOLE);
-        let left = i128::from(self.share) * i128::from(stake.part) / whole * i128::from(WHOLE - stake.lent) / whole;
+        let whole = i128::from(ONE_MILLION);
+        let left =
+            i128::from(self.share) * i128::from(stake.part) / whole * i128::from(ONE_MILLION - stake.lent) / whole;
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
-        let light = ClassNo::at(class.place());
-        let before = if class.is_heavy() { self.taken(light, used) + self.kept(light, used) as i64 } else { 0 };
+        let light = ClassNo::from_index(class.index());
+        let before = if class.is_heavy() { self.taken(light, used) + self.reserved(light, used) as i64 } else { 0 };
         (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
     }
 
     /// Returns how much of the `left` local rights a class may spend, including its own reserved share.
     pub(crate) fn open_to(&self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) -> u64 {
         if self.comes_after_another(class, used, now) {
-            return self.kept(class, used).min(left);
+            return self.reserved(class, used).min(left);
         }
         // Callers need not leave anything for the heavy hitters of their own class.
         let others = (0..self.classes.len()).map(number).filter(|other| *other != class && *other != class.heavy());
-        left.saturating_sub(others.map(|other| self.kept(other, used)).fold(0, u64::saturating_add))
+        left.saturating_sub(others.map(|other| self.reserved(other, used)).fold(0, u64::saturating_add))
     }
 
     /// Returns the class with the lowest usage relative to its weight, among those that are short of quota.
     pub(crate) fn neediest(&self, used: &[i64], now: Timestamp) -> Option<ClassNo> {
         let short = (0..self.classes.len()).map(number).filter(|class| self.is_short(*class, now));
-        short.min_by_key(|class| self.turn(*class, used))
+        short.min_by_key(|class| self.sort_key(*class, used))
     }
 
     /// Returns how much of a freed `amount` a class can expect, when it is split by weight with the classes that are
@@ -291,18 +293,18 @@ impl Stakes {
 
     /// Returns a class's sort key: its fleet-wide usage divided by its weight. Classes with weight 0 come last, and
     /// heavy hitters come after the other callers of their class.
-    pub(crate) fn turn(&self, class: ClassNo, used: &[i64]) -> Turn {
+    pub(crate) fn sort_key(&self, class: ClassNo, used: &[i64]) -> SortKey {
         let weight = self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
-        let all = [ClassNo::at(class.place()), class.heavy()].map(|class| u128::from(self.used(class, used)));
-        let used = all.into_iter().sum::<u128>() * u128::from(WHOLE) / u128::from(self.amount);
+        let all = [ClassNo::from_index(class.index()), class.heavy()].map(|class| u128::from(self.used(class, used)));
+        let used = all.into_iter().sum::<u128>() * u128::from(ONE_MILLION) / u128::from(self.amount);
         (weight == 0, (used as u64).checked_div(weight).unwrap_or(0), class.is_heavy())
     }
 
     /// Returns this replica's report about a class. `can` is the amount that the class can take here.
-    pub(crate) fn own_use(&self, class: ClassNo, can: u64, used: &[i64], now: Timestamp) -> Use {
+    pub(crate) fn own_use(&self, class: ClassNo, can: u64, used: &[i64], now: Timestamp) -> ClassUsage {
         let stake = self.classes.get(usize::from(class.0)).copied().unwrap_or_default();
         let used = used_here(&stake, class, used);
-        Use { used, asked: used.saturating_add(stake.refused), can, is_short: is_recent(stake.short_at, now) }
+        ClassUsage { used, asked: used.saturating_add(stake.rejected), can, is_short: is_recent(stake.short_at, now) }
     }
 
     /// Returns the known fleet-wide demand of a class.
@@ -320,40 +322,41 @@ impl Stakes {
     /// Returns a class's share of the window in units, and the percentage of it that is lent to other classes.
     pub(crate) fn stake(&self, class: ClassNo) -> (u64, u64) {
         let stake = self.classes.get(usize::from(class.heavy().0)).copied().unwrap_or_default();
-        let lendable = WHOLE.saturating_sub((stake.guaranteed * WHOLE).checked_div(stake.part).unwrap_or(0));
+        let lendable =
+            ONE_MILLION.saturating_sub((stake.guaranteed * ONE_MILLION).checked_div(stake.part).unwrap_or(0));
         let lent = stake.lent.min(lendable);
-        ((u128::from(self.amount) * u128::from(stake.part) / u128::from(WHOLE)) as u64, lent * 100 / WHOLE)
+        ((u128::from(self.amount) * u128::from(stake.part) / u128::from(ONE_MILLION)) as u64, lent * 100 / ONE_MILLION)
     }
 
     /// Records a transfer of rights that a peer requested for a class.
-    pub(crate) fn give(&mut self, peer: Actor, class: ClassNo, amount: u64) {
+    pub(crate) fn give(&mut self, peer: ReplicaIndex, class: ClassNo, amount: u64) {
         *self.handed.entry(peer).or_default().taken.entry(class).or_default() -= amount as i64;
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
             stake.moved += amount as i64;
         }
         if amount > 0 {
-            self.note_transfer(peer);
+            self.record_transfer(peer);
         }
     }
 
     /// Records that this leaving replica handed a peer `part` of its `whole` remaining rights. The same proportion of
     /// its share, and of each class's taken amount, moves with them.
-    pub(crate) fn hand_over(&mut self, peer: Actor, part: u64, whole: u64, used: &[i64]) {
+    pub(crate) fn hand_over(&mut self, peer: ReplicaIndex, part: u64, whole: u64, used: &[i64]) {
         let of = |amount: i64| (i128::from(amount) * i128::from(part) / i128::from(whole.max(1))) as i64;
         let share = of(self.share.max(0)) as u64;
-        let taken: Vec<i64> = (0..self.classes.len()).map(|place| of(self.taken(number(place), used))).collect();
+        let taken: Vec<i64> = (0..self.classes.len()).map(|index| of(self.taken(number(index), used))).collect();
         let handed = self.handed.entry(peer).or_default();
         handed.share += share;
         self.share -= share as i64;
-        for (place, taken) in taken.into_iter().enumerate() {
-            *handed.taken.entry(number(place)).or_default() += taken;
-            self.classes[place].moved -= taken;
+        for (index, taken) in taken.into_iter().enumerate() {
+            *handed.taken.entry(number(index)).or_default() += taken;
+            self.classes[index].moved -= taken;
         }
-        self.note_transfer(peer);
+        self.record_transfer(peer);
     }
 
     /// Returns the cumulative transfers to a peer.
-    pub(crate) fn handed_to(&self, peer: Actor) -> Handed {
+    pub(crate) fn handed_to(&self, peer: ReplicaIndex) -> ClassTransfer {
         self.handed.get(&peer).cloned().unwrap_or_default()
     }
 
@@ -376,16 +379,17 @@ impl Stakes {
 
     /// Returns whether another class is short of quota and has used less relative to its weight.
     fn comes_after_another(&self, class: ClassNo, used: &[i64], now: Timestamp) -> bool {
-        self.neediest(used, now).is_some_and(|first| first != class && self.turn(first, used) < self.turn(class, used))
+        self.neediest(used, now)
+            .is_some_and(|first| first != class && self.sort_key(first, used) < self.sort_key(class, used))
     }
 }
 
 /// Returns the class number for an index into `classes`.
-const fn number(place: usize) -> ClassNo {
-    ClassNo(place as u8)
+const fn number(index: usize) -> ClassNo {
+    ClassNo(index as u8)
 }
 
-fn used_here(stake: &Stake, class: ClassNo, used: &[i64]) -> u64 {
+fn used_here(stake: &ClassState, class: ClassNo, used: &[i64]) -> u64 {
     used.get(usize::from(class.0)).map_or(0, |used| (used - stake.before).max(0) as u64)
 }
 
@@ -410,10 +414,10 @@ mod tests {
         window().start().plus(Duration::from_secs(second))
     }
 
-    fn stakes(terms: &[(u32, u64)]) -> Stakes {
-        let both = |(weight, asked): &(u32, u64)| [*asked, 0].map(|asked| Term { weight: *weight, asked });
-        let terms: Vec<Term> = terms.iter().flat_map(both).collect();
-        let mut stakes = Stakes::begin(window(), LIMIT, LIMIT, &terms, &vec![0; terms.len()]);
+    fn stakes(terms: &[(u32, u64)]) -> ClassShares {
+        let both = |(weight, asked): &(u32, u64)| [*asked, 0].map(|asked| ClassDemand { weight: *weight, asked });
+        let terms: Vec<ClassDemand> = terms.iter().flat_map(both).collect();
+        let mut stakes = ClassShares::begin(window(), LIMIT, LIMIT, &terms, &vec![0; terms.len()]);
         stakes.age(&vec![0; terms.len()], at(0));
         stakes
     }
@@ -423,8 +427,8 @@ mod tests {
         used.iter().flat_map(|used| [*used, 0]).collect()
     }
 
-    fn kept(stakes: &Stakes, used: &[i64]) -> Vec<u64> {
-        (0..used.len()).map(|place| stakes.kept(ClassNo::at(place), &light(used))).collect()
+    fn kept(stakes: &ClassShares, used: &[i64]) -> Vec<u64> {
+        (0..used.len()).map(|index| stakes.reserved(ClassNo::from_index(index), &light(used))).collect()
     }
 
     #[test]
@@ -443,7 +447,7 @@ mod tests {
             stakes.age(&light(&[500 * second / 60, 0]), at(second as u64));
         }
         assert_eq!(kept(&stakes, &[250, 0]), [249, 250]);
-        assert_eq!(stakes.open_to(ClassNo::at(0), 750, &light(&[250, 0]), at(30)), 500);
+        assert_eq!(stakes.open_to(ClassNo::from_index(0), 750, &light(&[250, 0]), at(30)), 500);
         // A lent share is not returned, even if the class then speeds up.
         stakes.age(&light(&[250, 250]), at(31));
         assert_eq!(kept(&stakes, &[250, 250])[1], 0);
@@ -452,15 +456,15 @@ mod tests {
     #[test]
     fn unknown_class_shrinks_other_shares_but_gets_none() {
         let mut stakes = stakes(&[(1, 900), (1, 0)]);
-        stakes.note_asked(ClassNo::at(1), 50, true, at(10));
+        stakes.record_demand(ClassNo::from_index(1), 50, true, at(10));
         stakes.age(&light(&[167, 0]), at(10));
         assert_eq!(kept(&stakes, &[167, 0]), [500 - 167, 0]);
         // The second class is short of quota and has used less, so it gets the free quota.
-        assert_eq!(stakes.neediest(&light(&[167, 0]), at(10)), Some(ClassNo::at(1)));
-        assert_eq!(stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(10)), 333);
-        assert_eq!(stakes.open_to(ClassNo::at(1), 833, &light(&[167, 0]), at(10)), 500);
+        assert_eq!(stakes.neediest(&light(&[167, 0]), at(10)), Some(ClassNo::from_index(1)));
+        assert_eq!(stakes.open_to(ClassNo::from_index(0), 833, &light(&[167, 0]), at(10)), 333);
+        assert_eq!(stakes.open_to(ClassNo::from_index(1), 833, &light(&[167, 0]), at(10)), 500);
         assert_eq!(
-            stakes.open_to(ClassNo::at(0), 833, &light(&[167, 0]), at(11)),
+            stakes.open_to(ClassNo::from_index(0), 833, &light(&[167, 0]), at(11)),
             833,
             "the second class is no longer short of quota"
         );
@@ -477,10 +481,10 @@ mod tests {
     #[test]
     fn transfer_for_a_class_adds_to_its_local_share() {
         let mut stakes = stakes(&[(1, 900), (1, 900)]);
-        let handed = Handed { share: 0, taken: BTreeMap::from([(ClassNo::at(1), -100)]) };
-        stakes.hear(Actor(1), Said { version: 1, at: at(0), handed, ..Said::default() });
+        let handed = ClassTransfer { share: 0, taken: BTreeMap::from([(ClassNo::from_index(1), -100)]) };
+        stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(0), handed, ..PeerReport::default() });
         assert_eq!(kept(&stakes, &[0, 0]), [500, 600]);
-        stakes.give(Actor(1), ClassNo::at(1), 30);
+        stakes.give(ReplicaIndex(1), ClassNo::from_index(1), 30);
         assert_eq!(kept(&stakes, &[0, 0]), [500, 570]);
         // After the class has been idle for ten seconds, any class may spend the transferred rights.
         stakes.age(&light(&[0, 0]), at(10));
@@ -490,8 +494,11 @@ mod tests {
     #[test]
     fn leaving_replica_hands_off_its_class_shares() {
         let (mut leaver, mut heir) = (stakes(&[(1, 900), (1, 900)]), stakes(&[(1, 900), (1, 900)]));
-        leaver.hand_over(Actor(1), 800, 800, &light(&[200, 0]));
-        heir.hear(Actor(2), Said { version: 1, at: at(0), handed: leaver.handed_to(Actor(1)), ..Said::default() });
+        leaver.hand_over(ReplicaIndex(1), 800, 800, &light(&[200, 0]));
+        heir.receive(
+            ReplicaIndex(2),
+            PeerReport { version: 1, at: at(0), handed: leaver.handed_to(ReplicaIndex(1)), ..PeerReport::default() },
+        );
         assert_eq!(kept(&leaver, &[200, 0]), [0, 0]);
         assert_eq!(kept(&heir, &[0, 0]), [800, 1_000]);
     }
@@ -508,35 +515,35 @@ mod tests {
             let mut used = vec![0_i64; 2 * terms.len()];
             let (mut left, mut now, mut had, mut version) = (LIMIT, at(0), BTreeMap::<ClassNo, i64>::new(), 0);
             for (step, class, amount, ms) in steps {
-                let place = class % used.len();
-                let class = number(place);
+                let index = class % used.len();
+                let class = number(index);
                 match step {
                     0 | 1 => {
                         let taken = amount.min(stakes.open_to(class, left, &used, now));
                         left -= taken;
                         match step {
-                            0 => used[place] += taken as i64,
-                            _ => stakes.give(Actor(1), class, taken),
+                            0 => used[index] += taken as i64,
+                            _ => stakes.give(ReplicaIndex(1), class, taken),
                         }
                     }
                     2 => {
-                        let back = (amount as i64).min(used[place]);
-                        used[place] -= back;
+                        let back = (amount as i64).min(used[index]);
+                        used[index] -= back;
                         left += back as u64;
                     }
                     3 => {
                         *had.entry(class).or_default() -= amount as i64;
                         left += amount;
                         version += 1;
-                        let handed = Handed { share: 0, taken: had.clone() };
-                        stakes.hear(Actor(2), Said { version, at: now, handed, ..Said::default() });
+                        let handed = ClassTransfer { share: 0, taken: had.clone() };
+                        stakes.receive(ReplicaIndex(2), PeerReport { version, at: now, handed, ..PeerReport::default() });
                     }
                     _ => {
                         now = now.plus(Duration::from_millis(ms)).min(window().end());
                         stakes.age(&used, now);
                     }
                 }
-                let kept: u64 = (0..used.len()).map(|place| stakes.kept(number(place), &used)).sum();
+                let kept: u64 = (0..used.len()).map(|index| stakes.reserved(number(index), &used)).sum();
                 prop_assert!(kept <= left, "{kept} of {left}: {stakes:?}");
             }
         }

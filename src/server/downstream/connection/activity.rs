@@ -16,11 +16,11 @@ use crate::config::Bounds;
 pub(super) const HTTP2: &[u8] = b"PRI";
 
 /// Length of the HTTP/2 connection start: the preface plus the header of the SETTINGS frame that must follow it.
-const HTTP2_BEGUN: usize = 24 + 9;
+const HTTP2_START_LEN: usize = 24 + 9;
 
 /// A connection's activity. Updated on every read and write, and checked by the task that enforces timeouts.
 #[derive(Debug)]
-pub(super) struct Pulse {
+pub(super) struct Activity {
     accepted: Instant,
     in_flight: AtomicU32,
     /// [`FRESH`], [`READING`] or [`QUIET`]. Only meaningful while no request is in flight.
@@ -33,9 +33,9 @@ pub(super) struct Pulse {
     stalled_ms: AtomicU64,
     pub(super) http2: AtomicBool,
     /// Number of bytes of the HTTP/2 connection start received so far.
-    begun: AtomicUsize,
+    http2_start_bytes: AtomicUsize,
     /// Set when the request headers timed out, so that the caller is sent a 408.
-    pub(super) late: AtomicBool,
+    pub(super) header_timed_out: AtomicBool,
 }
 
 /// No bytes have been received yet.
@@ -51,14 +51,14 @@ pub(super) enum Verdict {
     /// Keep the connection open, and check again after this time.
     Wait(Duration),
     /// Send a 408 and close: the request headers did not arrive in time.
-    Late,
+    HeaderTimeout,
     /// Close: the connection has been idle for too long.
-    Quiet,
+    Idle,
     /// Close: the caller is not reading its responses.
-    Unread,
+    WriteTimeout,
 }
 
-impl Pulse {
+impl Activity {
     pub(super) fn new() -> Self {
         Self {
             accepted: Instant::now(),
@@ -68,8 +68,8 @@ impl Pulse {
             wrote_ms: AtomicU64::new(0),
             stalled_ms: AtomicU64::new(0),
             http2: AtomicBool::new(false),
-            begun: AtomicUsize::new(0),
-            late: AtomicBool::new(false),
+            http2_start_bytes: AtomicUsize::new(0),
+            header_timed_out: AtomicBool::new(false),
         }
     }
 
@@ -95,7 +95,7 @@ impl Pulse {
         let stalled = self.stalled_ms.load(Ordering::Relaxed);
         if stalled != 0 {
             return match left(stalled - 1, bounds.unread) {
-                Duration::ZERO => Verdict::Unread,
+                Duration::ZERO => Verdict::WriteTimeout,
                 left => Verdict::Wait(left.min(bounds.header)),
             };
         }
@@ -108,11 +108,11 @@ impl Pulse {
         let wrote = since.max(self.wrote_ms.load(Ordering::Relaxed));
         let (since, within, verdict) = match (self.state.load(Ordering::Relaxed), self.http2.load(Ordering::Relaxed)) {
             // HTTP/2 cannot send a 408 before the connection preface is complete, so just close.
-            (FRESH, _) | (READING, true) => (since, bounds.header, Verdict::Quiet),
-            (READING, false) => (since, bounds.header, Verdict::Late),
+            (FRESH, _) | (READING, true) => (since, bounds.header, Verdict::Idle),
+            (READING, false) => (since, bounds.header, Verdict::HeaderTimeout),
             // On HTTP/2 a write between requests may be a keep-alive ping, so writes do not reset the idle timer.
-            (_, true) => (since, bounds.idle, Verdict::Quiet),
-            (_, false) => (wrote, bounds.idle, Verdict::Quiet),
+            (_, true) => (since, bounds.idle, Verdict::Idle),
+            (_, false) => (wrote, bounds.idle, Verdict::Idle),
         };
         match left(since, within) {
             Duration::ZERO => verdict,
@@ -121,14 +121,14 @@ impl Pulse {
     }
 
     /// Records bytes received while no request was in flight.
-    pub(super) fn heard(&self, bytes: &[u8]) {
+    pub(super) fn record_read(&self, bytes: &[u8]) {
         match self.state.load(Ordering::Relaxed) {
             FRESH => {
                 self.http2.store(bytes.starts_with(HTTP2), Ordering::Relaxed);
                 // These bytes were read ahead and will be reported again, so they do not count yet.
                 self.state.store(READING, Ordering::Relaxed);
             }
-            READING => self.heard_http2(bytes),
+            READING => self.record_http2_start(bytes),
             // HTTP/1 only. On HTTP/2 these bytes may be a keep-alive ping rather than a new request.
             QUIET if !self.http2.load(Ordering::Relaxed) => {
                 self.since_ms.store(self.now_ms(), Ordering::Relaxed);
@@ -140,9 +140,9 @@ impl Pulse {
 
     /// Counts the bytes of the HTTP/2 connection start. Once it is complete, the idle timeout applies instead of the
     /// header timeout.
-    fn heard_http2(&self, bytes: &[u8]) {
-        let begun = self.begun.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
-        if self.http2.load(Ordering::Relaxed) && begun >= HTTP2_BEGUN {
+    fn record_http2_start(&self, bytes: &[u8]) {
+        let begun = self.http2_start_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
+        if self.http2.load(Ordering::Relaxed) && begun >= HTTP2_START_LEN {
             self.since_ms.store(self.now_ms(), Ordering::Relaxed);
             self.state.store(QUIET, Ordering::Relaxed);
         }
@@ -165,20 +165,20 @@ impl Pulse {
 }
 
 /// Guard that counts a request as in flight from its headers to the end of its response.
-pub(super) struct InFlight(Arc<Pulse>);
+pub(super) struct InFlight(Arc<Activity>);
 
 impl InFlight {
-    pub(super) fn new(pulse: &Arc<Pulse>) -> Self {
-        pulse.in_flight.fetch_add(1, Ordering::AcqRel);
-        Self(pulse.clone())
+    pub(super) fn new(activity: &Arc<Activity>) -> Self {
+        activity.in_flight.fetch_add(1, Ordering::AcqRel);
+        Self(activity.clone())
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let pulse = &self.0;
-        pulse.since_ms.store(pulse.now_ms(), Ordering::Relaxed);
-        pulse.state.store(QUIET, Ordering::Relaxed);
-        pulse.in_flight.fetch_sub(1, Ordering::AcqRel);
+        let activity = &self.0;
+        activity.since_ms.store(activity.now_ms(), Ordering::Relaxed);
+        activity.state.store(QUIET, Ordering::Relaxed);
+        activity.in_flight.fetch_sub(1, Ordering::AcqRel);
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn deadline(age: ConnectionAge) -> Option<Instant> {
 /// one.
 pub(super) fn limit(verdict: Verdict, deadline: Option<Instant>) -> Verdict {
     match (verdict, deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))) {
-        (Verdict::Wait(_), Some(Duration::ZERO)) => Verdict::Quiet,
+        (Verdict::Wait(_), Some(Duration::ZERO)) => Verdict::Idle,
         (Verdict::Wait(again), Some(left)) => Verdict::Wait(again.min(left)),
         (verdict, _) => verdict,
     }

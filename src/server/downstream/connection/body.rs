@@ -29,58 +29,58 @@ impl fmt::Display for SlowSender {
 impl std::error::Error for SlowSender {}
 
 /// A request body with a total timeout and an idle timeout.
-pub(super) struct Arriving {
+pub(super) struct TimedRequestBody {
     body: Incoming,
     /// Time limit for the whole body.
-    whole: Duration,
+    total_timeout: Duration,
     /// Time limit between two chunks.
-    pause: Duration,
+    idle_timeout: Duration,
     /// Whether a poll has returned `Pending` yet. hyper reads the body only after such a poll.
-    is_asked_for: bool,
+    was_polled: bool,
     /// The timers. `None` until the proxy first has to wait for the body.
-    waiting: Option<Waiting>,
+    timers: Option<Timers>,
 }
 
-impl Arriving {
-    pub(super) fn new(body: Incoming, whole: Duration, pause: Duration) -> Self {
-        Self { body, whole, pause, is_asked_for: false, waiting: None }
+impl TimedRequestBody {
+    pub(super) fn new(body: Incoming, total_timeout: Duration, idle_timeout: Duration) -> Self {
+        Self { body, total_timeout, idle_timeout, was_polled: false, timers: None }
     }
 }
 
-struct Waiting {
+struct Timers {
     /// Deadline for the whole body.
-    ends: Instant,
-    silence: Pin<Box<Sleep>>,
+    deadline: Instant,
+    idle_timer: Pin<Box<Sleep>>,
     /// Whether a chunk has arrived since `idle_timer` was last reset.
-    came: bool,
+    got_chunk: bool,
 }
 
-impl http_body::Body for Arriving {
+impl http_body::Body for TimedRequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
-            if let Some(waiting) = &mut this.waiting {
-                waiting.came = true;
+            if let Some(timers) = &mut this.timers {
+                timers.got_chunk = true;
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(BoxError::from)));
         }
-        if !std::mem::replace(&mut this.is_asked_for, true) {
+        if !std::mem::replace(&mut this.was_polled, true) {
             // Most bodies arrive together with their headers, so polling once more is cheaper than setting a timer.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let waiting = this.waiting.get_or_insert_with(|| {
-            let ends = Instant::now() + this.whole;
-            Waiting { ends, silence: Box::pin(tokio::time::sleep_until(ends)), came: true }
+        let timers = this.timers.get_or_insert_with(|| {
+            let deadline = Instant::now() + this.total_timeout;
+            Timers { deadline, idle_timer: Box::pin(tokio::time::sleep_until(deadline)), got_chunk: true }
         });
-        if waiting.came {
-            waiting.silence.as_mut().reset(waiting.ends.min(Instant::now() + this.pause));
-            waiting.came = false;
+        if timers.got_chunk {
+            timers.idle_timer.as_mut().reset(timers.deadline.min(Instant::now() + this.idle_timeout));
+            timers.got_chunk = false;
         }
-        ready!(waiting.silence.as_mut().poll(cx));
+        ready!(timers.idle_timer.as_mut().poll(cx));
         Poll::Ready(Some(Err(SlowSender.into())))
     }
 
@@ -94,20 +94,20 @@ impl http_body::Body for Arriving {
 }
 
 /// A response body that keeps its request counted as in flight until it is dropped.
-pub(super) struct Answering {
+pub(super) struct TrackedResponseBody {
     body: Body,
     /// The body's error, delayed until the preceding chunks have been written.
     broken: Option<(Grace, axum::Error)>,
     _in_flight: InFlight,
 }
 
-impl Answering {
+impl TrackedResponseBody {
     pub(super) fn new(body: Body, in_flight: InFlight) -> Self {
         Self { body, broken: None, _in_flight: in_flight }
     }
 }
 
-impl http_body::Body for Answering {
+impl http_body::Body for TrackedResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -10,60 +10,61 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::activity::{HTTP2, Pulse};
+use super::activity::{Activity, HTTP2};
 use super::grace::Grace;
 
 /// The response sent when request headers time out. The path that would identify the caller's API is not known yet, so
 /// it uses OpenAI's error format, which most callers understand.
-const LATE: &[u8] = b"HTTP/1.1 408 Request Timeout\r\ncontent-type: application/json\r\ncontent-length: 139\r\n\
+const HEADER_TIMEOUT_RESPONSE: &[u8] =
+    b"HTTP/1.1 408 Request Timeout\r\ncontent-type: application/json\r\ncontent-length: 139\r\n\
 connection: close\r\n\r\n{\"error\":{\"message\":\"The request headers were not received in time.\",\
 \"type\":\"invalid_request_error\",\"param\":null,\"code\":\"request_timeout\"}}";
 
 /// A socket that reports its reads and writes to a [`Activity`].
-pub(super) struct Watched<I> {
+pub(super) struct TrackedIo<I> {
     io: I,
-    pulse: Arc<Pulse>,
-    ahead: Ahead,
+    activity: Arc<Activity>,
+    ahead: ReadAhead,
     /// Set if the caller half-closed the connection during a request. It may still read the response, as `nc` does.
     closed: Option<Grace>,
 }
 
 /// The first bytes of a connection, read ahead to detect the HTTP version and not yet passed to hyper.
 #[derive(Default)]
-struct Ahead {
+struct ReadAhead {
     bytes: [u8; HTTP2.len()],
     len: usize,
 }
 
-impl<I> Watched<I> {
-    pub(super) fn new(io: I, pulse: Arc<Pulse>) -> Self {
-        Self { io, pulse, ahead: Ahead::default(), closed: None }
+impl<I> TrackedIo<I> {
+    pub(super) fn new(io: I, activity: Arc<Activity>) -> Self {
+        Self { io, activity, ahead: ReadAhead::default(), closed: None }
     }
 
     /// Returns the bytes that were read ahead.
-    pub(super) fn came(&self) -> &[u8] {
+    pub(super) fn read_ahead(&self) -> &[u8] {
         &self.ahead.bytes[..self.ahead.len]
     }
 }
 
-impl<I: AsyncRead + Unpin> Watched<I> {
+impl<I: AsyncRead + Unpin> TrackedIo<I> {
     /// Reads just enough bytes to distinguish HTTP/2 from HTTP/1, or until EOF.
     ///
     /// hyper can do this itself, but it keeps these bytes in a second buffer, which doubles the memory of every
     /// connection.
-    pub(super) async fn begins(&mut self) -> io::Result<()> {
-        let Ahead { bytes, len } = &mut self.ahead;
+    pub(super) async fn detect_version(&mut self) -> io::Result<()> {
+        let ReadAhead { bytes, len } = &mut self.ahead;
         while HTTP2.starts_with(&bytes[..*len]) && *len < HTTP2.len() {
             match self.io.read(&mut bytes[*len..]).await? {
                 0 => break,
-                came => *len += came,
+                count => *len += count,
             }
         }
         Ok(())
     }
 }
 
-impl Ahead {
+impl ReadAhead {
     /// Moves as many bytes as fit into `buf`, and returns whether any were moved.
     fn pass(&mut self, buf: &mut ReadBuf<'_>) -> bool {
         let passed = self.len.min(buf.remaining());
@@ -77,12 +78,12 @@ impl Ahead {
     }
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<I> {
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for TrackedIo<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.pulse.late.load(Ordering::Relaxed) {
+        if this.activity.header_timed_out.load(Ordering::Relaxed) {
             // No response is in flight, so this write cannot corrupt one.
-            let _ = Pin::new(&mut this.io).poll_write(cx, LATE);
+            let _ = Pin::new(&mut this.io).poll_write(cx, HEADER_TIMEOUT_RESPONSE);
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let before = buf.filled().len();
@@ -94,21 +95,21 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Watched<I> {
             Poll::Pending if passed => {}
             read => ready!(read)?,
         }
-        let came = &buf.filled()[before..];
-        if came.is_empty() && buf.remaining() > 0 && !this.pulse.is_idle() {
+        let received = &buf.filled()[before..];
+        if received.is_empty() && buf.remaining() > 0 && !this.activity.is_idle() {
             return this.closed.insert(Grace::start()).poll(cx).map(Ok);
         }
-        if !came.is_empty() && this.pulse.is_idle() {
-            this.pulse.heard(came);
+        if !received.is_empty() && this.activity.is_idle() {
+            this.activity.record_read(received);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Watched<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for TrackedIo<I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.pulse.wrote(&written);
+        self.activity.wrote(&written);
         written
     }
 
@@ -118,7 +119,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Watched<I> {
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write_vectored(cx, bytes);
-        self.pulse.wrote(&written);
+        self.activity.wrote(&written);
         written
     }
 

@@ -34,10 +34,10 @@ use tokio::time::Instant;
 pub(in crate::server) use self::body::SlowSender;
 pub(in crate::server) use self::service::Endpoints;
 
-use self::activity::{InFlight, Pulse, Verdict};
-use self::body::{Answering, Arriving};
-use self::io::Watched;
-use self::service::Answer;
+use self::activity::{Activity, InFlight, Verdict};
+use self::body::{TimedRequestBody, TrackedResponseBody};
+use self::io::TrackedIo;
+use self::service::ResponseFuture;
 use super::socket::Stream;
 use super::tls::Tls;
 use super::workers::{Thread, Threads};
@@ -46,25 +46,25 @@ use crate::config::envoy::ConnectionAge;
 use crate::telemetry::Telemetry;
 
 /// Interval and timeout of HTTP/2 keep-alive pings.
-const ALIVE_EVERY: Duration = Duration::from_secs(30);
-const ALIVE_WITHIN: Duration = Duration::from_secs(20);
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a connection with no request in flight may stay open after its graceful shutdown begins.
-const UNASKED: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// The smallest buffer that hyper accepts.
-const LEAST_BUFFER: usize = 8 << 10;
+const MIN_BUFFER: usize = 8 << 10;
 
 /// Bytes buffered per HTTP/2 response when the caller is not reading.
 const SEND_BUFFER: usize = 64 << 10;
 
 /// Number of headers that hyper parses without allocating. With a higher limit it allocates 64 bytes per header on
 /// every request, which costs time and fragments the heap around idle streams.
-const LINES_ON_STACK: usize = 100;
+const HEADERS_ON_STACK: usize = 100;
 
 /// Settings for the connections of one port.
 #[derive(Clone, Debug)]
-pub(in crate::server) struct Door {
+pub(in crate::server) struct ListenerConfig {
     /// `None` for plain HTTP.
     pub(in crate::server) tls: Option<Arc<Tls>>,
     pub(in crate::server) bounds: Bounds,
@@ -73,7 +73,7 @@ pub(in crate::server) struct Door {
     pub(in crate::server) max_age: Option<ConnectionAge>,
 }
 
-impl Door {
+impl ListenerConfig {
     /// Returns settings without worker threads or a maximum connection age.
     pub(in crate::server) fn new(tls: Option<Arc<Tls>>, bounds: Bounds, telemetry: Arc<Telemetry>) -> Self {
         Self { tls, bounds, telemetry, threads: Threads::default(), max_age: None }
@@ -86,81 +86,84 @@ pub(in crate::server) fn serve(
     io: impl Stream,
     from: SocketAddr,
     endpoints: Endpoints,
-    door: Arc<Door>,
+    config: Arc<ListenerConfig>,
     stop: watch::Receiver<bool>,
 ) {
-    let thread = door.threads.least_busy();
+    let thread = config.threads.least_busy();
     // Enter the worker's runtime, so that the socket is registered and the task is spawned there.
-    let _there = thread.as_ref().map(|thread| thread.runtime.enter());
+    let _runtime_guard = thread.as_ref().map(|thread| thread.runtime.enter());
     let io = match if thread.is_some() { io.moved_here() } else { Ok(io) } {
         Ok(io) => io,
         Err(error) => return tracing::debug!(%from, %error, "failed to move the connection to a worker thread"),
     };
     // Separate task types for plain and TLS connections: a combined future would make every idle connection larger.
-    match door.tls.clone() {
-        None => connections.spawn(holding(thread.clone(), move || converse(io, from, endpoints, door, stop))),
-        Some(tls) => connections.spawn(holding(thread.clone(), move || secured(io, from, endpoints, tls, door, stop))),
+    match config.tls.clone() {
+        None => connections.spawn(run_on_thread(thread.clone(), move || serve_http(io, from, endpoints, config, stop))),
+        Some(tls) => {
+            connections.spawn(run_on_thread(thread.clone(), move || serve_tls(io, from, endpoints, tls, config, stop)))
+        }
     };
 }
 
 /// Runs a connection while holding `_thread`, which counts it towards that thread's load. The future is created here
 /// because passing it as an argument would store it twice.
-async fn holding<F: Future<Output = ()>>(_thread: Option<Arc<Thread>>, connection: impl FnOnce() -> F) {
+async fn run_on_thread<F: Future<Output = ()>>(_thread: Option<Arc<Thread>>, connection: impl FnOnce() -> F) {
     connection().await;
 }
 
-async fn secured(
+async fn serve_tls(
     io: impl Stream,
     from: SocketAddr,
     endpoints: Endpoints,
     tls: Arc<Tls>,
-    door: Arc<Door>,
+    config: Arc<ListenerConfig>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let handshake = tokio::time::timeout(door.bounds.handshake, tls.accept(io));
+    let handshake = tokio::time::timeout(config.bounds.handshake, tls.accept(io));
     let accepted = tokio::select! {
         biased;
         () = stopped(&mut stop) => return,
         accepted = handshake => accepted,
     };
     match accepted {
-        Ok(Ok(io)) => converse(io, from, endpoints, door, stop).await,
+        Ok(Ok(io)) => serve_http(io, from, endpoints, config, stop).await,
         Ok(Err(error)) => tracing::debug!(%from, %error, "TLS handshake failed"),
         Err(_) => tracing::debug!(%from, "TLS handshake timed out"),
     }
 }
 
 /// Serves HTTP/1 or HTTP/2 on a connection until it closes.
-pub(in crate::server) async fn converse<I>(
+pub(in crate::server) async fn serve_http<I>(
     io: I,
     from: SocketAddr,
     endpoints: Endpoints,
-    door: Arc<Door>,
+    config: Arc<ListenerConfig>,
     mut stop: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let bounds = &door.bounds;
-    let pulse = Arc::new(Pulse::new());
-    let Some(io) = begun(io, &pulse, bounds.header, &mut stop).await else { return };
-    let asked = pulse.clone();
-    let whole = bounds.body;
-    let pause = bounds.body_idle;
+    let bounds = &config.bounds;
+    let activity = Arc::new(Activity::new());
+    let Some(io) = detect_version(io, &activity, bounds.header, &mut stop).await else { return };
+    let service_activity = activity.clone();
+    let total_timeout = bounds.body;
+    let idle_timeout = bounds.body_idle;
     let service = service_fn(move |request: Request<Incoming>| {
-        let in_flight = InFlight::new(&asked);
-        let answer = endpoints.answer(request.map(|body| Body::new(Arriving::new(body, whole, pause))), from);
-        counted(answer, in_flight)
+        let in_flight = InFlight::new(&service_activity);
+        let response = endpoints
+            .call(request.map(|body| Body::new(TimedRequestBody::new(body, total_timeout, idle_timeout))), from);
+        track_in_flight(response, in_flight)
     });
     let io = TokioIo::new(io);
     // Errors are ignored: they only mean that the caller disconnected or did not send valid HTTP.
-    if pulse.http2.load(Ordering::Relaxed) {
+    if activity.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));
-        let _ = attend(connection.as_mut(), &pulse, &door, stop).await;
+        let _ = drive(connection.as_mut(), &activity, &config, stop).await;
         return;
     }
     let connection = pin!(http1(bounds).serve_connection(io, service));
-    if attend(connection, &pulse, &door, stop).await.is_err_and(|error| error.is_parse_too_large()) {
-        door.telemetry.turned_away("headers");
+    if drive(connection, &activity, &config, stop).await.is_err_and(|error| error.is_parse_too_large()) {
+        config.telemetry.turned_away("headers");
     }
 }
 
@@ -169,30 +172,30 @@ pub(in crate::server) async fn converse<I>(
     clippy::manual_async_fn,
     reason = "the compiler cannot prove an `async fn` to be `Send` inside hyper's connection"
 )]
-fn counted(
-    answer: Answer,
+fn track_in_flight(
+    response: ResponseFuture,
     in_flight: InFlight,
-) -> impl Future<Output = Result<Response<Answering>, Infallible>> + Send {
-    async { Ok(answer.await.map(|body| Answering::new(body, in_flight))) }
+) -> impl Future<Output = Result<Response<TrackedResponseBody>, Infallible>> + Send {
+    async { Ok(response.await.map(|body| TrackedResponseBody::new(body, in_flight))) }
 }
 
 /// Reads ahead to detect the HTTP version and returns the connection, or `None` if the pod shuts down first.
-async fn begun<I: AsyncRead + Unpin>(
+async fn detect_version<I: AsyncRead + Unpin>(
     io: I,
-    pulse: &Arc<Pulse>,
+    activity: &Arc<Activity>,
     within: Duration,
     stop: &mut watch::Receiver<bool>,
-) -> Option<Watched<I>> {
-    let mut io = Watched::new(io, pulse.clone());
+) -> Option<TrackedIo<I>> {
+    let mut io = TrackedIo::new(io, activity.clone());
     // Ignore a timeout here: the timeout checks close idle connections later.
-    let begins = tokio::time::timeout(within, io.begins());
+    let begins = tokio::time::timeout(within, io.detect_version());
     tokio::select! {
         biased;
         () = stopped(stop) => return None,
         _ = begins => {}
     }
-    if !io.came().is_empty() {
-        pulse.heard(io.came());
+    if !io.read_ahead().is_empty() {
+        activity.record_read(io.read_ahead());
     }
     Some(io)
 }
@@ -200,33 +203,35 @@ async fn begun<I: AsyncRead + Unpin>(
 /// Drives a connection until it closes, exceeds a timeout, or the pod shuts down.
 ///
 /// The connection is passed by reference, because by value it would be stored in both this future and the calling one.
-async fn attend<C: GracefulConnection>(
+async fn drive<C: GracefulConnection>(
     mut connection: Pin<&mut C>,
-    pulse: &Pulse,
-    door: &Door,
+    activity: &Activity,
+    config: &ListenerConfig,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), C::Error> {
     // When the graceful shutdown began.
     let mut ending: Option<Instant> = None;
-    let deadline = door.max_age.and_then(age::deadline);
+    let deadline = config.max_age.and_then(age::deadline);
     loop {
-        let again = match (age::limit(pulse.verdict(&door.bounds), deadline), ending) {
-            (Verdict::Unread, _) => return Ok(()),
-            (Verdict::Late, _) => {
-                pulse.late.store(true, Ordering::Relaxed);
-                let _ = tokio::time::timeout(UNASKED, connection).await;
+        let again = match (age::limit(activity.verdict(&config.bounds), deadline), ending) {
+            (Verdict::WriteTimeout, _) => return Ok(()),
+            (Verdict::HeaderTimeout, _) => {
+                activity.header_timed_out.store(true, Ordering::Relaxed);
+                let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
                 return Ok(());
             }
-            (Verdict::Quiet, None) => {
+            (Verdict::Idle, None) => {
                 // Shut down gracefully (GOAWAY on HTTP/2), because a request may already be on its way.
                 ending = Some(Instant::now());
                 connection.as_mut().graceful_shutdown();
-                UNASKED
+                SHUTDOWN_GRACE
             }
-            (_, Some(since)) if since.elapsed() >= UNASKED && pulse.is_quiet_for(UNASKED) => return Ok(()),
-            (_, Some(since)) => match door.max_age.and_then(|age| age.grace) {
+            (_, Some(since)) if since.elapsed() >= SHUTDOWN_GRACE && activity.is_quiet_for(SHUTDOWN_GRACE) => {
+                return Ok(());
+            }
+            (_, Some(since)) => match config.max_age.and_then(|age| age.grace) {
                 Some(grace) if since.elapsed() >= grace => return Ok(()),
-                _ => UNASKED,
+                _ => SHUTDOWN_GRACE,
             },
             (Verdict::Wait(again), None) => again,
         };
@@ -250,32 +255,32 @@ pub(in crate::server) async fn stopped(stop: &mut watch::Receiver<bool>) {
 
 /// Returns hyper's limit on header bytes. It is twice the configured limit, so that slightly oversized headers get an
 /// error response instead of a closed connection.
-fn head_bytes(bounds: &Bounds) -> usize {
+fn max_header_bytes(bounds: &Bounds) -> usize {
     bounds.header_bytes.saturating_mul(2)
 }
 
 /// Returns hyper's limit on the header count: twice the configured limit, as in [`max_header_bytes`], as far as that
 /// needs no allocation.
-fn head_lines(bounds: &Bounds) -> usize {
-    bounds.headers.saturating_mul(2).min(LINES_ON_STACK).max(bounds.headers)
+fn max_header_count(bounds: &Bounds) -> usize {
+    bounds.headers.saturating_mul(2).min(HEADERS_ON_STACK).max(bounds.headers)
 }
 
 fn http1(bounds: &Bounds) -> http1::Builder {
     let mut server = http1::Builder::new();
     // `Activity` enforces this timeout, because hyper's timer cannot distinguish an idle connection from slow headers.
     server.header_read_timeout(None);
-    if head_lines(bounds) != LINES_ON_STACK {
+    if max_header_count(bounds) != HEADERS_ON_STACK {
         // Only set when needed: setting even the default value makes hyper copy 6 kB per request.
-        server.max_headers(head_lines(bounds));
+        server.max_headers(max_header_count(bounds));
     }
-    server.max_buf_size(head_bytes(bounds).max(LEAST_BUFFER));
+    server.max_buf_size(max_header_bytes(bounds).max(MIN_BUFFER));
     server
 }
 
 fn http2(bounds: &Bounds) -> http2::Builder<TokioExecutor> {
     let mut server = http2::Builder::new(TokioExecutor::new());
-    server.timer(TokioTimer::new()).keep_alive_interval(ALIVE_EVERY).keep_alive_timeout(ALIVE_WITHIN);
+    server.timer(TokioTimer::new()).keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
     server.max_concurrent_streams(bounds.streams).max_send_buf_size(SEND_BUFFER);
-    server.max_header_list_size(u32::try_from(head_bytes(bounds)).unwrap_or(u32::MAX));
+    server.max_header_list_size(u32::try_from(max_header_bytes(bounds)).unwrap_or(u32::MAX));
     server
 }

@@ -25,7 +25,7 @@ async fn unreachable_upstream_is_probed_with_backoff() {
     let health = Health::default();
     health.unreachable();
     health.unreachable();
-    let mut wait = FIRST;
+    let mut wait = INITIAL_PROBE_DELAY;
     for seconds in [2, 4, 8, 16, 30, 30] {
         assert_eq!(health.enter(1), Unreachable(wait));
         advance(wait).await;
@@ -37,7 +37,7 @@ async fn unreachable_upstream_is_probed_with_backoff() {
     health.responded();
     assert_eq!([health.enter(1), health.enter(2)], [Available; 2]);
     health.unreachable();
-    assert_eq!(health.enter(2), Unreachable(FIRST));
+    assert_eq!(health.enter(2), Unreachable(INITIAL_PROBE_DELAY));
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn one_callers_failures_affect_only_that_caller() {
         fail(&health, rule, &[1; 100]);
         succeed(&health, BYSTANDER);
         assert_eq!([health.enter(1), health.enter(BYSTANDER)], [Cooldown, Available]);
-        advance(rule.cooldown.unwrap_or(FIRST)).await;
+        advance(rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY)).await;
         assert_eq!([health.enter(1), health.enter(1)], [Available, Cooldown]);
         succeed(&health, 1);
         assert_eq!([health.enter(1), health.enter(1)], [Available; 2]);
@@ -59,8 +59,8 @@ async fn one_callers_failures_affect_only_that_caller() {
 #[tokio::test(start_paused = true)]
 async fn two_failing_callers_open_the_shared_breaker() {
     for (rule, callers, length) in [
-        (DEFAULT, &[1, 2, 1][..], FIRST),
-        (DEFAULT, &[1, 2, 3], FIRST),
+        (DEFAULT, &[1, 2, 1][..], INITIAL_PROBE_DELAY),
+        (DEFAULT, &[1, 2, 3], INITIAL_PROBE_DELAY),
         (allowing(0), &[1, 2], HOUR),
         (allowing(1), &[1, 2], HOUR),
         (allowing(3), &[1, 1, 2, 2], HOUR),
@@ -69,9 +69,9 @@ async fn two_failing_callers_open_the_shared_breaker() {
         fail(&health, rule, earlier);
         assert_eq!(health.availability(BYSTANDER), Available, "{callers:?}");
         fail(&health, rule, &[*last]);
-        advance(length - FIRST / 2).await;
+        advance(length - INITIAL_PROBE_DELAY / 2).await;
         assert_eq!(health.enter(BYSTANDER), Cooldown, "{callers:?}");
-        advance(FIRST / 2).await;
+        advance(INITIAL_PROBE_DELAY / 2).await;
         assert_eq!([health.enter(BYSTANDER), health.enter(BYSTANDER)], [Available, Cooldown], "{callers:?}");
     }
 }
@@ -106,11 +106,11 @@ async fn single_failure_of_second_caller_opens_breaker_briefly() {
         fail(&health, rule, &[1; 50]);
         fail(&health, rule, &[2, 1, 1]);
         assert_eq!(health.availability(BYSTANDER), Cooldown);
-        advance(FIRST).await;
+        advance(INITIAL_PROBE_DELAY).await;
         assert_eq!(health.enter(3), Available);
         if probe_fails {
             fail(&health, rule, &[3]);
-            advance(HOUR - FIRST).await;
+            advance(HOUR - INITIAL_PROBE_DELAY).await;
         } else {
             succeed(&health, 3);
         }
@@ -122,7 +122,7 @@ async fn single_failure_of_second_caller_opens_breaker_briefly() {
 async fn a_failing_caller_does_not_take_the_shared_probe() {
     let health = Health::default();
     fail(&health, DEFAULT, &[1, 1, 1, 2]);
-    advance(FIRST).await;
+    advance(INITIAL_PROBE_DELAY).await;
     assert_eq!(health.enter(1), Available);
     fail(&health, DEFAULT, &[1]);
     assert_eq!(health.enter(BYSTANDER), Available);

@@ -15,11 +15,11 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::sync::mpsc;
 
-use super::net::Dial;
+use super::net::Connector;
 
 /// A request to be sent.
 #[derive(Debug)]
-pub(super) struct Ask {
+pub(super) struct ClientRequest {
     pub(super) number: u64,
     pub(super) to: SocketAddr,
     pub(super) body: String,
@@ -32,23 +32,23 @@ pub(super) struct Ask {
 
 /// The outcome of a request, as its client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum ClientOutcome {
     /// A complete response with this status.
-    Whole(u16),
+    Complete(u16),
     /// A response with this status whose body was cut off.
     Broken(u16),
     /// The connection failed or closed without a response.
-    Nothing,
+    NoResponse,
     /// The client hung up before the response ended.
     HungUp,
 }
 
 /// Outcomes that the simulator has not collected yet, with their request numbers.
-pub(super) type Told = Rc<RefCell<Vec<(u64, Heard)>>>;
+pub(super) type Outcomes = Rc<RefCell<Vec<(u64, ClientOutcome)>>>;
 
 /// Sends every request received on the channel and records its outcome.
-pub(super) async fn run(mut asks: mpsc::UnboundedReceiver<Ask>, told: Told) -> turmoil::Result {
-    let dial = Dial { within: Duration::from_secs(1), delay: Duration::ZERO, canary: None };
+pub(super) async fn run(mut requests: mpsc::UnboundedReceiver<ClientRequest>, outcomes: Outcomes) -> turmoil::Result {
+    let dial = Connector { timeout: Duration::from_secs(1), delay: Duration::ZERO, canary: None };
     let client = |idle: usize| {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_max_idle_per_host(idle);
@@ -56,36 +56,36 @@ pub(super) async fn run(mut asks: mpsc::UnboundedReceiver<Ask>, told: Told) -> t
         builder.retry_canceled_requests(false).build::<_, Full<Bytes>>(dial)
     };
     let (keeps, fresh) = (client(64), client(0));
-    while let Some(ask) = asks.recv().await {
+    while let Some(ask) = requests.recv().await {
         let client = if ask.fresh { fresh.clone() } else { keeps.clone() };
-        let told = Rc::clone(&told);
+        let outcomes = Rc::clone(&outcomes);
         tokio::task::spawn_local(async move {
             let (number, hangs_up) = (ask.number, ask.hangs_up);
-            let asking = asked(client, ask);
-            let heard = match hangs_up {
-                Some(after) => tokio::time::timeout(after, asking).await.unwrap_or(Heard::HungUp),
-                None => asking.await,
+            let response = exchange(client, ask);
+            let outcome = match hangs_up {
+                Some(after) => tokio::time::timeout(after, response).await.unwrap_or(ClientOutcome::HungUp),
+                None => response.await,
             };
-            told.borrow_mut().push((number, heard));
+            outcomes.borrow_mut().push((number, outcome));
         });
     }
     Ok(())
 }
 
-async fn asked(client: Client<Dial, Full<Bytes>>, ask: Ask) -> Heard {
+async fn exchange(client: Client<Connector, Full<Bytes>>, ask: ClientRequest) -> ClientOutcome {
     let uri = format!("http://{}/v1/chat/completions", ask.to);
     let mut request = Request::builder().method(Method::POST).uri(uri).header(header::CONTENT_TYPE, "application/json");
     for (name, value) in &ask.headers {
         request = request.header(*name, value);
     }
     let request = request.body(Full::new(ask.body.into())).expect("the generated request is valid");
-    let Ok(answer) = client.request(request).await else { return Heard::Nothing };
-    let status = answer.status().as_u16();
-    let mut body = answer.into_body();
+    let Ok(response) = client.request(request).await else { return ClientOutcome::NoResponse };
+    let status = response.status().as_u16();
+    let mut body = response.into_body();
     while let Some(frame) = body.frame().await {
         if frame.is_err() {
-            return Heard::Broken(status);
+            return ClientOutcome::Broken(status);
         }
     }
-    Heard::Whole(status)
+    ClientOutcome::Complete(status)
 }

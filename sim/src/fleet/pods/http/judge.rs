@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use quotum::Quota;
 use quotum::stub::Record;
 
-use super::callers::Heard;
+use super::callers::ClientOutcome;
 use crate::Micros;
 use crate::workload::Request;
 
 /// The state of all requests in a run.
 #[derive(Debug)]
-pub(super) struct Judge {
+pub(super) struct HttpOracle {
     quota: Quota,
     edge_ms: u64,
     /// Whether responses can be lost between upstream and pod. The upstream counts their tokens, but the pod charges
     /// only the prompt and the output that it received (docs/algorithm.md section 4).
-    loses: bool,
+    loses_responses: bool,
     /// Whether the upstream enforces its own limit by a provider's rules. If so, its records are not checked against
     /// the quota.
     is_limited: bool,
     /// Requests that have no response yet.
-    pub(super) open: BTreeMap<u64, Sent>,
+    pub(super) in_flight: BTreeMap<u64, Sent>,
     /// Requests that completed normally with status 200.
     clean: BTreeSet<u64>,
     /// The amount charged at the last check, by replica, upstream and window.
@@ -39,30 +39,30 @@ pub(super) struct Sent {
     pub(super) at: Micros,
     pub(super) replica: usize,
     /// Whether the upstream's response completes and reports its usage, and the client waits for it.
-    pub(super) regular: bool,
+    pub(super) ends_normally: bool,
     pub(super) stream: bool,
 }
 
 /// A violated invariant and a description of the violation.
-pub(super) type Wrong = (&'static str, String);
+pub(super) type Failure = (&'static str, String);
 
-impl Judge {
+impl HttpOracle {
     pub(super) fn new(quota: Quota, edge_ms: u64, loses: bool, is_limited: bool) -> Self {
         Self {
             quota,
             edge_ms,
-            loses,
+            loses_responses: loses,
             is_limited,
-            open: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             clean: BTreeSet::new(),
             charged: BTreeMap::new(),
         }
     }
 
     /// Records a request's outcome. Returns the request if it was still in flight.
-    pub(super) fn heard(&mut self, number: u64, heard: Heard) -> Option<Sent> {
-        let sent = self.open.remove(&number)?;
-        if sent.regular && heard == Heard::Whole(200) {
+    pub(super) fn outcome(&mut self, number: u64, outcome: ClientOutcome) -> Option<Sent> {
+        let sent = self.in_flight.remove(&number)?;
+        if sent.ends_normally && outcome == ClientOutcome::Complete(200) {
             self.clean.insert(number);
         }
         Some(sent)
@@ -86,7 +86,7 @@ impl Judge {
     }
 
     /// Checks the upstreams' records so far against the limit and the pods' charges. Returns the first violation.
-    pub(super) fn wrong(&self, upstreams: &[Vec<Record>]) -> Option<Wrong> {
+    pub(super) fn find_violation(&self, upstreams: &[Vec<Record>]) -> Option<Failure> {
         for (upstream, records) in upstreams.iter().enumerate().filter(|_| !self.is_limited) {
             let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
             for record in records {
@@ -94,12 +94,12 @@ impl Judge {
             }
             for (window, count) in counts {
                 let (limit, charged) = (self.quota.amount(), self.sum(upstream, window));
-                let known = if self.loses { count.min(charged.max(0) as u64) } else { count };
+                let known = if self.loses_responses { count.min(charged.max(0) as u64) } else { count };
                 if known > limit {
                     let text = format!("upstream {upstream} counts {count} tokens in window {window}, limit {limit}");
                     return Some(("upstream's count", text));
                 }
-                if charged < count as i64 && !self.loses {
+                if charged < count as i64 && !self.loses_responses {
                     let text =
                         format!("upstream {upstream} counts {count} tokens in window {window}, pods charged {charged}");
                     return Some(("all usage is charged", text));
@@ -115,7 +115,7 @@ impl Judge {
     }
 
     /// Checks that a request is never sent again after it may have been executed. All its records but one must be 429s.
-    fn executed_twice(&self, upstreams: &[Vec<Record>]) -> Option<Wrong> {
+    fn executed_twice(&self, upstreams: &[Vec<Record>]) -> Option<Failure> {
         let mut seen: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
         for record in upstreams.iter().flatten() {
             let (all, refused) = seen.entry(record.id.as_str()).or_default();
@@ -129,12 +129,12 @@ impl Judge {
 
     /// Checks the final state, after clients have stopped sending. Every request must have a response, and the charges
     /// in the current window must equal the usage. Returns the number of requests whose charges were compared.
-    pub(super) fn settled(&self, upstreams: &[Vec<Record>], now_ms: u64) -> Result<usize, Wrong> {
-        if let Some((number, sent)) = self.open.first_key_value() {
+    pub(super) fn settled(&self, upstreams: &[Vec<Record>], now_ms: u64) -> Result<usize, Failure> {
+        if let Some((number, sent)) = self.in_flight.first_key_value() {
             let (at, replica) = (sent.at as f64 / 1e6, sent.replica);
             let text = format!(
                 "no response to request {number}, sent to replica {replica} at {at:.3} s, and to {} others",
-                self.open.len() - 1
+                self.in_flight.len() - 1
             );
             return Err(("every request gets a response", text));
         }

@@ -22,9 +22,9 @@ use quotum::stub::{Behaviour, Counts, Limit, Record, Stub};
 use quotum::{Builder, Clock, Limiter, Quota};
 use tokio::sync::mpsc;
 
-use self::callers::{Ask, Heard, Told};
-use self::judge::{Judge, Sent};
-use self::net::{Dial, PORT, Port};
+use self::callers::{ClientOutcome, ClientRequest, Outcomes};
+use self::judge::{HttpOracle, Sent};
+use self::net::{Connector, PORT, Port};
 use crate::canary::Canary;
 use crate::fault::Fault;
 use crate::fleet::lives::DEPLOYMENT;
@@ -35,23 +35,23 @@ use crate::scenario::{Http, Plan};
 use crate::workload::{End, Request};
 
 /// The HTTP environment of the pods: clients, upstreams and the oracle.
-pub(super) struct Web {
+pub(super) struct HttpWorld {
     plan: Http,
     config: Arc<Config>,
     canary: Option<Canary>,
     clock: SharedClock,
     upstreams: Vec<Arc<Stub>>,
-    asks: mpsc::UnboundedSender<Ask>,
-    told: Told,
-    judge: Judge,
+    requests: mpsc::UnboundedSender<ClientRequest>,
+    outcomes: Outcomes,
+    oracle: HttpOracle,
     rng: Rng,
     /// Unreachable upstreams. The flag is true if only the responses are lost.
-    away: Vec<(usize, bool)>,
+    unreachable: Vec<(usize, bool)>,
     /// Whether the measured period has begun, at which the upstreams' counters are reset.
-    counts: bool,
+    is_measuring: bool,
 }
 
-impl fmt::Debug for Web {
+impl fmt::Debug for HttpWorld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Web").field("plan", &self.plan).finish_non_exhaustive()
     }
@@ -59,17 +59,17 @@ impl fmt::Debug for Web {
 
 /// The settings of a pod's proxy.
 #[derive(Clone, Debug)]
-pub(super) struct Site {
+pub(super) struct ProxySettings {
     config: Arc<Config>,
     connect_delay: std::time::Duration,
     canary: Option<Canary>,
 }
 
-impl Site {
+impl ProxySettings {
     /// Starts the proxy as `quotum serve` does, without file watching and signal handling.
     pub(super) async fn serve(&self, limiter: &Limiter, cluster: &Arc<Cluster>) -> Result<Serving, String> {
         let (delay, canary) = (self.connect_delay, self.canary);
-        let client = |timeouts: config::Timeouts| Client::over(Dial { within: timeouts.connect, delay, canary });
+        let client = |timeouts: config::Timeouts| Client::over(Connector { timeout: timeouts.connect, delay, canary });
         let pod = Pod::new(&self.config, limiter.clone(), Some(Arc::clone(cluster)), &client);
         let pod = pod.map_err(|error| error.to_string())?;
         let port = Port::bind().await.map_err(|error| error.to_string())?;
@@ -77,7 +77,7 @@ impl Site {
     }
 }
 
-impl Web {
+impl HttpWorld {
     /// Starts the hosts of the upstreams and the clients. Returns `None` if the plan does not use HTTP.
     pub(super) fn new(plan: &Plan, canary: Option<Canary>, sim: &mut turmoil::Sim<'static>) -> Option<Self> {
         let http = plan.http.clone()?;
@@ -91,7 +91,7 @@ impl Web {
                 let lowered = provider.lowered.map(|(from, part)| (EPOCH_MS + (plan.phase + from) / 1_000, part));
                 let tokens = plan.quotas[0].amount();
                 clock.set(EPOCH_MS + plan.phase / 1_000);
-                stub.limit(Limit { provider: provider.rule, tokens, stranger: provider.stranger, lowered });
+                stub.limit(Limit { provider: provider.rule, tokens, stranger: provider.outside_usage, lowered });
             }
             upstreams.push(Arc::clone(&stub));
             let mut router = stub.router();
@@ -109,7 +109,7 @@ impl Web {
             });
         }
         let (asks, received) = mpsc::unbounded_channel();
-        let told = Told::default();
+        let told = Outcomes::default();
         let started = Rc::new(RefCell::new(Some((received, Rc::clone(&told)))));
         sim.host(CALLERS, move || {
             let started = started.take();
@@ -120,10 +120,10 @@ impl Web {
                 }
             }
         });
-        let config = config::parse(&written(plan, &http), "plan", &|_| None, &Flags::default());
+        let config = config::parse(&config_text(plan, &http), "plan", &|_| None, &Flags::default());
         let config = config.unwrap_or_else(|error| panic!("the generated configuration is invalid: {error}"));
         let loses = plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::UpstreamAway { .. }));
-        let judge = Judge::new(plan.quotas[0], plan.edge.as_millis() as u64, loses, http.provider.is_some());
+        let judge = HttpOracle::new(plan.quotas[0], plan.edge.as_millis() as u64, loses, http.provider.is_some());
         let (config, rng) = (Arc::new(config), Rng::stream(plan.seed, "http"));
         Some(Self {
             plan: http,
@@ -131,18 +131,18 @@ impl Web {
             canary,
             clock,
             upstreams,
-            asks,
-            told,
-            judge,
+            requests: asks,
+            outcomes: told,
+            oracle: judge,
             rng,
-            away: Vec::new(),
-            counts: false,
+            unreachable: Vec::new(),
+            is_measuring: false,
         })
     }
 
     /// Returns the proxy settings for a new process.
-    pub(super) fn site(&self) -> Site {
-        Site { config: Arc::clone(&self.config), connect_delay: self.plan.connect_delay, canary: self.canary }
+    pub(super) fn proxy_settings(&self) -> ProxySettings {
+        ProxySettings { config: Arc::clone(&self.config), connect_delay: self.plan.connect_delay, canary: self.canary }
     }
 
     /// Returns a limiter builder for the configured deployments.
@@ -169,7 +169,7 @@ fn deployment(number: usize) -> String {
 }
 
 /// Returns the text of the configuration file for a plan.
-fn written(plan: &Plan, http: &Http) -> String {
+fn config_text(plan: &Plan, http: &Http) -> String {
     let ms = |duration: std::time::Duration| format!("{}ms", duration.as_millis());
     let quota = plan.quotas[0];
     let window = ms(quota.window().duration());
@@ -201,12 +201,12 @@ fn written(plan: &Plan, http: &Http) -> String {
 }
 
 impl World {
-    fn web(&mut self) -> Option<&mut Web> {
+    fn web(&mut self) -> Option<&mut HttpWorld> {
         self.pods.as_mut()?.web.as_mut()
     }
 
     /// Returns whether clients still send requests to a leaving pod. They stop only after a delay.
-    pub(in crate::fleet) fn is_still_asked(&self, replica: usize) -> bool {
+    pub(in crate::fleet) fn still_gets_requests(&self, replica: usize) -> bool {
         let Some(http) = &self.plan.http else { return false };
         let replica = &self.replicas[replica];
         let running = replica.process.as_ref().is_some_and(|process| process.is_running());
@@ -214,7 +214,7 @@ impl World {
     }
 
     /// Sends an HTTP request to a pod.
-    pub(in crate::fleet) fn ask_over_tcp(&mut self, replica: usize, request: &Request) {
+    pub(in crate::fleet) fn send_over_tcp(&mut self, replica: usize, request: &Request) {
         let (at, to) = (self.at, SocketAddr::new(self.replicas[replica].addr.ip(), PORT));
         let canary = self.options.canary;
         let Some(web) = self.web() else { return };
@@ -250,10 +250,12 @@ impl World {
             request.reserved_output.max(1)
         );
         let regular = ["", "zero-usage"].contains(&fault) && hangs_up.is_none();
-        web.judge.open.insert(request.number, Sent { request: *request, at, replica, regular, stream });
-        let ask = Ask { number: request.number, to, body, headers, fresh: rng.chance(0.3), hangs_up };
+        web.oracle
+            .in_flight
+            .insert(request.number, Sent { request: *request, at, replica, ends_normally: regular, stream });
+        let ask = ClientRequest { number: request.number, to, body, headers, fresh: rng.chance(0.3), hangs_up };
         // Sending cannot fail, because the clients' host never stops.
-        let _ = web.asks.send(ask);
+        let _ = web.requests.send(ask);
         self.trace.note(&[16, replica as u64, request.number, at]);
         self.line(Some(replica), || {
             format!(
@@ -270,57 +272,63 @@ impl World {
         let Some(web) = self.web() else { return };
         web.clock.set(ms);
         if web.plan.provider.is_some_and(|provider| at >= provider.measure_from)
-            && !std::mem::replace(&mut web.counts, true)
+            && !std::mem::replace(&mut web.is_measuring, true)
         {
             web.upstreams.iter().for_each(|stub| stub.count_again());
         }
     }
 
     /// Collects and checks the outcomes that clients have reported. Called after each step.
-    pub(super) fn listen_to_callers(&mut self) {
+    pub(super) fn collect_outcomes(&mut self) {
         let Some(web) = self.web() else { return };
-        let told = web.told.take();
-        for (number, heard) in told {
-            let Some(sent) = self.web().and_then(|web| web.judge.heard(number, heard)) else { continue };
-            self.trace.note(&[17, number, self.at, code(heard)]);
-            self.line(Some(sent.replica), || format!("request {number}: {heard:?}"));
-            self.note_heard(number, sent, heard);
+        let told = web.outcomes.take();
+        for (number, outcome) in told {
+            let Some(sent) = self.web().and_then(|web| web.oracle.outcome(number, outcome)) else { continue };
+            self.trace.note(&[17, number, self.at, code(outcome)]);
+            self.line(Some(sent.replica), || format!("request {number}: {outcome:?}"));
+            self.check_outcome(number, sent, outcome);
             let canary = self.options.canary;
-            if canary == Some(Canary::SentAgain) && heard == Heard::Whole(504) && self.at < self.quiet_from() {
-                self.ask_over_tcp(sent.replica, &sent.request);
+            if canary == Some(Canary::SentAgain)
+                && outcome == ClientOutcome::Complete(504)
+                && self.at < self.quiet_from()
+            {
+                self.send_over_tcp(sent.replica, &sent.request);
             }
         }
     }
 
-    fn note_heard(&mut self, number: u64, sent: Sent, heard: Heard) {
-        match heard {
-            Heard::Whole(200) => {
+    fn check_outcome(&mut self, number: u64, sent: Sent, outcome: ClientOutcome) {
+        match outcome {
+            ClientOutcome::Complete(200) => {
                 self.oracle.figures.admitted += 1;
                 self.reach(if sent.stream { "streamed to its end" } else { "answered" });
             }
-            Heard::Whole(429) => {
-                self.oracle.figures.refused += 1;
+            ClientOutcome::Complete(429) => {
+                self.oracle.figures.rejected += 1;
                 self.reach("refused");
             }
-            Heard::Whole(504) => self.reach("the upstream was too slow"),
-            Heard::Whole(502 | 503) => self.reach("the upstream failed"),
-            Heard::HungUp => self.reach("the caller hung up"),
+            ClientOutcome::Complete(504) => self.reach("the upstream was too slow"),
+            ClientOutcome::Complete(502 | 503) => self.reach("the upstream failed"),
+            ClientOutcome::HungUp => self.reach("the caller hung up"),
             _ => {}
         }
-        if sent.at + 1_000 < self.at && self.replicas[sent.replica].leaving.is_some() && heard == Heard::Whole(200) {
+        if sent.at + 1_000 < self.at
+            && self.replicas[sent.replica].leaving.is_some()
+            && outcome == ClientOutcome::Complete(200)
+        {
             self.reach("answered while the pod left");
         }
         // A missing response or an error is acceptable if the pod was killed, or the upstream stalls or fails.
-        let is_excused = !sent.regular
-            || self.replicas[sent.replica].died.is_some() && !self.replicas[sent.replica].left_in_order
+        let is_excused = !sent.ends_normally
+            || self.replicas[sent.replica].died.is_some() && !self.replicas[sent.replica].left_gracefully
             || self.plan.http.as_ref().is_some_and(|http| http.upstream_fails);
-        let is_answer = matches!(heard, Heard::Whole(_) | Heard::HungUp);
-        if !is_answer && !is_excused {
+        let has_response = matches!(outcome, ClientOutcome::Complete(_) | ClientOutcome::HungUp);
+        if !has_response && !is_excused {
             self.oracle.violated(self.at, "every request gets a response", || {
-                format!("request {number} to replica {} ended with {heard:?}", sent.replica)
+                format!("request {number} to replica {} ended with {outcome:?}", sent.replica)
             });
         }
-        if let Heard::Whole(status) = heard
+        if let ClientOutcome::Complete(status) = outcome
             && ![200, 429].contains(&status)
             && !is_excused
         {
@@ -338,7 +346,7 @@ impl World {
         let Some(web) = self.web() else { return };
         for number in 0..web.plan.upstreams {
             for (window, charged) in charges(&limiter, &deployment(number), quota) {
-                web.judge.charged(replica, number, window, charged);
+                web.oracle.charged(replica, number, window, charged);
             }
         }
     }
@@ -349,7 +357,7 @@ impl World {
             self.note_charges(replica);
         }
         let Some(web) = self.web() else { return };
-        if let Some((invariant, text)) = web.judge.wrong(&web.records()) {
+        if let Some((invariant, text)) = web.oracle.find_violation(&web.records()) {
             self.oracle.violated(self.at, invariant, || text);
         }
     }
@@ -357,7 +365,7 @@ impl World {
     /// Returns the number of windows checked at the upstreams, or `None` if the plan does not use HTTP.
     pub(in crate::fleet) fn windows_of_upstreams(&mut self) -> Option<u64> {
         let web = self.web()?;
-        Some(web.judge.windows(&web.records()))
+        Some(web.oracle.windows(&web.records()))
     }
 
     /// Checks that, at the end of the run, no request is unanswered or queued and all charges are settled.
@@ -366,7 +374,7 @@ impl World {
         self.check_upstreams();
         let Some(web) = self.web() else { return };
         let records = web.records();
-        let settled = web.judge.settled(&records, now_ms);
+        let settled = web.oracle.settled(&records, now_ms);
         let provider = web.plan.provider;
         let limits: Vec<Counts> = web.upstreams.iter().map(|stub| stub.counts()).collect();
         for (upstream, records) in records.iter().enumerate() {
@@ -396,7 +404,7 @@ impl World {
             Err((invariant, text)) => self.oracle.violated(self.at, invariant, || text),
         }
         for replica in 0..self.replicas.len() {
-            if self.has_parked_callers(replica) {
+            if self.has_queued_requests(replica) {
                 self.oracle.violated(self.at, "no request is left queued", || format!("at replica {replica}"));
             }
         }
@@ -417,7 +425,7 @@ impl World {
     }
 
     /// Returns whether a pod's proxy has requests queued for rights.
-    pub(in crate::fleet) fn has_parked_callers(&self, replica: usize) -> bool {
+    pub(in crate::fleet) fn has_queued_requests(&self, replica: usize) -> bool {
         let process = self.replicas[replica].process.as_ref().filter(|process| process.is_running());
         let parks = |process: &Process| process.limiter.status().limits.iter().any(|limit| limit.parked > 0);
         self.plan.http.is_some() && process.is_some_and(parks)
@@ -425,13 +433,13 @@ impl World {
 
     /// Cuts or restores the links between all pods and an upstream. A cut affects both directions, or only the
     /// responses.
-    pub(in crate::fleet) fn cut_upstream(&mut self, number: usize, only_answers: bool, cut: bool) {
+    pub(in crate::fleet) fn cut_upstream(&mut self, number: usize, only_responses: bool, cut: bool) {
         let Some(pods) = &mut self.pods else { return };
         let Some(web) = &mut pods.web else { return };
         if cut {
-            web.away.push((number, only_answers));
+            web.unreachable.push((number, only_responses));
         } else {
-            web.away.retain(|other| *other != (number, only_answers));
+            web.unreachable.retain(|other| *other != (number, only_responses));
         }
         let hosts: Vec<IpAddr> = pods.hosts.keys().copied().collect();
         hosts.into_iter().for_each(|host| pods.link_upstreams(host));
@@ -451,9 +459,9 @@ impl super::Pods {
         let Some(web) = &self.web else { return };
         for number in 0..web.upstreams.len() {
             self.sim.repair(host, upstream(number));
-            if web.away.contains(&(number, false)) {
+            if web.unreachable.contains(&(number, false)) {
                 self.sim.partition(host, upstream(number));
-            } else if web.away.contains(&(number, true)) {
+            } else if web.unreachable.contains(&(number, true)) {
                 self.sim.partition_oneway(upstream(number), host);
             }
         }
@@ -470,11 +478,11 @@ fn charges(limiter: &Limiter, deployment: &str, quota: Quota) -> Vec<(u64, i64)>
 }
 
 /// Encodes an outcome as a number for the trace hash.
-fn code(heard: Heard) -> u64 {
-    match heard {
-        Heard::Whole(status) => u64::from(status),
-        Heard::Broken(status) => 1_000 + u64::from(status),
-        Heard::Nothing => 1,
-        Heard::HungUp => 2,
+fn code(outcome: ClientOutcome) -> u64 {
+    match outcome {
+        ClientOutcome::Complete(status) => u64::from(status),
+        ClientOutcome::Broken(status) => 1_000 + u64::from(status),
+        ClientOutcome::NoResponse => 1,
+        ClientOutcome::HungUp => 2,
     }
 }

@@ -23,7 +23,7 @@ use crate::canary::Canary;
 pub(super) const PORT: u16 = 80;
 
 /// How long an upstream waits after a failed `accept`.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A TCP listener on a simulated host.
 pub(super) struct Port(TcpListener);
@@ -35,24 +35,24 @@ impl Port {
 }
 
 impl Listener for Port {
-    type Stream = Line;
+    type Stream = SimStream;
 
-    async fn accept(&mut self) -> io::Result<(Line, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<(SimStream, SocketAddr)> {
         let (stream, from) = self.0.accept().await?;
-        Ok((Line { stream, deaf: false }, from))
+        Ok((SimStream { stream, hides_text: false }, from))
     }
 }
 
 /// Lets axum serve the stub upstream on the same listener type.
 impl axum::serve::Listener for Port {
-    type Io = Line;
+    type Io = SimStream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Line, SocketAddr) {
+    async fn accept(&mut self) -> (SimStream, SocketAddr) {
         loop {
             match Listener::accept(self).await {
                 Ok(accepted) => return accepted,
-                Err(_) => tokio::time::sleep(ACCEPT_AGAIN).await,
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             }
         }
     }
@@ -63,13 +63,13 @@ impl axum::serve::Listener for Port {
 }
 
 /// One end of a connection.
-pub(super) struct Line {
+pub(super) struct SimStream {
     stream: TcpStream,
     /// Planted bug: turns SSE events with text into comments, so that the proxy does not count them.
-    deaf: bool,
+    hides_text: bool,
 }
 
-impl Stream for Line {
+impl Stream for SimStream {
     async fn first(&mut self) -> io::Result<Option<u8>> {
         let mut first = [0];
         let came = self.stream.peek(&mut first).await?;
@@ -77,11 +77,11 @@ impl Stream for Line {
     }
 }
 
-impl AsyncRead for Line {
+impl AsyncRead for SimStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if self.deaf {
+        if self.hides_text {
             let came = &mut buf.filled_mut()[before..];
             let (mut event, mut silenced) = (0, Vec::new());
             for at in 0..came.len() {
@@ -102,7 +102,7 @@ impl AsyncRead for Line {
 const EVENT: &[u8] = b"data: {";
 const TEXT: &[u8] = b"\"word ";
 
-impl AsyncWrite for Line {
+impl AsyncWrite for SimStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -116,7 +116,7 @@ impl AsyncWrite for Line {
     }
 }
 
-impl Connection for Line {
+impl Connection for SimStream {
     fn connected(&self) -> Connected {
         Connected::new()
     }
@@ -124,24 +124,24 @@ impl Connection for Line {
 
 /// An HTTP connector for simulated TCP.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Dial {
-    pub(super) within: Duration,
+pub(super) struct Connector {
+    pub(super) timeout: Duration,
     /// Extra time that connecting takes, as a slow DNS server would add.
     pub(super) delay: Duration,
     pub(super) canary: Option<Canary>,
 }
 
-impl Service<Uri> for Dial {
-    type Response = TokioIo<Line>;
+impl Service<Uri> for Connector {
+    type Response = TokioIo<SimStream>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Line>>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<SimStream>>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let Self { within, delay, canary } = *self;
+        let Self { timeout: within, delay, canary } = *self;
         Box::pin(async move {
             let host = to.host().ok_or(io::ErrorKind::InvalidInput)?;
             let addr = SocketAddr::new(host.parse().map_err(io::Error::other)?, to.port_u16().unwrap_or(PORT));
@@ -150,7 +150,7 @@ impl Service<Uri> for Dial {
             }
             // On a real partitioned network a connection attempt times out. turmoil refuses it immediately instead.
             let stream = tokio::time::timeout(within, TcpStream::connect(addr)).await??;
-            Ok(TokioIo::new(Line { stream, deaf: canary == Some(Canary::StreamNotCounted) }))
+            Ok(TokioIo::new(SimStream { stream, hides_text: canary == Some(Canary::StreamNotCounted) }))
         })
     }
 }

@@ -49,7 +49,7 @@ pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -
     let playing = play(plan, Arc::new(script.clone()), start_unix_ms, options);
     let (replies, attempts) = runtime.expect("a runtime without I/O can be built").block_on(playing);
     let history = History::new(script, start_unix_ms, &replies, &attempts);
-    let verdict = oracle::judge(&history);
+    let verdict = oracle::check_history(&history);
 
     let mut trace = Trace::new(options.trace);
     for version in &script.versions {
@@ -74,7 +74,7 @@ pub(in crate::fleet) fn run(plan: &Plan, script: &Script, options: RunOptions) -
         windows: verdict.windows,
         offered: replies.len() as u64,
         admitted: replies.iter().filter(|reply| reply.status == Some(200)).count() as u64,
-        refused: replies.iter().filter(|reply| reply.status == Some(429)).count() as u64,
+        rejected: replies.iter().filter(|reply| reply.status == Some(429)).count() as u64,
         ..Figures::default()
     };
     Outcome {

@@ -45,7 +45,7 @@ impl Verdict {
     }
 }
 
-pub(super) fn judge(history: &History<'_>) -> Verdict {
+pub(super) fn check_history(history: &History<'_>) -> Verdict {
     let mut verdict = Verdict::default();
     for (id, request) in history.script.requests.iter().enumerate() {
         let (reply, attempts) = (&history.replies[id], &history.attempts_of[id]);
@@ -225,19 +225,20 @@ fn caller_load(
     let (mut overdrawn, mut since) = (0, 0);
     while limit.parts.is_some() && since < view.since {
         let end = history.window(since, limit.slice().1).1;
-        let least = amounts(history, caller, index, since, end).iter().map(|limit| limit.slice().0).min().unwrap_or(0);
+        let min_amount =
+            amounts(history, caller, index, since, end).iter().map(|limit| limit.slice().0).min().unwrap_or(0);
         let part = View { since, to: end - 1, ..view };
         let late = requests.iter().filter(|other| **other != id && history.replies[**other].ended >= end);
         let late =
             late.filter(|other| history.attempts_of[**other].iter().any(|attempt| (since..end).contains(&attempt.at)));
-        overdrawn += (overdrawn + charged(part)).saturating_sub(least);
+        overdrawn += (overdrawn + charged(part)).saturating_sub(min_amount);
         overdrawn += late.map(|other| history.charge(*other, part, None)).sum::<u64>();
         // In a fleet, a request can overdraw its own pod's rights even if other pods have some left. Requests of up to
         // 5% of a part reserve their upper bound, so they cannot overdraw.
         let pods = history.script.versions[0].loaded.len();
         let others = requests.iter().filter(|other| **other != id && pods > 1);
         let charges = others.map(|other| history.charge(*other, part, None));
-        overdrawn += charges.filter(|charge| *charge > least / 20).max().unwrap_or(0);
+        overdrawn += charges.filter(|charge| *charge > min_amount / 20).max().unwrap_or(0);
         since = end;
     }
     charged(view) + overdrawn
@@ -370,12 +371,12 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
     ensure(limits.iter().any(|limit| limit.slice().0 == figures.limit), || "that limit is not configured".into())?;
     let ceiling = history.ceiling(id, view);
     ensure(figures.requested <= ceiling, || format!("the request needs at most {ceiling}"))?;
-    let most = others + history.attempts_of[id].len() as u64 * ceiling;
-    ensure(figures.used.unwrap_or(0) <= most, || format!("at most {most} can have been used"))?;
+    let max_used = others + history.attempts_of[id].len() as u64 * ceiling;
+    ensure(figures.used.unwrap_or(0) <= max_used, || format!("at most {max_used} can have been used"))?;
     // If the quota is not exhausted, the client should not be told to wait for the next window.
     let length = limits[0].slice().1;
     let rest = history.window(reply.began, length).1 - reply.began;
-    let is_short = adds_up || most + figures.requested > figures.limit;
+    let is_short = adds_up || max_used + figures.requested > figures.limit;
     let longest = if is_short { rest } else { rest.min(5_000) } + length / 10 + RETRY_SLACK;
     ensure(retry_after.is_none_or(|ms| ms <= longest), || format!("retry-after should be at most {longest} ms"))
 }
