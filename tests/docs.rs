@@ -240,7 +240,9 @@ fn banned_phrases_are_not_used() {
     let mut found = BTreeSet::new();
     for (path, text) in &REPOSITORY.texts {
         let is_checked = [".rs", ".md", ".py"].iter().any(|extension| path.ends_with(extension));
-        if !is_checked || MAY_USE_BANNED_PHRASES.contains(&path.as_str()) {
+        // The older Python files that ruff skips are left unchanged.
+        let is_exempt = REPOSITORY.texts["ruff.toml"].contains(&format!("\"{path}\""));
+        if !is_checked || is_exempt || MAY_USE_BANNED_PHRASES.contains(&path.as_str()) {
             continue;
         }
         // A phrase may be wrapped over two comment lines.
