@@ -4,6 +4,7 @@
 
 mod callers;
 mod classes;
+mod classic;
 mod history;
 mod learned;
 mod reloads;
@@ -25,6 +26,7 @@ use prometheus_client::registry::Registry;
 
 pub use self::callers::{BusyCallers, CallerStatus, CallerUsage, CallersStatus};
 pub use self::classes::{Class, ClassQuota};
+pub use self::classic::classic;
 pub use self::history::{History, Hour};
 pub use self::learned::LearnedLimit;
 pub use self::reloads::{ReloadState, ReloadStates};
@@ -323,29 +325,6 @@ impl Telemetry {
         let _ = encode(&mut text, &registry);
         text
     }
-}
-
-/// Converts OpenMetrics text to Prometheus' classic format, which declares counters with their `_total` suffix and has
-/// no `# EOF` line.
-pub fn classic(openmetrics: &str) -> String {
-    let mut text = String::with_capacity(openmetrics.len());
-    let mut help = None;
-    for line in openmetrics.lines().filter(|line| *line != "# EOF") {
-        if let Some(of) = line.strip_prefix("# HELP ") {
-            // Hold the line back until the `# TYPE` line shows whether the name needs `_total`.
-            help = Some(of);
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|of| of.split_once(' ')) {
-            let total = if kind == "counter" { "_total" } else { "" };
-            if let Some(help_text) = help.take().and_then(|of| of.strip_prefix(name)) {
-                text.push_str(&format!("# HELP {name}{total}{help_text}\n"));
-            }
-            text.push_str(&format!("# TYPE {name}{total} {kind}\n"));
-        } else {
-            text.push_str(line);
-            text.push('\n');
-        }
-    }
-    text
 }
 
 impl Observer for Telemetry {

@@ -3,7 +3,7 @@
 //! Invariant: results go to stdout and diagnostics to stderr, and the exit code distinguishes usage errors from
 //! failures of the environment.
 
-mod ask;
+mod admin;
 mod children;
 mod client;
 mod demo;
@@ -286,9 +286,9 @@ async fn run(command: Command) -> ExitCode {
         Command::Demo(options) => demo::run(options).await,
         Command::Dev(options) => dev::run(options).await,
         Command::CheckConfig { file, offline } => check_config(&file, offline),
-        Command::Status { admin, json, watch } => to_exit_code(ask::show_status(&admin, json, watch).await),
+        Command::Status { admin, json, watch } => to_exit_code(admin::show_status(&admin, json, watch).await),
         Command::Help { topic } => help(topic.as_deref()),
-        Command::Forget { replica, admin } => to_exit_code(ask::forget(&replica, &admin).await),
+        Command::Forget { replica, admin } => to_exit_code(admin::forget(&replica, &admin).await),
     }
 }
 

@@ -24,8 +24,8 @@
 //!
 //! The query parameter `fault` has the same effect as `x-stub-fault`, so that one of several upstream URLs can fail.
 
-mod answer;
 mod limits;
+mod response;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -44,9 +44,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use answer::{Exchange, Shape, StubResponse, number};
 use limits::{Charge, Limits};
 pub use limits::{Counts, Limit};
+use response::{Exchange, Shape, StubResponse, number};
 
 /// Maximum number of records kept. New ones evict the oldest.
 const MAX_RECORDS: usize = 1 << 20;

@@ -2,8 +2,8 @@
 
 mod loopback;
 
-mod cluster_lifecycle;
-mod cluster_loopback;
+mod gossip;
 #[cfg(feature = "kube")]
 mod kube;
+mod lifecycle;
 mod traffic;

@@ -8,7 +8,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 use quotum::ledger::{Directory, RosterSettings, WindowKind, Zone};
 use quotum::{Claim, Denied, Margin, Mode, Portion, Quota, Unit};
 
-use crate::fleet::storm::{FaultRun, step};
+use crate::fleet::faults::{FaultRun, step};
 use crate::fleet::{self, Fleet};
 
 const MINUTE: u64 = 60_000;

@@ -10,7 +10,7 @@ use quotum::ledger::{
 };
 use quotum::{Claim, Limiter, Margin, Mode, Policy, Portion, Quota, Standing};
 
-use crate::fleet::storm::{FaultRun, step};
+use crate::fleet::faults::{FaultRun, step};
 use crate::fleet::{self, Fleet, Packet};
 
 const MINUTE: u64 = 60_000;

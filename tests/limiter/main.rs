@@ -11,8 +11,8 @@ mod flood;
 mod kinds;
 mod laws;
 mod modes;
-mod parking;
 mod permits;
+mod queueing;
 mod reload;
 #[cfg(feature = "tower")]
 mod reserve;

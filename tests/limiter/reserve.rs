@@ -16,7 +16,7 @@ use quotum::layer::{Metering, Reserve};
 use quotum::{Handle, Limiter, Quota};
 
 use crate::fleet::ManualClock;
-use crate::fleet::asked::{Request, Rng, agent, chat, counted, duration_ms, even, rarely_long};
+use crate::fleet::requests::{Request, Rng, agent, chat, counted, duration_ms, even, rarely_long};
 
 const WINDOW_MS: u64 = 60_000;
 const WINDOWS: u64 = 1_000;

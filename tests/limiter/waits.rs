@@ -16,8 +16,8 @@ use quotum::layer::{Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 use quotum::{Claim, Mode, Quota};
 
-use crate::fleet::asked::{Request, Rng, agent, chat, counted, duration_ms, even, rarely_long};
-use crate::fleet::scene::{Latency, MINUTE, RequestGenerator, STEP_MS, Simulation, WAIT};
+use crate::fleet::requests::{Request, Rng, agent, chat, counted, duration_ms, even, rarely_long};
+use crate::fleet::simulation::{Latency, MINUTE, RequestGenerator, STEP_MS, Simulation, WAIT};
 use crate::fleet::{Fleet, WakeCount, address, poll};
 
 const WINDOW_MS: u64 = 60_000;

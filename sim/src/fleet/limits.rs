@@ -7,7 +7,7 @@ use std::time::Duration;
 use quotum::ledger::{OnSilence, Slot, WindowKind};
 use quotum::{Builder, Limiter, Policy, Quota};
 
-use super::lives::{DEPLOYMENT, deployment_name};
+use super::lifecycle::{DEPLOYMENT, deployment_name};
 use super::queue::Event;
 use super::world::World;
 use crate::Micros;

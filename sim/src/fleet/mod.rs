@@ -5,15 +5,15 @@
 //!
 //! Invariant: every random choice comes from a stream derived from the seed.
 
-mod askers;
+mod caller_load;
 mod checks;
 mod clients;
 mod directory;
 mod events;
 mod faults;
 mod kubernetes;
+mod lifecycle;
 mod limits;
-mod lives;
 mod measure;
 mod network;
 mod pods;

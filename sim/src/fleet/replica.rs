@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use quotum::ledger::ReplicaId;
 use quotum::{Clock, Denied, Handle, Limiter, Permit, Timestamp};
 
-use super::askers::CallerLoad;
+use super::caller_load::CallerLoad;
 use super::events::LoopState;
 use super::pods::Pod;
 use crate::Micros;

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use quotum::ledger::ReplicaId;
 use quotum::{Mode, Quota};
 
-use super::askers::CallerReservations;
+use super::caller_load::CallerReservations;
 use super::directory::Registry;
 use super::events::Boundary;
 use super::kubernetes::{Action, Cluster};

@@ -2,8 +2,8 @@
 
 mod deployments;
 mod envoy;
+mod errors;
 mod gossip;
-mod mistakes;
 mod offline;
 mod providers;
 mod sizes;

@@ -8,11 +8,11 @@
     allow(dead_code, reason = "only the tests of `reserve` and `waits` use some parts")
 )]
 
+pub mod faults;
 #[cfg(feature = "tower")]
-pub mod asked;
+pub mod requests;
 #[cfg(feature = "tower")]
-pub mod scene;
-pub mod storm;
+pub mod simulation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

@@ -1,10 +1,10 @@
 //! Reloading limits in a running fleet: which version each pod enforces, and from when.
 
-mod again;
 mod any_order;
 mod differing;
 mod held;
 mod lengths;
+mod readded;
 mod units;
 
 use std::sync::Arc;

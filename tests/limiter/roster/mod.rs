@@ -1,8 +1,8 @@
 //! Membership scenarios that decide which replicas share a window: joins, leaves, crashes and rollouts.
 
 mod absence;
-mod condemned;
-mod dying;
+mod crashes;
+mod declared_dead;
 mod joining;
 mod leaving;
 mod rollout;

@@ -22,8 +22,8 @@
 
 mod cases;
 mod fleet;
-mod judge;
 mod net;
+mod oracle;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -166,7 +166,7 @@ async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Res
     stop.send_replace(true);
     let met = loading.await?;
     done?;
-    let counts = judge::count(&fleet.records().await?, fleet.window_ms(), EDGE_MS)?;
+    let counts = oracle::count(&fleet.records().await?, fleet.window_ms(), EDGE_MS)?;
 
     let measured: Vec<u64> = (from..until).step_by(fleet.window_ms() as usize).collect();
     let of_limit = |start: &u64| counts.get(start).map_or(0.0, |count| count.tokens as f64 / LIMIT as f64);

@@ -19,7 +19,7 @@ use quotum::pod::selector::{Granted, Rejection, Selector};
 use quotum::{Builder, Claim, Handle, Limiter, Unit};
 
 use super::OWNER_WORKER;
-use super::asked::{Candidate, ReservationContext};
+use super::context::{Candidate, ReservationContext};
 use super::direct::{Limits, Permits};
 use super::message::{Counts, Declared, Outcome, Payer, Refusal, Reply, Request};
 

@@ -10,7 +10,7 @@ use quotum::pod::deployment::{Deployment, Settings};
 use quotum::pod::selector::Selector;
 use serde::{Deserialize, Serialize};
 
-use super::asked::{Candidate, ReservationContext};
+use super::context::{Candidate, ReservationContext};
 use super::book::refusal;
 use super::direct::Held;
 use super::message::{Reply, Request};

@@ -8,11 +8,11 @@
 //! is dead, and can join the fleet at its exclusive slot.
 
 mod admin;
-mod asked;
+mod context;
 mod book;
 mod declared;
 pub(crate) mod direct;
-mod door;
+mod listener;
 mod link;
 mod member;
 mod message;
@@ -415,7 +415,7 @@ impl Shared {
                 alone::drive(book.limiter()).await;
             }
         };
-        tokio::join!(door::serve(listener, self.clone(), book.clone()), admin, drive);
+        tokio::join!(listener::serve(listener, self.clone(), book.clone()), admin, drive);
     }
 
     /// Reserves through the owner. Returns when it is gone, or this worker leaves.
@@ -429,7 +429,7 @@ impl Shared {
         let stream = stream.map_err(|error| {
             RoleError::Transient(format!("cannot connect to the worker that runs the limiter: {error}"))
         })?;
-        if !door::is_same_user(&stream) {
+        if !listener::is_same_user(&stream) {
             let why =
                 "another user's process has bound this pod's local socket name. Stop that process, or set QUOTUM_NODE";
             return Err(RoleError::Persistent(Failure::System(why.to_owned())));

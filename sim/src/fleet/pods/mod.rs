@@ -234,7 +234,7 @@ pub(super) fn config(plan: &Plan, slots: &[SocketAddr], addr: SocketAddr, keys: 
     let port = if plan.exclusive { addr.port() } else { 0 };
     ClusterConfig {
         cluster: super::CLUSTER.into(),
-        node: super::lives::node(addr),
+        node: super::lifecycle::node(addr),
         listen: SocketAddr::new(addr.ip(), port),
         advertise: Some(addr),
         interval: plan.interval,

@@ -4,8 +4,8 @@
 //! signal are replaced.
 
 mod callers;
-mod judge;
 mod net;
+mod oracle;
 pub(super) mod tenants;
 
 use std::cell::RefCell;
@@ -23,11 +23,11 @@ use quotum::{Builder, Clock, Limiter, Quota};
 use tokio::sync::mpsc;
 
 use self::callers::{ClientOutcome, ClientRequest, Outcomes};
-use self::judge::{HttpOracle, Sent};
 use self::net::{Connector, PORT, Port};
+use self::oracle::{HttpOracle, Sent};
 use crate::canary::Canary;
 use crate::fault::Fault;
-use crate::fleet::lives::DEPLOYMENT;
+use crate::fleet::lifecycle::DEPLOYMENT;
 use crate::fleet::replica::{EPOCH_MS, Process, SharedClock};
 use crate::fleet::world::World;
 use crate::rng::Rng;

@@ -11,7 +11,7 @@ use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::{Directory, FirstWindow, Ledger, OnSilence, ReplicaId, Slot};
 use quotum::{Limiter, Timestamp};
 
-use super::askers::CallerLoad;
+use super::caller_load::CallerLoad;
 use super::events::LoopState;
 use super::pods;
 use super::queue::Event;

@@ -10,7 +10,7 @@ use quotum::layer::parts::{Charge, Meter, Prompts};
 use quotum::layer::{Metering, Reserve, Tokenizer};
 use quotum::ledger::{Directory, RosterSettings};
 
-use super::asked::{Request, Rng};
+use super::requests::{Request, Rng};
 use super::{Fleet, WakeCount, address, poll};
 
 /// Start time of the minute in which bursts arrive, in milliseconds.
