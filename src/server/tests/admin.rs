@@ -172,8 +172,8 @@ async fn forget_requires_loopback_or_api_key() {
     for (from, headers) in
         [(far, &[("x-api-key", "right")][..]), ("127.0.0.1:5000", &[]), ("[::ffff:127.0.0.1]:5000", &[])]
     {
-        let answer = TestResponse::of(forget(from, headers).await.unwrap()).await;
-        assert_eq!(answer.status, StatusCode::NOT_FOUND);
-        assert!(answer.error()["message"].as_str().unwrap().contains("not on this replica's roster"));
+        let response = TestResponse::of(forget(from, headers).await.unwrap()).await;
+        assert_eq!(response.status, StatusCode::NOT_FOUND);
+        assert!(response.error()["message"].as_str().unwrap().contains("not on this replica's roster"));
     }
 }

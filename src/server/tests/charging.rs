@@ -20,8 +20,8 @@ async fn counting_tokens_costs_nothing() {
     for path in ["/v1/messages/count_tokens", "/v1/responses/input_tokens"] {
         let text = "x".repeat(5_000);
         let body = json!({"model": "m", "messages": [{"role": "user", "content": text}], "input": text});
-        let answer = TestResponse::of(bench.send(request("POST", path, &[], body.to_string())).await).await;
-        assert_eq!((answer.status, &*answer.text), (StatusCode::OK, r#"{"input_tokens":11}"#), "{path}");
+        let response = TestResponse::of(bench.send(request("POST", path, &[], body.to_string())).await).await;
+        assert_eq!((response.status, &*response.text), (StatusCode::OK, r#"{"input_tokens":11}"#), "{path}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (tokens, requests));
 }
@@ -58,10 +58,10 @@ async fn coding_agent_request_fits_the_readme_limit_and_a_small_output_limit() {
         for stream in [false, true] {
             let user = json!([{"role": "user", "content": "x".repeat(43_000)}]);
             let body = json!({"model": "m", "max_tokens": 32_000, "stream": stream, "messages": user});
-            let answer =
+            let response =
                 TestResponse::of(bench.send(request("POST", "/v1/messages", &[TEN_TOKENS], body.to_string())).await);
-            let answer = answer.await;
-            assert_eq!(answer.status, StatusCode::OK, "{limit}: {}", answer.text);
+            let response = response.await;
+            assert_eq!(response.status, StatusCode::OK, "{limit}: {}", response.text);
         }
     }
 }
@@ -105,11 +105,11 @@ async fn background_response_is_charged_its_maximum_output() {
 
 #[tokio::test]
 async fn token_counting_ignores_exhausted_limits_and_pauses() {
-    let answer = async |uri: axum::http::Uri| {
+    let response = async |uri: axum::http::Uri| {
         let status = if uri.query().is_some() { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
         (status, [("retry-after", "20")], r#"{"usage":{"total_tokens":2000}}"#)
     };
-    let base = upstream(Router::new().fallback(answer)).await;
+    let base = upstream(Router::new().fallback(response)).await;
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     let count = async |query: &str| {
         let sent = request("POST", &format!("/v1/messages/count_tokens{query}"), &[], hello().to_string());
@@ -125,9 +125,9 @@ async fn token_counting_ignores_exhausted_limits_and_pauses() {
 async fn response_without_tokens_is_charged_only_its_prompt() {
     let bench = bench_with_response(ok_response("content-type: audio/mpeg\r\n", &"x".repeat(20_000)), "").await;
     for path in ["/v1/audio/speech", "/v1/moderations", "/v1/rerank"] {
-        let answer =
+        let response =
             TestResponse::of(bench.send(request("POST", path, &[], r#"{"model":"m","input":"hello"}"#)).await).await;
-        assert_eq!(answer.status, StatusCode::OK, "{path}");
+        assert_eq!(response.status, StatusCode::OK, "{path}");
     }
     assert_eq!(bench.tokens(), 3 * "mhello".len() as u64);
 }

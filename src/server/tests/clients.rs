@@ -27,8 +27,8 @@ async fn azures_clients_name_the_model_in_the_path() {
     let bench = Bench::new().await;
     for body in [json!({"max_tokens": 5, "messages": [{}]}), json!({"model": "x", "max_tokens": 5, "messages": [{}]})] {
         let path = "/openai/deployments/m/chat/completions?api-version=2024-10-21";
-        let answer = TestResponse::of(bench.send(request("POST", path, &[TEN_TOKENS], body.to_string())).await).await;
-        assert_eq!((answer.status, &answer.json()["model"]), (StatusCode::OK, &json!("m")), "{}", answer.text);
+        let response = TestResponse::of(bench.send(request("POST", path, &[TEN_TOKENS], body.to_string())).await).await;
+        assert_eq!((response.status, &response.json()["model"]), (StatusCode::OK, &json!("m")), "{}", response.text);
     }
     let marked = "\u{feff}".to_owned() + r#"{"max_tokens":5,"messages":[{}]}"#;
     assert_eq!(
@@ -120,8 +120,8 @@ async fn cors_allows_configured_origins_and_explains_rejections() {
         assert_eq!(allowed.headers()["access-control-allow-methods"], "POST");
         // Error responses need CORS headers too, so that scripts can read them.
         for key in [("x-api-key", "right"), ("x-api-key", "wrong")] {
-            let answer = open.chat(hello(), &[origin, key, TEN_TOKENS]).await;
-            assert!(answer.header("access-control-allow-origin").is_some(), "{origins}");
+            let response = open.chat(hello(), &[origin, key, TEN_TOKENS]).await;
+            assert!(response.header("access-control-allow-origin").is_some(), "{origins}");
         }
     }
     let proxy = "cors_origins: ['http://localhost:3000']";
@@ -135,12 +135,12 @@ async fn cors_allows_configured_origins_and_explains_rejections() {
 
 #[tokio::test]
 async fn cors_headers_are_not_forwarded_in_either_direction() {
-    let answer = async |headers: HeaderMap| ([("access-control-allow-origin", "*")], format!("{headers:?}"));
-    let base = upstream(Router::new().fallback(answer)).await;
+    let response = async |headers: HeaderMap| ([("access-control-allow-origin", "*")], format!("{headers:?}"));
+    let base = upstream(Router::new().fallback(response)).await;
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
-    let answer = bench.chat(hello(), &[("origin", "http://page.invalid"), ("x-other", "passes")]).await;
-    assert!(answer.text.contains("passes") && !answer.text.contains("page.invalid"), "{}", answer.text);
-    assert_eq!(answer.header("access-control-allow-origin"), None);
+    let response = bench.chat(hello(), &[("origin", "http://page.invalid"), ("x-other", "passes")]).await;
+    assert!(response.text.contains("passes") && !response.text.contains("page.invalid"), "{}", response.text);
+    assert_eq!(response.header("access-control-allow-origin"), None);
 }
 
 #[tokio::test]
@@ -163,9 +163,9 @@ async fn azure_responses_api_uses_the_account_level_url() {
 async fn json_with_a_byte_order_mark_or_half_of_an_emoji_is_served() {
     let bench = Bench::new().await;
     for body in [format!("\u{feff}{}", hello()), hello().to_string().replace("789", r"\ud83d")] {
-        let answer =
+        let response =
             TestResponse::of(bench.send(request("POST", "/v1/chat/completions", &[TEN_TOKENS], body)).await).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text);
     }
 }
 
@@ -174,8 +174,8 @@ async fn upstream_413_for_a_rate_limit_becomes_429_or_fails_over() {
     let refusal = r#"{"error":{"type":"tokens","code":"rate_limit_exceeded"}}"#;
     let base = upstream(Router::new().fallback(async move || (StatusCode::PAYLOAD_TOO_LARGE, refusal))).await;
     let alone = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
-    let answer = alone.chat(hello(), &[]).await;
-    assert_eq!((answer.status.as_u16(), answer.header("x-should-retry"), alone.tokens()), (429, Some("false"), 0));
+    let response = alone.chat(hello(), &[]).await;
+    assert_eq!((response.status.as_u16(), response.header("x-should-retry"), alone.tokens()), (429, Some("false"), 0));
     let more =
         "  - { id: b, model: m, order: 2, upstream: STUB/v1, limits: [{ unit: requests, amount: 9, window: 60s }] }";
     let with_another = Bench::with(Extra { upstream: Some(&base), more, ..Extra::default() }).await;
@@ -233,11 +233,11 @@ async fn one_callers_request_does_not_disable_stream_options_for_all() {
 #[tokio::test]
 async fn unrelated_error_that_echoes_stream_options_does_not_disable_them() {
     // Like vLLM, this upstream echoes the request in every error.
-    let answer = async |body: String| match body.contains("mistake") || body.contains(r#""stream":false"#) {
+    let response = async |body: String| match body.contains("mistake") || body.contains(r#""stream":false"#) {
         true => (StatusCode::BAD_REQUEST, body),
         false => (StatusCode::OK, format!("data: {body}\n\n")),
     };
-    let base = upstream(Router::new().fallback(answer)).await;
+    let base = upstream(Router::new().fallback(response)).await;
     let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
     let options = json!({"include_usage": true});
     for (path, field, value) in [

@@ -95,8 +95,8 @@ async fn cause_of_unreachable_upstream_is_shown_only_to_operators() {
         let timeouts = "timeouts: { connect: 100ms }";
         let extra = Extra { upstream: Some(&upstream), deployment: timeouts, ..Extra::default() };
         let bench = Bench::with(extra).await;
-        let answer = bench.chat(hello(), &[]).await;
-        assert_eq!(answer.error()["message"], "The upstream cannot be reached.");
+        let response = bench.chat(hello(), &[]).await;
+        assert_eq!(response.error()["message"], "The upstream cannot be reached.");
         let status =
             TestResponse::of(bench.admin.clone().oneshot(request("GET", "/status", &[], "")).await.unwrap()).await;
         let failing = status.json()["upstreams"][0].take();
@@ -145,8 +145,13 @@ async fn litellm_retry_policy_sets_retries_per_error_type() {
 async fn litellm_fallbacks_are_tried_after_a_model_fails() {
     let settings = "fallbacks: [{ m: [absent, second] }, { second: [third] }]";
     let bench = Bench::of(&litellm(&[("m", "500"), ("second", "400"), ("third", "")], settings)).await;
-    let answer = bench.chat(hello(), &[TEN_TOKENS]).await;
-    assert_eq!((answer.status.as_u16(), answer.json()["model"].as_str()), (200, Some("third")), "{}", answer.text);
+    let response = bench.chat(hello(), &[TEN_TOKENS]).await;
+    assert_eq!(
+        (response.status.as_u16(), response.json()["model"].as_str()),
+        (200, Some("third")),
+        "{}",
+        response.text
+    );
     assert_eq!(bench.sent().await, 3);
 }
 
@@ -162,7 +167,7 @@ async fn litellm_allowed_fails_starts_the_cooldown() {
 async fn non_streaming_response_may_take_ten_minutes() {
     let bench = Bench::new().await;
     for (ms, status) in [("590000", StatusCode::OK), ("601000", StatusCode::GATEWAY_TIMEOUT)] {
-        let answer = bench.chat(hello(), &[TEN_TOKENS, ("x-stub-first-byte-ms", ms)]).await;
-        assert_eq!(answer.status, status, "{ms}");
+        let response = bench.chat(hello(), &[TEN_TOKENS, ("x-stub-first-byte-ms", ms)]).await;
+        assert_eq!(response.status, status, "{ms}");
     }
 }

@@ -40,11 +40,11 @@ fn output(path: &str) -> u64 {
 async fn every_endpoint_settles_what_it_used() {
     for (path, body) in endpoints().into_iter().chain(streams()) {
         let bench = Bench::new().await;
-        let answer = bench.post(path, &body, &[THIRTY, TEN]).await;
-        assert_eq!(answer.status, StatusCode::OK, "{path}: {}", answer.text);
+        let response = bench.post(path, &body, &[THIRTY, TEN]).await;
+        assert_eq!(response.status, StatusCode::OK, "{path}: {}", response.text);
         assert_eq!((bench.tokens(), bench.requests()), (10 + output(path), 1), "{path} {body}");
-        assert_eq!(answer.header("x-ratelimit-limit-tokens"), Some("1000"), "{path}");
-        assert!(!answer.text.contains(r#""choices":[],"#), "{path}: {}", answer.text);
+        assert_eq!(response.header("x-ratelimit-limit-tokens"), Some("1000"), "{path}");
+        assert!(!response.text.contains(r#""choices":[],"#), "{path}: {}", response.text);
     }
 }
 
@@ -54,11 +54,11 @@ async fn input_and_output_are_counted_separately() {
     for (path, mut body) in endpoints().into_iter().chain(streams()) {
         let bench = Bench::with(Extra { more, ..Extra::default() }).await;
         body["model"] = json!("split");
-        let answer =
+        let response =
             bench.post(path, &body, &[THIRTY, ("x-stub-prompt-tokens", "40"), ("x-stub-cached-tokens", "15")]).await;
         let standings = bench.limiter.handle("b").unwrap().standings();
         let used = |unit: Unit| standings.iter().find(|standing| standing.quota.unit() == unit).unwrap().used;
-        assert_eq!((used(Unit::InputTokens), used(Unit::OutputTokens)), (40, output(path)), "{path} {}", answer.text);
+        assert_eq!((used(Unit::InputTokens), used(Unit::OutputTokens)), (40, output(path)), "{path} {}", response.text);
     }
 }
 
@@ -67,8 +67,8 @@ async fn a_prompt_of_every_kind_is_within_its_bound() {
     for (path, body) in endpoints() {
         let bench = Bench::new().await;
         // The stub counts one token per byte, which is the worst case.
-        let answer = bench.post(path, &body, &[("x-stub-fault", "no-usage"), THIRTY]).await;
-        assert_eq!(answer.status, StatusCode::OK);
+        let response = bench.post(path, &body, &[("x-stub-fault", "no-usage"), THIRTY]).await;
+        assert_eq!(response.status, StatusCode::OK);
         let reserved = bench.tokens() - if output(path) == 0 { 0 } else { 100 };
         assert!((10..=40).contains(&reserved), "{path}: {reserved}");
     }
@@ -92,8 +92,8 @@ async fn compressed_response_keeps_its_reservation() {
     for (path, body) in endpoints() {
         for extra in ["", "unreported: counted"] {
             let bench = Bench::with(Extra { deployment: extra, ..Extra::default() }).await;
-            let answer = bench.post(path, &body, &[("x-stub-fault", "gzip"), THIRTY]).await;
-            assert_eq!(answer.header("content-encoding"), Some("gzip"));
+            let response = bench.post(path, &body, &[("x-stub-fault", "gzip"), THIRTY]).await;
+            assert_eq!(response.header("content-encoding"), Some("gzip"));
             assert!(bench.tokens() >= 10 + if output(path) == 0 { 0 } else { 100 }, "{path}: {}", bench.tokens());
             assert!(bench.metrics().await.contains(r#"quotum_unreported_total{reason="encoded"} 1"#));
         }
@@ -104,8 +104,8 @@ async fn compressed_response_keeps_its_reservation() {
 async fn usage_is_read_despite_a_wrong_content_type() {
     for (path, body) in endpoints() {
         let bench = Bench::new().await;
-        let answer = bench.post(path, &body, &[("x-stub-fault", "html"), THIRTY, TEN]).await;
-        assert_eq!(answer.header("content-type"), Some("text/html"));
+        let response = bench.post(path, &body, &[("x-stub-fault", "html"), THIRTY, TEN]).await;
+        assert_eq!(response.header("content-type"), Some("text/html"));
         assert_eq!(bench.tokens(), 10 + output(path), "{path}");
     }
 }
@@ -114,8 +114,8 @@ async fn usage_is_read_despite_a_wrong_content_type() {
 async fn garbage_in_a_stream_passes_and_keeps_its_reservation() {
     for (path, body) in streams() {
         let bench = Bench::new().await;
-        let answer = bench.post(path, &body, &[("x-stub-fault", "garbage")]).await;
-        assert!(answer.text.contains("no JSON here"), "{path}");
+        let response = bench.post(path, &body, &[("x-stub-fault", "garbage")]).await;
+        assert!(response.text.contains("no JSON here"), "{path}");
         assert!(bench.tokens() >= 110, "{path}: {}", bench.tokens());
     }
 }
@@ -125,8 +125,8 @@ async fn stream_with_an_error_event_is_charged_prompt_and_partial_output() {
     for (path, mut body) in streams() {
         let bench = Bench::new().await;
         body[if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" }] = json!(500);
-        let answer = bench.post(path, &body, &[("x-stub-fault", "error-event"), THIRTY]).await;
-        assert!(answer.text.contains("error"), "{path}");
+        let response = bench.post(path, &body, &[("x-stub-fault", "error-event"), THIRTY]).await;
+        assert!(response.text.contains("error"), "{path}");
         // Thirty output words of five bytes each, plus a ten-byte prompt and its chat template.
         assert!((160..=200).contains(&bench.tokens()), "{path}: {}", bench.tokens());
     }
@@ -138,10 +138,10 @@ async fn cut_stream_ends_with_an_error_event_in_the_apis_format() {
         let bench = Bench::new().await;
         body[if path == "/v1/responses" { "max_output_tokens" } else { "max_tokens" }] = json!(500);
         let cut = [THIRTY, ("x-stub-fault", "cut"), ("x-stub-body-ms", "100")];
-        let answer = bench.post(path, &body, &cut).await;
-        assert!(answer.broke_off, "{path}");
+        let response = bench.post(path, &body, &cut).await;
+        assert!(response.broke_off, "{path}");
         assert!((10..300).contains(&bench.tokens()), "{path}: {}", bench.tokens());
-        let (name, last) = answer.text.trim_end().rsplit_once("data: ").unwrap();
+        let (name, last) = response.text.trim_end().rsplit_once("data: ").unwrap();
         let last: Value = serde_json::from_str(last).unwrap();
         match path {
             "/v1/messages" => {
@@ -183,7 +183,7 @@ async fn anthropic_endpoint_returns_errors_in_anthropic_format() {
     let sent = |method: &str, headers: &[(&str, &str)], body: &str| {
         bench.send(request(method, "/v1/messages", headers, body.to_owned()))
     };
-    for (answer, status, kind) in [
+    for (response, status, kind) in [
         (sent("POST", &[], &all).await, 401, "authentication_error"),
         (sent("GET", &[right], "").await, 405, "invalid_request_error"),
         (sent("POST", &[right], "{").await, 400, "invalid_request_error"),
@@ -195,11 +195,11 @@ async fn anthropic_endpoint_returns_errors_in_anthropic_format() {
         (sent("POST", &[right], &with(&|body| body["max_tokens"] = json!(5000))).await, 429, "rate_limit_error"),
         (sent("POST", &[right, ("x-stub-fault", "redirect")], &all).await, 502, "api_error"),
     ] {
-        let answer = TestResponse::of(answer).await;
-        assert_eq!(answer.status.as_u16(), status, "{}", answer.text);
-        let error = answer.json();
+        let response = TestResponse::of(response).await;
+        assert_eq!(response.status.as_u16(), status, "{}", response.text);
+        let error = response.json();
         assert_eq!((&error["type"], &error["error"]["type"]), (&json!("error"), &json!(kind)), "{error}");
-        assert!(error["error"]["message"].is_string() && answer.header("content-type") == Some("application/json"));
+        assert!(error["error"]["message"].is_string() && response.header("content-type") == Some("application/json"));
     }
 }
 
@@ -224,13 +224,13 @@ async fn wrong_content_type_is_rejected_without_charge() {
     let bench = Bench::new().await;
     for (path, body) in endpoints() {
         for wrong in ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x"] {
-            let answer = bench.post(path, &body, &[("content-type", wrong)]).await;
-            assert_eq!(answer.status, StatusCode::UNSUPPORTED_MEDIA_TYPE, "{path}");
+            let response = bench.post(path, &body, &[("content-type", wrong)]).await;
+            assert_eq!(response.status, StatusCode::UNSUPPORTED_MEDIA_TYPE, "{path}");
         }
         for right in ["application/json", "Application/JSON; charset=utf-8", "application/vnd.x+json"] {
-            let answer = bench.post(path, &body, &[("content-type", right), ("x-stub-fault", "400")]).await;
-            assert_eq!(answer.status, StatusCode::BAD_REQUEST, "the stub's own error: {path}");
-            assert!(answer.text.contains("the stub was told"), "{}", answer.text);
+            let response = bench.post(path, &body, &[("content-type", right), ("x-stub-fault", "400")]).await;
+            assert_eq!(response.status, StatusCode::BAD_REQUEST, "the stub's own error: {path}");
+            assert!(response.text.contains("the stub was told"), "{}", response.text);
             bench.limiter.handle("a").unwrap();
         }
         if bench.requests() > 6 {

@@ -10,13 +10,13 @@ use tokio::net::TcpListener;
 async fn upstream_4xx_costs_a_request_but_no_tokens() {
     for fault in ["400", "401", "404", "429"] {
         let bench = Bench::new().await;
-        let answer = bench.chat(hello(), &[("x-stub-fault", fault)]).await;
-        assert_eq!(answer.status.as_str(), fault);
-        assert_eq!(answer.json()["error"]["code"], fault, "the upstream's error is forwarded unchanged");
+        let response = bench.chat(hello(), &[("x-stub-fault", fault)]).await;
+        assert_eq!(response.status.as_str(), fault);
+        assert_eq!(response.json()["error"]["code"], fault, "the upstream's error is forwarded unchanged");
         assert_eq!((bench.tokens(), bench.requests()), (0, 1));
         let is_429 = fault == "429";
-        assert_eq!(answer.header("x-quotum-refused-by"), is_429.then_some("upstream"));
-        assert_eq!(answer.header("retry-after"), is_429.then_some("7"));
+        assert_eq!(response.header("x-quotum-refused-by"), is_429.then_some("upstream"));
+        assert_eq!(response.header("retry-after"), is_429.then_some("7"));
     }
 }
 
@@ -24,10 +24,10 @@ async fn upstream_4xx_costs_a_request_but_no_tokens() {
 async fn upstream_5xx_costs_the_prompt() {
     for fault in ["500", "503"] {
         let bench = Bench::new().await;
-        let answer = bench.chat(streaming(), &[("x-stub-fault", fault)]).await;
-        assert_eq!(answer.status.as_str(), fault);
+        let response = bench.chat(streaming(), &[("x-stub-fault", fault)]).await;
+        assert_eq!(response.status.as_str(), fault);
         assert_eq!((bench.tokens(), bench.requests()), (PROMPT, 1), "{fault}");
-        assert_eq!(answer.header("x-quotum-refused-by"), None);
+        assert_eq!(response.header("x-quotum-refused-by"), None);
     }
 }
 
@@ -37,18 +37,18 @@ async fn request_that_was_never_written_costs_nothing() {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let upstream = format!("http://{port}/v1");
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
-    let answer = bench.chat(hello(), &[]).await;
-    assert_eq!(answer.status, StatusCode::BAD_GATEWAY);
-    assert_eq!(answer.error()["code"], "upstream_unreachable");
+    let response = bench.chat(hello(), &[]).await;
+    assert_eq!(response.status, StatusCode::BAD_GATEWAY);
+    assert_eq!(response.error()["code"], "upstream_unreachable");
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
 
 #[tokio::test]
 async fn upstream_timeout_costs_the_prompt() {
     let bench = Bench::with(Extra { deployment: "timeouts: { first_byte: 1s }", ..Extra::default() }).await;
-    let answer = bench.chat(hello(), &[("x-stub-fault", "hang")]).await;
-    assert_eq!(answer.status, StatusCode::GATEWAY_TIMEOUT);
-    assert_eq!(answer.error()["code"], "upstream_timeout");
+    let response = bench.chat(hello(), &[("x-stub-fault", "hang")]).await;
+    assert_eq!(response.status, StatusCode::GATEWAY_TIMEOUT);
+    assert_eq!(response.error()["code"], "upstream_timeout");
     assert_eq!((bench.tokens(), bench.requests()), (PROMPT, 1));
 }
 
@@ -56,9 +56,9 @@ async fn upstream_timeout_costs_the_prompt() {
 async fn stalled_stream_is_charged_its_partial_output() {
     let bench = Bench::with(Extra { deployment: "timeouts: { idle: 50ms }", ..Extra::default() }).await;
     let slow = [("x-stub-completion-tokens", "30"), ("x-stub-body-ms", "600000")];
-    let answer = bench.chat(streaming(), &slow).await;
-    assert!(answer.broke_off);
-    assert!(answer.text.ends_with("\n\n") && answer.text.contains(r#""code":"upstream_cut""#), "{}", answer.text);
+    let response = bench.chat(streaming(), &slow).await;
+    assert!(response.broke_off);
+    assert!(response.text.ends_with("\n\n") && response.text.contains(r#""code":"upstream_cut""#), "{}", response.text);
     assert!((PROMPT..PROMPT + 100).contains(&bench.tokens()), "{}", bench.tokens());
 }
 
@@ -66,10 +66,10 @@ async fn stalled_stream_is_charged_its_partial_output() {
 async fn cut_stream_gets_an_error_event_and_is_charged_its_partial_output() {
     let bench = Bench::new().await;
     let cut = [("x-stub-completion-tokens", "16"), ("x-stub-fault", "cut"), ("x-stub-body-ms", "100")];
-    let answer = bench.chat(streaming(), &cut).await;
-    assert_eq!(answer.status, StatusCode::OK);
-    assert!(answer.broke_off, "{}", answer.text);
-    let last = answer.text.trim_end().rsplit("data: ").next().unwrap();
+    let response = bench.chat(streaming(), &cut).await;
+    assert_eq!(response.status, StatusCode::OK);
+    assert!(response.broke_off, "{}", response.text);
+    let last = response.text.trim_end().rsplit("data: ").next().unwrap();
     assert_eq!(serde_json::from_str::<Value>(last).unwrap()["error"]["type"], "server_error");
     let used = bench.tokens();
     assert!(used > PROMPT && used < PROMPT + 100, "{used}");
@@ -79,8 +79,8 @@ async fn cut_stream_gets_an_error_event_and_is_charged_its_partial_output() {
 #[tokio::test]
 async fn cut_non_streaming_response_is_aborted() {
     let bench = Bench::new().await;
-    let answer = bench.chat(hello(), &[("x-stub-fault", "cut"), ("x-stub-body-ms", "100")]).await;
-    assert!(answer.broke_off);
+    let response = bench.chat(hello(), &[("x-stub-fault", "cut"), ("x-stub-body-ms", "100")]).await;
+    assert!(response.broke_off);
     assert!(bench.tokens() > PROMPT);
     assert_eq!(bench.requests(), 1);
 }
@@ -103,8 +103,8 @@ async fn headers_reach_the_caller_even_if_the_body_fails_immediately() {
             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let answer = bench.raw(asked).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {}", &head[..3])), "{head}: {answer:?}");
+        let response = bench.raw(asked).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {}", &head[..3])), "{head}: {response:?}");
         assert_eq!((bench.tokens(), bench.requests()), (PROMPT, 1), "{head}");
     }
 }
@@ -128,10 +128,10 @@ async fn disconnect_before_the_response_gets_no_refund() {
 #[tokio::test]
 async fn a_redirect_is_not_passed_on() {
     let bench = Bench::new().await;
-    let answer = bench.chat(hello(), &[("x-stub-fault", "redirect")]).await;
-    assert_eq!(answer.status, StatusCode::BAD_GATEWAY);
-    assert_eq!(answer.error()["code"], "upstream_redirect");
-    assert_eq!(answer.header("location"), None);
+    let response = bench.chat(hello(), &[("x-stub-fault", "redirect")]).await;
+    assert_eq!(response.status, StatusCode::BAD_GATEWAY);
+    assert_eq!(response.error()["code"], "upstream_redirect");
+    assert_eq!(response.header("location"), None);
 }
 
 #[tokio::test]
@@ -162,17 +162,17 @@ async fn the_upstream_sees_its_own_key_and_never_the_callers() {
         ("accept-encoding", "gzip"),
         ("x-kept", "1"),
     ];
-    let answer = bench.chat(hello(), &sent).await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
+    let response = bench.chat(hello(), &sent).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text);
     assert!(
-        !answer.text.contains("sk-caller") && !answer.text.contains("x-hop") && !answer.text.contains("gzip"),
+        !response.text.contains("sk-caller") && !response.text.contains("x-hop") && !response.text.contains("gzip"),
         "{}",
-        answer.text
+        response.text
     );
     assert!(
-        answer.text.contains("authorization: Bearer sk-upstream") && answer.text.contains("x-kept: 1"),
+        response.text.contains("authorization: Bearer sk-upstream") && response.text.contains("x-kept: 1"),
         "{}",
-        answer.text
+        response.text
     );
 }
 

@@ -90,12 +90,12 @@ async fn the_trace_context_of_a_caller_reaches_the_upstream() {
 
 #[tokio::test]
 async fn upstream_cookies_and_hsts_are_not_forwarded() {
-    let answer = ok_response(
+    let response = ok_response(
         "Set-Cookie: __cf_bm=secret; path=/; domain=.upstream.invalid\r\nset-cookie: second=1\r\n\
          Strict-Transport-Security: max-age=31536000; includeSubDomains\r\nX-Request-Id: 7\r\n",
         USED_TWELVE,
     );
-    let (upstream, _seen) = raw_upstream(answer).await;
+    let (upstream, _seen) = raw_upstream(response).await;
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     let told = bench.chat(hello(), &[]).await;
     // A cookie is useless because the proxy never forwards it, and it could let one caller be mistaken for another.
@@ -141,12 +141,12 @@ async fn caller_cannot_choose_the_api_key_or_billed_account() {
 
 #[tokio::test]
 async fn hop_by_hop_headers_are_removed_and_others_forwarded_unchanged() {
-    let answer = ok_response(
+    let response = ok_response(
         "Connection: X-Theirs, Close\r\nX-Theirs: 1\r\nAlt-Svc: h3=\":443\"\r\nTrailer: x-late\r\nKeep-Alive: timeout=5\r\n\
          X-Bytes: BYTES\r\nServer: theirs\r\nX-Twice: 1\r\nX-Twice: 2\r\n",
         USED_TWELVE,
     );
-    let (upstream, mut seen) = raw_upstream(answer.replace("BYTES", "\u{e9}")).await;
+    let (upstream, mut seen) = raw_upstream(response.replace("BYTES", "\u{e9}")).await;
     let bench = Bench::with(Extra { upstream: Some(&upstream), ..Extra::default() }).await;
     let body = hello().to_string();
     let mut sent = format!(
@@ -299,9 +299,9 @@ async fn long_error_response_is_forwarded_intact() {
     ] {
         let (upstream, _seen) = raw_upstream(format!("HTTP/1.1 429 Too Many Requests\r\n{framed}")).await;
         let extra = Extra { upstream: Some(&upstream), deployment: "provider: openai", ..Extra::default() };
-        let answer = Bench::with(extra).await.chat(hello(), &[]).await;
-        assert_eq!((answer.status, answer.text.len()), (StatusCode::TOO_MANY_REQUESTS, length));
-        assert!(answer.text == text && !answer.broke_off);
+        let response = Bench::with(extra).await.chat(hello(), &[]).await;
+        assert_eq!((response.status, response.text.len()), (StatusCode::TOO_MANY_REQUESTS, length));
+        assert!(response.text == text && !response.broke_off);
     }
 }
 

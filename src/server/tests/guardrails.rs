@@ -26,10 +26,10 @@ async fn only_requests_that_ask_for_guardrails_are_rejected() {
     ] {
         let mut body = whole.clone();
         body[name] = value.clone();
-        let answer = bench.chat(body, &[]).await;
-        assert_eq!(answer.status.as_u16(), expected, "{name}: {value}: {}", answer.text);
+        let response = bench.chat(body, &[]).await;
+        assert_eq!(response.status.as_u16(), expected, "{name}: {value}: {}", response.text);
         if expected == 400 {
-            assert_eq!(answer.json()["error"]["code"], "guardrails_not_run");
+            assert_eq!(response.json()["error"]["code"], "guardrails_not_run");
         }
     }
 }

@@ -263,9 +263,9 @@ async fn upstream_may_respond_before_reading_a_large_request() {
     let sent = ends.ask(large());
     let mut upstream = soon(ends.accepted.recv()).await.unwrap();
     upstream.write_all(BEGUN.as_bytes()).await.unwrap();
-    let answer = tokio::spawn(parse_response(soon(sent).await.unwrap().ok()));
+    let response = tokio::spawn(parse_response(soon(sent).await.unwrap().ok()));
     assert!(reply(&mut upstream, "0\r\n\r\n").await.contains("content-length: 200002\r\n"));
-    assert_eq!(answer.await.unwrap(), Some((200, "hi".into(), true)));
+    assert_eq!(response.await.unwrap(), Some((200, "hi".into(), true)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -281,11 +281,11 @@ async fn endless_headers_or_chunk_lines_are_rejected() {
     ] {
         let mut ends = Ends::new();
         let sent = ends.send("http://a/v1");
-        let answer = tokio::spawn(async { parse_response(sent.await.unwrap().ok()).await });
+        let response = tokio::spawn(async { parse_response(sent.await.unwrap().ok()).await });
         let mut upstream = soon(ends.accepted.recv()).await.unwrap();
         reply(&mut upstream, &begun).await;
         assert!(upstream.write_all(line.as_bytes()).await.is_err());
-        assert_eq!(answer.await.unwrap(), expected);
+        assert_eq!(response.await.unwrap(), expected);
     }
 }
 

@@ -56,14 +56,14 @@ async fn invalid_body_is_rejected_by_every_api_without_charge() {
             ("content-encoding: identity, gzip\r\n", "{}", 415),
             ("content-encoding: identity\r\ncontent-encoding: gzip\r\n", "{}", 415),
         ] {
-            let answer = bench.raw(post(path, headers, body)).await;
-            let (found, error) = parse_error(path, &answer);
-            assert_eq!(found, status, "{path} {headers}{body}: {answer}");
+            let response = bench.raw(post(path, headers, body)).await;
+            let (found, error) = parse_error(path, &response);
+            assert_eq!(found, status, "{path} {headers}{body}: {response}");
             if let Some(encoding) = headers.strip_prefix("content-encoding: ") {
                 let encoding = encoding.split(['\r']).next().unwrap().trim_start_matches("identity, ");
                 let message = error["message"].as_str().unwrap();
-                assert!(encoding == "identity" || message.contains(encoding), "{answer}");
-                assert!(answer.contains("accept-encoding: identity"), "{answer}");
+                assert!(encoding == "identity" || message.contains(encoding), "{response}");
+                assert!(response.contains("accept-encoding: identity"), "{response}");
             }
         }
     }
@@ -78,13 +78,13 @@ async fn truncated_body_costs_nothing() {
         let sent = format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\n{body}");
         tokio::io::AsyncWriteExt::write_all(&mut io, sent.as_bytes()).await.unwrap();
         tokio::io::AsyncWriteExt::shutdown(&mut io).await.unwrap();
-        let answer = callers::rest(&mut io).await;
+        let response = callers::rest(&mut io).await;
         // A caller that has disconnected may get no response.
-        assert!(answer.is_empty() || parse_error(CHAT, &answer).0 == 400, "{answer}");
+        assert!(response.is_empty() || parse_error(CHAT, &response).0 == 400, "{response}");
     }
-    let answer =
+    let response =
         bench.raw(format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n")).await;
-    assert_eq!(parse_error(CHAT, &answer).0, 400, "{answer}");
+    assert_eq!(parse_error(CHAT, &response).0, 400, "{response}");
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
 
@@ -102,17 +102,17 @@ async fn invalid_max_tokens_is_rejected_and_the_largest_of_several_applies() {
         r#""max_tokens":5,"n":-1"#,
         r#""max_tokens":5,"n":1.5"#,
     ] {
-        let answer = bench.raw(post(CHAT, "", &with(cap))).await;
-        let (status, error) = parse_error(CHAT, &answer);
-        assert_eq!(status, 400, "{cap}: {answer}");
+        let response = bench.raw(post(CHAT, "", &with(cap))).await;
+        let (status, error) = parse_error(CHAT, &response);
+        assert_eq!(status, 400, "{cap}: {response}");
         // The error names the field, except for a duplicate one.
-        assert!(error["param"].is_string() || cap.matches("max_tokens").count() == 2, "{cap}: {answer}");
+        assert!(error["param"].is_string() || cap.matches("max_tokens").count() == 2, "{cap}: {response}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
     for cap in [r#""max_tokens":5,"max_completion_tokens":60"#, r#""max_completion_tokens":5,"max_tokens":60"#] {
         let bench = Bench::new().await;
-        let answer = bench.raw(post(CHAT, "x-stub-fault: no-usage\r\n", &with(cap))).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = bench.raw(post(CHAT, "x-stub-fault: no-usage\r\n", &with(cap))).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         assert_eq!(bench.tokens(), PROMPT + 60, "{cap}");
     }
 }
@@ -124,9 +124,9 @@ async fn huge_prompts_exceed_the_limit_or_max_body() {
         for (length, status) in [(5_000, limit), (70_000, pod)] {
             let text = "x".repeat(length);
             let body = json!({"model": "m", "max_tokens": 5, "messages": [{"role": "user", "content": text}]});
-            let answer = bench.raw(post(path, "", &body.to_string())).await;
-            assert_eq!(parse_error(path, &answer).0, status, "{path} {length}");
-            assert!(!answer.contains("xxx") && !answer.contains("retry-after"), "{path} {length}");
+            let response = bench.raw(post(path, "", &body.to_string())).await;
+            assert_eq!(parse_error(path, &response).0, status, "{path} {length}");
+            assert!(!response.contains("xxx") && !response.contains("retry-after"), "{path} {length}");
         }
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
@@ -139,20 +139,20 @@ async fn too_many_headers_get_a_431() {
     let large = |bytes: usize| format!("x-large: {}\r\n", "x".repeat(bytes));
     for path in [CHAT, MESSAGES, "/v1/models", "/v1/anything", "/nothing"] {
         for headers in [many(21), large(9_000)] {
-            let answer = bench.raw(post(path, &headers, &hello().to_string())).await;
-            assert_eq!(parse_error(path, &answer).0, 431, "{path}: {answer}");
+            let response = bench.raw(post(path, &headers, &hello().to_string())).await;
+            assert_eq!(parse_error(path, &response).0, 431, "{path}: {response}");
         }
     }
     for headers in [many(100), large(40_000)] {
-        let answer = bench.raw(post(CHAT, &headers, &hello().to_string())).await;
-        assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
+        let response = bench.raw(post(CHAT, &headers, &hello().to_string())).await;
+        assert!(response.starts_with("HTTP/1.1 431 "), "{response}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
     // Two for each of the five paths, plus the two that hyper rejected.
     assert!(bench.metrics().await.contains(r#"quotum_callers_turned_away_total{reason="headers"} 12"#));
     for headers in [many(15), large(7_000)] {
-        let answer = bench.raw(post(CHAT, &headers, &hello().to_string())).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = bench.raw(post(CHAT, &headers, &hello().to_string())).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
 }
 
@@ -167,8 +167,8 @@ async fn request_is_parsed_however_its_first_bytes_are_split() {
             tokio::io::AsyncWriteExt::write_all(&mut io, piece).await.unwrap();
             tokio::task::yield_now().await;
         }
-        let answer = super::callers::rest(&mut io).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{size}: {answer}");
+        let response = super::callers::rest(&mut io).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{size}: {response}");
     }
 }
 
@@ -187,8 +187,8 @@ async fn invalid_http_is_rejected() {
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: -5\r\n\r\n{chat}"),
         format!("POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: five\r\n\r\n{chat}"),
     ] {
-        let answer = bench.raw(&sent).await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{sent:?}: {answer}");
+        let response = bench.raw(&sent).await;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{sent:?}: {response}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
@@ -222,8 +222,8 @@ async fn path_traversal_and_odd_methods_reach_no_upstream() {
         ("POST /metrics", 404),
     ] {
         let sent = format!("{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
-        let answer = bench.raw(sent).await;
-        assert_eq!(parse_error("", &answer).0, status, "{line}: {answer}");
+        let response = bench.raw(sent).await;
+        assert_eq!(parse_error("", &response).0, status, "{line}: {response}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
     assert_eq!(bench.sent().await, 0);
@@ -277,10 +277,10 @@ async fn unusual_but_valid_requests_are_served() {
         ),
     ] {
         let bench = Bench::new().await;
-        let answer = bench.raw(&sent).await;
-        assert!(answer.starts_with(first), "{sent}: {answer}");
+        let response = bench.raw(&sent).await;
+        assert!(response.starts_with(first), "{sent}: {response}");
         // The stub counts a prompt's bytes.
-        assert_eq!((bench.tokens(), bench.requests()), (20, 1), "{sent}: {answer}");
+        assert_eq!((bench.tokens(), bench.requests()), (20, 1), "{sent}: {response}");
     }
 }
 
@@ -289,7 +289,7 @@ async fn a_stream_to_http_1_0_ends_with_its_connection() {
     let bench = Bench::new().await;
     let chat = streaming().to_string();
     let length = chat.len();
-    let answer = bench.raw(format!("POST {CHAT} HTTP/1.0\r\ncontent-length: {length}\r\n\r\n{chat}")).await;
-    assert!(answer.starts_with("HTTP/1.0 200") && !answer.contains("transfer-encoding"), "{answer}");
-    assert!(answer.ends_with("data: [DONE]\n\n"), "{answer}");
+    let response = bench.raw(format!("POST {CHAT} HTTP/1.0\r\ncontent-length: {length}\r\n\r\n{chat}")).await;
+    assert!(response.starts_with("HTTP/1.0 200") && !response.contains("transfer-encoding"), "{response}");
+    assert!(response.ends_with("data: [DONE]\n\n"), "{response}");
 }

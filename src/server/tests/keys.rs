@@ -86,9 +86,9 @@ async fn per_key_limits_support_every_window_kind() {
     ] {
         let bench = bench(&format!("callers: [{{ each: key, limits: [{{ unit: requests, {limit} }}] }}]")).await;
         for (status, left) in [(200, "1"), (200, "0"), (429, "0")] {
-            let answer = bench.chat(hello(), &[AS_ALICE]).await;
-            assert_eq!(answer.status, status, "{limit}");
-            assert_eq!(answer.headers["x-ratelimit-remaining-requests"], left, "{limit}");
+            let response = bench.chat(hello(), &[AS_ALICE]).await;
+            assert_eq!(response.status, status, "{limit}");
+            assert_eq!(response.headers["x-ratelimit-remaining-requests"], left, "{limit}");
         }
     }
 }
@@ -101,8 +101,8 @@ async fn busiest_callers_are_shown_only_on_loopback() {
         let mut request = super::request("GET", "/status", &[], "");
         let from: std::net::SocketAddr = from.parse().unwrap();
         request.extensions_mut().insert(axum::extract::ConnectInfo(from));
-        let answer = tower::ServiceExt::oneshot(bench.admin.clone(), request).await.unwrap();
-        let keys = super::TestResponse::of(answer).await.json()["callers"][0].take();
+        let response = tower::ServiceExt::oneshot(bench.admin.clone(), request).await.unwrap();
+        let keys = super::TestResponse::of(response).await.json()["callers"][0].take();
         assert_eq!((keys["busiest"].as_array().unwrap().len(), &keys["requests"]), (shown, &1.into()), "{from}");
     }
 }
@@ -131,10 +131,10 @@ async fn rejection_names_the_callers_limit_but_not_its_key() {
 #[tokio::test]
 async fn unused_tokens_are_refunded_to_the_caller() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: tokens, amount: 300, window: 60s }] }]").await;
-    let answer = bench.chat(hello(), &[AS_ALICE]).await;
+    let response = bench.chat(hello(), &[AS_ALICE]).await;
     let remaining =
-        |answer: &TestResponse| answer.header("x-ratelimit-remaining-tokens").unwrap().parse::<u64>().unwrap();
-    assert_eq!(answer.status, 200);
+        |response: &TestResponse| response.header("x-ratelimit-remaining-tokens").unwrap().parse::<u64>().unwrap();
+    assert_eq!(response.status, 200);
     let used = bench.tokens();
     let next = bench.chat(hello(), &[AS_ALICE]).await;
     assert!(remaining(&next) < 300 - used, "the second request is still reserved when its headers are written");

@@ -7,12 +7,12 @@ const KB: usize = 1_000;
 /// Returns a proxy with a limit of 100,000 tokens a minute, whose upstream reports the `x-prompt` header as prompt
 /// usage.
 async fn bench(fields: &str) -> Bench {
-    let answer = async |headers: HeaderMap, body: Body| {
+    let response = async |headers: HeaderMap, body: Body| {
         body.collect().await.unwrap();
         let prompt: u64 = headers.get("x-prompt").map_or(1, |prompt| prompt.to_str().unwrap().parse().unwrap());
         json!({"usage": {"input_tokens": prompt, "output_tokens": 0}}).to_string()
     };
-    let base = upstream(Router::new().fallback(answer)).await;
+    let base = upstream(Router::new().fallback(response)).await;
     let limits = "limits: [{ unit: tokens, amount: 100000, window: 60s, kind: fixed }]";
     Bench::of(&format!("deployments: [{{ id: a, model: m, upstream: '{base}/v1', {limits}, {fields} }}]")).await
 }
@@ -21,10 +21,10 @@ async fn bench(fields: &str) -> Bench {
 async fn reserves(bench: &Bench, (path, mut body): (&str, Value), used: u64) -> u64 {
     (body["model"], body["max_tokens"]) = (json!("m"), json!(1));
     let before = bench.tokens();
-    let answer = bench.send(request("POST", path, &[("x-prompt", &used.to_string())], body.to_string())).await;
+    let response = bench.send(request("POST", path, &[("x-prompt", &used.to_string())], body.to_string())).await;
     let reserved = bench.tokens() - before;
-    let answer = TestResponse::of(answer).await;
-    assert_eq!(answer.status, StatusCode::OK, "{path}: {}", answer.text);
+    let response = TestResponse::of(response).await;
+    assert_eq!(response.status, StatusCode::OK, "{path}: {}", response.text);
     (reserved + 500) / 1_000
 }
 

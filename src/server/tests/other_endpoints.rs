@@ -34,14 +34,14 @@ async fn unknown_endpoint_is_forwarded_byte_for_byte() {
     let bench = bench().await;
     let body = "{ \"new\" : [1.50,  {\"x\":\"\\u0061\"}],\n \"model\":\"m\", \"stream\": true }\n";
     for method in ["POST", "PUT", "PATCH"] {
-        let answer =
+        let response =
             TestResponse::of(bench.send(request(method, "/v1/new/thing?a=b", &[("x-kept", "1")], body)).await).await;
-        assert_eq!(answer.status, StatusCode::OK);
-        assert_eq!(answer.text, body);
-        let seen = answer.header("x-seen").unwrap();
+        assert_eq!(response.status, StatusCode::OK);
+        assert_eq!(response.text, body);
+        let seen = response.header("x-seen").unwrap();
         assert!(seen.starts_with(&format!("{method} /base/new/thing?a=b ")) && seen.contains("x-kept"), "{seen}");
-        assert_eq!(answer.header("content-type"), Some("application/x-new"));
-        assert_eq!(answer.header("x-ratelimit-limit-tokens"), Some("1000"));
+        assert_eq!(response.header("content-type"), Some("application/x-new"));
+        assert_eq!(response.header("x-ratelimit-limit-tokens"), Some("1000"));
     }
     // The echo has no usage, so each request is charged its estimate: 27 for the text and 50 for the output.
     assert!(bench.tokens() > 150 && bench.tokens() < 400, "{}", bench.tokens());
@@ -61,8 +61,8 @@ async fn a_form_goes_to_the_model_it_names() {
     let bench = bench().await;
     let form = "--b\r\nContent-Disposition: form-data; name=\"model\"\r\n\r\nm\r\n--b\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a.mp3\"\r\n\r\n\u{1}\u{2}\r\n--b--\r\n";
     let typed = [("content-type", "multipart/form-data; boundary=b")];
-    let answer = TestResponse::of(bench.send(request("POST", "/v1/audio/transcriptions", &typed, form)).await).await;
-    assert_eq!((answer.status, answer.text.as_str()), (StatusCode::OK, form));
+    let response = TestResponse::of(bench.send(request("POST", "/v1/audio/transcriptions", &typed, form)).await).await;
+    assert_eq!((response.status, response.text.as_str()), (StatusCode::OK, form));
     assert_eq!(bench.tokens(), form.len().div_ceil(20) as u64 + 50);
 }
 
@@ -79,14 +79,18 @@ async fn request_without_a_model_gets_a_404() {
         ("POST", "/v1/x/%2E%2e/admin", r#"{"model":"m"}"#),
         ("POST", "/v1/x/..%2fadmin", r#"{"model":"m"}"#),
     ] {
-        let answer = TestResponse::of(bench.send(request(method, path, &[], body)).await).await;
-        assert_eq!((answer.status, &answer.error()["code"]), (StatusCode::NOT_FOUND, &json!("unknown_url")), "{path}");
+        let response = TestResponse::of(bench.send(request(method, path, &[], body)).await).await;
+        assert_eq!(
+            (response.status, &response.error()["code"]),
+            (StatusCode::NOT_FOUND, &json!("unknown_url")),
+            "{path}"
+        );
     }
     let unknown = TestResponse::of(bench.send(request("POST", "/v1/new", &[], r#"{"model":"x"}"#)).await).await;
     assert_eq!((unknown.status, &unknown.error()["code"]), (StatusCode::NOT_FOUND, &json!("model_not_found")));
     for wrong in ["{", r#"{"model":"m","model":"x"}"#, r#"{"model":"m","max_tokens":-5}"#] {
-        let answer = TestResponse::of(bench.send(request("POST", "/v1/new", &[], wrong)).await).await;
-        assert_eq!(answer.status, StatusCode::BAD_REQUEST, "{wrong}");
+        let response = TestResponse::of(bench.send(request("POST", "/v1/new", &[], wrong)).await).await;
+        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{wrong}");
     }
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
@@ -108,8 +112,8 @@ async fn api_key_header_depends_on_the_endpoint() {
             &[version, ("authorization", "Bearer sk-caller"), ("accept-encoding", "gzip")],
             body.to_string(),
         );
-        let answer = TestResponse::of(bench.send(sent).await).await;
-        let seen = answer.header("x-seen").unwrap();
+        let response = TestResponse::of(bench.send(sent).await).await;
+        let seen = response.header("x-seen").unwrap();
         // Compare only the header name, because the `Sensitive` marker does not survive the wire.
         assert!(seen.contains(theirs.trim_start_matches('"').split('"').next().unwrap()), "{path}: {seen}");
         assert!(

@@ -20,8 +20,8 @@ async fn a_prompt_of_a_known_model_is_bounded_by_its_tokens() {
             ("upstream_model: llama-3", StatusCode::TOO_MANY_REQUESTS),
         ] {
             let bench = Bench::with(Extra { deployment, ..Extra::default() }).await;
-            let answer = bench.chat(words("m", count), &[("x-stub-fault", "no-usage")]).await;
-            assert_eq!(answer.status, status, "{deployment}: {}", answer.text);
+            let response = bench.chat(words("m", count), &[("x-stub-fault", "no-usage")]).await;
+            assert_eq!(response.status, status, "{deployment}: {}", response.text);
             if status == StatusCode::OK {
                 let bound = bench.tokens() - 10;
                 assert!((count as u64..count as u64 * 11 / 10 + 20).contains(&bound), "{deployment}: {bound}");

@@ -4,9 +4,9 @@ use super::*;
 
 /// Sends a request that must be rejected, and returns its error.
 async fn refused(bench: &Bench, request: Request<Body>, status: StatusCode) -> Value {
-    let answer = TestResponse::of(bench.send(request).await).await;
-    assert_eq!(answer.status, status, "{}", answer.text);
-    let error = answer.error();
+    let response = TestResponse::of(bench.send(request).await).await;
+    assert_eq!(response.status, status, "{}", response.text);
+    let error = response.error();
     assert_eq!((bench.tokens(), bench.requests()), (0, 0), "a rejected request was charged");
     error
 }
@@ -114,21 +114,21 @@ async fn exhausted_limit_returns_retry_after() {
     body["max_tokens"] = json!(900);
     bench.chat(body.clone(), &[("x-stub-fault", "no-usage")]).await;
     let before = (bench.tokens(), bench.requests());
-    let answer = bench.chat(body, &[]).await;
-    assert_eq!(answer.status, StatusCode::TOO_MANY_REQUESTS);
-    let error = answer.error();
+    let response = bench.chat(body, &[]).await;
+    assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);
+    let error = response.error();
     assert_eq!((&error["type"], &error["code"]), (&json!("tokens"), &json!("rate_limit_exceeded")));
     let message = error["message"].as_str().unwrap();
     assert!(
         message.starts_with("Rate limit reached for m ") && message.contains("Limit 1000, Used 925, Requested 925"),
         "{message}"
     );
-    assert_eq!(answer.header("x-quotum-refused-by"), Some("quotum"));
-    assert_eq!(answer.header("x-quotum-limit"), Some("tokens=1000;window=60s;deployment=a"));
-    let seconds: u64 = answer.header("retry-after").unwrap().parse().unwrap();
-    let ms: u64 = answer.header("retry-after-ms").unwrap().parse().unwrap();
+    assert_eq!(response.header("x-quotum-refused-by"), Some("quotum"));
+    assert_eq!(response.header("x-quotum-limit"), Some("tokens=1000;window=60s;deployment=a"));
+    let seconds: u64 = response.header("retry-after").unwrap().parse().unwrap();
+    let ms: u64 = response.header("retry-after-ms").unwrap().parse().unwrap();
     assert!(ms > 0 && seconds == ms.div_ceil(1_000), "{seconds} s, {ms} ms");
-    assert_eq!(answer.header("x-ratelimit-remaining-tokens"), Some("75"));
+    assert_eq!(response.header("x-ratelimit-remaining-tokens"), Some("75"));
     assert_eq!((bench.tokens(), bench.requests()), before);
 }
 
@@ -138,9 +138,9 @@ async fn request_limit_error_has_type_requests() {
     for _ in 0..10 {
         assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
     }
-    let answer = bench.chat(hello(), &[]).await;
-    assert_eq!(answer.status, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(answer.error()["type"], "requests");
+    let response = bench.chat(hello(), &[]).await;
+    assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(response.error()["type"], "requests");
 }
 
 #[tokio::test]
@@ -148,12 +148,12 @@ async fn request_that_can_never_fit_has_no_retry_after() {
     let bench = Bench::new().await;
     let mut body = hello();
     body["max_tokens"] = json!(5_000);
-    let answer = bench.chat(body, &[]).await;
-    assert_eq!(answer.status, StatusCode::TOO_MANY_REQUESTS);
-    assert!(answer.error()["message"].as_str().unwrap().starts_with("Request too large for m "));
-    assert_eq!(answer.header("retry-after"), None);
-    assert_eq!(answer.header("retry-after-ms"), None);
-    assert_eq!(answer.header("x-should-retry"), Some("false"));
+    let response = bench.chat(body, &[]).await;
+    assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);
+    assert!(response.error()["message"].as_str().unwrap().starts_with("Request too large for m "));
+    assert_eq!(response.header("retry-after"), None);
+    assert_eq!(response.header("retry-after-ms"), None);
+    assert_eq!(response.header("x-should-retry"), Some("false"));
     assert_eq!((bench.tokens(), bench.requests()), (0, 0));
 }
 

@@ -109,8 +109,8 @@ async fn possibly_executed_request_is_not_resent() {
     // Long enough for the request to be written even on a busy machine.
     let deployment = "timeouts: { first_byte: 1s }";
     let bench = Bench::with(Extra { deployment, more: &more(&[""]), ..Extra::default() }).await;
-    let answer = bench.chat(hello(), &[("x-stub-fault", "hang")]).await;
-    assert_eq!(answer.status, StatusCode::GATEWAY_TIMEOUT);
+    let response = bench.chat(hello(), &[("x-stub-fault", "hang")]).await;
+    assert_eq!(response.status, StatusCode::GATEWAY_TIMEOUT);
     assert_eq!(bench.sent().await, 1);
 }
 
@@ -121,9 +121,9 @@ async fn a_request_that_only_one_deployment_can_take_is_not_too_large() {
     let mut body = hello();
     body["max_tokens"] = json!(5_000);
     for expected in [200, 429] {
-        let answer = bench.chat(body.clone(), &[("x-stub-fault", "no-usage")]).await;
-        assert_eq!(answer.status.as_u16(), expected);
-        assert_eq!(answer.header("x-should-retry"), None, "{}", answer.text);
+        let response = bench.chat(body.clone(), &[("x-stub-fault", "no-usage")]).await;
+        assert_eq!(response.status.as_u16(), expected);
+        assert_eq!(response.header("x-should-retry"), None, "{}", response.text);
     }
 }
 
@@ -175,9 +175,9 @@ async fn rejection_by_all_deployments_reports_the_earliest_retry() {
     for _ in 0..2 {
         assert_eq!(bench.chat(body.clone(), &[("x-stub-fault", "no-usage")]).await.status, StatusCode::OK);
     }
-    let answer = bench.chat(body.clone(), &[]).await;
-    assert_eq!(answer.status, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!((answer.header("x-quotum-refused-by"), left(&answer)), (Some("upstream"), 7));
+    let response = bench.chat(body.clone(), &[]).await;
+    assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!((response.header("x-quotum-refused-by"), left(&response)), (Some("upstream"), 7));
     let metrics = bench.metrics().await;
     let refused: Vec<&str> = metrics.lines().filter(|line| line.starts_with("quotum_refused_total{")).collect();
     assert_eq!(refused, ["quotum_refused_total{deployment=\"b\",reason=\"upstream_paused\"} 1"]);
@@ -192,8 +192,8 @@ async fn rejection_by_all_limits_is_counted_once() {
     for _ in 0..3 {
         assert_eq!(bench.chat(body.clone(), &[("x-stub-fault", "no-usage")]).await.status, StatusCode::OK);
     }
-    let answer = bench.chat(body, &[]).await;
-    assert_eq!(answer.header("x-quotum-refused-by"), Some("quotum"));
+    let response = bench.chat(body, &[]).await;
+    assert_eq!(response.header("x-quotum-refused-by"), Some("quotum"));
     let metrics = bench.metrics().await;
     let refused = metrics.lines().filter(|line| line.starts_with("quotum_refused_total{"));
     let counts: Vec<&str> = refused.filter_map(|line| line.rsplit(' ').next()).collect();
@@ -228,8 +228,8 @@ async fn overloaded_upstream_with_retry_after_is_paused() {
 async fn model_is_renamed_to_upstream_model() {
     let bench = Bench::with(Extra { deployment: "upstream_model: real", ..Extra::default() }).await;
     for body in [hello(), streaming()] {
-        let answer = bench.chat(body, &[TEN_TOKENS]).await;
-        assert_eq!(answer.status, StatusCode::OK);
-        assert!(answer.text.contains(r#""model":"real""#), "{}", answer.text);
+        let response = bench.chat(body, &[TEN_TOKENS]).await;
+        assert_eq!(response.status, StatusCode::OK);
+        assert!(response.text.contains(r#""model":"real""#), "{}", response.text);
     }
 }

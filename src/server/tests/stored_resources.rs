@@ -33,8 +33,8 @@ async fn stored_response_is_found_and_costs_nothing() {
         for id in ["resp_2", "resp_1", "resp_2"] {
             for (method, path) in [("GET", ""), ("GET", "/input_items?limit=5"), ("POST", "/cancel"), ("DELETE", "")] {
                 let path = format!("/v1/responses/{id}{path}");
-                let answer = TestResponse::of(bench.send(request(method, &path, &[], "")).await).await;
-                assert_eq!(answer.json(), json!({"id": id, "asked": format!("{method} {path}")}), "{path}");
+                let response = TestResponse::of(bench.send(request(method, &path, &[], "")).await).await;
+                assert_eq!(response.json(), json!({"id": id, "asked": format!("{method} {path}")}), "{path}");
             }
         }
         assert_eq!((bench.tokens(), bench.requests()), (0, 0));
@@ -61,8 +61,9 @@ async fn stalled_resource_stream_is_aborted() {
     let base = format!("{}/v1", upstream(Router::new().fallback(stops)).await);
     let deployment = "timeouts: { idle: 50ms }";
     let bench = Bench::with(Extra { upstream: Some(&base), deployment, ..Extra::default() }).await;
-    let answer = TestResponse::of(bench.send(request("GET", "/v1/responses/resp_1?stream=true", &[], "")).await).await;
-    assert_eq!((answer.status, answer.broke_off), (StatusCode::OK, true));
+    let response =
+        TestResponse::of(bench.send(request("GET", "/v1/responses/resp_1?stream=true", &[], "")).await).await;
+    assert_eq!((response.status, response.broke_off), (StatusCode::OK, true));
 }
 
 #[tokio::test]
@@ -83,8 +84,8 @@ async fn every_kind_of_stored_resource_is_found() {
         ("GET", "/containers/x_2/files/f/content"),
         ("POST", "/vector_stores/x_2/search"),
     ] {
-        let answer = TestResponse::of(bench.send(request(method, &format!("/v1{path}"), &[], "{}")).await).await;
-        assert_eq!(answer.json()["asked"], format!("{method} /v1{path}"), "{path}: {}", answer.text);
+        let response = TestResponse::of(bench.send(request(method, &format!("/v1{path}"), &[], "{}")).await).await;
+        assert_eq!(response.json()["asked"], format!("{method} /v1{path}"), "{path}: {}", response.text);
     }
     let none = TestResponse::of(bench.send(request("GET", "/v1/files/x_3", &[], "")).await).await;
     assert_eq!(none.status, StatusCode::NOT_FOUND);
@@ -168,8 +169,8 @@ async fn batches_require_proxy_uncharged() {
         let ask = async |bench: &Bench| TestResponse::of(bench.send(request(method, path, &[], "{}")).await).await;
         let refused = ask(&closed).await;
         assert!(refused.status == 404 && refused.text.contains("proxy.uncharged"), "{path}: {}", refused.text);
-        let answer = ask(&open).await;
-        assert!(answer.status == 200 && answer.text.contains(path), "{path}: {}", answer.text);
+        let response = ask(&open).await;
+        assert!(response.status == 200 && response.text.contains(path), "{path}: {}", response.text);
     }
     let listed = open.send(request("GET", "/v1/batches", &[], "")).await;
     assert_eq!((listed.status(), open.tokens(), open.requests()), (StatusCode::NOT_FOUND, 0, 0));
@@ -188,9 +189,9 @@ async fn unmeterable_endpoints_require_proxy_uncharged() {
             "/v1/fine_tuning/jobs",
             "/v1/deployments/m/evals/eval_1/runs",
         ] {
-            let answer = TestResponse::of(bench.send(request("POST", path, &[], r#"{"model":"m"}"#)).await).await;
-            assert_eq!(answer.status, status, "{path}: {}", answer.text);
-            assert!(status == StatusCode::OK || answer.text.contains("proxy.uncharged"), "{}", answer.text);
+            let response = TestResponse::of(bench.send(request("POST", path, &[], r#"{"model":"m"}"#)).await).await;
+            assert_eq!(response.status, status, "{path}: {}", response.text);
+            assert!(status == StatusCode::OK || response.text.contains("proxy.uncharged"), "{}", response.text);
         }
     }
 }

@@ -220,10 +220,10 @@ async fn stream_reset_is_settled_as_a_disconnect() {
     let (io, _stop) = bench.connect(1 << 16);
     let mut send = speak_http2(io).await;
     let slow = [("x-stub-completion-tokens", "30"), ("x-stub-body-ms", "600000")];
-    let mut answer = send.send_request(asked(&streaming(), &slow)).await.unwrap();
-    answer.body_mut().frame().await.unwrap().unwrap();
+    let mut response = send.send_request(asked(&streaming(), &slow)).await.unwrap();
+    response.body_mut().frame().await.unwrap().unwrap();
     assert_eq!(bench.tokens(), PROMPT + 100);
-    drop(answer);
+    drop(response);
     while bench.tokens() == PROMPT + 100 {
         tokio::task::yield_now().await;
     }
@@ -331,16 +331,16 @@ async fn tls_port_drains_requests_in_flight() {
         let _silent = TcpStream::connect(port.at).await.unwrap();
         let slow = [("x-stub-completion-tokens", "10"), ("x-stub-body-ms", "300")];
         let request = asked(&streaming(), &slow);
-        let mut answer = if protocol == "h2" {
+        let mut response = if protocol == "h2" {
             speak_http2(io).await.send_request(request).await.unwrap()
         } else {
             let (mut send, connection) = http1::handshake(TokioIo::new(io)).await.unwrap();
             tokio::spawn(connection);
             send.send_request(request).await.unwrap()
         };
-        answer.body_mut().frame().await.unwrap().unwrap();
+        response.body_mut().frame().await.unwrap().unwrap();
         port.stop.send_replace(true);
-        let (_, events) = whole(answer).await;
+        let (_, events) = whole(response).await;
         assert!(events.ends_with("data: [DONE]\n\n"), "{protocol}: {events}");
         port.serving.await.unwrap().unwrap();
         assert_eq!(bench.tokens(), 20);

@@ -88,8 +88,8 @@ async fn unprocessed_request_fails_over_without_charge() {
         let unwilling = RefusingUpstream::new(refuse).await;
         let bench = unwilling.bench(&more(&[""])).await;
         for _ in 0..4 {
-            let answer = bench.chat(hello(), &[]).await;
-            assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
+            let response = bench.chat(hello(), &[]).await;
+            assert_eq!(response.status, StatusCode::OK, "{}", response.text);
         }
         // Round robin sends half of the requests to this upstream first.
         assert_eq!(unwilling.asked(), 2);
@@ -102,8 +102,8 @@ async fn sole_deployment_is_retried_once_before_failing() {
     for refuse in [refused_stream, |_| GOAWAY.to_vec()] {
         let unwilling = RefusingUpstream::new(refuse).await;
         let bench = unwilling.bench("").await;
-        let answer = bench.chat(hello(), &[]).await;
-        assert_eq!((answer.status, &answer.error()["code"]), (StatusCode::BAD_GATEWAY, &json!("upstream_cut")));
+        let response = bench.chat(hello(), &[]).await;
+        assert_eq!((response.status, &response.error()["code"]), (StatusCode::BAD_GATEWAY, &json!("upstream_cut")));
         assert_eq!((unwilling.asked(), bench.tokens(), bench.requests()), (2, 0, 0));
     }
 }

@@ -7,24 +7,24 @@ const THIRTY: (&str, &str) = ("x-stub-completion-tokens", "30");
 #[tokio::test]
 async fn response_is_settled_to_its_reported_usage() {
     let bench = Bench::new().await;
-    let answer = bench.chat(hello(), &[THIRTY]).await;
-    assert_eq!(answer.status, StatusCode::OK);
-    assert_eq!(answer.json()["usage"]["total_tokens"], 40);
+    let response = bench.chat(hello(), &[THIRTY]).await;
+    assert_eq!(response.status, StatusCode::OK);
+    assert_eq!(response.json()["usage"]["total_tokens"], 40);
     assert_eq!((bench.tokens(), bench.requests()), (40, 1));
-    assert_eq!(answer.header("x-ratelimit-limit-tokens"), Some("1000"));
-    assert_eq!(answer.header("x-ratelimit-limit-requests"), Some("10"));
-    assert_eq!(answer.header("x-ratelimit-remaining-requests"), Some("9"));
-    assert_eq!(answer.header("x-ratelimit-reset-tokens"), Some("30s"));
-    assert_eq!(answer.header("x-quotum-wait-ms"), None);
+    assert_eq!(response.header("x-ratelimit-limit-tokens"), Some("1000"));
+    assert_eq!(response.header("x-ratelimit-limit-requests"), Some("10"));
+    assert_eq!(response.header("x-ratelimit-remaining-requests"), Some("9"));
+    assert_eq!(response.header("x-ratelimit-reset-tokens"), Some("30s"));
+    assert_eq!(response.header("x-quotum-wait-ms"), None);
 }
 
 #[tokio::test]
 async fn stream_is_settled_and_unrequested_usage_is_hidden() {
     let bench = Bench::new().await;
-    let answer = bench.chat(streaming(), &[THIRTY]).await;
-    assert_eq!(answer.header("content-type"), Some("text/event-stream"));
-    assert!(answer.text.ends_with("data: [DONE]\n\n"), "{}", answer.text);
-    assert!(!answer.text.contains("total_tokens") && !answer.text.contains(r#""choices":[]"#), "{}", answer.text);
+    let response = bench.chat(streaming(), &[THIRTY]).await;
+    assert_eq!(response.header("content-type"), Some("text/event-stream"));
+    assert!(response.text.ends_with("data: [DONE]\n\n"), "{}", response.text);
+    assert!(!response.text.contains("total_tokens") && !response.text.contains(r#""choices":[]"#), "{}", response.text);
     assert_eq!((bench.tokens(), bench.requests()), (40, 1));
 }
 
@@ -33,8 +33,8 @@ async fn stream_includes_usage_if_the_caller_requested_it() {
     let bench = Bench::new().await;
     let mut body = streaming();
     body["stream_options"] = json!({"include_usage": true});
-    let answer = bench.chat(body, &[THIRTY]).await;
-    assert!(answer.text.contains(r#""total_tokens":40"#), "{}", answer.text);
+    let response = bench.chat(body, &[THIRTY]).await;
+    assert!(response.text.contains(r#""total_tokens":40"#), "{}", response.text);
     assert_eq!(bench.tokens(), 40);
 }
 
@@ -71,8 +71,8 @@ async fn zero_usage_refunds_all_tokens() {
 async fn garbage_passes_and_keeps_its_reservation() {
     for body in [hello(), streaming()] {
         let bench = Bench::new().await;
-        let answer = bench.chat(body, &[("x-stub-fault", "garbage")]).await;
-        assert!(answer.text.contains("no JSON here"), "{}", answer.text);
+        let response = bench.chat(body, &[("x-stub-fault", "garbage")]).await;
+        assert!(response.text.contains("no JSON here"), "{}", response.text);
         assert_eq!(bench.tokens(), PROMPT + 100);
     }
 }
@@ -118,9 +118,9 @@ async fn full_deployment_overflows_to_the_next() {
 #[tokio::test]
 async fn model_list_matches_the_configuration() {
     let bench = Bench::new().await;
-    let answer = TestResponse::of(bench.send(request("GET", "/v1/models", &[], "")).await).await;
-    assert_eq!(answer.json()["data"][0]["id"], "m");
-    assert_eq!(answer.json()["object"], "list");
+    let response = TestResponse::of(bench.send(request("GET", "/v1/models", &[], "")).await).await;
+    assert_eq!(response.json()["data"][0]["id"], "m");
+    assert_eq!(response.json()["object"], "list");
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ router_settings: { fallbacks: [{ sick: ['openai/spare'] }], model_group_alias: {
 /// Requests a model, and returns the status and the model name that the upstream received.
 async fn asked(bench: &Bench, model: &str) -> (u16, Option<String>) {
     let body = json!({"model": model, "messages": [{"role": "user", "content": "x"}], "max_tokens": 5});
-    let answer = bench.chat(body, &[]).await;
-    (answer.status.as_u16(), answer.json()["model"].as_str().map(str::to_owned))
+    let response = bench.chat(body, &[]).await;
+    (response.status.as_u16(), response.json()["model"].as_str().map(str::to_owned))
 }
 
 #[tokio::test]
