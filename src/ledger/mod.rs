@@ -303,15 +303,7 @@ impl Ledger {
         self.long_windows.reset();
         for key in self.limits.active.clone() {
             self.discard_persisted(key);
-            let state = &mut self.limits.keys[key];
-            for account in state.open.values_mut() {
-                // The share stays marked as allocated. Part of it may have been spent, so allocating a second share
-                // could put the fleet over the limit.
-                account.forfeit(&state.ring);
-            }
-            if let Some(carry) = &mut state.carry {
-                carry.forfeit();
-            }
+            self.limits.keys[key].forfeit_rights();
         }
         self.on_roster_change(now);
         Ok(())

@@ -2,10 +2,17 @@
 
 use crate::ledger::collections::vec_map::VecMap;
 use crate::ledger::limits::classes::ClassWindows;
+use crate::ledger::limits::provider::Learned;
+use crate::ledger::peers::index::ReplicaIndex;
 use crate::ledger::windows::account::Account;
 use crate::ledger::windows::carry::Carry;
+use crate::ledger::windows::class_shares::ClassShares;
 use crate::quota::{Claim, ClassNo, Key, KeyNo, LimitNo, Mode, Slices, Timestamp, Window};
 use crate::wallet::{self, BoundaryGuard, Wallets};
+
+/// A request larger than this many typical requests does not mark its class as short of quota. It may never fit, and
+/// would keep all free rights from the other classes.
+const OVERSIZE_FACTOR: u64 = 4;
 
 /// Cumulative totals for one quota since this replica started, in the quota's unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,7 +71,7 @@ pub(crate) struct KeyState {
     /// Units requested per second, admitted or not, smoothed over one second.
     pub(crate) demand: u64,
     /// The remainder from rounding `demand` down, in thousandths of a unit per second.
-    pub(crate) demand_remainder: u16,
+    demand_remainder: u16,
     /// The mean request size in units, smoothed over 16 requests that took the slow path.
     pub(crate) typical: u64,
     /// When the first request arrived at any replica, in the latest window that had requests.
@@ -196,6 +203,23 @@ impl KeyState {
         if self.carry.is_some() { used.min(self.slices.max_spendable()) } else { used }
     }
 
+    /// Returns the class shares of window `number`, if the limit has classes.
+    pub(crate) fn class_shares(&self, number: u64) -> Option<&ClassShares> {
+        self.class_windows.as_ref()?.shares(number)
+    }
+
+    pub(crate) fn class_shares_mut(&mut self, number: u64) -> Option<&mut ClassShares> {
+        self.class_windows.as_mut()?.shares_mut(number)
+    }
+
+    /// Returns each class's usage of window `number` on this replica.
+    pub(crate) fn used_by_class(&self, number: u64) -> Vec<i64> {
+        let Some(account) = self.open.get(&number) else { return Vec::new() };
+        let mut used: Vec<i64> = self.ring.classes().map(|class| self.ring.used_by(class, number)).collect();
+        used[0] = account.usage(&self.ring).used() as i64 - used.iter().sum::<i64>();
+        used
+    }
+
     /// Updates the demand estimate with the amount requested since the last tick, smoothed over a second. Also records
     /// when a window was first used.
     pub(crate) fn measure(&mut self, elapsed_ms: u64, now: Timestamp) {
@@ -215,5 +239,125 @@ impl KeyState {
         let thousandths = kept + u128::from(offered) * 1_000;
         self.demand = (thousandths / 1_000).min(u128::from(u64::MAX / 4)) as u64;
         self.demand_remainder = (thousandths % 1_000) as u16;
+    }
+
+    /// Resets the demand estimate to zero.
+    pub(crate) fn reset_demand(&mut self) {
+        (self.demand, self.demand_remainder) = (0, 0);
+    }
+
+    /// Records `now` as the time of a window's first request, if the window has started and had none before.
+    pub(crate) fn record_first_use(&mut self, window: Window, now: Timestamp) {
+        if window.start() <= now && self.used_from < window.start() {
+            self.used_from = now;
+        }
+    }
+
+    /// Adds a claim to the moving average of the request size.
+    pub(crate) fn record_request_size(&mut self, claim: &Claim) {
+        let amount = self.claimed(claim);
+        if amount > 0 {
+            let before = if self.typical == 0 { amount } else { self.typical };
+            self.typical = ((before * 15 + amount) / 16).max(1);
+        }
+    }
+
+    /// Records a queued or rejected request as demand of its class in the current window.
+    pub(crate) fn record_unmet_request(&mut self, class: ClassNo, claim: &Claim, is_rejected: bool, now: Timestamp) {
+        let amount = self.claimed(claim);
+        let is_short = amount <= self.typical.saturating_mul(OVERSIZE_FACTOR);
+        if let Some(class_shares) = self.class_shares_mut(self.window_at(now).number()) {
+            class_shares.record_demand(class, if is_rejected { amount } else { 0 }, is_short, now);
+        }
+    }
+
+    /// Opens a window's account and wallet in the current mode, without rights.
+    pub(crate) fn open_account(&mut self, version: Key, window: Window, now: Timestamp) {
+        let new_account = || Account::open(version, self.mode, window, &self.ring);
+        let account = self.open.get_or_insert_with(&window.number(), new_account);
+        account.is_late = window.end() <= now;
+    }
+
+    /// Closes an account that was removed from `open`, and adds its usage and `overshoot` to the counters.
+    pub(crate) fn close_account(&mut self, account: Account, overshoot: u64) {
+        if let Some(class_windows) = &mut self.class_windows {
+            class_windows.close(account.window.number());
+        }
+        let usage = account.close(&self.ring);
+        self.closed.admitted += usage.reserved;
+        self.closed.refunded += usage.refunded;
+        self.closed.overshoot += overshoot;
+    }
+
+    /// Counts usage that exceeded all rights left in a window.
+    pub(crate) fn count_uncovered(&mut self, amount: u64) {
+        self.closed.uncovered = self.closed.uncovered.saturating_add(amount);
+    }
+
+    /// Allocates as much of the current window's withheld share as the provider's limit allows.
+    pub(crate) fn allocate_withheld(&mut self, learned: Learned, now: Timestamp) {
+        let current = self.window_at(now).number();
+        let held = self.held_back.as_mut().filter(|held| held.window == current && held.amount > 0);
+        let (Some(held), Some(account)) = (held, self.open.get_mut(&current)) else { return };
+        let more = learned.left_of(account.key.quota, held.share, now, now).saturating_sub(held.share - held.amount);
+        held.amount -= more;
+        account.cover(more, &self.ring);
+    }
+
+    /// Sets how much the whole fleet may use of window `number` in `sum` mode, if that window is open.
+    pub(crate) fn set_ceiling(&mut self, number: u64, ceiling: u64) {
+        if let Some(account) = self.open.get_mut(&number) {
+            account.follow(ceiling, &self.ring);
+        }
+    }
+
+    /// Applies the classes' guarantees, in millionths by class number, to all open windows.
+    pub(crate) fn set_guarantees(&mut self, guarantees: &[u64]) {
+        if let Some(class_windows) = &mut self.class_windows {
+            class_windows.all_shares().for_each(|class_shares| class_shares.set_guarantees(guarantees));
+        }
+    }
+
+    /// Transfers rights in the open window `number` to a peer that requested them for `class`. Returns `amount`, or 0
+    /// if the wallet has too little.
+    pub(crate) fn grant(&mut self, number: u64, to: ReplicaIndex, class: ClassNo, amount: u64) -> u64 {
+        let account = self.open.get_mut(&number).expect("the window is open");
+        let given = account.give(to, amount, &self.ring);
+        if let Some(class_shares) = self.class_shares_mut(number) {
+            class_shares.give(to, class, given);
+        }
+        given
+    }
+
+    /// Transfers `amount` of the `remaining` rights in the open window `number` to a peer, because this replica is
+    /// leaving. Returns `amount`, or 0 if the wallet has too little.
+    pub(crate) fn hand_off(&mut self, number: u64, to: ReplicaIndex, amount: u64, remaining: u64) -> u64 {
+        let used = self.used_by_class(number);
+        let account = self.open.get_mut(&number).expect("the window is open");
+        let given = account.give(to, amount, &self.ring);
+        if let Some(class_shares) = self.class_shares_mut(number) {
+            class_shares.hand_over(to, given, remaining, &used);
+        }
+        given
+    }
+
+    /// Moves the persisted rights of all open windows back into their wallets.
+    pub(crate) fn reclaim_persisted(&mut self) {
+        for account in self.open.values_mut() {
+            let left = std::mem::take(&mut account.persisted);
+            account.refill(left, &self.ring);
+        }
+    }
+
+    /// Discards the spendable rights of all open windows, and those that a token bucket carries.
+    pub(crate) fn forfeit_rights(&mut self) {
+        for account in self.open.values_mut() {
+            // The share stays marked as allocated. Part of it may have been spent, so allocating a second share could
+            // put the fleet over the limit.
+            account.forfeit(&self.ring);
+        }
+        if let Some(carry) = &mut self.carry {
+            carry.forfeit();
+        }
     }
 }

@@ -282,9 +282,7 @@ impl Ledger {
             for window in self.limits.keys[key].windows(now, request.edge) {
                 let Some(account) = self.open(key, window, now) else { continue };
                 account.touched |= window.start() <= now;
-                if window.start() <= now && self.limits.keys[key].used_from < window.start() {
-                    self.limits.keys[key].used_from = now;
-                }
+                self.limits.keys[key].record_first_use(window, now);
             }
             self.allocate_due_shares(key, now);
             self.carry_over(key, now);
@@ -395,12 +393,7 @@ impl Ledger {
     fn record_request_size(&mut self, limit: LimitNo, claim: &Claim) {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
-            let state = &mut self.limits.keys[key];
-            let amount = state.claimed(claim);
-            if amount > 0 {
-                let before = if state.typical == 0 { amount } else { state.typical };
-                state.typical = ((before * 15 + amount) / 16).max(1);
-            }
+            self.limits.keys[key].record_request_size(claim);
         }
     }
 }

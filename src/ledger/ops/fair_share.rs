@@ -11,10 +11,6 @@ use crate::ledger::queue::AdmissionRequest;
 use crate::ledger::windows::class_shares::{ClassShares, ClassUsage, PeerReport, SortKey};
 use crate::quota::{ClassId, ClassNo, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window};
 
-/// A request larger than this many typical requests does not mark its class as short of quota. It may never fit, and
-/// would keep all free rights from the other classes.
-const OVERSIZE_FACTOR: u64 = 4;
-
 /// The status of one class of a limit, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClassStatus {
@@ -49,23 +45,6 @@ impl KeyState {
             return self.balance(number).min(self.available_to(class, number, now) as i64);
         }
         if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
-    }
-
-    /// Returns the class shares of window `number`, if the limit has classes.
-    pub(in crate::ledger) fn class_shares(&self, number: u64) -> Option<&ClassShares> {
-        self.class_windows.as_ref()?.shares(number)
-    }
-
-    pub(in crate::ledger) fn class_shares_mut(&mut self, number: u64) -> Option<&mut ClassShares> {
-        self.class_windows.as_mut()?.shares_mut(number)
-    }
-
-    /// Returns each class's usage of window `number` on this replica.
-    pub(in crate::ledger) fn used_by_class(&self, number: u64) -> Vec<i64> {
-        let Some(account) = self.open.get(&number) else { return Vec::new() };
-        let mut used: Vec<i64> = self.ring.classes().map(|class| self.ring.used_by(class, number)).collect();
-        used[0] = account.usage(&self.ring).used() as i64 - used.iter().sum::<i64>();
-        used
     }
 
     /// Records each class's demand in window `number`.
@@ -190,14 +169,7 @@ impl Ledger {
             return;
         }
         for key in self.limits[limit].keys.clone() {
-            let state = &mut self.limits.keys[key];
-            let amount = state.claimed(&request.claim);
-            let is_short = amount <= state.typical.saturating_mul(OVERSIZE_FACTOR);
-            let number = state.window_at(now).number();
-            let class_shares = state.class_shares_mut(number);
-            if let Some(class_shares) = class_shares {
-                class_shares.record_demand(request.class, if is_rejected { amount } else { 0 }, is_short, now);
-            }
+            self.limits.keys[key].record_unmet_request(request.class, &request.claim, is_rejected, now);
         }
     }
 

@@ -46,10 +46,7 @@ impl Ledger {
         self.limits[limit].classes.guarantee(guarantees);
         let guarantees = self.limits[limit].classes.guarantees();
         for key in self.limits[limit].slots.clone() {
-            let shared = self.limits.keys[key].class_windows.iter_mut();
-            shared
-                .flat_map(|shared| shared.all_shares())
-                .for_each(|class_shares| class_shares.set_guarantees(&guarantees));
+            self.limits.keys[key].set_guarantees(&guarantees);
         }
         self.update_queued_bits(limit);
     }

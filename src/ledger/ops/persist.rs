@@ -122,11 +122,7 @@ impl Ledger {
     pub(in crate::ledger) fn stop_persisting(&mut self) {
         self.checkpoint = None;
         for key in &self.limits.active {
-            let state = &mut self.limits.keys[*key];
-            for account in state.open.values_mut() {
-                let left = std::mem::take(&mut account.persisted);
-                account.refill(left, &state.ring);
-            }
+            self.limits.keys[*key].reclaim_persisted();
         }
         self.notes.add(Note::StateLost);
     }

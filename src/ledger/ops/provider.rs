@@ -74,13 +74,7 @@ impl Ledger {
     /// capacity.
     pub(in crate::ledger) fn allocate_withheld(&mut self, key: KeyNo, now: Timestamp) {
         let Some(known) = self.provider_limit(key) else { return };
-        let state = &mut self.limits.keys[key];
-        let current = state.window_at(now).number();
-        let held = state.held_back.as_mut().filter(|held| held.window == current && held.amount > 0);
-        let (Some(held), Some(account)) = (held, state.open.get_mut(&current)) else { return };
-        let more = known.left_of(account.key.quota, held.share, now, now).saturating_sub(held.share - held.amount);
-        held.amount -= more;
-        account.cover(more, &state.ring);
+        self.limits.keys[key].allocate_withheld(known, now);
     }
 
     /// Scales `amount` down to what the provider's reported limit leaves this fleet in a window that begins at `start`.

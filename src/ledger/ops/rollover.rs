@@ -97,12 +97,7 @@ impl Ledger {
             let version = self.limits.keys[key].version_in(window)?;
             // Close the older window that may still occupy this slot of the ring buffer.
             self.close_before(key, window.number().saturating_sub(RING as u64 - 1), now);
-            let state = &mut self.limits.keys[key];
-            let mode = state.mode;
-            let open = &mut state.open;
-            let account =
-                open.get_or_insert_with(&window.number(), || Account::open(version, mode, window, &state.ring));
-            account.is_late = window.end() <= now;
+            self.limits.keys[key].open_account(version, window, now);
             self.restore_window(key, window.number(), now);
             self.update_margin(key, window, now);
             self.limits.active.insert(key);
@@ -245,20 +240,14 @@ impl Ledger {
             if let Some(checkpoint) = &mut self.checkpoint {
                 checkpoint.close(&account);
             }
-            if let Some(shared) = &mut state.class_windows {
-                shared.close(window.number());
-            }
-            let usage = account.close(&state.ring);
-            state.closed.admitted += usage.reserved;
-            state.closed.refunded += usage.refunded;
-            state.closed.overshoot += allowed;
+            state.close_account(account, allowed);
             self.limits.indebted.remove(&(key, window.number()));
             if uncovered > 0 {
                 self.record_uncovered(key, window, uncovered);
             }
         }
         if self.limits.keys[key].open.is_empty() {
-            (self.limits.keys[key].demand, self.limits.keys[key].demand_remainder) = (0, 0);
+            self.limits.keys[key].reset_demand();
             self.limits.active.remove(&key);
         }
     }
@@ -266,7 +255,7 @@ impl Ledger {
     /// Counts and logs usage that exceeded all rights left in a window.
     pub(in crate::ledger) fn record_uncovered(&mut self, key: KeyNo, window: Window, amount: u64) {
         let state = &mut self.limits.keys[key];
-        state.closed.uncovered = state.closed.uncovered.saturating_add(amount);
+        state.count_uncovered(amount);
         let limit = state.limit;
         let unit = state.key.quota.unit();
         let limit = Arc::clone(&self.limits[limit].name);

@@ -28,10 +28,7 @@ impl Ledger {
     /// Adjusts a window's wallet to its current margin. Does nothing outside `sum` mode.
     pub(in crate::ledger) fn update_margin(&mut self, key: KeyNo, window: Window, now: Timestamp) {
         let Some(ceiling) = self.ceiling(key, window, now) else { return };
-        let state = &mut self.limits.keys[key];
-        if let Some(account) = state.open.get_mut(&window.number()) {
-            account.follow(ceiling, &state.ring);
-        }
+        self.limits.keys[key].set_ceiling(window.number(), ceiling);
     }
 
     /// Returns how much of a window the whole fleet may use: the limit minus the margin. `None` outside `sum` mode.

@@ -193,14 +193,9 @@ impl Ledger {
         let amount = self.amount_to_grant(key, window, class, from, request, now);
         self.sync_wallet(key, window.number(), amount);
         self.release(key, window.number(), class, amount);
-        let state = &mut self.limits.keys[key];
-        let account = state.open.get_mut(&window.number()).expect("opened above");
-        let given = account.give(actor, amount, &state.ring);
-        if let Some(class_shares) = state.class_shares_mut(window.number()) {
-            class_shares.give(actor, class, given);
-        }
+        let given = self.limits.keys[key].grant(window.number(), actor, class, amount);
         if given > 0 {
-            let limit = state.limit;
+            let limit = self.limits.keys[key].limit;
             self.limits[limit].peers_busy = now;
         }
         self.reply_with_row(key, window, actor, from);
@@ -245,14 +240,7 @@ impl Ledger {
                     let part = (u128::from(owned as u64) * u128::from(demand + 1) / u128::from(weights)) as u64;
                     let part = if last { left } else { part.min(left) };
                     let actor = self.actor(*id).expect("interned above");
-                    let used = self.limits.keys[key].used_by_class(window.number());
-                    let state = &mut self.limits.keys[key];
-                    let account = state.open.get_mut(&window.number()).expect("listed above");
-                    let given = account.give(actor, part, &state.ring);
-                    if let Some(class_shares) = state.class_shares_mut(window.number()) {
-                        class_shares.hand_over(actor, given, left, &used);
-                    }
-                    left -= given;
+                    left -= self.limits.keys[key].hand_off(window.number(), actor, part, left);
                     self.reply_with_row(key, window, actor, *id);
                 }
             }
