@@ -170,8 +170,8 @@ impl Telemetry {
         self.unplaced.store(hits, Ordering::Relaxed);
     }
 
-    /// Sets whether peer discovery is using its fallback. The metric is absent until this is called, as in a pod
-    /// without peers.
+    /// Sets whether peer discovery through the Kubernetes API is failing, so that a fallback is in use. The metric is
+    /// absent until this is called, as in a pod that runs alone.
     pub fn set_discovery_fallback(&self, fallback: bool) {
         *self.fallback.lock().unwrap_or_else(PoisonError::into_inner) = Some(fallback);
     }

@@ -62,14 +62,16 @@ impl Shares {
         fleet.share(limit) + left
     }
 
-    /// Returns a bitmask of the share assignments that a window's handoff includes: this replica's own, and those whose
-    /// handoff to this replica was complete.
+    /// Returns a bitmask, by seat number, of the seats that this leaving replica passes on for a window. A seat
+    /// entitles its holder to allocate one replica's share of callers' limits. The mask has this replica's own seat,
+    /// and those that it fully received from replicas that left earlier.
     pub(super) fn seats(&self, start: Timestamp, leaving: &Leaving) -> u64 {
         let given = leaving.seats.iter().filter(|given| given.before.is_none_or(|seat| self.has_received(seat, start)));
         given.fold(0, |set, given| set | (1 << given.seat.number))
     }
 
-    /// Returns whether the handoff of a replica's share assignment with this number is complete.
+    /// Returns whether this replica has fully taken over seat `number` from the leaving replica `from`, for the window
+    /// at `start`. It may then allocate that seat's share of callers' limits.
     fn has_received(&self, (from, number): (ReplicaId, u8), start: Timestamp) -> bool {
         let received = self.received.iter().find(|left| left.from == from && left.start == start);
         received.is_some_and(|left| left.seats & (1 << number) != 0)

@@ -20,7 +20,8 @@ use crate::ledger::{Message, ReplicaId, Target, Timestamp, Transmit};
 /// 1.2 kB/s per idle peer.
 pub const HEARTBEAT_TICKS: u32 = 2;
 
-/// Maximum number of replicas whose latest send time is remembered: the bound on |U| in docs/algorithm.md section 1.
+/// Maximum number of replicas whose latest send time is remembered, to be echoed back to them. Beyond it, the stalest
+/// entry is dropped.
 const MAX_ECHOES: usize = 4_096;
 
 /// An addressed payload, ready to be encrypted and sent.

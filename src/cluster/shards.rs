@@ -21,8 +21,8 @@ pub(crate) const SHARDS: usize = 64;
 pub(crate) const MAX_SHARD: usize = 1_152;
 
 /// Maximum bytes of rows that a replica publishes per second, summed over all peers. chitchat compresses them to 25%,
-/// or 75% for random data. Together with direct rows (`ledger/publish.rs`) and digests, this keeps each of 50 replicas
-/// below 1 MB/s under any load.
+/// or 75% for random data. Together with rows sent directly (`ledger/ops/send.rs`) and digests, this keeps each of 50
+/// replicas below 1 MB/s under any load.
 pub(crate) const BYTES_PER_S: usize = 100_000;
 
 /// Overhead per value in a chitchat delta: a tag, two lengths, a key of at most 3 bytes, a version and a status.

@@ -7,7 +7,8 @@ use tokio::sync::Semaphore;
 /// Bodies above this size are parsed on a blocking thread. Ordinary text of this size takes less than a millisecond.
 pub const LARGE: usize = 256 << 10;
 
-/// Maximum concurrent jobs per lane: half the number of processors.
+/// Maximum concurrent jobs in each of the two `LANES` (small and large bodies): half the number of processors, rounded
+/// up.
 static WIDTH: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, |all| all.get().div_ceil(2)));
 

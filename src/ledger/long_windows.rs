@@ -14,10 +14,10 @@ use crate::quota::{CallerId, EPSILON, Key, Timestamp, Window, WindowId};
 /// The most windows that messages from peers can open here.
 const MAX_WINDOWS: usize = 4_096;
 
-/// Marks a [`Totals`] as a [`Probe`]. No handoff has this many callers, so earlier releases ignore it.
+/// Marks a [`CallerUpdate`] as a [`Probe`]. No handoff has this many callers, so earlier releases ignore it.
 const PROBE: CallerOp = CallerOp::Received { callers: u64::MAX };
 
-/// A message about which replicas hold a window. It travels as a [`Totals`], with its kind in `caller` and its
+/// A message about which replicas hold a window. It travels as a [`CallerUpdate`], with its kind in `caller` and its
 /// instant in `had`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Probe {

@@ -162,7 +162,7 @@ impl Window {
         self.number
     }
 
-    /// Returns the id: the nominal start.
+    /// Returns the window's id, which is its start time.
     pub const fn id(self) -> WindowId {
         WindowId(self.start)
     }

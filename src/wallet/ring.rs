@@ -22,8 +22,9 @@ pub(crate) struct WalletRing {
     slots: [WindowSlot; RING],
     /// The total units of the requests rejected since the last tick. They count towards demand.
     pub(crate) rejected: AtomicU64,
-    /// Requests in `[from, until)`, in unix ms, are checked against this quota. The fast path need not read these:
-    /// windows outside the range are not open, and a window that ends early has the queued bit set.
+    /// Requests in `[from, until)`, in unix ms, are checked against this quota. The fast path need not read these,
+    /// because it fails outside the range anyway: such a window has no open wallet, and if `until` cuts a window short,
+    /// its wallet's queued bit sends requests to the slow path.
     from: AtomicU64,
     until: AtomicU64,
 }

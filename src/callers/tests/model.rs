@@ -18,8 +18,8 @@ const DEPTH: usize = if cfg!(debug_assertions) { 5 } else { 7 };
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Amounts are odd, which bypasses the wallet. A wallet only holds part of its account's rights, so it need not be
-    /// modelled.
+    /// A request at one replica. Amounts are odd, because the test harness uses the lock-free wallet only for even
+    /// amounts. The wallet only holds part of its account's rights, so the model can omit it.
     Request {
         replica: usize,
         amount: u64,

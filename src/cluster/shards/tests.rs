@@ -33,7 +33,8 @@ fn rows_in(value: &str) -> Vec<Row> {
         .collect()
 }
 
-/// The highest row version that peers have received, by limit and first transfer recipient.
+/// The highest version that peers have received of each row, by limit. A row with many transfers is split into parts,
+/// which are told apart by the recipient of their first transfer.
 #[derive(Default)]
 struct Peers(BTreeMap<(u64, Option<ReplicaId>), u64>);
 

@@ -7,7 +7,7 @@ use std::ops::{Index, IndexMut};
 
 use crate::quota::{KeyNo, LimitNo};
 
-/// A typed index into a [`Table`].
+/// A typed index into a [`IndexVec`].
 pub(crate) trait TypedIndex: Copy {
     /// Wraps a raw index.
     fn of(place: usize) -> Self;

@@ -217,7 +217,8 @@ pub(crate) struct PeakDemand {
 }
 
 impl PeakDemand {
-    /// Records each class's demand so far in a window, or in one release step of it.
+    /// Raises each class's peak to `asked`, its demand so far in `window`. If a window's quota is released gradually,
+    /// `window` is the interval of one such release.
     pub(crate) fn record(&mut self, asked: &[u64], window: Window) {
         let length_ms = window.length().as_millis() as u64;
         let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);

@@ -233,7 +233,7 @@ impl ProviderEstimates {
     }
 }
 
-/// Returns how much this fleet holds back from a token bucket limit. It grows linearly from nothing at [`CALM`] to the
+/// Returns how much this fleet holds back from a token bucket limit. It grows linearly from nothing at [`LOW_WATERMARK`] to the
 /// whole limit when the bucket is empty.
 fn withheld_below_watermark(reported: ProviderLimit) -> u64 {
     let level = u128::from(reported.left) * 1_000 / u128::from(reported.limit.max(1));

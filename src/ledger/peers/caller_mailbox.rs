@@ -12,7 +12,7 @@ use crate::ledger::message::{ReplicaId, Seat};
 use crate::ledger::roster::{Leaving, Seats};
 use crate::quota::{EPSILON, Grid, Timestamp, WindowLength};
 
-/// The first wire version that supports [`Totals`].
+/// The first wire version that supports [`CallerUpdate`].
 const MIN_WIRE_VERSION: u8 = 3;
 
 /// Maximum number of queued incoming messages. The limiter reads them as soon as the frame is handled.
@@ -31,7 +31,7 @@ const LONGEST_DAY: Duration = Duration::from_secs(26 * 3_600);
 /// Incoming and delayed outgoing messages about per-caller limits, and the state of handoffs.
 #[derive(Debug, Default)]
 pub(in crate::ledger) struct CallerMailbox {
-    /// Whether each peer supports [`Totals`]. A peer is missing until that is known.
+    /// Whether each peer supports [`CallerUpdate`]. A peer is missing until that is known.
     reads: BTreeMap<ReplicaId, bool>,
     /// Whether this replica is set to use an older wire version, without per-caller limits.
     is_disabled: bool,
@@ -71,7 +71,7 @@ impl CallerMailbox {
         !self.is_disabled
     }
 
-    /// Returns whether a peer supports [`Totals`], or `None` if that is not known yet.
+    /// Returns whether a peer supports [`CallerUpdate`], or `None` if that is not known yet.
     pub(in crate::ledger) fn is_supported_by(&self, id: ReplicaId) -> Option<bool> {
         self.reads.get(&id).copied()
     }

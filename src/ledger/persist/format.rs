@@ -52,7 +52,7 @@ pub struct Rights {
     pub unit: Unit,
     /// The quota's [`version`](crate::ledger::Quota::version).
     pub quota: u64,
-    /// The window's nominal start.
+    /// The window's start (inclusive).
     pub start: Timestamp,
     /// The window's end (exclusive).
     pub end: Timestamp,
@@ -129,7 +129,7 @@ fn header_prefix(boot: Boot) -> [u64; 4] {
 
 impl Rights {
     /// Encodes these rights as the record at this index.
-    pub(in crate::ledger) fn to_record(&self, index: usize) -> [u8; PART] {
+    pub(in crate::ledger) fn encode(&self, index: usize) -> [u8; PART] {
         let Self { limit, unit, quota, start, end, dealt, left } = *self;
         let [start, end, dealt] = [start, end, dealt].map(Timestamp::unix_ms);
         encode_record(index, [limit.bits(), quota, start, end, dealt, left, 1 + unit as u64, 0])
@@ -189,7 +189,7 @@ mod tests {
     }
 
     fn bytes() -> Vec<u8> {
-        [encode_header(BOOT, at(60_000), 4), rights(9).to_record(1), census(2, at(60_000), 3), rights(4).to_record(3)]
+        [encode_header(BOOT, at(60_000), 4), rights(9).encode(1), census(2, at(60_000), 3), rights(4).to_record(3)]
             .concat()
     }
 

@@ -166,7 +166,7 @@ impl Checkpoint {
         let end = account.window.end();
         let rights =
             Rights { limit, unit: quota.unit(), quota: quota.version(), start, end, dealt: allocated_until, left };
-        let is_written = self.put(index, &rights.to_record(index));
+        let is_written = self.put(index, &rights.encode(index));
         if is_written {
             account.persisted = left;
         }

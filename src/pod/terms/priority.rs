@@ -11,7 +11,8 @@ use crate::ledger::{DEFAULT_CLASS, MAX_CLASSES};
 /// LiteLLM's default for the fraction reserved for API keys without a priority.
 const DEFAULT_FRACTION: f64 = 0.25;
 
-/// The weight that corresponds to 100% of a limit. Fractions are also capped at this value.
+/// The weight of a fraction of 1.0, which is 100% of a limit. Also the largest fraction accepted: larger ones are
+/// clamped, so no weight exceeds 1,000,000.
 const SCALE: f64 = 1_000.0;
 
 /// Returns the classes of a deployment with these per-minute limits, or none if nothing is reserved.

@@ -49,8 +49,9 @@ impl ClassShares {
         });
     }
 
-    /// Carries over the unused guarantees of a token bucket's `earlier` slice, plus the guaranteed fraction of the
-    /// shares `between` the two slices. The sum is capped at that fraction of the unexpired (`alive`) shares.
+    /// Refills each class's unused guarantee (its floor) for a new time slice of a token bucket. `earlier` has the
+    /// floors of an earlier slice. Each grows by the class's guaranteed fraction of `between`, the quota allocated
+    /// since then, up to that fraction of `alive`, the allocated quota that has not expired.
     pub(crate) fn refill_floors(&mut self, earlier: &[u64], between: u64, alive: u64) {
         self.carry(earlier, |stake, floor| {
             (floor as i64 + stake.guaranteed_of(between as i64)).min(stake.guaranteed_of(alive as i64))
