@@ -29,7 +29,7 @@ pub(crate) enum Fault {
     Split { ways: usize, salt: u64 },
     /// A slot's links alternate between up and down. With a `period` of zero they stay down.
     Flap { slot: usize, period: Micros },
-    /// A slot processes incoming datagrams with this delay.
+    /// The pod at address number `slot` processes incoming datagrams with this delay.
     Slow { slot: usize, by: Micros },
     /// A slot's gossip ticks stop, but it keeps serving requests.
     Pause { slot: usize },

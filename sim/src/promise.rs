@@ -92,7 +92,8 @@ impl Allowed {
 /// given minimum.
 fn bound(mode: Mode, limit: u64, least: u64, replicas: u64) -> u64 {
     match mode {
-        // An automatic margin may be zero at the worst moment.
+        // `sum` mode holds back a margin for usage that peers have not reported yet. An automatic margin can shrink to
+        // zero, so assume zero.
         Mode::Sum { margin } => {
             let margin = match margin {
                 Margin::Fixed(part) => limit as f64 * part.as_part(),

@@ -235,7 +235,7 @@ struct Fleet {
     pods: Vec<Pod>,
     by_id: HashMap<ReplicaId, usize>,
     by_limit: HashMap<u64, usize>,
-    /// Indexed by observing pod, observed pod and account.
+    /// What each pod last heard of each peer's usage, indexed by observing pod, observed pod and account.
     known: Vec<RowCopy>,
     stale: Ages,
     measuring: bool,

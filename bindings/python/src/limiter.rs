@@ -337,7 +337,8 @@ impl Limiter {
         slf.py().import("quotum._wrap")?.call_method1("wrap", (client, gate, stream_options))
     }
 
-    /// Returns the per-caller limit named `each`. Its limits apply to each caller separately, across all pods.
+    /// Defines limits that apply to each caller separately, across all pods. `each` names the kind of caller, such as
+    /// "user".
     #[pyo3(signature = (each, limits, *, at_most = None))]
     fn callers(
         slf: &Bound<'_, Self>,

@@ -128,8 +128,8 @@ impl fmt::Debug for CallerLoad {
 }
 
 impl World {
-    /// Records the long windows whose count a replica has restarted from zero. Checks that no running replica still had
-    /// the old count.
+    /// Records each time a replica resets the callers' usage in a window longer than a minute to zero. That is allowed
+    /// only if no running replica still knows the earlier usage, which this checks.
     fn check_recounts(&mut self, replica: usize) {
         let process = self.replicas[replica].process.as_ref().filter(|_| !self.plan.callers.is_empty());
         let Some(limiter) = process.map(|process| process.limiter.clone()) else { return };

@@ -103,7 +103,7 @@ impl World {
         }
     }
 
-    /// Starts measuring a partition. Each side's counter starts with the unspent rights of the replicas on that side.
+    /// Starts measuring a partition. Each side's counter starts with the unspent quota (rights) that its replicas own.
     pub(super) fn measure_partition(&mut self) {
         if self.measure.as_ref().is_none_or(|measure| measure.partition.is_some() || measure.during_partition.is_some())
         {

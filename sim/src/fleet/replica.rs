@@ -73,7 +73,7 @@ pub(super) struct Process {
     pub(super) drive: Drive,
 }
 
-/// The driver of a process's ledger.
+/// What runs a process's gossip protocol: delivers its datagrams and fires its timers.
 #[derive(Debug)]
 pub(super) enum Drive {
     /// The simulator, one event at a time.

@@ -92,7 +92,8 @@ impl Search {
         Timestamp::from_unix_ms((1_000_000 + round) * 60_000 + 10_000u64.wrapping_add_signed(self.clocks[replica]))
     }
 
-    /// Returns the suspect and the veteran after they have joined, and the predecessor as it was when it died.
+    /// Returns the start state, in which the suspect (the pod that may be declared dead) and the veteran (its observer)
+    /// have joined, and the last roster of the dead pod that had the suspect's address.
     fn initial(&self) -> (State, Roster) {
         let before = self.now(VETERAN, 0).minus(ROUND);
         let predecessor = roster(SUSPECT, "predecessor", before);
@@ -194,7 +195,8 @@ impl Search {
     }
 }
 
-/// Returns every possible next round.
+/// Returns every combination of events for the next step: whether the suspect is listed and reachable, whether the
+/// newcomer starts, and how the veteran's timers are delivered.
 fn rounds(state: &State) -> Vec<Round> {
     let has_newcomer = state.rosters.len() > NEWCOMER;
     let mut rounds = Vec::new();

@@ -130,7 +130,8 @@ fn held_bucket_is_not_allocated_twice_when_its_amount_changes() {
     }
 }
 
-/// Returns a fleet in which pods 1 and 2 hold the first minute of a limit for pod 0, which is then killed.
+/// Returns a fleet in which only pod 0 had a limit configured and has been killed. Pods 1 and 2 still keep their shares
+/// of its first minute.
 fn holding_for_a_dead_pod() -> Fleet {
     let mut fleet = partly_configured(1, minute(LIMIT));
     fleet.pods[0].try_take(1);

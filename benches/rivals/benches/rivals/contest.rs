@@ -177,7 +177,7 @@ impl Rival {
         }
     }
 
-    /// Shuts down the background tasks.
+    /// Makes quotum's pods leave their cluster. Does nothing for the other contenders.
     pub(crate) async fn end(self) {
         if let Self::Quotum(fleet) = self {
             let clusters = std::mem::take(&mut *fleet.clusters.lock().unwrap_or_else(PoisonError::into_inner));

@@ -83,8 +83,8 @@ impl Book {
     pub(crate) fn new(builder: Builder, declared: &[Declared], observer: Arc<dyn Observer>) -> Result<Self, String> {
         let builder = declared.iter().try_fold(builder, |builder, one| one.add_to(builder))?;
         let limiter = builder.build().map_err(|error| error.to_string())?;
-        // Register a per-minute caller limit now, so that its current window is known when this pod joins. The real
-        // per-caller limits only arrive with requests.
+        // Joining the fleet takes into account only the caller windows that are registered by then, and the real
+        // per-caller limits arrive later, with requests. So register a placeholder with a one-minute window now.
         let minute = [quotum::Quota::requests(1).per_minute()];
         limiter.callers("key", minute).map_err(|error| error.to_string())?;
         let book = Self::empty(limiter, observer)?;

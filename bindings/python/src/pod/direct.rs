@@ -197,7 +197,7 @@ impl Held {
     }
 }
 
-/// A claim as it is sent to the owner, in the order of [`Unit::ALL`].
+/// A claim's amount in each unit, in the order of [`Unit::ALL`], as sent to the worker that runs the limiter.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Amounts([u64; 4]);
 

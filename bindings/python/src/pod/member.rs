@@ -145,7 +145,8 @@ pub(crate) struct Remote {
     member: Arc<Member>,
     id: u64,
     pub(crate) waited: Duration,
-    /// The Unix time after which the request of a wrapped client must be reserved again.
+    /// The deadline (Unix seconds) for sending a request of a client from `Limiter.wrap`. Sent later, it could reach
+    /// the provider in a window that it was not charged to, so it must be reserved again.
     pub(crate) until: Option<f64>,
     /// The outcome that is sent to the owner when this is dropped.
     pub(crate) end: End,

@@ -8,12 +8,12 @@
 //! is dead, and can join the fleet at its exclusive slot.
 
 mod admin;
-mod context;
 mod book;
+mod context;
 mod declared;
 pub(crate) mod direct;
-mod listener;
 mod link;
+mod listener;
 mod member;
 mod message;
 pub(crate) mod metered;
@@ -237,7 +237,7 @@ impl Shared {
         Reply::Wrong(format!("the worker that runs this pod's limiter could not take in the limits of {deployment:?}"))
     }
 
-    /// Handles a request as the owner.
+    /// Handles a worker's request in the owner, the one worker process that runs the pod's limiter.
     async fn handle_request(self: &Arc<Self>, book: &Arc<Book>, ask: WorkerRequest, worker: u64) -> Reply {
         match ask {
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
@@ -462,7 +462,7 @@ impl Shared {
 #[derive(Debug, Default)]
 struct History {
     was_guest: bool,
-    /// Since when it could not open the gossip port or the state directory.
+    /// When this worker first failed to open the gossip port or the state directory.
     blocked_since: Option<Instant>,
 }
 

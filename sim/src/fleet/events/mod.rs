@@ -255,7 +255,7 @@ impl World {
         }
     }
 
-    /// Wraps a replica's parcels in frames and sends them.
+    /// Sends a replica's outgoing gossip payloads as datagrams, encrypted if the plan says so.
     pub(super) fn send(&mut self, replica: usize, parcels: Vec<Parcel>) {
         let local = self.replicas[replica].local_ms(self.at, self.plan.phase);
         for parcel in parcels {

@@ -61,7 +61,8 @@ pub(super) struct View {
     /// Requests that ended before this are settled.
     pub(super) from: u64,
     pub(super) to: u64,
-    /// The output tokens that a pod may expect of a request, given the responses under this limit so far.
+    /// An upper bound on the output tokens that a pod reserves for a request without `max_tokens`: twice the longest
+    /// response so far, and at least the default.
     pub(super) expected_output: u64,
 }
 
