@@ -459,8 +459,14 @@ impl<'a> Reader<'a> {
                     .push(format!("{} (LITELLM_ENVIRONMENT)", entry.field(".model_info.supported_environments")));
                 None
             }
-            Some(ours) => Some(format!("is for {}, and LITELLM_ENVIRONMENT is {ours}", names.join(" and "))),
-            None => Some(format!("is for {}, and LITELLM_ENVIRONMENT is not set", names.join(" and "))),
+            Some(ours) => Some(format!(
+                "is for {}, and LITELLM_ENVIRONMENT is {ours} (see its supported_environments)",
+                names.join(" and ")
+            )),
+            None => Some(format!(
+                "is for {}, and LITELLM_ENVIRONMENT is not set (see its supported_environments)",
+                names.join(" and ")
+            )),
         }
     }
 

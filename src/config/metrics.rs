@@ -6,7 +6,10 @@ use super::Listen;
 pub(crate) const RULE_COUNTERS: [(&str, &str); 5] = [
     ("ratelimit_service_rate_limit_total_hits", "Hits of a rule"),
     ("ratelimit_service_rate_limit_within_limit", "Hits of requests that were within the limit"),
-    ("ratelimit_service_rate_limit_near_limit", "Hits between the near limit ratio and the limit"),
+    (
+        "ratelimit_service_rate_limit_near_limit",
+        "Hits within the limit but above NEAR_LIMIT_RATIO (80% by default) of it",
+    ),
     ("ratelimit_service_rate_limit_over_limit", "Hits over the limit"),
     ("ratelimit_service_rate_limit_shadow_mode", "Hits over the limit of a rule in shadow mode"),
 ];

@@ -23,7 +23,7 @@ pub struct Pods {
 pub enum ApiServerError {
     /// This process is not running in Kubernetes.
     #[error(
-        "KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, so this process is in no pod of Kubernetes"
+        "KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, so this process is in no pod of Kubernetes. Unset this setting outside a cluster"
     )]
     NotInKubernetes,
     /// The file that names the pod's namespace cannot be read.

@@ -137,7 +137,7 @@ tests:
         exp_samples: [{ labels: '{alertname="QuotumUncovered", deployment="gpt"}', value: 1 }]
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: [] }
 
-  - name: gossip that is thrown away, from another key and from a clock far off
+  - name: gossip that is dropped, from another key and from a clock far off
     interval: 15s
     input_series:
       - { series: 'quotum_frames_rejected_total{namespace="prod",pod="a",reason="key"}', values: "0+15x80" }

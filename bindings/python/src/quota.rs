@@ -43,7 +43,7 @@ impl TryFrom<Arguments> for Quota {
         let unit = Unit::from_name(&unit).ok_or_else(|| format!("{unit:?} is not a unit; use one of: {}", names()))?;
         let kind = match (kind.as_str(), zone) {
             ("day", _) if parts.is_some() || burst.is_some() => {
-                return Err("A day has no parts or burst. Remove them, or use another kind.".to_owned());
+                return Err("kind=\"day\" does not take parts or burst. Remove them, or use another kind.".to_owned());
             }
             ("day", None) => WindowKind::Day { zone: Zone::UTC },
             ("day", Some(bytes)) => {
@@ -51,7 +51,7 @@ impl TryFrom<Arguments> for Quota {
                 WindowKind::Day { zone: zone.ok_or("The time zone cannot be decoded.")? }
             }
             ("fixed" | "sliding" | "bucket", None) => kind_of(&kind, parts, burst)?,
-            (_, Some(_)) => return Err("Only a day has a time_zone. Add kind=\"day\".".to_owned()),
+            (_, Some(_)) => return Err("time_zone applies only to daily limits. Add kind=\"day\".".to_owned()),
             (_, None) => {
                 return Err(format!(
                     "{kind:?} is not a kind of window; use \"fixed\", \"sliding\", \"day\", or \"bucket\" with burst="

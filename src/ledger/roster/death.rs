@@ -180,8 +180,8 @@ impl Roster {
         self.is_fenced(now).then(|| Blocked {
             who: self.me.to_string(),
             why: format!(
-                "no answer of the headless name and no peer has confirmed this pod for {:?}. The other pods may \
-                 declare it dead, so it has stopped taking shares",
+                "this pod is missing from DNS and cut off from its peers (no answer of the headless name and no peer \
+                 has confirmed it for {:?}). The other pods may declare it dead, so it has stopped taking shares",
                 self.settings.absent_for / 2
             ),
             resolve: format!(

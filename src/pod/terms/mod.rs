@@ -81,7 +81,11 @@ impl Terms {
 
     fn set(&mut self, name: &str, value: &Value) -> Result<(), Problem> {
         match name {
-            "beta" => return Err(Problem::new("belongs into its mode. Write mode: { elastic: { beta: 0.05 } }")),
+            "beta" => {
+                return Err(Problem::new(
+                    "belongs into its mode. Write mode: { elastic: { beta: 0.05 } } instead of setting it at this level",
+                ));
+            }
             _ if !NAMES.split(", ").any(|known| known == name) => {
                 return Err(Problem::new(format!("is no term (setting) that quotum supports. Use one of: {NAMES}")));
             }

@@ -98,7 +98,7 @@ impl<'a> Cursor<'a> {
     /// Reads `,Mm.w.d` with or without `/time`.
     fn change(&mut self) -> Result<Change, ZoneError> {
         if !self.skip(',') {
-            return Err(self.expected("a comma and a change, such as ,M3.2.0"));
+            return Err(self.expected("a comma and a daylight saving date, such as ,M3.2.0"));
         }
         if self.rest().starts_with(|c: char| c == 'J' || c.is_ascii_digit()) {
             return Err(ZoneError::DayOfYear);

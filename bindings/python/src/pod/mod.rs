@@ -76,7 +76,7 @@ const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason for rejections after `leave()`.
-const LEFT: &str = "this worker has left its pod";
+const LEFT: &str = "this worker no longer uses the pod's limiter, because leave() was called";
 
 /// The worker number of the owner's own requests.
 const OWNER_WORKER: u64 = 0;

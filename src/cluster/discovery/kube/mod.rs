@@ -32,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
 /// The consequences of the DNS fallback, for the log and the status.
-const MEANWHILE: &str = "the headless name goes on alone (DNS-only discovery): new pods are found within seconds, \
+const MEANWHILE: &str = "discovery uses only DNS (the headless name goes on alone): new pods are found within seconds, \
     but a crashed pod is confirmed dead only after it has been missing from DNS for gossip.absent_for";
 
 /// How long to batch watch events before reporting them, because one pod update arrives as several events.
