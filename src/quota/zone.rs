@@ -429,7 +429,7 @@ mod tests {
             ("UTC+2:30:", "character 9: expected seconds"),
             ("PST8PDT", "not when that begins and ends"),
             ("PST8PDT7", "not when that begins and ends"),
-            ("PST8PDT,M3.2.0", "character 15: expected a comma and a change"),
+            ("PST8PDT,M3.2.0", "character 15: expected a comma and a daylight saving date"),
             ("PST8PDT,M13.2.0,M11.1.0", "character 10: expected a month"),
             ("PST8PDT,M3.6.0,M11.1.0", "character 11: expected a week"),
             ("PST8PDT,M3.2.7,M11.1.0", "character 13: expected a weekday"),
